@@ -52,7 +52,7 @@ impl Progress {
 /// The kind of copy pass, which depends on whether anything may still write to the source.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub enum Pass {
-    /// Files may change or vanish.
+    /// The source is still in use during this copy pass, so files may change or vanish.
     Live,
     /// There are no writers, and the result is exact. A file that changes while it is read is an error.
     Final,

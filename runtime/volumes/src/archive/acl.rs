@@ -29,8 +29,8 @@ pub(super) fn parse_acl(text: &[u8]) -> io::Result<Vec<u8>> {
 /// Parses `TYPE:NAME:PERMISSIONS[:ID]` into the tag, ID and permissions of `<linux/posix_acl.h>`.
 fn parse_entry(line: &str) -> Option<(u16, u32, u16)> {
     let mut fields = line.split(':');
-    let (kind, name, letters) = (fields.next()?, fields.next()?, fields.next()?);
-    let tag = match (kind, name) {
+    let (entry_type, name, permission_letters) = (fields.next()?, fields.next()?, fields.next()?);
+    let tag = match (entry_type, name) {
         ("user", "") => 0x01,
         ("user", _) => 0x02,
         ("group", "") => 0x04,
@@ -40,7 +40,7 @@ fn parse_entry(line: &str) -> Option<(u16, u32, u16)> {
         _ => return None,
     };
     let id = if name.is_empty() { u32::MAX } else { fields.next().unwrap_or(name).parse().ok()? };
-    let permissions = letters
+    let permissions = permission_letters
         .chars()
         .filter(|letter| *letter != '-')
         .try_fold(0, |bits, letter| Some(bits | 1 << "xwr".find(letter)?))?;

@@ -35,12 +35,12 @@ struct Exporter<'a> {
 
 impl Exporter<'_> {
     fn run(mut self, source: &Path) -> Result<()> {
-        let mut walk = Walk::new(source, Pass::Live)?;
-        while let Some((path, inode)) = walk.next_entry()? {
+        let mut tree_walker = Walk::new(source, Pass::Live)?;
+        while let Some((path, inode)) = tree_walker.next_entry()? {
             if inode.status.file_type().is_socket() {
                 continue;
             }
-            match walk.classify(&path, &inode)? {
+            match tree_walker.classify(&path, &inode)? {
                 Some(structure) => {
                     self.write_headers(Headers::for_structure(&path, &inode, structure).context("read", &path)?)?
                 }
@@ -89,13 +89,13 @@ impl Exporter<'_> {
         self.write_padding(stored_bytes)
     }
 
-    fn write_headers(&mut self, Headers { mut header, records }: Headers) -> Result<()> {
-        let records = records.encode();
-        if !records.is_empty() {
-            let mut extended = Headers::new(EntryType::XHeader, b"./PaxHeader", &Attributes::default());
-            extended.set_size(records.len() as u64);
-            self.write_headers(extended)?;
-            self.write_padded(&records)?;
+    fn write_headers(&mut self, Headers { mut header, records: pax_records }: Headers) -> Result<()> {
+        let pax_records = pax_records.encode();
+        if !pax_records.is_empty() {
+            let mut extended_header = Headers::new(EntryType::XHeader, b"./PaxHeader", &Attributes::default());
+            extended_header.set_size(pax_records.len() as u64);
+            self.write_headers(extended_header)?;
+            self.write_padded(&pax_records)?;
         }
         header.set_cksum();
         self.write_padded(header.as_bytes())
@@ -135,28 +135,28 @@ struct Headers {
 }
 
 impl Headers {
-    fn new(kind: EntryType, name: &[u8], attributes: &Attributes) -> Self {
-        let (mut header, mut records) = (Header::new_ustar(), Records::default());
-        header.set_entry_type(kind);
+    fn new(entry_type: EntryType, name: &[u8], attributes: &Attributes) -> Self {
+        let (mut header, mut pax_records) = (Header::new_ustar(), Records::default());
+        header.set_entry_type(entry_type);
         header.set_mode(attributes.mode);
         header.set_size(0);
-        header.set_uid(fit_number(&mut records, "uid", attributes.uid.into(), 7));
-        header.set_gid(fit_number(&mut records, "gid", attributes.gid.into(), 7));
+        header.set_uid(fit_number(&mut pax_records, "uid", attributes.uid.into(), 7));
+        header.set_gid(fit_number(&mut pax_records, "gid", attributes.gid.into(), 7));
         let seconds = (attributes.mtime / NANOSECONDS_PER_SECOND).clamp(0, 0o777_7777_7777);
         header.set_mtime(seconds as u64);
         if seconds * NANOSECONDS_PER_SECOND != attributes.mtime {
-            records.push("mtime", format_time(attributes.mtime));
+            pax_records.push("mtime", format_time(attributes.mtime));
         }
-        fit_text(&mut records, "path", name, &mut header.as_old_mut().name);
+        fit_text(&mut pax_records, "path", name, &mut header.as_old_mut().name);
         for (name, value) in &attributes.xattrs {
-            records.push(xattr_key(name), value.as_slice());
+            pax_records.push(xattr_key(name), value.as_slice());
         }
-        Self { header, records }
+        Self { header, records: pax_records }
     }
 
     fn for_structure(path: &TreePath, inode: &Inode, structure: Structure) -> io::Result<Self> {
         let mut name = member_name(path);
-        let (kind, attributes, link, device) = match structure {
+        let (entry_type, attributes, link, device) = match structure {
             Structure::Directory(attributes) => {
                 name.extend((path.depth() > 0).then_some(b'/'));
                 (EntryType::Directory, attributes, Vec::new(), 0)
@@ -164,7 +164,7 @@ impl Headers {
             Structure::HardLink(link_target) => {
                 (EntryType::Link, Attributes::read(inode)?, member_name(&link_target), 0)
             }
-            Structure::Special(special, attributes) => match special {
+            Structure::Special(special_file, attributes) => match special_file {
                 Special::Symlink(target) => (EntryType::Symlink, attributes, target.into_vec(), 0),
                 Special::CharacterDevice(device) => (EntryType::Char, attributes, Vec::new(), device),
                 Special::BlockDevice(device) => (EntryType::Block, attributes, Vec::new(), device),
@@ -172,7 +172,7 @@ impl Headers {
                 Special::Socket => return Err(io::ErrorKind::Unsupported.into()),
             },
         };
-        let mut headers = Self::new(kind, &name, &attributes);
+        let mut headers = Self::new(entry_type, &name, &attributes);
         fit_text(&mut headers.records, "linkpath", &link, &mut headers.header.as_old_mut().linkname);
         headers.header.set_device_major(rustix::fs::major(device))?;
         headers.header.set_device_minor(rustix::fs::minor(device))?;
@@ -184,10 +184,10 @@ impl Headers {
     }
 }
 
-/// Adds a PAX record if `value` does not fit in `digits` octal digits. The tar header then stores the value in base 256.
-fn fit_number(records: &mut Records, key: &str, value: u64, digits: u32) -> u64 {
-    if value >= 8_u64.pow(digits) {
-        records.push(key, value.to_string());
+/// Adds a PAX record if `value` does not fit in `octal_digits` octal digits. The tar header then stores the value in base 256.
+fn fit_number(pax_records: &mut Records, key: &str, value: u64, octal_digits: u32) -> u64 {
+    if value >= 8_u64.pow(octal_digits) {
+        pax_records.push(key, value.to_string());
     }
     value
 }

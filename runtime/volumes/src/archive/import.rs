@@ -38,23 +38,23 @@ fn extract(input: &mut dyn Read, target: &Path) -> Result<()> {
         other => read_error(io::Error::other(other)),
     })?;
     let mut archive = Archive::new(BufReader::new(input), Options::VOLUME);
-    let mut cursor = Cursor::new(create_empty_root(target)?);
+    let mut tree_cursor = Cursor::new(create_empty_root(target)?);
     // Directory attributes are set last, because archive members may come in any order.
-    let mut directories = Spool::new(target).context("write to", target)?;
+    let mut directory_spool = Spool::new(target).context("write to", target)?;
     let mut buffer = vec![0; BUFFER_BYTES];
     while let Some((path, member)) = next_member(&mut archive).map_err(read_error)? {
         match member {
             Member::Structure(structure) => {
-                create_structure(&mut cursor, &path, structure, &mut directories).context("extract", &path)?
+                create_structure(&mut tree_cursor, &path, structure, &mut directory_spool).context("extract", &path)?
             }
             Member::File { attributes, size, extents } => {
-                let file = clear_name(&mut cursor, &path)
+                let file = clear_name(&mut tree_cursor, &path)
                     .and_then(|parent| create_file(parent, path.name()))
                     .context("extract", &path)?;
-                for (start, length) in extents {
-                    let end = start + length;
-                    for offset in (start..end).step_by(BUFFER_BYTES) {
-                        let data = &mut buffer[..BUFFER_BYTES.min((end - offset) as usize)];
+                for (start_offset, length) in extents {
+                    let end_offset = start_offset + length;
+                    for offset in (start_offset..end_offset).step_by(BUFFER_BYTES) {
+                        let data = &mut buffer[..BUFFER_BYTES.min((end_offset - offset) as usize)];
                         archive.read_data(data).map_err(to_io_error).map_err(read_error)?;
                         write_sparse(&file, offset, data, 0).context("write", &path)?;
                     }
@@ -63,9 +63,12 @@ fn extract(input: &mut dyn Read, target: &Path) -> Result<()> {
             }
         }
     }
-    let mut directories = directories.into_reader().context("write to", target)?;
-    while let Some((path, attributes)) = directories.read().context("read", target)? {
-        cursor.open(&path).and_then(|inode| attributes.apply(&inode.handle)).context("set the attributes of", &path)?;
+    let mut directory_spool = directory_spool.into_reader().context("write to", target)?;
+    while let Some((path, attributes)) = directory_spool.read().context("read", target)? {
+        tree_cursor
+            .open(&path)
+            .and_then(|inode| attributes.apply(&inode.handle))
+            .context("set the attributes of", &path)?;
     }
     sync_file_system(target)
 }
@@ -83,17 +86,17 @@ fn create_structure(
     cursor: &mut Cursor,
     path: &TreePath,
     structure: Structure,
-    directories: &mut Spool<(TreePath, Attributes)>,
+    directory_spool: &mut Spool<(TreePath, Attributes)>,
 ) -> io::Result<()> {
     match structure {
         Structure::Directory(attributes) => {
             if !if_present(cursor.open(path))?.is_some_and(|inode: Inode| inode.status.is_dir()) {
                 fs::mkdirat(clear_name(cursor, path)?, path.name(), Mode::RWXU)?;
             }
-            directories.push(&(path.clone(), attributes))
+            directory_spool.push(&(path.clone(), attributes))
         }
-        Structure::Special(special, attributes) => {
-            attributes.apply(&create_special(clear_name(cursor, path)?, path.name(), &special)?.handle)
+        Structure::Special(special_file, attributes) => {
+            attributes.apply(&create_special(clear_name(cursor, path)?, path.name(), &special_file)?.handle)
         }
         // GNU tar writes a hard link to itself for a file that is named twice.
         Structure::HardLink(link_target) if link_target == *path => cursor.open(path).map(drop),
@@ -104,7 +107,7 @@ fn create_structure(
     }
 }
 
-/// Removes an earlier member with this path, which must not be a directory, and returns the parent.
+/// Removes an earlier archive entry with this path, which must not be a directory, and returns the parent directory.
 fn clear_name<'a>(cursor: &'a mut Cursor, path: &TreePath) -> io::Result<&'a File> {
     let parent = if_present(cursor.create_parent(path))?;
     let parent = parent.ok_or_else(|| invalid_data("its path leads through a symbolic link or a file"))?;

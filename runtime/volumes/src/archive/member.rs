@@ -26,9 +26,9 @@ pub(super) enum Member {
 
 pub(super) fn next_member(archive: &mut Archive<impl BufRead>) -> io::Result<Option<(TreePath, Member)>> {
     let Some(mut entry) = archive.next_entry().map_err(to_io_error)? else { return Ok(None) };
-    let parsed = TreePath::parse(&entry.path).and_then(|path| Ok((path, parse_member(&mut entry)?)));
+    let parsed_member = TreePath::parse(&entry.path).and_then(|path| Ok((path, parse_member(&mut entry)?)));
     let name = entry.path[..entry.path.len().min(1000)].escape_ascii();
-    parsed.map(Some).map_err(|error| io::Error::new(error.kind(), format!("member \"{name}\": {error}")))
+    parsed_member.map(Some).map_err(|error| io::Error::new(error.kind(), format!("member \"{name}\": {error}")))
 }
 
 /// Keeps only the reason, because the caller names the archive and the member. Truncation becomes `UnexpectedEof`.
@@ -43,7 +43,7 @@ pub(super) fn to_io_error(error: ArchiveError) -> io::Error {
 
 fn parse_member(entry: &mut Entry) -> io::Result<Member> {
     let attributes = parse_attributes(entry)?;
-    let special = match entry.kind {
+    let special_file = match entry.kind {
         Kind::File => {
             let extents = entry.sparse.take().unwrap_or_else(|| vec![(0, entry.size)]);
             return Ok(Member::File { attributes, size: entry.size, extents });
@@ -56,7 +56,7 @@ fn parse_member(entry: &mut Entry) -> io::Result<Member> {
         Kind::Fifo => Ok(Special::Fifo),
         Kind::Unknown(flag) => Err(entry.unknown_type_error(flag)),
     };
-    Ok(Member::Structure(Structure::Special(special.map_err(to_io_error)?, attributes)))
+    Ok(Member::Structure(Structure::Special(special_file.map_err(to_io_error)?, attributes)))
 }
 
 fn parse_attributes(entry: &Entry) -> io::Result<Attributes> {

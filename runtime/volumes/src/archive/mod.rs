@@ -1,6 +1,6 @@
 //! Tar archives of a tree.
 //!
-//! [`skep_image::archive`] reads them. They are written here, because the tar crate does not write PAX sparse files.
+//! [`skep_image::archive`] reads tar archives. This module writes them, because the tar crate does not write PAX sparse files.
 
 mod acl;
 mod export;

@@ -4,7 +4,7 @@ use crate::tree::attributes::NANOSECONDS_PER_SECOND;
 
 const XATTR_PREFIX: &[u8] = b"SCHILY.xattr.";
 
-/// Keys and values in the order of the archive. Both may be binary.
+/// The keys and values of PAX header records, in archive order. Both may be binary.
 #[derive(Debug, Default)]
 pub(super) struct Records(pub(super) Vec<(Vec<u8>, Vec<u8>)>);
 
@@ -16,7 +16,7 @@ impl Records {
     pub(super) fn encode(&self) -> Vec<u8> {
         let mut bytes = Vec::new();
         for (key, value) in &self.0 {
-            // The length counts its own digits.
+            // A PAX record's length field includes its own digits.
             let base_length = key.len() + value.len() + " =\n".len();
             let count_digits = |number: usize| number.ilog10() as usize + 1;
             let length = base_length + count_digits(base_length + count_digits(base_length));
@@ -31,28 +31,28 @@ pub(super) fn format_time(nanoseconds: i128) -> String {
     format!("{sign}{}.{:09}", value / NANOSECONDS_PER_SECOND, value % NANOSECONDS_PER_SECOND)
 }
 
-/// The key for an extended attribute, escaped as GNU tar does.
+/// The PAX record key for an extended attribute, escaped as GNU tar does.
 pub(super) fn xattr_key(name: &[u8]) -> Vec<u8> {
-    let escaped = name.iter().flat_map(|byte| match byte {
+    let escaped_name = name.iter().flat_map(|byte| match byte {
         b'%' => b"%25",
         b'=' => b"%3D",
         _ => std::slice::from_ref(byte),
     });
-    XATTR_PREFIX.iter().chain(escaped).copied().collect()
+    XATTR_PREFIX.iter().chain(escaped_name).copied().collect()
 }
 
 /// Reverses the escaping of [`xattr_key`].
-pub(super) fn unescape_xattr_name(mut rest: &[u8]) -> Vec<u8> {
+pub(super) fn unescape_xattr_name(mut escaped_name: &[u8]) -> Vec<u8> {
     let mut name = Vec::new();
     loop {
-        let (byte, length) = match rest {
+        let (byte, length) = match escaped_name {
             [] => return name,
             [b'%', b'2', b'5', ..] => (b'%', 3),
             [b'%', b'3', b'D', ..] => (b'=', 3),
             [byte, ..] => (*byte, 1),
         };
         name.push(byte);
-        rest = &rest[length..];
+        escaped_name = &escaped_name[length..];
     }
 }
 

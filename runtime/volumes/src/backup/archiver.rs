@@ -90,7 +90,7 @@ fn commit(backend: &Backend, snapshot: &SnapshotFile, used_blobs: &HashSet<BlobK
 struct Directory {
     node: Node,
     nodes: Vec<Node>,
-    /// The directory's entries in the parent snapshot that the walk has not passed, in descending order.
+    /// The directory's entries in the parent snapshot that the tree walk has not reached yet, in descending order.
     previous: Vec<Node>,
 }
 
@@ -114,8 +114,8 @@ impl Archiver<'_> {
             let previous_node = self.take_previous(name);
             self.open_directory(ancestor_node(name), previous_node.and_then(|node| node.subtree))?;
         }
-        let mut walk = Walk::new(source.root, source.pass)?;
-        while let Some((path, inode)) = walk.next_entry()? {
+        let mut tree_walker = Walk::new(source.root, source.pass)?;
+        while let Some((path, inode)) = tree_walker.next_entry()? {
             source.progress.check_cancelled()?;
             self.close_directories(source.name.depth() + path.depth())?;
             if !inode.status.file_type().is_socket() {
@@ -126,17 +126,18 @@ impl Archiver<'_> {
     }
 
     fn take_previous(&mut self, name: &OsStr) -> Option<Node> {
-        let previous = &mut self.directories.last_mut()?.previous;
-        std::iter::from_fn(|| previous.pop_if(|node| *node.name() <= *name)).find(|node| *node.name() == *name)
+        let previous_entries = &mut self.directories.last_mut()?.previous;
+        std::iter::from_fn(|| previous_entries.pop_if(|node| *node.name() <= *name)).find(|node| *node.name() == *name)
     }
 
-    fn open_directory(&mut self, node: Node, previous: Option<TreeId>) -> Result<()> {
+    fn open_directory(&mut self, node: Node, previous_tree: Option<TreeId>) -> Result<()> {
         // Ignore the parent snapshot's tree unless it is reusable, because reading a tree that is in S3 archive storage (Glacier) would
         // fail the backup.
-        let previous = previous.filter(|id| self.blobs.is_reusable((**id, BlobType::Tree)));
-        let mut previous = previous.map(|id| self.blobs.try_read_tree(&id)).transpose()?.flatten().unwrap_or_default();
-        previous.reverse();
-        self.directories.push(Directory { node, nodes: Vec::new(), previous });
+        let previous_tree = previous_tree.filter(|id| self.blobs.is_reusable((**id, BlobType::Tree)));
+        let mut previous_tree =
+            previous_tree.map(|id| self.blobs.try_read_tree(&id)).transpose()?.flatten().unwrap_or_default();
+        previous_tree.reverse();
+        self.directories.push(Directory { node, nodes: Vec::new(), previous: previous_tree });
         Ok(())
     }
 
@@ -182,8 +183,8 @@ impl Archiver<'_> {
 
     /// Builds the tree node for an inode. Also opens a regular file for reading.
     fn describe(&mut self, name: &OsStr, inode: &mut Inode) -> io::Result<Node> {
-        let (mut node, is_live) = (to_node(name, inode)?, self.source.pass == Pass::Live);
-        if (node.is_file() && is_live) || node.meta.links > 1 {
+        let (mut node, is_live_pass) = (to_node(name, inode)?, self.source.pass == Pass::Live);
+        if (node.is_file() && is_live_pass) || node.meta.links > 1 {
             node.meta.inode = self.stamper.unique_inode_number(&inode.status);
         }
         if node.is_file() {
@@ -191,7 +192,7 @@ impl Archiver<'_> {
             let status = &inode.status;
             // Store the ctime only if it is reliable. Otherwise store the epoch: a constant lets the unchanged directories of a new clone
             // deduplicate.
-            node.meta.ctime = Some(if is_live && self.stamper.reliable_stamp(&inode.handle, status)?.is_some() {
+            node.meta.ctime = Some(if is_live_pass && self.stamper.reliable_stamp(&inode.handle, status)?.is_some() {
                 timestamp(nanoseconds(status.ctime(), status.ctime_nsec()))?
             } else {
                 Timestamp::UNIX_EPOCH
@@ -201,14 +202,14 @@ impl Archiver<'_> {
     }
 
     /// The blobs of a file that is provably unchanged, if the repository still has them all.
-    fn reuse_content(&mut self, previous: Node, node: &Node) -> Option<Vec<DataId>> {
+    fn reuse_content(&mut self, previous_node: Node, node: &Node) -> Option<Vec<DataId>> {
         let stamp_of =
             |node: &Node| (node.is_file(), node.meta.inode, node.meta.size, node.meta.mtime, node.meta.ctime);
-        if node.meta.ctime == Some(Timestamp::UNIX_EPOCH) || stamp_of(&previous) != stamp_of(node) {
+        if node.meta.ctime == Some(Timestamp::UNIX_EPOCH) || stamp_of(&previous_node) != stamp_of(node) {
             return None;
         }
         let blob_key = |id: &DataId| (**id, BlobType::Data);
-        let content = previous.content.filter(|ids| ids.iter().all(|id| self.blobs.is_reusable(blob_key(id))))?;
+        let content = previous_node.content.filter(|ids| ids.iter().all(|id| self.blobs.is_reusable(blob_key(id))))?;
         self.used.extend(content.iter().map(blob_key));
         self.summary.files_unmodified += 1;
         Some(content)
@@ -217,22 +218,23 @@ impl Archiver<'_> {
     /// Reads up to the size that the file had when it was opened.
     fn read_content(&mut self, path: &TreePath, inode: &Inode) -> Result<Vec<DataId>> {
         let (mut buffer, mut content) = (std::mem::take(&mut self.buffer), Vec::new());
-        let (mut offset, mut filled, mut is_at_end) = (0, 0, false);
+        let (mut offset, mut filled_len, mut is_at_end) = (0, 0, false);
         while !is_at_end {
-            let limit = (buffer.len() - filled).min((inode.status.len() - offset) as usize);
-            let count = read_up_to(&inode.handle, offset, &mut buffer[filled..filled + limit]).context("read", path)?;
-            (offset, filled) = (offset + count as u64, filled + count);
-            is_at_end = filled < buffer.len();
-            let mut start = 0;
-            while filled - start >= if is_at_end { 1 } else { CHUNK_BYTES_MAX } {
+            let limit = (buffer.len() - filled_len).min((inode.status.len() - offset) as usize);
+            let count =
+                read_up_to(&inode.handle, offset, &mut buffer[filled_len..filled_len + limit]).context("read", path)?;
+            (offset, filled_len) = (offset + count as u64, filled_len + count);
+            is_at_end = filled_len < buffer.len();
+            let mut chunk_start = 0;
+            while filled_len - chunk_start >= if is_at_end { 1 } else { CHUNK_BYTES_MAX } {
                 self.source.progress.check_cancelled()?;
-                let length = self.chunker.first_chunk(&buffer[start..filled]);
-                content.push(self.add_blob(BlobType::Data, &buffer[start..start + length])?.into());
+                let length = self.chunker.first_chunk(&buffer[chunk_start..filled_len]);
+                content.push(self.add_blob(BlobType::Data, &buffer[chunk_start..chunk_start + length])?.into());
                 self.source.progress.add_bytes(length as u64);
-                start += length;
+                chunk_start += length;
             }
-            buffer.copy_within(start..filled, 0);
-            filled -= start;
+            buffer.copy_within(chunk_start..filled_len, 0);
+            filled_len -= chunk_start;
         }
         self.buffer = buffer;
         if self.source.pass == Pass::Final {
@@ -241,12 +243,12 @@ impl Archiver<'_> {
         Ok(content)
     }
 
-    fn add_blob(&mut self, kind: BlobType, content: &[u8]) -> Result<Id> {
-        let key = (sha256(content), kind);
-        if self.used.insert(key) && !self.blobs.is_reusable(key) {
+    fn add_blob(&mut self, blob_type: BlobType, content: &[u8]) -> Result<Id> {
+        let blob_key = (sha256(content), blob_type);
+        if self.used.insert(blob_key) && !self.blobs.is_reusable(blob_key) {
             self.summary.data_added += content.len() as u64;
-            self.queue.push(key, content)?;
+            self.queue.push(blob_key, content)?;
         }
-        Ok(key.0)
+        Ok(blob_key.0)
     }
 }

@@ -25,7 +25,7 @@ pub(super) struct Backend {
     pub(super) store: Arc<dyn Store>,
     pub(super) cipher: Cipher,
     pub(super) config: ConfigFile,
-    /// The packs that seemed damaged to a read or a backup, since the last repair of them.
+    /// The pack files that a read or a backup has found possibly damaged since they were last repaired.
     pub(super) suspects: Mutex<Vec<Id>>,
 }
 
@@ -42,14 +42,14 @@ impl Backend {
     }
 
     /// Reads a listed object, and says whether it matches its hash. A mismatch counts only if two reads and the listing agree.
-    pub(super) fn read_object(&self, kind: FileType, object: &Object) -> Result<(Bytes, bool)> {
-        let (name, url) = (object_name(kind, &object.id), self.store.url());
+    pub(super) fn read_object(&self, file_type: FileType, object: &Object) -> Result<(Bytes, bool)> {
+        let (name, url) = (object_name(file_type, &object.id), self.store.url());
         let removed_error = || Error::stale(format!("{name} was removed from the backup repository {url}: try again"));
-        let mut previous = None;
+        let mut previous_read = None;
         for _ in 0..3 {
             let data = self.store.read(&name, None)?.ok_or_else(removed_error)?;
             let hash = sha256(&data);
-            if hash == object.id || (previous.replace(hash) == Some(hash) && data.len() as u64 == object.size) {
+            if hash == object.id || (previous_read.replace(hash) == Some(hash) && data.len() as u64 == object.size) {
                 return Ok((data, hash == object.id));
             }
         }
@@ -64,18 +64,18 @@ impl Backend {
     }
 
     /// Reads an index or snapshot file; `None` if it is damaged.
-    pub(super) fn read_json<T: DeserializeOwned>(&self, kind: FileType, object: &Object) -> Result<Option<T>> {
-        let (data, is_intact) = self.read_object(kind, object)?;
+    pub(super) fn read_json<T: DeserializeOwned>(&self, file_type: FileType, object: &Object) -> Result<Option<T>> {
+        let (data, is_intact) = self.read_object(file_type, object)?;
         let Some(plaintext) = self.cipher.decrypt(&data).filter(|_| is_intact) else {
             return self.check_not_replaced().map(|()| None);
         };
-        let parsed = match plaintext.split_first() {
-            Some((&COMPRESSED, compressed)) => zstd::Decoder::with_buffer(compressed)
+        let parsed_value = match plaintext.split_first() {
+            Some((&COMPRESSED, compressed_json)) => zstd::Decoder::with_buffer(compressed_json)
                 .ok()
                 .and_then(|json| serde_json::from_reader(std::io::BufReader::new(json)).ok()),
             _ => serde_json::from_slice(&plaintext).ok(),
         };
-        parsed.map(Some).ok_or_else(|| self.unsupported(&object_name(kind, &object.id)))
+        parsed_value.map(Some).ok_or_else(|| self.unsupported(&object_name(file_type, &object.id)))
     }
 
     /// The error for authenticated content that cannot be parsed. Such content is not damaged, so it must not trigger a repair or deletion.
@@ -86,30 +86,30 @@ impl Backend {
         ))
     }
 
-    pub(super) fn write_json(&self, kind: FileType, value: &impl Serialize) -> Result<Id> {
+    pub(super) fn write_json(&self, file_type: FileType, value: &impl Serialize) -> Result<Id> {
         let encode = || {
             let json = serde_json::to_vec(value)?;
-            let Some(level) = self.compression() else { return Ok(json) };
-            zstd::bulk::compress(&json, level).map(|compressed| [&[COMPRESSED], &compressed[..]].concat())
+            let Some(compression_level) = self.compression() else { return Ok(json) };
+            zstd::bulk::compress(&json, compression_level).map(|compressed| [&[COMPRESSED], &compressed[..]].concat())
         };
-        let plain = encode().map_err(|error| Error::io("encode a repository file", &error))?;
-        self.write_object(kind, self.cipher.encrypt(&plain)?)
+        let plaintext = encode().map_err(|error| Error::io("encode a repository file", &error))?;
+        self.write_object(file_type, self.cipher.encrypt(&plaintext)?)
     }
 
-    pub(super) fn write_object(&self, kind: FileType, data: Vec<u8>) -> Result<Id> {
+    pub(super) fn write_object(&self, file_type: FileType, data: Vec<u8>) -> Result<Id> {
         let id = sha256(&data);
-        self.store.write(&object_name(kind, &id), &data.into()).map(|()| id)
+        self.store.write(&object_name(file_type, &id), &data.into()).map(|()| id)
     }
 
-    pub(super) fn remove(&self, kind: FileType, id: &Id) -> Result<()> {
+    pub(super) fn remove(&self, file_type: FileType, id: &Id) -> Result<()> {
         self.check_deletable()?;
-        self.store.remove(&object_name(kind, id))
+        self.store.remove(&object_name(file_type, id))
     }
 
-    pub(super) fn read_snapshots(&self, select: impl Fn(&Id) -> bool) -> Result<Snapshots> {
+    pub(super) fn read_snapshots(&self, is_selected: impl Fn(&Id) -> bool) -> Result<Snapshots> {
         restart_if_stale(|| {
             let mut objects = self.store.list(FileType::Snapshot)?;
-            objects.retain(|object| select(&object.id));
+            objects.retain(|object| is_selected(&object.id));
             let files = map_in_parallel(&objects, |object| self.read_json(FileType::Snapshot, object))?;
             let mut snapshots = Snapshots::default();
             for (object, file) in objects.into_iter().zip(files) {
@@ -156,13 +156,16 @@ pub(super) fn restart_if_stale<T>(mut operation: impl FnMut() -> Result<T>) -> R
 
 /// Maps the items on several threads to hide the store's latency. The results are in the order of the items, and the first error stops the
 /// work.
-pub(super) fn map_in_parallel<T: Sync, R: Send>(items: &[T], map: impl Fn(&T) -> Result<R> + Sync) -> Result<Vec<R>> {
+pub(super) fn map_in_parallel<T: Sync, R: Send>(
+    items: &[T],
+    transform: impl Fn(&T) -> Result<R> + Sync,
+) -> Result<Vec<R>> {
     let (next_index, results) = (AtomicUsize::new(0), Mutex::new(Vec::new()));
     let run_worker = || {
         loop {
             let number = next_index.fetch_add(1, Ordering::Relaxed);
             let Some(item) = items.get(number) else { break };
-            let result = map(item).inspect_err(|_| next_index.store(items.len(), Ordering::Relaxed));
+            let result = transform(item).inspect_err(|_| next_index.store(items.len(), Ordering::Relaxed));
             lock(&results).push((number, result));
         }
     };

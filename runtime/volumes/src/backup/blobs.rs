@@ -31,24 +31,24 @@ pub(super) struct Blobs<'a> {
 
 impl<'a> Blobs<'a> {
     pub(super) fn new(index: Index<'a>) -> Self {
-        let mut sorted = Vec::new();
+        let mut sorted_locations = Vec::new();
         for (pack_index, pack) in (0..).zip(&index.packs) {
-            sorted.extend((0..pack.blobs.len() as u32).map(|position| (pack_index, position)));
+            sorted_locations.extend((0..pack.blobs.len() as u32).map(|position| (pack_index, position)));
         }
-        sorted.sort_unstable_by_key(|&(pack_index, position): &(u32, u32)| {
+        sorted_locations.sort_unstable_by_key(|&(pack_index, position): &(u32, u32)| {
             let pack = &index.packs[pack_index as usize];
             let blob = &pack.blobs[position as usize];
             (blob.key(), blob.is_lost, pack.is_archived(), pack.is_faulty, pack.state, pack_index, position)
         });
-        Self { index, sorted, suspects: Mutex::default(), windows: Mutex::default() }
+        Self { index, sorted: sorted_locations, suspects: Mutex::default(), windows: Mutex::default() }
     }
 
     fn copies(&self, key: BlobKey) -> impl Iterator<Item = (usize, Blob)> {
-        let resolve = move |&(pack, position): &(u32, u32)| {
+        let blob_at = move |&(pack, position): &(u32, u32)| {
             (pack as usize, self.index.packs[pack as usize].blobs[position as usize])
         };
-        let start = self.sorted.partition_point(|entry| resolve(entry).1.key() < key);
-        self.sorted[start..].iter().map(resolve).take_while(move |(_, blob)| blob.key() == key)
+        let first_index = self.sorted.partition_point(|entry| blob_at(entry).1.key() < key);
+        self.sorted[first_index..].iter().map(blob_at).take_while(move |(_, blob)| blob.key() == key)
     }
 
     /// Returns the pack with the blob's best copy, even if that copy is lost.
@@ -82,40 +82,45 @@ impl<'a> Blobs<'a> {
     }
 
     /// Reads a byte range of a pack. Returns fewer bytes if the pack is truncated or missing.
-    pub(super) fn read_pack(&self, pack: usize, range: Range<u64>) -> Result<Bytes> {
-        Ok(self.index.backend.store.read(&self.index.packs[pack].name(), Some(range))?.unwrap_or_default())
+    pub(super) fn read_pack(&self, pack_index: usize, range: Range<u64>) -> Result<Bytes> {
+        Ok(self.index.backend.store.read(&self.index.packs[pack_index].name(), Some(range))?.unwrap_or_default())
     }
 
-    fn read_window(&self, pack: usize, start: u64) -> Result<Bytes> {
-        let mut windows = lock(&self.windows);
-        let data = match windows.iter().position(|(key, _)| *key == (pack, start)).and_then(|at| windows.remove(at)) {
+    fn read_window(&self, pack_index: usize, window_start: u64) -> Result<Bytes> {
+        let mut cached_windows = lock(&self.windows);
+        let data = match cached_windows
+            .iter()
+            .position(|(key, _)| *key == (pack_index, window_start))
+            .and_then(|cache_index| cached_windows.remove(cache_index))
+        {
             Some((_, data)) => data,
-            None => self.read_pack(pack, start..start + WINDOW_BYTES)?,
+            None => self.read_pack(pack_index, window_start..window_start + WINDOW_BYTES)?,
         };
-        if windows.len() == WINDOWS_MAX {
-            windows.pop_front();
+        if cached_windows.len() == WINDOWS_MAX {
+            cached_windows.pop_front();
         }
-        windows.push_back(((pack, start), data.clone()));
+        cached_windows.push_back(((pack_index, window_start), data.clone()));
         Ok(data)
     }
 
     /// The content of the blob's first intact copy, if there is one.
     pub(super) fn read(&self, key: BlobKey) -> Result<Option<Vec<u8>>> {
-        for (pack, blob) in self.copies(key) {
+        for (pack_index, blob) in self.copies(key) {
             let range = blob.range_in_pack();
             let window_start = range.start - range.start % WINDOW_BYTES;
-            let (start, pack_data) = if blob.kind == BlobType::Tree && range.end <= window_start + WINDOW_BYTES {
-                (window_start, self.read_window(pack, window_start)?)
+            let (data_offset, pack_data) = if blob.kind == BlobType::Tree && range.end <= window_start + WINDOW_BYTES {
+                (window_start, self.read_window(pack_index, window_start)?)
             } else {
-                (range.start, self.read_pack(pack, range)?)
+                (range.start, self.read_pack(pack_index, range)?)
             };
             let cipher = &self.index.backend.cipher;
-            if let Some(content) = blob.decode(blob.stored_in(&pack_data, start), cipher, &mut Decompressor::default())
+            if let Some(content) =
+                blob.decode(blob.stored_in(&pack_data, data_offset), cipher, &mut Decompressor::default())
             {
                 return Ok(Some(content));
             }
-            if !blob.is_lost && lock(&self.suspects).insert(pack) {
-                lock(&self.index.backend.suspects).push(self.index.packs[pack].id);
+            if !blob.is_lost && lock(&self.suspects).insert(pack_index) {
+                lock(&self.index.backend.suspects).push(self.index.packs[pack_index].id);
             }
         }
         Ok(None)

@@ -24,7 +24,7 @@ pub struct CheckOptions {
     pub repairs: bool,
 }
 
-/// The result of a check.
+/// The result of checking a backup repository.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct CheckReport {
@@ -44,16 +44,16 @@ pub(super) fn check(backend: &Backend, options: &CheckOptions, progress: &Progre
     let mut inspector = Inspector::new(backend, progress);
     restart_if_stale(|| {
         // Always read the packs that a repair has retired as damaged, because one may have been replaced with a good copy.
-        let survey = inspector
+        let repository_scan = inspector
             .survey(backend.read_snapshots(|_| true)?, |pack| options.reads_data || pack.state == State::Retired)?;
         let keys = find_damaged_keys(backend)?;
-        let mut problems = describe_problems(&survey, &keys);
+        let mut problems = describe_problems(&repository_scan, &keys);
         if options.repairs {
-            let repaired = repair_index(&survey, progress)
+            let repair_result = repair_index(&repository_scan, progress)
                 .and_then(|_| set_aside(backend, FileType::Key, &keys))
-                .and_then(|()| set_aside(backend, FileType::Snapshot, &survey.snapshots.unreadable));
-            match repaired {
-                // A store that refuses the repair must not hide the report.
+                .and_then(|()| set_aside(backend, FileType::Snapshot, &repository_scan.snapshots.unreadable));
+            match repair_result {
+                // If the storage backend rejects the repair, the report of the damage is still returned.
                 Err(error) if !error.is_stale() && !problems.is_empty() => {
                     problems.push(format!("the repair is incomplete: {error}"));
                 }
@@ -62,9 +62,9 @@ pub(super) fn check(backend: &Backend, options: &CheckOptions, progress: &Progre
         }
         Ok(CheckReport {
             problems,
-            damaged_snapshots: survey.damaged.iter().map(to_hex).collect(),
-            snapshots: (survey.snapshots.files.len() + survey.snapshots.unreadable.len()) as u64,
-            packs: survey.blobs.index.packs.iter().filter(|pack| pack.state == State::Live).count() as u64,
+            damaged_snapshots: repository_scan.damaged.iter().map(to_hex).collect(),
+            snapshots: (repository_scan.snapshots.files.len() + repository_scan.snapshots.unreadable.len()) as u64,
+            packs: repository_scan.blobs.index.packs.iter().filter(|pack| pack.state == State::Live).count() as u64,
             bytes_read: inspector.bytes_read,
         })
     })
@@ -84,37 +84,37 @@ fn find_damaged_keys(backend: &Backend) -> Result<Vec<Object>> {
     }
 }
 
-fn describe_problems(survey: &Survey<'_>, keys: &[Object]) -> Vec<String> {
+fn describe_problems(repository_scan: &Survey<'_>, damaged_keys: &[Object]) -> Vec<String> {
     let mut problems = Vec::new();
-    for (kind, objects) in [
-        (FileType::Key, keys),
-        (FileType::Snapshot, &survey.snapshots.unreadable[..]),
-        (FileType::Index, &survey.blobs.index.damaged_files[..]),
+    for (file_type, objects) in [
+        (FileType::Key, damaged_keys),
+        (FileType::Snapshot, &repository_scan.snapshots.unreadable[..]),
+        (FileType::Index, &repository_scan.blobs.index.damaged_files[..]),
     ] {
-        problems.extend(objects.iter().map(|object| format!("{} is damaged", object_name(kind, &object.id))));
+        problems.extend(objects.iter().map(|object| format!("{} is damaged", object_name(file_type, &object.id))));
     }
-    problems.extend(describe_packs(survey));
-    if problems.is_empty() && !survey.damaged.is_empty() {
+    problems.extend(describe_packs(repository_scan));
+    if problems.is_empty() && !repository_scan.damaged.is_empty() {
         problems.push("data that a snapshot needs is missing".to_owned());
     }
     if problems.len() > PROBLEMS_MAX {
-        let omitted = problems.split_off(PROBLEMS_MAX - 1).len();
-        problems.push(format!("there are {omitted} more problems"));
+        let omitted_count = problems.split_off(PROBLEMS_MAX - 1).len();
+        problems.push(format!("there are {omitted_count} more problems"));
     }
     problems
 }
 
-fn describe_packs(survey: &Survey<'_>) -> impl Iterator<Item = String> {
-    let needed = survey.needed_packs();
-    survey.blobs.index.packs.iter().enumerate().filter_map(move |(pack_index, pack)| {
+fn describe_packs(repository_scan: &Survey<'_>) -> impl Iterator<Item = String> {
+    let needed_packs = repository_scan.needed_packs();
+    repository_scan.blobs.index.packs.iter().enumerate().filter_map(move |(pack_index, pack)| {
         let problem = match pack.object {
-            _ if pack.state != State::Live && !needed.contains(&pack_index) => return None,
+            _ if pack.state != State::Live && !needed_packs.contains(&pack_index) => return None,
             None => "is missing".to_owned(),
             Some(object) if !pack.has_expected_size() => {
                 format!("has {} bytes instead of {}", object.size, pack_size(&pack.blobs))
             }
             Some(_) if pack.is_faulty => "is damaged".to_owned(),
-            Some(_) if pack.is_archived() && needed.contains(&pack_index) => {
+            Some(_) if pack.is_archived() && needed_packs.contains(&pack_index) => {
                 "is in archive storage, where a restore cannot read it".to_owned()
             }
             Some(_) if pack.state == State::Unindexed => "is in no index file".to_owned(),

@@ -26,9 +26,9 @@ impl Chunker {
         let Some(window) = data.get(CHUNK_BYTES_MIN - WINDOW_BYTES..CHUNK_BYTES_MIN) else { return data.len() };
         let mut rabin = self.0.clone();
         window.iter().for_each(|byte| rabin.slide(*byte));
-        for (end, byte) in (CHUNK_BYTES_MIN..).zip(&data[CHUNK_BYTES_MIN..]) {
+        for (chunk_end, byte) in (CHUNK_BYTES_MIN..).zip(&data[CHUNK_BYTES_MIN..]) {
             if rabin.hash & BOUNDARY_MASK == 0 {
-                return end;
+                return chunk_end;
             }
             rabin.slide(*byte);
         }
@@ -38,15 +38,15 @@ impl Chunker {
 
 /// The degree is prime, so the polynomial is irreducible exactly if it divides x^(2^53) - x.
 fn is_irreducible(polynomial: u64) -> bool {
-    let square = |value: u64| {
+    let square_mod = |value: u64| {
         (0..DEGREE)
             .rev()
             .fold(0, |sum: u64, bit| Polynom::modulo(&(sum << 1), &polynomial) ^ (((value >> bit) & 1) * value))
     };
-    (0..DEGREE).fold(0b10, |value, _| square(value)) == 0b10
+    (0..DEGREE).fold(0b10, |value, _| square_mod(value)) == 0b10
 }
 
-/// The polynomial of a new repository. One candidate in 27 is suitable.
+/// Picks a random irreducible polynomial for a new repository's chunker. One candidate in 27 is suitable.
 pub(super) fn random_polynomial() -> Result<u64> {
     loop {
         let candidate = (u64::from_le_bytes(random_bytes()?) >> (63 - DEGREE)) | (1 << DEGREE) | 1;

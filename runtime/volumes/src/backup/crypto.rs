@@ -27,8 +27,10 @@ pub(super) struct Cipher(Key);
 
 impl Cipher {
     /// Takes the encryption key and the two parts of the MAC key. `None` if a length is wrong.
-    pub(super) fn new(encrypt: &[u8], k: &[u8], r: &[u8]) -> Option<Self> {
-        Key::from_exact_iter([encrypt, k, r].concat()).filter(|_| k.len() == 16 && r.len() == 16).map(Self)
+    pub(super) fn new(encryption_key: &[u8], mac_k: &[u8], mac_r: &[u8]) -> Option<Self> {
+        Key::from_exact_iter([encryption_key, mac_k, mac_r].concat())
+            .filter(|_| mac_k.len() == 16 && mac_r.len() == 16)
+            .map(Self)
     }
 
     pub(super) fn for_master_key(key: &MasterKey) -> Option<Self> {
@@ -37,13 +39,13 @@ impl Cipher {
 
     pub(super) fn encrypt(&self, data: &[u8]) -> Result<Vec<u8>> {
         let nonce = random_bytes::<NONCE_BYTES>()?;
-        let encrypted = Aes256CtrPoly1305Aes::new(&self.0).encrypt(&nonce.into(), data);
-        Ok([&nonce[..], &encrypted.map_err(|_| Error::new("cannot encrypt a repository file"))?].concat())
+        let ciphertext = Aes256CtrPoly1305Aes::new(&self.0).encrypt(&nonce.into(), data);
+        Ok([&nonce[..], &ciphertext.map_err(|_| Error::new("cannot encrypt a repository file"))?].concat())
     }
 
     /// Authenticates and decrypts `data`. Returns `None` if the key is wrong or the data is damaged.
     pub(super) fn decrypt(&self, data: &[u8]) -> Option<Vec<u8>> {
-        let (nonce, encrypted) = data.split_first_chunk::<NONCE_BYTES>()?;
-        Aes256CtrPoly1305Aes::new(&self.0).decrypt(&(*nonce).into(), encrypted).ok()
+        let (nonce, ciphertext) = data.split_first_chunk::<NONCE_BYTES>()?;
+        Aes256CtrPoly1305Aes::new(&self.0).decrypt(&(*nonce).into(), ciphertext).ok()
     }
 }

@@ -40,12 +40,12 @@ impl DirectoryStore {
     }
 
     /// Opens a directory below the root. Every access goes through this function. A root that has been removed is not recreated.
-    fn open_directory(&self, path: &str, create: bool) -> io::Result<File> {
+    fn open_directory(&self, path: &str, create_if_missing: bool) -> io::Result<File> {
         let root = File::open(self.root.join("."))?;
         match resolve(root.as_fd(), path.as_bytes(), Links::Refuse, Missing::Fail) {
             Ok(fd) => open_directory(&fd.into(), OsStr::new(".")),
             // Create the directory here, because one created by `resolve` would be neither private nor synced to disk.
-            Err(ResolveError::NotFound) if create => {
+            Err(ResolveError::NotFound) if create_if_missing => {
                 let (parent, name) = self.open_parent(path.trim_end_matches('/'), true)?;
                 match mkdirat(&parent, name, Mode::RWXU) {
                     Ok(()) | Err(Errno::EXIST) => sync_directory(&parent)?,
@@ -58,17 +58,17 @@ impl DirectoryStore {
         }
     }
 
-    fn open_parent<'a>(&self, path: &'a str, create: bool) -> io::Result<(File, &'a str)> {
+    fn open_parent<'a>(&self, path: &'a str, create_if_missing: bool) -> io::Result<(File, &'a str)> {
         let (parent, name) = path.rsplit_once('/').unwrap_or(("", path));
-        Ok((self.open_directory(parent, create)?, name))
+        Ok((self.open_directory(parent, create_if_missing)?, name))
     }
 
     fn with_temporary_file<T>(&self, operation: impl FnOnce(NamedTempFile) -> io::Result<T>) -> Result<T> {
-        let run = || {
+        let run_operation = || {
             let directory = self.open_directory(TEMPORARY_DIRECTORY, true)?;
             operation(tempfile::Builder::new().prefix(TEMPORARY_PREFIX).tempfile_in(descriptor_path(&directory))?)
         };
-        run().context("write to the backup repository", &self.root)
+        run_operation().context("write to the backup repository", &self.root)
     }
 
     /// The paths and statuses of the entries. A missing directory counts as empty: copies of a bucket have no empty directories.
@@ -118,14 +118,14 @@ impl Store for DirectoryStore {
     }
 
     fn read(&self, name: &str, range: Option<Range<u64>>) -> Result<Option<Bytes>> {
-        let read = || {
+        let read_range = || {
             let (directory, name) = self.open_parent(name, false)?;
             let (inode, range) = (open_entry(&directory, name)?, range.unwrap_or(0..OBJECT_BYTES_MAX));
             let mut data = vec![0; range.end.min(inode.status.len()).saturating_sub(range.start) as usize];
             let length = read_up_to(&inode.open_for_reading()?, range.start, &mut data)?;
             Ok(Bytes::from(data).slice(..length))
         };
-        if_found(read()).context("read", &self.root.join(name))
+        if_found(read_range()).context("read", &self.root.join(name))
     }
 
     fn write(&self, name: &str, data: &Bytes) -> Result<()> {
@@ -142,12 +142,12 @@ impl Store for DirectoryStore {
     }
 
     fn remove(&self, name: &str) -> Result<()> {
-        let remove = || {
+        let remove_object = || {
             let (directory, name) = self.open_parent(name, false)?;
             unlinkat(&directory, name, AtFlags::empty())?;
             sync_directory(&directory)
         };
-        if_found(remove()).map(drop).context("remove", &self.root.join(name))
+        if_found(remove_object()).map(drop).context("remove", &self.root.join(name))
     }
 
     fn now(&self) -> Result<Timestamp> {

@@ -1,6 +1,7 @@
 //! The packs of a repository: what the index files say about them, compared with what the store has.
 //!
-//! Marked and retired packs are listed under rustic's key `packs_to_delete`, which restic ignores.
+//! Pack files that are marked for deletion, or were retired as damaged, are listed under rustic's index key `packs_to_delete`, which restic
+//! ignores.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -141,16 +142,20 @@ impl<'a> Index<'a> {
         for pack in &mut self.packs {
             pack.object = listed_packs.remove(&pack.id);
         }
-        // The listings of some stores lag behind.
-        let unlisted = map_in_parallel(&self.packs, |pack| {
+        // Some object stores list new objects late, so probe each unlisted pack file directly.
+        let unlisted_objects = map_in_parallel(&self.packs, |pack| {
             if pack.object.is_some() {
                 return Ok(None);
             }
             let size = pack_size(&pack.blobs);
-            let tail = self.backend.store.read(&pack.name(), Some(size - 1..size + 1))?;
-            Ok(tail.filter(|tail| tail.len() == 1).map(|_| Object { id: pack.id, size, ..Object::default() }))
+            let last_byte = self.backend.store.read(&pack.name(), Some(size - 1..size + 1))?;
+            Ok(last_byte.filter(|last_byte| last_byte.len() == 1).map(|_| Object {
+                id: pack.id,
+                size,
+                ..Object::default()
+            }))
         })?;
-        self.packs.iter_mut().zip(unlisted).for_each(|(pack, object)| pack.object = pack.object.or(object));
+        self.packs.iter_mut().zip(unlisted_objects).for_each(|(pack, object)| pack.object = pack.object.or(object));
         self.packs.extend(listed_packs.into_iter().map(|(id, object)| Pack {
             id,
             object: Some(object),
@@ -194,33 +199,33 @@ impl<'a> Index<'a> {
         let changed_packs =
             packs().filter(|(pack_index, pack)| changes.contains_key(pack_index) || pack.files.len() > 1);
         let replaced_files: BTreeSet<Id> = changed_packs.flat_map(|(_, pack)| pack.files.iter().copied()).collect();
-        let (mut live, mut marked, now) = (Vec::new(), Vec::new(), self.backend.store.now()?);
+        let (mut live_entries, mut marked_entries, now) = (Vec::new(), Vec::new(), self.backend.store.now()?);
         for (pack_index, pack) in packs() {
             let current_state = pack.files.iter().any(|file| replaced_files.contains(file)).then_some(pack.state);
             match changes.get(&pack_index).copied().or(current_state) {
-                Some(State::Live) => live.push(IndexEntry::new(pack.id, pack.blobs.clone(), now)),
-                Some(State::Marked) => marked.push(IndexEntry::new(pack.id, pack.blobs.clone(), now)),
+                Some(State::Live) => live_entries.push(IndexEntry::new(pack.id, pack.blobs.clone(), now)),
+                Some(State::Marked) => marked_entries.push(IndexEntry::new(pack.id, pack.blobs.clone(), now)),
                 // List a retired pack without its blobs, so that release 0.2.0 does not reuse it.
                 Some(State::Retired) => {
-                    marked.push(IndexEntry { retired: true, ..IndexEntry::new(pack.id, Vec::new(), now) });
+                    marked_entries.push(IndexEntry { retired: true, ..IndexEntry::new(pack.id, Vec::new(), now) });
                 }
                 Some(State::Unindexed) | None => {}
             }
         }
-        self.write_files(live, |packs| IndexFile { packs, ..IndexFile::default() })?;
+        self.write_files(live_entries, |packs| IndexFile { packs, ..IndexFile::default() })?;
         // Packs marked for deletion go in separate index files, because the age of a mark is the age of its file.
-        self.write_files(marked, |packs_to_delete| IndexFile { packs_to_delete, ..IndexFile::default() })?;
+        self.write_files(marked_entries, |packs_to_delete| IndexFile { packs_to_delete, ..IndexFile::default() })?;
         map_in_parallel(&Vec::from_iter(replaced_files), |id| self.backend.remove(FileType::Index, id)).map(drop)
     }
 
     fn write_files(&self, mut entries: Vec<IndexEntry>, to_file: fn(Vec<IndexEntry>) -> IndexFile) -> Result<()> {
         while !entries.is_empty() {
             let mut blob_count = 0;
-            let start = entries.iter().rposition(|entry| {
+            let split_index = entries.iter().rposition(|entry| {
                 blob_count += entry.blobs.len();
                 blob_count >= INDEX_FILE_BLOBS
             });
-            self.backend.write_json(FileType::Index, &to_file(entries.split_off(start.unwrap_or(0))))?;
+            self.backend.write_json(FileType::Index, &to_file(entries.split_off(split_index.unwrap_or(0))))?;
         }
         Ok(())
     }

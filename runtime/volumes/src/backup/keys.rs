@@ -27,12 +27,12 @@ pub(super) struct Key {
     pub(super) cipher: Cipher,
 }
 
-pub(super) fn unlock(store: &Arc<dyn Store>, password: &[u8], create: bool) -> Result<(Key, ConfigFile)> {
+pub(super) fn unlock(store: &Arc<dyn Store>, password: &[u8], create_if_missing: bool) -> Result<(Key, ConfigFile)> {
     let (mut config, mut created_key) = (store.read(CONFIG, None)?, None);
-    if config.is_none() && create {
+    if config.is_none() && create_if_missing {
         store.create()?;
-        let is_unused = store.list(FileType::Snapshot)?.is_empty() && store.list(FileType::Index)?.is_empty();
-        created_key = is_unused.then(|| initialize(store, password)).transpose()?;
+        let is_empty_repository = store.list(FileType::Snapshot)?.is_empty() && store.list(FileType::Index)?.is_empty();
+        created_key = is_empty_repository.then(|| initialize(store, password)).transpose()?;
         config = Some(store.read(CONFIG, None)?.ok_or_else(|| store.cannot_unlock("its config file is missing"))?);
     }
     let config = config.ok_or_else(|| {
@@ -49,12 +49,12 @@ pub(super) fn unlock(store: &Arc<dyn Store>, password: &[u8], create: bool) -> R
         Some(key) => key,
         None => find_key(store.as_ref(), password, decrypts_config)??,
     };
-    let parsed = key.cipher.decrypt(&config).and_then(|json| serde_json::from_slice(&json).ok());
-    Ok((key, parsed.ok_or_else(|| store.cannot_unlock("its config file is invalid"))?))
+    let parsed_config = key.cipher.decrypt(&config).and_then(|json| serde_json::from_slice(&json).ok());
+    Ok((key, parsed_config.ok_or_else(|| store.cannot_unlock("its config file is invalid"))?))
 }
 
 fn initialize(store: &Arc<dyn Store>, password: &[u8]) -> Result<Key> {
-    // An interrupted or concurrent creation may have left a key.
+    // An interrupted or concurrent creation of the repository may have left a key file.
     let key = find_key(store.as_ref(), password, |_| true)?.or_else(|_| write_new_key(store.as_ref(), password))?;
     let config = ConfigFile::new(2, Id::new(random_bytes()?).into(), random_polynomial()?);
     store.write(CONFIG, &key.cipher.encrypt(&to_json(&config)?)?.into())?;
@@ -64,23 +64,24 @@ fn initialize(store: &Arc<dyn Store>, password: &[u8]) -> Result<Key> {
 /// Finds a key that the password opens. The outer error is a store failure; the inner error explains why no key matches.
 fn find_key(store: &dyn Store, password: &[u8], is_match: impl Fn(&Key) -> bool) -> Result<Result<Key>> {
     let key_ids = store.list_ids(FileType::Key)?;
-    let mut damage = key_ids.is_empty().then(|| "it has no key file".to_owned());
+    let mut damage_reason = key_ids.is_empty().then(|| "it has no key file".to_owned());
     for id in key_ids {
         let name = object_name(FileType::Key, &id);
         let Some(json) = store.read(&name, None)? else { continue };
         let file = serde_json::from_slice::<KeyFile>(&json).ok().filter(|_| sha256(&json) == id);
-        let Some(decrypted) = file.and_then(|file| Some(derive_cipher(&file, password)?.decrypt(&file.data))) else {
-            damage = Some(format!("{name} is invalid"));
+        let Some(decrypted_key) = file.and_then(|file| Some(derive_cipher(&file, password)?.decrypt(&file.data)))
+        else {
+            damage_reason = Some(format!("{name} is invalid"));
             continue;
         };
-        let Some(json) = decrypted else { continue };
-        let master = serde_json::from_slice(&json).ok();
-        match master.and_then(|master| Some(Key { name, cipher: Cipher::for_master_key(&master)? })) {
+        let Some(json) = decrypted_key else { continue };
+        let master_key = serde_json::from_slice(&json).ok();
+        match master_key.and_then(|master_key| Some(Key { name, cipher: Cipher::for_master_key(&master_key)? })) {
             Some(key) if is_match(&key) => return Ok(Ok(key)),
-            _ => damage = Some("its config file cannot be decrypted".to_owned()),
+            _ => damage_reason = Some("its config file cannot be decrypted".to_owned()),
         }
     }
-    Ok(Err(match damage {
+    Ok(Err(match damage_reason {
         Some(reason) => store.cannot_unlock(&reason),
         None => Error::new(format!(
             "wrong password for the backup repository {}: use the password that it was created with",
@@ -98,19 +99,29 @@ fn derive_cipher(file: &KeyFile, password: &[u8]) -> Option<Cipher> {
     {
         return None;
     }
-    let (encrypt, k, r) = file.kdf_key(&password).ok()?.to_keys();
-    Cipher::new(&encrypt, &k, &r)
+    let (encryption_key, k, r) = file.kdf_key(&password).ok()?.to_keys();
+    Cipher::new(&encryption_key, &k, &r)
 }
 
 #[expect(clippy::disallowed_methods, reason = "restic's key files record their creation time")]
 fn write_new_key(store: &dyn Store, password: &[u8]) -> Result<Key> {
-    let (master, (n, r, p), salt) = (MasterKey::new(), SCRYPT_PARAMETERS, random_bytes::<64>()?.to_vec());
-    let created = Some(jiff::Timestamp::now().to_zoned(jiff::tz::TimeZone::UTC));
-    let mut file =
-        KeyFile { hostname: None, username: None, created, kdf: "scrypt".into(), n, r, p, data: Vec::new(), salt };
-    let ciphers = derive_cipher(&file, password).zip(Cipher::for_master_key(&master));
-    let (derived, cipher) = ciphers.ok_or_else(|| Error::new("cannot derive a key from the backup password"))?;
-    file.data = derived.encrypt(&to_json(&master)?)?;
+    let (master_key, (n, r, p), salt) = (MasterKey::new(), SCRYPT_PARAMETERS, random_bytes::<64>()?.to_vec());
+    let created_at = Some(jiff::Timestamp::now().to_zoned(jiff::tz::TimeZone::UTC));
+    let mut file = KeyFile {
+        hostname: None,
+        username: None,
+        created: created_at,
+        kdf: "scrypt".into(),
+        n,
+        r,
+        p,
+        data: Vec::new(),
+        salt,
+    };
+    let ciphers = derive_cipher(&file, password).zip(Cipher::for_master_key(&master_key));
+    let (password_cipher, cipher) =
+        ciphers.ok_or_else(|| Error::new("cannot derive a key from the backup password"))?;
+    file.data = password_cipher.encrypt(&to_json(&master_key)?)?;
     let json = to_json(&file)?;
     let name = object_name(FileType::Key, &sha256(&json));
     store.write(&name, &json)?;

@@ -25,7 +25,9 @@ const GO_CHARACTER_DEVICE: u32 = GO_DEVICE | 1 << 21;
 const MODE_BITS: [(u32, u32); 3] = [(0o4000, 1 << 23), (0o2000, 1 << 22), (0o1000, 1 << 20)];
 
 fn translate_mode(mode: u32, bits: [(u32, u32); 3]) -> u32 {
-    bits.iter().filter(|(from, _)| mode & from != 0).fold(mode & 0o777, |mode, (_, to)| mode | to)
+    bits.iter()
+        .filter(|(source_bit, _)| mode & source_bit != 0)
+        .fold(mode & 0o777, |mode, (_, target_bit)| mode | target_bit)
 }
 
 pub(super) fn timestamp(nanoseconds: i128) -> io::Result<Timestamp> {
@@ -36,14 +38,14 @@ pub(super) fn timestamp(nanoseconds: i128) -> io::Result<Timestamp> {
     time.ok_or_else(|| invalid_data("restic cannot store a time outside the years 1 to 9999; correct it with `touch`"))
 }
 
-/// A directory above the one that is backed up.
+/// A restic tree node for an ancestor of the directory that is backed up.
 pub(super) fn ancestor_node(name: &OsStr) -> Node {
     Node::new_node(name, NodeType::Dir, Metadata { mode: Some(0o755), ..Metadata::default() })
 }
 
 /// A node without content, ctime or inode number.
 pub(super) fn to_node(name: &OsStr, inode: &Inode) -> io::Result<Node> {
-    let (kind, type_bits) = match inode.special()? {
+    let (node_type, type_bits) = match inode.special()? {
         None if inode.status.is_dir() => (NodeType::Dir, GO_DIRECTORY),
         None => (NodeType::File, 0),
         Some(Special::Symlink(target)) => (NodeType::from_link(Path::new(OsStr::from_bytes(&target))), GO_SYMLINK),
@@ -71,11 +73,11 @@ pub(super) fn to_node(name: &OsStr, inode: &Inode) -> io::Result<Node> {
                 name.escape_ascii()
             ))
         })?;
-        // rustic does not export the type, so it can only be deserialized.
+        // rustic does not export its extended attribute type, so a value can only be built by deserializing it.
         metadata.extended_attributes.push(serde_json::from_value(serde_json::json!({"name": name, "value": null}))?);
         metadata.extended_attributes[index].value = Some(value.into_vec());
     }
-    Ok(Node::new_node(name, kind, metadata))
+    Ok(Node::new_node(name, node_type, metadata))
 }
 
 pub(super) fn to_attributes(metadata: &Metadata) -> Attributes {

@@ -45,36 +45,40 @@ pub(super) fn sort_as_saved(files: &mut [SnapshotFile]) {
     for index in 0..files.len() {
         let key = key(&files[index]);
         if referenced_keys.contains(&key)
-            && let Some(first) = files[..index].iter().position(|file| predecessors[&file.id].contains(&key))
+            && let Some(insert_index) = files[..index].iter().position(|file| predecessors[&file.id].contains(&key))
         {
-            files[first..=index].rotate_right(1);
+            files[insert_index..=index].rotate_right(1);
         }
     }
 }
 
-/// The snapshots that `keep` does not select.
+/// The snapshots that `retention` does not keep.
 ///
 /// If the dates of two snapshots contradict their order, either clock may have been wrong. The policy is therefore applied twice: once
 /// without the snapshots that may be dated too late, and once without those that may be dated too early. A snapshot expires only if at
 /// least one pass evaluated it and neither kept it.
-pub(super) fn expired(files: &[SnapshotFile], keep: &Retention) -> RusticResult<BTreeSet<SnapshotId>> {
+pub(super) fn expired(files: &[SnapshotFile], retention: &Retention) -> RusticResult<BTreeSet<SnapshotId>> {
     let count = |count: u32| i32::try_from(count).unwrap_or(i32::MAX);
     let options = KeepOptions::default()
-        .keep_last(count(keep.last))
-        .keep_hourly(count(keep.hourly))
-        .keep_daily(count(keep.daily))
-        .keep_weekly(count(keep.weekly))
-        .keep_monthly(count(keep.monthly))
-        .keep_yearly(count(keep.yearly));
+        .keep_last(count(retention.last))
+        .keep_hourly(count(retention.hourly))
+        .keep_daily(count(retention.daily))
+        .keep_weekly(count(retention.weekly))
+        .keep_monthly(count(retention.monthly))
+        .keep_yearly(count(retention.yearly));
     let referenced_keys: BTreeSet<Key> = files.iter().flat_map(later_dated_predecessors).collect();
     let not_ahead = files.iter().filter(|file| !referenced_keys.contains(&key(file)));
-    // A date stays in doubt when the snapshot that contradicted it has expired.
-    let not_behind = files.iter().filter(|file| later_dated_predecessors(file).next().is_none());
-    let mut decisions = options.apply(not_ahead.cloned().collect(), &Zoned::now())?;
-    decisions.extend(options.apply(not_behind.cloned().collect(), &Zoned::now())?);
-    let retained: BTreeSet<_> =
-        decisions.iter().filter(|decision| decision.keep).map(|decision| decision.snapshot.id).collect();
-    Ok(decisions.iter().map(|decision| decision.snapshot.id).filter(|id| !retained.contains(id)).collect())
+    // A snapshot's date remains untrusted even after the snapshot that contradicted it has expired.
+    let consistently_dated = files.iter().filter(|file| later_dated_predecessors(file).next().is_none());
+    let mut retention_decisions = options.apply(not_ahead.cloned().collect(), &Zoned::now())?;
+    retention_decisions.extend(options.apply(consistently_dated.cloned().collect(), &Zoned::now())?);
+    let retained_ids: BTreeSet<_> =
+        retention_decisions.iter().filter(|decision| decision.keep).map(|decision| decision.snapshot.id).collect();
+    Ok(retention_decisions
+        .iter()
+        .map(|decision| decision.snapshot.id)
+        .filter(|id| !retained_ids.contains(id))
+        .collect())
 }
 
 #[cfg(test)]
@@ -103,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn repository_retention_keeps_good_snapshots_despite_wrong_dates() {
+    fn backup_retention_keeps_correctly_dated_snapshots_when_others_have_wrong_dates() {
         assert_eq!(back_up_on(&[90, 91, 50, 51, 52], 2), [90, 91, 51, 52]);
         assert_eq!(back_up_on(&[50, 51, 1, 2, 3, 55], 2), [51, 3, 55]);
         assert_eq!(back_up_on(&[90, 50, 51, 1], 2), [90, 50, 51, 1]);

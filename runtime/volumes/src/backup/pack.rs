@@ -49,21 +49,21 @@ impl Blob {
         self.uncompressed_length.map_or(self.length.saturating_sub(OVERHEAD_BYTES), NonZeroU32::get).into()
     }
 
-    /// Returns the blob's bytes within `part`, a slice of its pack that begins at offset `start`. The result is empty if `part` is too
+    /// Returns the blob's bytes within `pack_slice`, a slice of its pack that begins at offset `slice_offset`. The result is empty if `pack_slice` is too
     /// short.
-    pub(super) fn stored_in<'a>(&self, part: &'a [u8], start: u64) -> &'a [u8] {
+    pub(super) fn stored_in<'a>(&self, pack_slice: &'a [u8], slice_offset: u64) -> &'a [u8] {
         let range = self.range_in_pack();
-        part.get((range.start - start) as usize..(range.end - start) as usize).unwrap_or_default()
+        pack_slice.get((range.start - slice_offset) as usize..(range.end - slice_offset) as usize).unwrap_or_default()
     }
 
     /// Returns the blob's content, if the content matches the blob's ID.
     pub(super) fn decode(
         &self,
-        stored: &[u8],
+        ciphertext: &[u8],
         cipher: &Cipher,
         decompressor: &mut Decompressor<'_>,
     ) -> Option<Vec<u8>> {
-        let mut content = cipher.decrypt(stored)?;
+        let mut content = cipher.decrypt(ciphertext)?;
         if let Some(length) = self.uncompressed_length {
             content = decompressor.decompress(&content, length.get() as usize).ok()?;
         }
@@ -81,8 +81,8 @@ pub(super) fn pack_size(blobs: &[Blob]) -> u64 {
 pub(super) fn append_header(pack: &mut Vec<u8>, blobs: &[Blob], cipher: &Cipher) -> Result<()> {
     let mut header = Vec::new();
     for blob in blobs {
-        let kind = if blob.kind == BlobType::Tree { TREE } else { 0 };
-        header.push(kind | blob.uncompressed_length.map_or(0, |_| COMPRESSED));
+        let type_bits = if blob.kind == BlobType::Tree { TREE } else { 0 };
+        header.push(type_bits | blob.uncompressed_length.map_or(0, |_| COMPRESSED));
         header.extend(blob.length.to_le_bytes());
         header.extend(blob.uncompressed_length.iter().flat_map(|length| length.get().to_le_bytes()));
         // `Id` does not expose its bytes.
@@ -115,14 +115,21 @@ fn parse_header(mut header: &[u8]) -> Option<Vec<Blob>> {
     }
     let (mut blobs, mut offset) = (Vec::new(), 0);
     while let Some([flags]) = take(&mut header) {
-        let kind = if flags & TREE == 0 { BlobType::Data } else { BlobType::Tree };
+        let blob_type = if flags & TREE == 0 { BlobType::Data } else { BlobType::Tree };
         let length = u32::from_le_bytes(take(&mut header)?);
         let uncompressed_length = match flags & !TREE {
             0 => None,
             COMPRESSED => NonZeroU32::new(u32::from_le_bytes(take(&mut header)?)),
             _ => return None,
         };
-        blobs.push(Blob { id: Id::new(take(&mut header)?), kind, offset, length, uncompressed_length, is_lost: false });
+        blobs.push(Blob {
+            id: Id::new(take(&mut header)?),
+            kind: blob_type,
+            offset,
+            length,
+            uncompressed_length,
+            is_lost: false,
+        });
         offset = offset.checked_add(length)?;
     }
     Some(blobs)

@@ -51,19 +51,19 @@ impl<'a> Packer<'a> {
         let data = self.backend.store.read(&pack.name(), None)?.ok_or_else(|| self.backend.changed())?;
         let mut decompressor = Decompressor::default();
         blobs.iter().try_for_each(|blob| {
-            let encrypted = blob.stored_in(&data, 0);
-            match blob.decode(encrypted, &self.backend.cipher, &mut decompressor) {
-                Some(_) => self.add(*blob, encrypted),
+            let ciphertext = blob.stored_in(&data, 0);
+            match blob.decode(ciphertext, &self.backend.cipher, &mut decompressor) {
+                Some(_) => self.add(*blob, ciphertext),
                 None => Err(self.backend.unreliable(&pack.name())),
             }
         })
     }
 
-    fn add(&self, blob: Blob, encrypted: &[u8]) -> Result<()> {
+    fn add(&self, blob: Blob, ciphertext: &[u8]) -> Result<()> {
         let mut pack = lock(&self.open[usize::from(blob.kind == BlobType::Tree)]);
         let offset = pack.data.len() as u32;
         pack.blobs.push(Blob { offset, ..blob });
-        pack.data.extend_from_slice(encrypted);
+        pack.data.extend_from_slice(ciphertext);
         let full_pack = (pack.data.len() >= PACK_BYTES || pack.blobs.len() >= PACK_BLOBS).then(|| take(&mut *pack));
         drop(pack);
         full_pack.map_or(Ok(()), |pack| self.upload(pack))
@@ -93,30 +93,30 @@ impl<'a> Packer<'a> {
         self.write_index()
     }
 
-    fn encode_batches(&self, batches: &Mutex<Receiver<Batch>>, failure: &OnceLock<Error>) -> Result<()> {
+    fn encode_batches(&self, batches: &Mutex<Receiver<Batch>>, first_error: &OnceLock<Error>) -> Result<()> {
         let compress_error = |error| Error::io("compress a blob", &error);
         let mut compressor = self.backend.compression().map(Compressor::new).transpose().map_err(compress_error)?;
         let (cipher, mut decompressor) = (&self.backend.cipher, Decompressor::default());
-        let next_batch = || lock(batches).recv().ok().filter(|_| failure.get().is_none());
+        let next_batch = || lock(batches).recv().ok().filter(|_| first_error.get().is_none());
         for ((id, kind), mut content) in std::iter::from_fn(next_batch).flatten() {
             let mut uncompressed_length = None;
             if let Some(compressor) = &mut compressor {
                 uncompressed_length = NonZeroU32::new(content.len() as u32);
                 content = compressor.compress(&content).map_err(compress_error)?;
             }
-            let encrypted = cipher.encrypt(&take(&mut content))?;
+            let ciphertext = cipher.encrypt(&take(&mut content))?;
             let blob =
-                Blob { id, kind, offset: 0, length: encrypted.len() as u32, uncompressed_length, is_lost: false };
-            if blob.decode(&encrypted, cipher, &mut decompressor).is_none() {
+                Blob { id, kind, offset: 0, length: ciphertext.len() as u32, uncompressed_length, is_lost: false };
+            if blob.decode(&ciphertext, cipher, &mut decompressor).is_none() {
                 return Err(Error::new("data was corrupted while it was encrypted: test this host's memory"));
             }
-            self.add(blob, &encrypted)?;
+            self.add(blob, &ciphertext)?;
         }
         Ok(())
     }
 }
 
-/// Takes new blobs to the workers.
+/// Queues new blobs for the worker threads that compress and encrypt them.
 pub(super) struct BlobQueue {
     sender: SyncSender<Batch>,
     batch: Batch,
@@ -138,14 +138,15 @@ impl BlobQueue {
 
 /// Stores and indexes the blobs that `produce` queues.
 pub(super) fn store_blobs<T>(backend: &Backend, produce: impl FnOnce(&mut BlobQueue) -> Result<T>) -> Result<T> {
-    let (packer, failure) = (&Packer::new(backend), &OnceLock::new());
+    let (packer, first_error) = (&Packer::new(backend), &OnceLock::new());
     let worker_count = std::thread::available_parallelism().map_or(1, NonZero::get).clamp(2, 4);
-    let produced = std::thread::scope(|scope| {
-        let (sender, batches) = sync_channel(worker_count);
-        let batches = Arc::new(Mutex::new(batches));
+    let producer_result = std::thread::scope(|scope| {
+        let (sender, batch_rx) = sync_channel(worker_count);
+        let batch_rx = Arc::new(Mutex::new(batch_rx));
         // The channel closes when the last worker ends, which unblocks the producer.
-        for batches in vec![batches; worker_count] {
-            let run_worker = move || packer.encode_batches(&batches, failure).map_err(|error| failure.set(error));
+        for batch_rx in vec![batch_rx; worker_count] {
+            let run_worker =
+                move || packer.encode_batches(&batch_rx, first_error).map_err(|error| first_error.set(error));
             let thread = std::thread::Builder::new().spawn_scoped(scope, run_worker);
             thread.map_err(|error| Error::io("start a thread", &error))?;
         }
@@ -153,7 +154,8 @@ pub(super) fn store_blobs<T>(backend: &Backend, produce: impl FnOnce(&mut BlobQu
         let value = produce(&mut queue)?;
         queue.flush().map(|()| value)
     });
-    let result = failure.get().cloned().map_or(produced, Err).and_then(|value| packer.finish().map(|()| value));
+    let result =
+        first_error.get().cloned().map_or(producer_result, Err).and_then(|value| packer.finish().map(|()| value));
     // Without an index file, every retry would add another copy of the packs that were uploaded.
     result.inspect_err(|_| drop(packer.write_index()))
 }

@@ -58,21 +58,24 @@ pub(super) fn prune(backend: &Backend) -> Result<()> {
 fn attempt(inspector: &mut Inspector<'_>, may_postpone: bool) -> Result<bool> {
     let backend = inspector.backend;
     let (now, earlier_files) = (backend.store.now()?, backend.store.list_ids(FileType::Index)?);
-    let mut survey = inspector.survey(backend.read_snapshots(|_| true)?, |_| false)?;
-    let are_marks_earlier = earlier_files.iter().all(|id| survey.blobs.index.files.contains_key(id));
-    if !are_marks_earlier || repair_index(&survey, inspector.progress)? {
+    let mut repository_scan = inspector.survey(backend.read_snapshots(|_| true)?, |_| false)?;
+    let are_marks_earlier = earlier_files.iter().all(|id| repository_scan.blobs.index.files.contains_key(id));
+    if !are_marks_earlier || repair_index(&repository_scan, inspector.progress)? {
         return Err(backend.changed());
     }
-    let plan = Plan::new(&survey, now, may_postpone);
+    let prune_plan = Plan::new(&repository_scan, now, may_postpone);
     // The next attempt repairs any damage that this inspection finds.
-    if !inspector.inspect(&mut survey.blobs.index, &Vec::from_iter(plan.relied_on))? {
+    if !inspector.inspect(&mut repository_scan.blobs.index, &Vec::from_iter(prune_plan.relied_on))? {
         return Err(backend.changed());
     }
-    let (index, packer) = (&survey.blobs.index, Packer::new(backend));
-    map_in_parallel(&plan.repacked, |number| packer.copy_from(&index.packs[*number], &used_blobs(&survey, *number)))?;
+    let (index, packer) = (&repository_scan.blobs.index, Packer::new(backend));
+    map_in_parallel(&prune_plan.repacked, |number| {
+        packer.copy_from(&index.packs[*number], &used_blobs(&repository_scan, *number))
+    })?;
     packer.finish()?;
-    index.rewrite(&plan.changes)?;
-    map_in_parallel(&plan.deleted, |id| backend.remove(FileType::Pack, id)).map(|_| plan.postpones_repacking)
+    index.rewrite(&prune_plan.changes)?;
+    map_in_parallel(&prune_plan.deleted, |id| backend.remove(FileType::Pack, id))
+        .map(|_| prune_plan.postpones_repacking)
 }
 
 #[derive(Default)]
@@ -86,35 +89,37 @@ struct Plan {
 }
 
 impl Plan {
-    fn new(survey: &Survey<'_>, now: Timestamp, may_postpone: bool) -> Self {
-        let (index, mut plan, mut used_packs) = (&survey.blobs.index, Self::default(), Vec::new());
-        let delay = if survey.damaged.is_empty() { DELAY } else { DELAY_WITH_DAMAGE };
-        plan.merge_small_index_files(index);
+    fn new(repository_scan: &Survey<'_>, now: Timestamp, may_postpone: bool) -> Self {
+        let (index, mut prune_plan, mut used_packs) = (&repository_scan.blobs.index, Self::default(), Vec::new());
+        let deletion_delay = if repository_scan.damaged.is_empty() { DELAY } else { DELAY_WITH_DAMAGE };
+        prune_plan.merge_small_index_files(index);
         for (pack_index, pack) in index.packs.iter().enumerate() {
             // A young pack may belong to a running backup, which would have to start again.
             let is_old = age(pack.object.and_then(|object| object.modified), now).abs() >= DELAY;
             let mark_age = pack.files.iter().map(|id| age(index.files[id].modified, now)).min().unwrap_or_default();
             match pack.state {
-                State::Live | State::Unindexed if is_old => match used_blobs(survey, pack_index).as_slice() {
-                    [] => plan.mark(survey, pack_index),
+                State::Live | State::Unindexed if is_old => match used_blobs(repository_scan, pack_index).as_slice() {
+                    [] => prune_plan.mark(repository_scan, pack_index),
                     used => used_packs.push((pack_index, pack_size(used))),
                 },
-                State::Marked | State::Retired if mark_age >= delay => plan.delete(survey, pack_index),
+                State::Marked | State::Retired if mark_age >= deletion_delay => {
+                    prune_plan.delete(repository_scan, pack_index)
+                }
                 // The store's clock was set back, so the pack's deletion mark is written again.
                 State::Marked | State::Retired if mark_age <= -DELAY => {
-                    plan.changes.insert(pack_index, pack.state);
+                    prune_plan.changes.insert(pack_index, pack.state);
                 }
                 _ => {}
             }
         }
         let packs_to_repack = select_for_repacking(index, used_packs);
-        let frees_space = plan.changes.values().any(|state| *state != State::Live);
-        plan.postpones_repacking = may_postpone && frees_space && !packs_to_repack.is_empty();
-        if !plan.postpones_repacking {
-            packs_to_repack.iter().for_each(|pack_index| plan.mark(survey, *pack_index));
-            plan.repacked = packs_to_repack;
+        let frees_space = prune_plan.changes.values().any(|state| *state != State::Live);
+        prune_plan.postpones_repacking = may_postpone && frees_space && !packs_to_repack.is_empty();
+        if !prune_plan.postpones_repacking {
+            packs_to_repack.iter().for_each(|pack_index| prune_plan.mark(repository_scan, *pack_index));
+            prune_plan.repacked = packs_to_repack;
         }
-        plan
+        prune_plan
     }
 
     fn merge_small_index_files(&mut self, index: &Index<'_>) {
@@ -132,9 +137,12 @@ impl Plan {
         self.relied_on.extend(holders(survey, number).into_iter().flatten());
     }
 
-    fn delete(&mut self, survey: &Survey<'_>, pack_index: usize) {
-        let (packs, holders) = (&survey.blobs.index.packs, holders(survey, pack_index));
-        if holders.iter().all(|holder| holder.is_some_and(|holder| packs[holder].is_live_and_online())) {
+    fn delete(&mut self, repository_scan: &Survey<'_>, pack_index: usize) {
+        let (packs, holders) = (&repository_scan.blobs.index.packs, holders(repository_scan, pack_index));
+        if holders
+            .iter()
+            .all(|holding_pack| holding_pack.is_some_and(|holding_pack| packs[holding_pack].is_live_and_online()))
+        {
             self.changes.insert(pack_index, State::Unindexed);
             self.deleted.push(packs[pack_index].id);
             self.relied_on.extend(holders.into_iter().flatten());
@@ -154,10 +162,11 @@ fn holders(survey: &Survey<'_>, number: usize) -> BTreeSet<Option<usize>> {
 }
 
 /// The needed blobs whose best copy is in this pack.
-fn used_blobs(survey: &Survey<'_>, pack_index: usize) -> Vec<Blob> {
-    let is_used =
-        |blob: &Blob| survey.needed.contains(&blob.key()) && survey.blobs.holder(blob.key()) == Some(pack_index);
-    survey.blobs.index.packs[pack_index].blobs.iter().copied().filter(is_used).collect()
+fn used_blobs(repository_scan: &Survey<'_>, pack_index: usize) -> Vec<Blob> {
+    let is_used = |blob: &Blob| {
+        repository_scan.needed.contains(&blob.key()) && repository_scan.blobs.holder(blob.key()) == Some(pack_index)
+    };
+    repository_scan.blobs.index.packs[pack_index].blobs.iter().copied().filter(is_used).collect()
 }
 
 /// Selects the packs to rewrite, emptiest first. `packs` holds each candidate's index and used bytes.
@@ -167,13 +176,13 @@ fn select_for_repacking(index: &Index<'_>, mut packs: Vec<(usize, u64)>) -> Vec<
     let is_small = |&(pack_index, used_bytes): &(usize, u64)| {
         used_bytes < SMALL_PACK_BYTES && index.packs[pack_index].blobs.len() < PACK_BLOBS / 2
     };
-    let merges_small = packs.iter().filter(|pack| is_small(pack)).count() >= SMALL_OBJECTS_MAX;
-    let mut budget = REPACK_BYTES.max(packs.iter().map(|(_, used_bytes)| used_bytes).sum::<u64>() / 10);
+    let should_merge_small = packs.iter().filter(|pack| is_small(pack)).count() >= SMALL_OBJECTS_MAX;
+    let mut repack_budget = REPACK_BYTES.max(packs.iter().map(|(_, used_bytes)| used_bytes).sum::<u64>() / 10);
     packs.retain(|pack| index.packs[pack.0].is_live_and_online());
-    packs.retain(|pack| used_percent(pack) < USED_PERCENT_MIN || (merges_small && is_small(pack)));
+    packs.retain(|pack| used_percent(pack) < USED_PERCENT_MIN || (should_merge_small && is_small(pack)));
     packs.sort_by_cached_key(used_percent);
     let take_from_budget = |(pack_index, used_bytes)| {
-        budget = budget.checked_sub(used_bytes)?;
+        repack_budget = repack_budget.checked_sub(used_bytes)?;
         Some(pack_index)
     };
     packs.into_iter().filter_map(take_from_budget).collect()

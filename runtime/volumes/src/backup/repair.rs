@@ -14,20 +14,21 @@ use crate::error::Result;
 const DAMAGED_DIRECTORY: &str = "damaged";
 
 pub(super) fn repair_suspects(backend: &Backend, progress: &Progress) -> Result<()> {
-    let suspects = std::mem::take(&mut *lock(&backend.suspects));
-    if suspects.is_empty() {
+    let suspect_packs = std::mem::take(&mut *lock(&backend.suspects));
+    if suspect_packs.is_empty() {
         return Ok(());
     }
     let mut inspector = Inspector::new(backend, progress);
     restart_if_stale(|| {
-        let survey = inspector.survey(backend.read_snapshots(|_| true)?, |pack| suspects.contains(&pack.id))?;
-        repair_index(&survey, progress).map(drop)
+        let repository_scan =
+            inspector.survey(backend.read_snapshots(|_| true)?, |pack| suspect_packs.contains(&pack.id))?;
+        repair_index(&repository_scan, progress).map(drop)
     })
 }
 
 /// Repairs the index, and returns whether it changed. A missing pack that reappears is re-indexed from its header.
-pub(super) fn repair_index(survey: &Survey<'_>, progress: &Progress) -> Result<bool> {
-    let (index, changes) = (&survey.blobs.index, plan(survey));
+pub(super) fn repair_index(repository_scan: &Survey<'_>, progress: &Progress) -> Result<bool> {
+    let (index, changes) = (&repository_scan.blobs.index, plan(repository_scan));
     if changes.is_empty() && index.damaged_files.is_empty() {
         return Ok(false);
     }
@@ -42,16 +43,16 @@ pub(super) fn repair_index(survey: &Survey<'_>, progress: &Progress) -> Result<b
     set_aside(index.backend, FileType::Index, &index.damaged_files).map(|()| true)
 }
 
-fn plan(survey: &Survey<'_>) -> Changes {
-    let (needed, mut changes) = (survey.needed_packs(), Changes::new());
-    for (pack_index, pack) in survey.blobs.index.packs.iter().enumerate() {
-        let state = match (pack.state, pack.is_faulty, needed.contains(&pack_index)) {
+fn plan(repository_scan: &Survey<'_>) -> Changes {
+    let (needed_packs, mut changes) = (repository_scan.needed_packs(), Changes::new());
+    for (pack_index, pack) in repository_scan.blobs.index.packs.iter().enumerate() {
+        let new_state = match (pack.state, pack.is_faulty, needed_packs.contains(&pack_index)) {
             _ if pack.object.is_none() => State::Unindexed,
             (State::Live, true, _) | (_, true, true) => State::Retired,
             (State::Retired, false, _) | (State::Marked | State::Unindexed, false, true) => State::Live,
             _ => continue,
         };
-        changes.insert(pack_index, state);
+        changes.insert(pack_index, new_state);
     }
     changes
 }

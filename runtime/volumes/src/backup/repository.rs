@@ -88,8 +88,14 @@ impl Repository {
     ///
     /// # Errors
     /// Fails, and saves no snapshot, if any file cannot be read or stored.
-    pub fn back_up(&self, source: &Path, pass: Pass, new: &NewSnapshot, progress: &Progress) -> Result<Snapshot> {
-        self.back_up_after(None, source, pass, new, progress)
+    pub fn back_up(
+        &self,
+        source: &Path,
+        pass: Pass,
+        new_snapshot: &NewSnapshot,
+        progress: &Progress,
+    ) -> Result<Snapshot> {
+        self.back_up_after(None, source, pass, new_snapshot, progress)
     }
 
     /// As [`Self::back_up`], but compares the files with the snapshot that has the full ID `parent`, if that exists with the same name.
@@ -150,29 +156,29 @@ impl Repository {
         Err(Error::new(format!("the backup repository {url} has {count} snapshot {id:?}: see `skep backup ls`")))
     }
 
-    /// Among the snapshots that have all of `tags`, removes those that `keep` does not select, and returns their number. If all
+    /// Among the snapshots that have all of `tags`, removes those that `retention` does not select, and returns their number. If all
     /// counts are 0, it removes none. Snapshots whose dates contradict their order do not displace each other.
     ///
     /// # Errors
     /// Fails if a snapshot cannot be read or removed.
-    pub fn forget(&self, tags: &[String], keep: &Retention) -> Result<u64> {
-        self.forget_except(tags, keep, "")
+    pub fn forget(&self, tags: &[String], retention: &Retention) -> Result<u64> {
+        self.forget_except(tags, retention, "")
     }
 
-    /// Like [`Self::forget`], but never removes the snapshot with the full ID `spared`.
+    /// Like [`Self::forget`], but never removes the snapshot with the full ID `protected_id`.
     ///
     /// # Errors
     /// The same errors as [`Self::forget`].
-    pub fn forget_except(&self, tags: &[String], keep: &Retention, spared: &str) -> Result<u64> {
-        if *keep == Retention::default() {
+    pub fn forget_except(&self, tags: &[String], retention: &Retention, protected_id: &str) -> Result<u64> {
+        if *retention == Retention::default() {
             return Ok(0);
         }
         self.backend.check_deletable()?;
-        let mut tagged = self.backend.read_snapshots(|_| true)?.files;
-        tagged.retain(|file| tags.iter().all(|tag| file.tags.contains(tag)));
-        let expired = expired(&tagged, keep)
+        let mut tagged_snapshots = self.backend.read_snapshots(|_| true)?.files;
+        tagged_snapshots.retain(|file| tags.iter().all(|tag| file.tags.contains(tag)));
+        let expired_ids = expired(&tagged_snapshots, retention)
             .map_err(|error| Error::new(format!("cannot apply the retention: {}", error.display_log())))?;
-        let ids = Vec::from_iter(expired.iter().map(|id| to_hex(id)).filter(|id| id != spared));
+        let ids = Vec::from_iter(expired_ids.iter().map(|id| to_hex(id)).filter(|id| id != protected_id));
         self.remove_snapshots(&ids).map(|()| ids.len() as u64)
     }
 
@@ -211,8 +217,8 @@ impl Repository {
         }
         let (ids, mut inspector) = (parse_ids(ids)?, Inspector::new(&self.backend, progress));
         restart_if_stale(|| {
-            let survey = inspector.survey(self.backend.read_snapshots(|id| ids.contains(id))?, |_| false)?;
-            Ok(survey.damaged.iter().map(to_hex).collect())
+            let repository_scan = inspector.survey(self.backend.read_snapshots(|id| ids.contains(id))?, |_| false)?;
+            Ok(repository_scan.damaged.iter().map(to_hex).collect())
         })
     }
 

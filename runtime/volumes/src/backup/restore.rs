@@ -52,25 +52,33 @@ struct Part {
 }
 
 pub(super) fn restore(backend: &Backend, snapshot: &SnapshotFile, target: &Path, progress: &Progress) -> Result<()> {
-    let (blobs, failure) = (&Blobs::new(restart_if_stale(|| load_index(backend))?), &OnceLock::new());
+    let (blobs, first_error) = (&Blobs::new(restart_if_stale(|| load_index(backend))?), &OnceLock::new());
     let root = find_root(blobs, snapshot)?;
-    let mirror = Mirror::new(create_empty_root(target)?);
+    let target_tree = Mirror::new(create_empty_root(target)?);
     std::thread::scope(|scope| {
-        let (requests, queue) = sync_channel(WORKERS);
-        let queue = Arc::new(Mutex::new(queue));
+        let (request_tx, request_rx) = sync_channel(WORKERS);
+        let request_rx = Arc::new(Mutex::new(request_rx));
         // The queue closes when the last worker ends, which unblocks the planner.
-        for queue in vec![queue; WORKERS] {
-            let work = move || run_worker(blobs, &queue, target, progress, failure).map_err(|error| failure.set(error));
-            if let Err(error) = std::thread::Builder::new().spawn_scoped(scope, work) {
-                failure.get_or_init(|| Error::io("start a thread", &error));
+        for request_rx in vec![request_rx; WORKERS] {
+            let worker_main = move || {
+                run_worker(blobs, &request_rx, target, progress, first_error).map_err(|error| first_error.set(error))
+            };
+            if let Err(error) = std::thread::Builder::new().spawn_scoped(scope, worker_main) {
+                first_error.get_or_init(|| Error::io("start a thread", &error));
             }
         }
-        let planner = Planner { blobs, mirror, links: HardLinks::default(), batch: Vec::new(), requests };
+        let planner = Planner {
+            blobs,
+            mirror: target_tree,
+            links: HardLinks::default(),
+            batch: Vec::new(),
+            requests: request_tx,
+        };
         if let Err(error) = planner.run(root, progress) {
-            failure.get_or_init(|| error);
+            first_error.get_or_init(|| error);
         }
     });
-    failure.get().cloned().map_or_else(|| sync_file_system(target), Err)
+    first_error.get().cloned().map_or_else(|| sync_file_system(target), Err)
 }
 
 fn load_index(backend: &Backend) -> Result<Index<'_>> {
@@ -83,7 +91,7 @@ fn load_index(backend: &Backend) -> Result<Index<'_>> {
     }
 }
 
-/// The node of the directory that was backed up.
+/// Finds the restic tree node of the directory that was backed up.
 fn find_root(blobs: &Blobs<'_>, snapshot: &SnapshotFile) -> Result<Node> {
     let unsuitable_error = || {
         Error::new(format!(
@@ -142,15 +150,15 @@ impl Planner<'_> {
         {
             return self.mirror.add_structure(&path, Structure::HardLink(link_target));
         }
-        if let Some(special) = to_special(&node_type) {
-            return self.mirror.add_structure(&path, Structure::Special(special, attributes));
+        if let Some(special_file) = to_special(&node_type) {
+            return self.mirror.add_structure(&path, Structure::Special(special_file, attributes));
         }
         let content = content.ok_or_else(|| self.blobs.damaged("a file has no list of blobs"))?;
         let inode = self.mirror.add_file(&path)?;
         if content.is_empty() {
             return attributes.apply(&inode.handle).context("set the attributes of", &path);
         }
-        // The node states a larger size if the file shrank during a live backup.
+        // The restic tree node records a larger size than the content has if the file shrank during a live backup.
         let size = content
             .iter()
             .map(|id| Ok(self.blobs.find((**id, BlobType::Data))?.1.content_length()))
@@ -193,12 +201,12 @@ fn run_worker(
     let (mut cursor, mut decompressor) = (Cursor::new(open_root(target)?), Decompressor::default());
     let next_request = || queue.lock().ok()?.recv().ok().filter(|_| failure.get().is_none());
     while let Some(request_parts) = next_request() {
-        let start = request_parts[0].blob.range_in_pack().start;
-        let end = request_parts.iter().map(|part| part.blob.range_in_pack().end).fold(start, u64::max);
-        let pack_data = blobs.read_pack(request_parts[0].pack, start..end)?;
+        let start_offset = request_parts[0].blob.range_in_pack().start;
+        let end_offset = request_parts.iter().map(|part| part.blob.range_in_pack().end).fold(start_offset, u64::max);
+        let pack_data = blobs.read_pack(request_parts[0].pack, start_offset..end_offset)?;
         for blob_parts in request_parts.chunk_by(|left, right| left.blob.id == right.blob.id) {
             let (blob, cipher) = (&blob_parts[0].blob, &blobs.index.backend.cipher);
-            let content = match blob.decode(blob.stored_in(&pack_data, start), cipher, &mut decompressor) {
+            let content = match blob.decode(blob.stored_in(&pack_data, start_offset), cipher, &mut decompressor) {
                 Some(content) => content,
                 None => blobs.read(blob.key())?.ok_or_else(|| blobs.unreadable(blob.key()))?,
             };

@@ -40,7 +40,7 @@ fn recognize(host: &str) -> Option<Host<'_>> {
 
 /// The bucket, and a prefix that is empty or ends with a slash. The error does not quote the URL, which may hold a password.
 pub(super) fn parse_url(url: &str, account: &Account) -> Result<(Bucket, String)> {
-    let parse = || {
+    let parse_bucket = || {
         let rest = url
             .strip_prefix("s3:")
             .filter(|rest| !rest.contains(['?', '#', '\\']) && !rest.contains(char::is_control))?;
@@ -50,7 +50,7 @@ pub(super) fn parse_url(url: &str, account: &Account) -> Result<(Bucket, String)
         let host_name = endpoint.host_str()?.to_owned();
         let host = recognize(&host_name).unwrap_or_default();
         let mut names = path.split('/').filter(|name| !matches!(*name, "" | "."));
-        let (bucket, style) = match host.bucket {
+        let (bucket, url_style) = match host.bucket {
             Some(bucket) => {
                 endpoint.set_host(host_name.get(bucket.len() + 1..)).ok()?;
                 (bucket, UrlStyle::VirtualHost)
@@ -58,14 +58,14 @@ pub(super) fn parse_url(url: &str, account: &Account) -> Result<(Bucket, String)
             None => (names.next()?.to_owned(), host.style.unwrap_or(UrlStyle::Path)),
         };
         let region = account.region.as_deref().or(host.region).unwrap_or(DEFAULT_REGION).to_owned();
-        let bucket = Bucket::new(endpoint, account.style.unwrap_or(style), bucket, region).ok()?;
+        let bucket = Bucket::new(endpoint, account.style.unwrap_or(url_style), bucket, region).ok()?;
         path.split('/').all(|name| name != "..").then(|| (bucket, names.flat_map(|name| [name, "/"]).collect()))
     };
-    parse().ok_or_else(|| {
-        let is_virtual = matches!(account.style, Some(UrlStyle::VirtualHost));
-        let note = if is_virtual { "; with virtual-host addressing, BUCKET.HOST must be a DNS name" } else { "" };
+    parse_bucket().ok_or_else(|| {
+        let is_virtual_host = matches!(account.style, Some(UrlStyle::VirtualHost));
+        let addressing_hint = if is_virtual_host { "; with virtual-host addressing, BUCKET.HOST must be a DNS name" } else { "" };
         Error::new(format!(
-            "invalid backup repository URL: use s3:https://HOST/BUCKET[/PREFIX], without a user or a query, or an absolute directory{note}"
+            "invalid backup repository URL: use s3:https://HOST/BUCKET[/PREFIX], without a user or a query, or an absolute directory{addressing_hint}"
         ))
     })
 }

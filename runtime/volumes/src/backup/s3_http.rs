@@ -18,11 +18,11 @@ use super::crypto::random_bytes;
 use crate::error::{Error, Result};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(7);
-/// The longest time without progress.
+/// The longest time for which an S3 request may transfer nothing.
 const STALL_TIMEOUT: Duration = Duration::from_secs(15);
 /// The stall timeout for uploads. It is longer than `STALL_TIMEOUT`, because the socket's buffer hides the progress of the last megabytes.
 const UPLOAD_STALL_TIMEOUT: Duration = Duration::from_secs(30);
-/// No attempt starts later than this after the first.
+/// No retry of an S3 request starts later than this after its first attempt.
 const RETRY_PERIOD: Duration = Duration::from_secs(13);
 /// Replaces `RETRY_PERIOD` when the server throttles requests.
 const THROTTLED_RETRY_PERIOD: Duration = Duration::from_secs(120);
@@ -51,8 +51,9 @@ impl Response {
     /// document as the body.
     pub(super) fn is_success(&self) -> bool {
         let text = str::from_utf8(&self.body).unwrap_or_default().trim_start();
-        let root = text.strip_prefix("<?xml").and_then(|rest| rest.split_once("?>")).map_or(text, |(_, rest)| rest);
-        (200..300).contains(&self.status) && !root.trim_start().starts_with("<Error")
+        let root_element =
+            text.strip_prefix("<?xml").and_then(|rest| rest.split_once("?>")).map_or(text, |(_, rest)| rest);
+        (200..300).contains(&self.status) && !root_element.trim_start().starts_with("<Error")
     }
 
     /// Whether the response means that the object is missing. A 404 from a proxy or for a missing bucket does not.
@@ -119,14 +120,14 @@ impl HttpClient {
 
     /// Sends a request with retries, and returns the last response, whatever its status.
     pub(super) fn send(&self, request: &Request<'_>) -> Result<Response> {
-        let (start, mut backoff) = (Instant::now(), BACKOFF_FIRST);
+        let (start_time, mut backoff) = (Instant::now(), BACKOFF_FIRST);
         loop {
             let result = self.handle.block_on(self.attempt(request));
             // One stalled connection to a working server must not end a long backup.
             let has_responded = self.has_responded.fetch_or(result.is_ok(), Ordering::Relaxed);
             let retry_period =
                 if result.as_ref().is_ok_and(Response::is_throttled) { THROTTLED_RETRY_PERIOD } else { RETRY_PERIOD };
-            let has_time = start.elapsed() + backoff < retry_period || (has_responded && backoff == BACKOFF_FIRST);
+            let has_time = start_time.elapsed() + backoff < retry_period || (has_responded && backoff == BACKOFF_FIRST);
             if !has_time || !result.as_ref().map_or_else(Error::is_retryable, Response::is_transient) {
                 return result;
             }
@@ -201,7 +202,7 @@ impl HttpClient {
         let mut cause: &(dyn std::error::Error + 'static) = &error;
         loop {
             let io_error = cause.downcast_ref::<io::Error>();
-            // rustls reports a failed handshake in this way.
+            // rustls reports a failed TLS handshake as a connect error of kind `InvalidData`.
             if error.is_connect() && io_error.is_some_and(|error| error.kind() == io::ErrorKind::InvalidData) {
                 return Error::new(format!(
                     "TLS with the S3 server {} failed: {cause}; add its CA to the system's certificates, or use s3:http:// if it has no TLS",
@@ -219,7 +220,7 @@ impl HttpClient {
 
 impl Drop for HttpClient {
     fn drop(&mut self) {
-        // A plain drop would panic in an async caller.
+        // Dropping the tokio runtime normally would panic in an async caller.
         if let Some(runtime) = self.runtime.take() {
             runtime.shutdown_background();
         }

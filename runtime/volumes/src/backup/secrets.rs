@@ -12,18 +12,18 @@ pub(super) fn parse_password(file: &[u8]) -> Result<Vec<u8>> {
         String::from_utf16_lossy(&bytes.as_chunks().0.iter().copied().map(to_code_unit).collect::<Vec<_>>())
             .into_bytes()
     };
-    let decoded = match file {
+    let decoded_bytes = match file {
         [0xff, 0xfe, rest @ ..] => decode_utf16(rest, u16::from_le_bytes),
         [0xfe, 0xff, rest @ ..] => decode_utf16(rest, u16::from_be_bytes),
         [0xef, 0xbb, 0xbf, rest @ ..] | rest => rest.to_vec(),
     };
     // The password may be binary, so the lossy text is used only to measure the surrounding white space.
-    let text = String::from_utf8_lossy(&decoded);
+    let text = String::from_utf8_lossy(&decoded_bytes);
     if text.trim().is_empty() {
         return Err(Error::new("the backup password is empty: create one with `openssl rand -hex 32`"));
     }
-    let (leading, trailing) = (text.len() - text.trim_start().len(), text.len() - text.trim_end().len());
-    Ok(decoded[leading..decoded.len() - trailing].to_vec())
+    let (leading_space, trailing_space) = (text.len() - text.trim_start().len(), text.len() - text.trim_end().len());
+    Ok(decoded_bytes[leading_space..decoded_bytes.len() - trailing_space].to_vec())
 }
 
 /// The content of a credentials file.
@@ -50,26 +50,27 @@ pub(super) fn parse_credentials(file: &[u8]) -> Result<Account> {
             profiles.entry(profile).or_default().insert(name.to_ascii_uppercase(), value);
         }
     }
-    let values = match profiles.remove("default") {
-        Some(values) => values,
+    let profile_values = match profiles.remove("default") {
+        Some(profile_values) => profile_values,
         None if profiles.len() > 1 => return Err(invalid("there are several profiles; name one of them [default]")),
         None => profiles.into_values().next().unwrap_or_default(),
     };
-    let get = |name: &str| values.get(name).copied().filter(|value| !value.is_empty());
-    let require = |name| get(name).ok_or_else(|| invalid(&format!("{name} is missing; add a line {name}=VALUE")));
-    let (key, secret) = (require("AWS_ACCESS_KEY_ID")?, require("AWS_SECRET_ACCESS_KEY")?);
-    let credentials = match get("AWS_SESSION_TOKEN") {
+    let get_value = |name: &str| profile_values.get(name).copied().filter(|value| !value.is_empty());
+    let require_value =
+        |name| get_value(name).ok_or_else(|| invalid(&format!("{name} is missing; add a line {name}=VALUE")));
+    let (key, secret) = (require_value("AWS_ACCESS_KEY_ID")?, require_value("AWS_SECRET_ACCESS_KEY")?);
+    let credentials = match get_value("AWS_SESSION_TOKEN") {
         Some(token) => Credentials::new_with_token(key, secret, token),
         None => Credentials::new(key, secret),
     };
-    let region = ["AWS_DEFAULT_REGION", "AWS_REGION", "REGION"].into_iter().find_map(get).map(str::to_owned);
-    let style = match ["AWS_S3_ADDRESSING_STYLE", "ADDRESSING_STYLE"].into_iter().find_map(get) {
+    let region = ["AWS_DEFAULT_REGION", "AWS_REGION", "REGION"].into_iter().find_map(get_value).map(str::to_owned);
+    let url_style = match ["AWS_S3_ADDRESSING_STYLE", "ADDRESSING_STYLE"].into_iter().find_map(get_value) {
         None | Some("auto") => None,
         Some("path") => Some(UrlStyle::Path),
         Some("virtual") => Some(UrlStyle::VirtualHost),
         Some(_) => return Err(invalid("AWS_S3_ADDRESSING_STYLE must be virtual, path or auto")),
     };
-    Ok(Account { credentials: Some(credentials), region, style })
+    Ok(Account { credentials: Some(credentials), region, style: url_style })
 }
 
 fn decode_utf8(file: &[u8]) -> Result<&str> {

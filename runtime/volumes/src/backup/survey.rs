@@ -37,32 +37,32 @@ impl<'a> Inspector<'a> {
         Self { backend, progress, bytes_read: 0, intact: HashSet::new(), damaged: HashSet::new() }
     }
 
-    /// Reads the trees of `snapshots`, the packs that seem damaged, and those that `select` accepts. The index is read after the
+    /// Reads the trees of `snapshots`, the packs that seem damaged, and those that `should_read` accepts. The index is read after the
     /// snapshots, so it covers them even if backups are running.
-    pub(super) fn survey(&mut self, snapshots: Snapshots, select: impl Fn(&Pack) -> bool) -> Result<Survey<'a>> {
+    pub(super) fn survey(&mut self, snapshots: Snapshots, should_read: impl Fn(&Pack) -> bool) -> Result<Survey<'a>> {
         let mut index = Index::load(self.backend)?;
         index.read_headers()?;
         let is_selected = |pack: &Pack| {
             let seems_damaged = pack.is_faulty || self.damaged.contains(&pack.id);
-            select(pack) || (seems_damaged && pack.state != State::Retired)
+            should_read(pack) || (seems_damaged && pack.state != State::Retired)
         };
         let selected_packs =
             Vec::from_iter((0..index.packs.len()).filter(|pack_index| is_selected(&index.packs[*pack_index])));
         self.inspect(&mut index, &selected_packs)?;
-        let mut inspected = HashSet::new();
+        let mut inspected_packs = HashSet::new();
         loop {
             let blobs = Blobs::new(index);
-            let (needed, damaged) = trace_snapshots(&blobs, &snapshots, self.progress)?;
-            let suspects = Vec::from_iter(lock(&blobs.suspects).iter().copied());
-            if suspects.is_empty() {
-                return Survey { blobs, snapshots, needed, damaged }.confirmed();
+            let (needed_blobs, damaged_snapshots) = trace_snapshots(&blobs, &snapshots, self.progress)?;
+            let suspect_packs = Vec::from_iter(lock(&blobs.suspects).iter().copied());
+            if suspect_packs.is_empty() {
+                return Survey { blobs, snapshots, needed: needed_blobs, damaged: damaged_snapshots }.confirmed();
             }
             index = blobs.index;
             index.check_current()?;
-            if let Some(pack_index) = suspects.iter().find(|pack_index| !inspected.insert(**pack_index)) {
+            if let Some(pack_index) = suspect_packs.iter().find(|pack_index| !inspected_packs.insert(**pack_index)) {
                 return Err(self.backend.unreliable(&index.packs[*pack_index].name()));
             }
-            self.inspect(&mut index, &suspects)?;
+            self.inspect(&mut index, &suspect_packs)?;
         }
     }
 

@@ -55,40 +55,47 @@ fn clone_with_cache(
     progress: &Progress,
     cache_bytes: u64,
 ) -> Result<()> {
-    let (mut walk, mut state, mut stamper) = (Walk::new(source, pass)?, State::open(state)?, Stamper::new()?);
-    let mut mirror = Mirror::new(create_root(target)?);
-    // The old records stay readable through their descriptor.
+    let (mut source_walk, mut state, mut stamper) = (Walk::new(source, pass)?, State::open(state)?, Stamper::new()?);
+    let mut target_tree = Mirror::new(create_root(target)?);
+    // The previous pass's file records stay readable through their open descriptor after the list is removed.
     state.remove_list(UPDATED)?;
     let mut records = state.create_list(UPDATED)?;
-    let threads = if pass == Pass::Final { skep_common::procfs::processor_count().min(THREADS_MAX) } else { 1 };
-    let mut copier =
-        Copier { threads, cache_bytes, buffers: Buffers::default(), device_without_reflinks: None, progress };
-    while let Some((path, inode)) = walk.next_entry()? {
+    let thread_count = if pass == Pass::Final { skep_common::procfs::processor_count().min(THREADS_MAX) } else { 1 };
+    let mut copier = Copier {
+        threads: thread_count,
+        cache_bytes,
+        buffers: Buffers::default(),
+        device_without_reflinks: None,
+        progress,
+    };
+    while let Some((path, inode)) = source_walk.next_entry()? {
         progress.check_cancelled()?;
-        if let Some(structure) = walk.classify(&path, &inode)? {
-            mirror.add_structure(&path, structure)?;
+        if let Some(structure) = source_walk.classify(&path, &inode)? {
+            target_tree.add_structure(&path, structure)?;
             continue;
         }
         copier.cache_bytes = copier.cache_bytes.saturating_sub(inode.status.len());
         // The file's other names are linked after its record is written.
         let stamp_target = if inode.status.nlink() > 1 { Stamper::stamp_without_ctime } else { Stamper::stamp };
-        let copy = mirror.add_file(&path)?;
-        let record = state.find_record(&path, stamp_target(&stamper, &copy.status));
+        let target_inode = target_tree.add_file(&path)?;
+        let record = state.find_record(&path, stamp_target(&stamper, &target_inode.status));
         if let Some(record) = record.filter(|record| record.source == Some(stamper.stamp(&inode.status))) {
             records.push(&record)?;
             continue;
         }
         let source_file = inode.open_for_reading().context("open", &path)?;
-        let target_file = copy.open_for_writing().context("open the copy of", &path)?;
+        let target_file = target_inode.open_for_writing().context("open the copy of", &path)?;
         let source = match pass {
             Pass::Live => stamper.reliable_stamp(&source_file, &inode.status).context("flush", &path)?,
             // A reliable stamp needs a flush, which would lengthen the writers' pause.
             Pass::Final => None,
         };
-        let open_fingerprints =
-            |size| Fingerprints::open(state.open_fingerprints(&copy)?, stamper.stamp(&copy.status), size);
-        let fingerprints =
-            copier.copy((&inode, &source_file), (&copy, &target_file), open_fingerprints).context("copy", &path)?;
+        let open_fingerprints = |size| {
+            Fingerprints::open(state.open_fingerprints(&target_inode)?, stamper.stamp(&target_inode.status), size)
+        };
+        let fingerprints = copier
+            .copy((&inode, &source_file), (&target_inode, &target_file), open_fingerprints)
+            .context("copy", &path)?;
         Attributes::read(&inode)
             .and_then(|attributes| attributes.apply(&target_file))
             .context("copy the attributes of", &path)?;
@@ -106,7 +113,7 @@ fn clone_with_cache(
             records.push(&Record { path, source, target, has_hashes: false })?;
         }
     }
-    mirror.finish()?;
+    target_tree.finish()?;
     records.publish()
 }
 
@@ -124,23 +131,23 @@ impl Copier<'_> {
     /// Reflinks the file, or else writes the pages that differ. Returns the fingerprints to publish.
     fn copy(
         &mut self,
-        (source, source_file): (&Inode, &File),
-        (copy, target_file): (&Inode, &File),
+        (source_inode, source_file): (&Inode, &File),
+        (target_inode, target_file): (&Inode, &File),
         open_fingerprints: impl FnOnce(u64) -> io::Result<Fingerprints>,
     ) -> io::Result<Option<Fingerprints>> {
-        let size = source.status.len();
-        if copy.status.len() > size {
+        let size = source_inode.status.len();
+        if target_inode.status.len() > size {
             target_file.set_len(size)?;
         }
-        if self.reflink(source.status.dev(), source_file, target_file)? {
+        if self.reflink(source_inode.status.dev(), source_file, target_file)? {
             self.progress.add_bytes(size);
             return set_size(target_file, size).map(|()| None);
         }
-        let (old_size, is_large) = (copy.status.len().min(size), size >= LARGE_FILE_BYTES);
+        let (old_size, is_large) = (target_inode.status.len().min(size), size >= LARGE_FILE_BYTES);
         let fingerprints = (is_large && self.cache_bytes == 0 && fingerprints::are_fast())
             .then(|| open_fingerprints(size))
             .transpose()?;
-        let patch = Patch {
+        let file_patch = Patch {
             from: source_file,
             size,
             to: target_file,
@@ -148,15 +155,15 @@ impl Copier<'_> {
             fingerprints: fingerprints.as_ref(),
             progress: self.progress,
         };
-        patch.apply(if is_large { self.threads } else { 1 }, &mut self.buffers)?;
+        file_patch.apply(if is_large { self.threads } else { 1 }, &mut self.buffers)?;
         Ok(fingerprints)
     }
 
-    fn reflink(&mut self, device: u64, from: &File, to: &File) -> io::Result<bool> {
+    fn reflink(&mut self, device: u64, source_file: &File, target_file: &File) -> io::Result<bool> {
         if self.device_without_reflinks == Some(device) {
             return Ok(false);
         }
-        match fs::ioctl_ficlone(to, from) {
+        match fs::ioctl_ficlone(target_file, source_file) {
             Ok(()) => return Ok(true),
             Err(Errno::NOTSUP | Errno::NOTTY | Errno::NOSYS) => self.device_without_reflinks = Some(device),
             // btrfs returns EINVAL for a file without copy-on-write.

@@ -40,13 +40,14 @@ pub(super) fn are_fast() -> bool {
 }
 
 impl Fingerprints {
-    /// Keeps the tags of the first `size` bytes if the copy still has the stamp that they were published with.
+    /// Opens the stored block fingerprints. Those of the first `size` bytes are kept if the copy's metadata stamp is still the one with
+    /// which they were saved.
     pub(super) fn open(file: File, copy_stamp: Stamp, size: u64) -> io::Result<Self> {
         let mut header = [Field::default(); 2];
         read_up_to(&file, 0, header.as_flattened_mut())?;
         let [stamp, mut key] = header;
         if stamp != copy_stamp.to_le_bytes() {
-            // No earlier tag matches under a new key.
+            // A new random key invalidates all stored block fingerprints.
             SystemRandom::new().fill(&mut key).map_err(cipher_error)?;
         }
         file.write_all_at([Field::default(), key].as_flattened(), 0)?;
@@ -78,9 +79,9 @@ impl Fingerprints {
         Ok(std::array::from_fn(|index| new_tags[index] != old_tags[index]))
     }
 
-    /// Marks the block fingerprints as valid for the completed copy, whose version the stamp `copy` identifies.
-    pub(super) fn publish(self, copy: Stamp) -> io::Result<()> {
-        self.file.write_all_at(&copy.to_le_bytes(), 0)
+    /// Marks the block fingerprints as valid for the completed copy, whose version the stamp `copy_stamp` identifies.
+    pub(super) fn publish(self, copy_stamp: Stamp) -> io::Result<()> {
+        self.file.write_all_at(&copy_stamp.to_le_bytes(), 0)
     }
 }
 

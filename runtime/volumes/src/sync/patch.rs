@@ -31,13 +31,13 @@ pub(super) struct Patch<'a> {
 
 impl Patch<'_> {
     /// The threads take segments in turn, so that the disk is still read in order.
-    pub(super) fn apply(&self, threads: usize, buffers: &mut Buffers) -> io::Result<()> {
-        let position = &Mutex::new(0);
+    pub(super) fn apply(&self, thread_count: usize, buffers: &mut Buffers) -> io::Result<()> {
+        let next_offset = &Mutex::new(0);
         thread::scope(|scope| {
-            let run_worker = || self.copy_segments(position, &mut Buffers::default());
+            let run_worker = || self.copy_segments(next_offset, &mut Buffers::default());
             let workers: Vec<_> =
-                (1..threads).flat_map(|_| thread::Builder::new().spawn_scoped(scope, run_worker)).collect();
-            self.copy_segments(position, buffers)?;
+                (1..thread_count).flat_map(|_| thread::Builder::new().spawn_scoped(scope, run_worker)).collect();
+            self.copy_segments(next_offset, buffers)?;
             workers
                 .into_iter()
                 .try_for_each(|worker| worker.join().map_err(|_| io::Error::other("a thread panicked"))?)
@@ -49,12 +49,14 @@ impl Patch<'_> {
         while let Some(offset) = self.take_segment(position)? {
             self.progress.check_cancelled().map_err(io::Error::other)?;
             read_segment(self.from, offset, self.size, new_data)?;
-            let changed_blocks =
-                self.fingerprints.map(|stored| stored.update(offset, new_data, old_data)).transpose()?;
-            for run in select_runs(new_data.len(), BLOCK_BYTES, |block| {
+            let changed_blocks = self
+                .fingerprints
+                .map(|stored_fingerprints| stored_fingerprints.update(offset, new_data, old_data))
+                .transpose()?;
+            for changed_range in select_runs(new_data.len(), BLOCK_BYTES, |block| {
                 changed_blocks.is_none_or(|changed_blocks| changed_blocks[block.start / BLOCK_BYTES])
             }) {
-                self.write_differences(offset + run.start as u64, &new_data[run], old_data)?;
+                self.write_differences(offset + changed_range.start as u64, &new_data[changed_range], old_data)?;
             }
         }
         Ok(())
@@ -68,15 +70,17 @@ impl Patch<'_> {
         Ok(next_offsets.into_iter().flatten().min().inspect(|offset| *position = offset + SEGMENT_BYTES))
     }
 
-    fn write_differences(&self, offset: u64, new: &[u8], old: &mut Vec<u8>) -> io::Result<()> {
-        let is_new = offset >= self.old_size;
-        if !is_new {
-            read_segment(self.to, offset, offset + new.len() as u64, old)?;
+    fn write_differences(&self, offset: u64, new_data: &[u8], old_data: &mut Vec<u8>) -> io::Result<()> {
+        let is_past_old_end = offset >= self.old_size;
+        if !is_past_old_end {
+            read_segment(self.to, offset, offset + new_data.len() as u64, old_data)?;
         }
-        let differs = |page: Range<usize>| if is_new { !is_zero(&new[page]) } else { new[page.clone()] != old[page] };
-        for run in select_runs(new.len(), PAGE_BYTES, differs) {
-            self.progress.add_bytes(run.len() as u64);
-            write_sparse(self.to, offset + run.start as u64, &new[run], self.old_size)?;
+        let page_differs = |page: Range<usize>| {
+            if is_past_old_end { !is_zero(&new_data[page]) } else { new_data[page.clone()] != old_data[page] }
+        };
+        for changed_range in select_runs(new_data.len(), PAGE_BYTES, page_differs) {
+            self.progress.add_bytes(changed_range.len() as u64);
+            write_sparse(self.to, offset + changed_range.start as u64, &new_data[changed_range], self.old_size)?;
         }
         Ok(())
     }
@@ -113,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn file_patch_skips_blocks_only_after_complete_pass_with_same_stamp() {
+    fn incremental_file_copy_skips_blocks_only_if_the_last_copy_finished_and_is_unmodified() {
         for (is_interrupted, stamp, is_skipped) in [(false, 1, true), (false, 2, false), (true, 1, false)] {
             let files = files();
             files[0].write_all_at(&vec![7; BLOCK_BYTES], 0).unwrap();

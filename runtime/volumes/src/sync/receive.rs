@@ -75,8 +75,9 @@ struct Receiver<'a> {
 impl Receiver<'_> {
     fn run(mut self, target: &Path) -> Result<()> {
         self.connection.send(&(VERSION, self.pass))?;
-        let unsent = self.receive_list(Mirror::new(create_root(target)?))?;
-        let requests = Requests { unsent, hashing: None, unanswered: VecDeque::new(), is_done: false };
+        let unrequested_files = self.receive_list(Mirror::new(create_root(target)?))?;
+        let requests =
+            Requests { unsent: unrequested_files, hashing: None, unanswered: VecDeque::new(), is_done: false };
         let mut updated_records = self.state.create_list(UPDATED)?;
         let result = self.receive_content(requests, &mut updated_records);
         // After a lost connection, the next pass can skip the files that are complete.
@@ -98,15 +99,15 @@ impl Receiver<'_> {
         }
     }
 
-    fn receive_list(&mut self, mut mirror: Mirror) -> Result<FrameReader<Wanted>> {
+    fn receive_list(&mut self, mut target_tree: Mirror) -> Result<FrameReader<Wanted>> {
         let mut unchanged_records = self.state.create_list(UNCHANGED)?;
         let mut needed_files = Spool::new(&self.state.path).context("write to", &self.state.path)?;
         loop {
             match self.next_reply()? {
-                Reply::Structure(path, structure) => mirror.add_structure(&path, structure)?,
+                Reply::Structure(path, structure) => target_tree.add_structure(&path, structure)?,
                 Reply::File { path, size, stamp } => {
-                    let target = self.stamper.stamp(&mirror.add_file(&path)?.status);
-                    match self.state.find_record(&path, target) {
+                    let target_stamp = self.stamper.stamp(&target_tree.add_file(&path)?.status);
+                    match self.state.find_record(&path, target_stamp) {
                         Some(record) if record.source == Some(stamp) => unchanged_records.push(&record)?,
                         record => {
                             let has_valid_hashes = record.is_some_and(|record| record.has_hashes);
@@ -121,7 +122,7 @@ impl Receiver<'_> {
                 _ => return Err(protocol_error("the list of files is incomplete")),
             }
         }
-        mirror.finish()?;
+        target_tree.finish()?;
         unchanged_records.publish()?;
         self.state.remove_list(UPDATED)?;
         self.state.sync_directory()?;
@@ -141,12 +142,12 @@ impl Receiver<'_> {
                 }
                 Reply::EndOfFile { size, attributes, stamp } => {
                     let file = self.answered_file(current_file.take(), &mut requests)?;
-                    let target =
+                    let target_stamp =
                         self.stamper.stamp(&file.finish(size, &attributes).context("write", &file.needed.path)?);
                     updated_records.push(&Record {
                         path: file.needed.path,
                         source: stamp,
-                        target,
+                        target: target_stamp,
                         has_hashes: file.hashes.is_some(),
                     })?;
                 }
@@ -162,18 +163,24 @@ impl Receiver<'_> {
         }
     }
 
-    fn answered_file(&mut self, current: Option<TargetFile>, requests: &mut Requests) -> Result<TargetFile> {
-        if let Some(file) = current {
+    fn answered_file(&mut self, current_file: Option<TargetFile>, requests: &mut Requests) -> Result<TargetFile> {
+        if let Some(file) = current_file {
             return Ok(file);
         }
-        let needed = requests.unanswered.pop_front().ok_or_else(|| protocol_error("a file that was not requested"))?;
-        self.open_target(&needed).context("open", &needed.path)
+        let needed_file =
+            requests.unanswered.pop_front().ok_or_else(|| protocol_error("a file that was not requested"))?;
+        self.open_target(&needed_file).context("open", &needed_file.path)
     }
 
-    fn open_target(&mut self, needed: &Wanted) -> io::Result<TargetFile> {
-        let inode = self.cursor.open(&needed.path)?;
-        let hashes = needed.stores_hashes.then(|| self.state.open_hashes(&inode)).transpose()?;
-        Ok(TargetFile { needed: needed.clone(), file: inode.open_for_writing()?, old_size: inode.status.len(), hashes })
+    fn open_target(&mut self, needed_file: &Wanted) -> io::Result<TargetFile> {
+        let inode = self.cursor.open(&needed_file.path)?;
+        let hashes = needed_file.stores_hashes.then(|| self.state.open_hashes(&inode)).transpose()?;
+        Ok(TargetFile {
+            needed: needed_file.clone(),
+            file: inode.open_for_writing()?,
+            old_size: inode.status.len(),
+            hashes,
+        })
     }
 
     fn send_requests(&mut self, requests: &mut Requests) -> Result<()> {
@@ -181,20 +188,22 @@ impl Receiver<'_> {
         while bytes < BATCH_BYTES && !requests.is_done {
             self.progress.check_cancelled()?;
             bytes += REQUEST_OVERHEAD_BYTES;
-            if let Some((target, position)) = requests.hashing.take() {
-                let path = &target.needed.path;
-                if let Some(offset) = next_segment(&target.file, position, target.old_size).context("read", path)? {
-                    let hashes = target.segment_hashes(offset, &mut buffer).context("hash", path)?;
+            if let Some((target_file, position)) = requests.hashing.take() {
+                let path = &target_file.needed.path;
+                if let Some(offset) =
+                    next_segment(&target_file.file, position, target_file.old_size).context("read", path)?
+                {
+                    let hashes = target_file.segment_hashes(offset, &mut buffer).context("hash", path)?;
                     bytes += hashes.len();
                     batch.push(Request::Segment { offset, hashes: hashes.into() });
-                    requests.hashing = Some((target, offset + SEGMENT_BYTES));
+                    requests.hashing = Some((target_file, offset + SEGMENT_BYTES));
                 }
-            } else if let Some(needed) = requests.unsent.read().context("read", &self.state.path)? {
-                let target = self.open_target(&needed).and_then(TargetFile::discard_invalid_hashes);
-                requests.hashing = Some((target.context("open", &needed.path)?, 0));
-                bytes += needed.path.as_bytes().len();
-                batch.push(Request::File(needed.path.clone()));
-                requests.unanswered.push_back(needed);
+            } else if let Some(needed_file) = requests.unsent.read().context("read", &self.state.path)? {
+                let target_file = self.open_target(&needed_file).and_then(TargetFile::discard_invalid_hashes);
+                requests.hashing = Some((target_file.context("open", &needed_file.path)?, 0));
+                bytes += needed_file.path.as_bytes().len();
+                batch.push(Request::File(needed_file.path.clone()));
+                requests.unanswered.push_back(needed_file);
             } else {
                 batch.push(Request::Done);
                 requests.is_done = true;

@@ -105,7 +105,7 @@ impl Sender<'_> {
     /// Sends the content, and returns the message that ends it.
     fn send_file(&mut self, path: &TreePath, inode: &Inode, pass: Pass, stamper: &mut Stamper) -> Result<Reply> {
         let file = inode.open_for_reading().context("open", path)?;
-        let stamp = match pass {
+        let source_stamp = match pass {
             Pass::Live => stamper.reliable_stamp(&file, &inode.status).context("flush", path)?,
             // A reliable stamp needs a flush, which would add to the downtime.
             Pass::Final => None,
@@ -115,7 +115,7 @@ impl Sender<'_> {
         if pass == Pass::Final {
             inode.check_unchanged(path)?;
         }
-        Ok(Reply::EndOfFile { size, attributes, stamp })
+        Ok(Reply::EndOfFile { size, attributes, stamp: source_stamp })
     }
 
     /// Compares every segment in which either side has data.
@@ -131,14 +131,17 @@ impl Sender<'_> {
             let Some(offset) = next_offset.filter(|offset| *offset < size) else { return Ok(()) };
             read_segment(file, offset, size, &mut self.buffer).context("read", path)?;
             let new_hashes = hash_blocks(&self.buffer);
-            let mut old_hashes = receiver_segment.take_if(|(start, _)| *start == offset).unwrap_or_default().1;
+            let mut old_hashes =
+                receiver_segment.take_if(|(start_offset, _)| *start_offset == offset).unwrap_or_default().1;
             old_hashes.resize(new_hashes.len(), 0);
-            for run in select_runs(new_hashes.len(), HASH_BYTES, |hash| new_hashes[hash.clone()] != old_hashes[hash]) {
-                let [start, end] =
-                    [run.start, run.end].map(|at| (at / HASH_BYTES * BLOCK_BYTES).min(self.buffer.len()));
-                let data = ByteBuf::from(&self.buffer[start..end]);
-                self.connection.queue(&Reply::Blocks { offset: offset + start as u64, data })?;
-                self.progress.add_bytes((end - start) as u64);
+            for changed_range in
+                select_runs(new_hashes.len(), HASH_BYTES, |hash| new_hashes[hash.clone()] != old_hashes[hash])
+            {
+                let [start_offset, end_offset] = [changed_range.start, changed_range.end]
+                    .map(|at| (at / HASH_BYTES * BLOCK_BYTES).min(self.buffer.len()));
+                let data = ByteBuf::from(&self.buffer[start_offset..end_offset]);
+                self.connection.queue(&Reply::Blocks { offset: offset + start_offset as u64, data })?;
+                self.progress.add_bytes((end_offset - start_offset) as u64);
             }
             position = offset + SEGMENT_BYTES;
         }

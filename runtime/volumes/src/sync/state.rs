@@ -51,23 +51,24 @@ impl State {
             }
             result => result.context("lock", path)?,
         }
-        let mut previous = Vec::new();
+        let mut previous_lists = Vec::new();
         for list_path in [path.join(UNCHANGED), path.join(UPDATED)] {
             if let Some(mut reader) =
                 if_present(File::open(&list_path)).context("open", &list_path)?.map(FrameReader::new)
             {
-                previous.push((reader.read().ok().flatten(), reader));
+                previous_lists.push((reader.read().ok().flatten(), reader));
             }
         }
-        Ok(Self { path: path.to_owned(), directory, previous })
+        Ok(Self { path: path.to_owned(), directory, previous: previous_lists })
     }
 
-    /// The record of a file, if the target still has that stamp. Paths must ascend. A damaged list ends early.
-    pub(super) fn find_record(&mut self, path: &TreePath, target: Stamp) -> Option<Record> {
-        for (next, reader) in &mut self.previous {
-            while let Some(record) = next.take_if(|record| record.path <= *path) {
-                *next = reader.read().ok().flatten();
-                if record.path == *path && record.target == target {
+    /// Finds a file's record from the previous sync pass, if the target file still has `target_stamp`. Must be called with ascending paths.
+    /// A damaged record list ends early.
+    pub(super) fn find_record(&mut self, path: &TreePath, target_stamp: Stamp) -> Option<Record> {
+        for (next_record, reader) in &mut self.previous {
+            while let Some(record) = next_record.take_if(|record| record.path <= *path) {
+                *next_record = reader.read().ok().flatten();
+                if record.path == *path && record.target == target_stamp {
                     return Some(record);
                 }
             }

@@ -60,7 +60,7 @@ fn restore_keeps_metadata_and_backup_misses_no_change() {
 }
 
 #[test]
-fn backup_of_a_new_clone_adds_no_pack() {
+fn backup_of_a_cloned_volume_uploads_no_new_pack_file() {
     let (fixture, clone) = (Fixture::new(), Fixture::new());
     fixture.write("file", 0, &noise(1, 100_000));
     let repository = open(&fixture, "password", true).unwrap();

@@ -183,7 +183,7 @@ fn backup_uploads_the_data_of_a_damaged_pack_again() {
 }
 
 #[test]
-fn backup_uploads_archived_data_again() {
+fn backup_uploads_data_again_if_its_packs_moved_to_s3_archive_storage() {
     let setup = Setup::new();
     let first = setup.back_up();
     let (packs, intact) = (setup.packs(), setup.server.bucket().clone());

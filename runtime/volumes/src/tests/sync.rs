@@ -43,7 +43,7 @@ fn clone(fixture: &Fixture, pass: Pass) -> Result<u64> {
 }
 
 #[test]
-fn volume_copies_keep_metadata_and_detect_hidden_changes() {
+fn volume_copy_keeps_metadata_and_detects_writes_that_preserve_mtime() {
     for copy in METHODS {
         let fixture = Fixture::with_every_file_type();
         fixture.set_default_acl_on_target();

@@ -62,8 +62,8 @@ impl Attributes {
         changes.xattrs.extend(obsolete_names.map(|name| (name.as_slice(), None)));
         for (name, value) in &self.xattrs {
             // chown clears capabilities, so they must be set again even if they match now.
-            let is_cleared = changes_owner && name.as_slice() == b"security.capability";
-            if is_copied(name) && (is_cleared || existing_xattrs.get(name) != Some(value)) {
+            let cleared_by_chown = changes_owner && name.as_slice() == b"security.capability";
+            if is_copied(name) && (cleared_by_chown || existing_xattrs.get(name) != Some(value)) {
                 changes.xattrs.push((name.as_slice(), Some(value.as_slice())));
             }
         }

@@ -20,7 +20,7 @@ pub(crate) fn is_zero(data: &[u8]) -> bool {
     data.chunks(PAGE_BYTES).all(|page| page == &ZEROS[..page.len()])
 }
 
-/// `None` past the end of the file.
+/// Seeks and returns the new offset; `None` past the end of the file.
 fn seek(file: &File, position: SeekFrom) -> io::Result<Option<u64>> {
     match fs::seek(file, position) {
         Err(Errno::NXIO) => Ok(None),
@@ -56,16 +56,16 @@ pub(crate) fn read_segment(file: &File, offset: u64, size: u64, buffer: &mut Vec
 
 /// Fills the buffer, unless the file ends first. Returns the number of bytes read.
 pub(crate) fn read_up_to(file: &File, offset: u64, buffer: &mut [u8]) -> io::Result<usize> {
-    let mut filled = 0;
-    while filled < buffer.len() {
-        match file.read_at(&mut buffer[filled..], offset + filled as u64) {
+    let mut bytes_read = 0;
+    while bytes_read < buffer.len() {
+        match file.read_at(&mut buffer[bytes_read..], offset + bytes_read as u64) {
             Ok(0) => break,
-            Ok(count) => filled += count,
+            Ok(count) => bytes_read += count,
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
             Err(error) => return Err(error),
         }
     }
-    Ok(filled)
+    Ok(bytes_read)
 }
 
 /// Splits `0..length` into blocks, and returns the runs of consecutive blocks that `select` accepts.
@@ -87,10 +87,15 @@ pub(crate) fn select_runs(
 
 /// Fails with `ENOSPC` if writing `bytes` would nearly fill the disk, because a database that shares the disk would crash once it is full.
 fn check_headroom(file: &File, bytes: u64) -> io::Result<()> {
-    let space = fs::fstatvfs(file)?;
-    let [total, free] = [space.f_blocks, space.f_bavail].map(|blocks| blocks.saturating_mul(space.f_frsize));
+    let fs_stats = fs::fstatvfs(file)?;
+    let [total_bytes, free_bytes] =
+        [fs_stats.f_blocks, fs_stats.f_bavail].map(|blocks| blocks.saturating_mul(fs_stats.f_frsize));
     // Some file systems report no size.
-    if total != 0 && free < bytes + HEADROOM_BYTES.min(total / 20) { Err(Errno::NOSPC.into()) } else { Ok(()) }
+    if total_bytes != 0 && free_bytes < bytes + HEADROOM_BYTES.min(total_bytes / 20) {
+        Err(Errno::NOSPC.into())
+    } else {
+        Ok(())
+    }
 }
 
 /// Writes data, with holes for pages of zeros. The file has no earlier data beyond `old_size`. The caller sets the final size.
@@ -98,13 +103,18 @@ pub(crate) fn write_sparse(file: &File, offset: u64, data: &[u8], old_size: u64)
     check_headroom(file, data.len() as u64)?;
     let (head, rest) = data.split_at(data.len().min(offset.wrapping_neg() as usize % PAGE_BYTES));
     for (offset, data) in [(offset, head), (offset + head.len() as u64, rest)] {
-        for run in select_runs(data.len(), PAGE_BYTES, |page| !is_zero(&data[page])) {
-            file.write_all_at(&data[run.clone()], offset + run.start as u64)?;
+        for page_range in select_runs(data.len(), PAGE_BYTES, |page| !is_zero(&data[page])) {
+            file.write_all_at(&data[page_range.clone()], offset + page_range.start as u64)?;
         }
-        for run in select_runs(data.len(), PAGE_BYTES, |page| offset < old_size && is_zero(&data[page])) {
-            let start = offset + run.start as u64;
-            match fs::fallocate(file, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, start, run.len() as u64) {
-                Err(Errno::NOTSUP) => file.write_all_at(&data[run], start)?,
+        for page_range in select_runs(data.len(), PAGE_BYTES, |page| offset < old_size && is_zero(&data[page])) {
+            let start = offset + page_range.start as u64;
+            match fs::fallocate(
+                file,
+                FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE,
+                start,
+                page_range.len() as u64,
+            ) {
+                Err(Errno::NOTSUP) => file.write_all_at(&data[page_range], start)?,
                 result => result?,
             }
         }

@@ -32,8 +32,8 @@ impl Cursor {
         self.resolve_parent(path, true)
     }
 
-    fn resolve_parent(&mut self, path: &TreePath, create: bool) -> io::Result<&File> {
+    fn resolve_parent(&mut self, path: &TreePath, create_missing: bool) -> io::Result<&File> {
         let parent = path.parent().unwrap_or(Path::new(""));
-        Ok(self.0.open_directory(parent.as_os_str().as_bytes(), create)?)
+        Ok(self.0.open_directory(parent.as_os_str().as_bytes(), create_missing)?)
     }
 }

@@ -60,7 +60,7 @@ impl Inode {
         Ok(fs::open(descriptor_path(&self.handle), flags | OFlags::CLOEXEC, Mode::empty())?.into())
     }
 
-    /// `None` for a regular file or a directory.
+    /// Describes the inode if it is a special file, such as a symlink or a device; `None` for a regular file or a directory.
     pub(crate) fn special(&self) -> io::Result<Option<Special>> {
         Ok(Some(match FileType::from_raw_mode(self.status.mode()) {
             FileType::RegularFile | FileType::Directory => return Ok(None),
@@ -126,9 +126,9 @@ pub(crate) fn create_file(directory: &File, name: &OsStr) -> io::Result<File> {
     open_at(directory, name, OFlags::RDWR | OFlags::CREATE | OFlags::EXCL)
 }
 
-pub(crate) fn create_special(directory: &File, name: &OsStr, special: &Special) -> io::Result<Inode> {
+pub(crate) fn create_special(directory: &File, name: &OsStr, special_file: &Special) -> io::Result<Inode> {
     let mknod = |kind, device| fs::mknodat(directory, name, kind, PRIVATE, device);
-    match special {
+    match special_file {
         Special::Symlink(target) => fs::symlinkat(target.as_slice(), directory, name),
         Special::CharacterDevice(device) => mknod(FileType::CharacterDevice, *device),
         Special::BlockDevice(device) => mknod(FileType::BlockDevice, *device),

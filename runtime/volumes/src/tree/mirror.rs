@@ -43,15 +43,16 @@ impl Mirror {
 
     /// Returns the regular file at `path`, which is new and empty if there was none.
     pub(crate) fn add_file(&mut self, path: &TreePath) -> Result<Inode> {
-        let existing = self.advance(path)?;
-        let reused = self.keep_if(path, existing, |mirror, inode| Ok(inode.status.is_file() && mirror.claim(inode)));
-        let create = || Inode::new(create_file(parent(&self.stack)?, path.name())?);
-        reused.and_then(|reused| reused.map_or_else(create, Ok)).context("create", path)
+        let existing_inode = self.advance(path)?;
+        let reused_inode =
+            self.keep_if(path, existing_inode, |mirror, inode| Ok(inode.status.is_file() && mirror.claim(inode)));
+        let create_empty_file = || Inode::new(create_file(parent(&self.stack)?, path.name())?);
+        reused_inode.and_then(|reused_inode| reused_inode.map_or_else(create_empty_file, Ok)).context("create", path)
     }
 
     pub(crate) fn add_structure(&mut self, path: &TreePath, structure: Structure) -> Result<()> {
-        let existing = self.advance(path)?;
-        self.create_structure(path, structure, existing).context("create", path)
+        let existing_inode = self.advance(path)?;
+        self.create_structure(path, structure, existing_inode).context("create", path)
     }
 
     /// Completes the directories that are still open.
@@ -60,25 +61,31 @@ impl Mirror {
         self.close_levels(0)
     }
 
-    fn create_structure(&mut self, path: &TreePath, structure: Structure, existing: Option<Inode>) -> io::Result<()> {
+    fn create_structure(
+        &mut self,
+        path: &TreePath,
+        structure: Structure,
+        existing_inode: Option<Inode>,
+    ) -> io::Result<()> {
         match structure {
             Structure::Directory(attributes) => {
-                let (directory, unvisited) = match self.keep_if(path, existing, |_, inode| Ok(inode.status.is_dir()))? {
-                    Some(Inode { handle, .. }) => list_descending(&handle).map(|names| (handle, names))?,
-                    None => {
-                        fs::mkdirat(parent(&self.stack)?, path.name(), Mode::RWXU)?;
-                        (open_directory(parent(&self.stack)?, path.name())?, Vec::new())
-                    }
-                };
-                self.stack.push(Level { path: path.clone(), directory, attributes, unvisited });
+                let (directory, unvisited_names) =
+                    match self.keep_if(path, existing_inode, |_, inode| Ok(inode.status.is_dir()))? {
+                        Some(Inode { handle, .. }) => list_descending(&handle).map(|names| (handle, names))?,
+                        None => {
+                            fs::mkdirat(parent(&self.stack)?, path.name(), Mode::RWXU)?;
+                            (open_directory(parent(&self.stack)?, path.name())?, Vec::new())
+                        }
+                    };
+                self.stack.push(Level { path: path.clone(), directory, attributes, unvisited: unvisited_names });
             }
-            Structure::Special(special, attributes) => {
+            Structure::Special(special_file, attributes) => {
                 let is_reusable = |mirror: &mut Self, inode: &Inode| {
-                    Ok(inode.special()?.as_ref() == Some(&special) && mirror.claim(inode))
+                    Ok(inode.special()?.as_ref() == Some(&special_file) && mirror.claim(inode))
                 };
-                let inode = match self.keep_if(path, existing, is_reusable)? {
+                let inode = match self.keep_if(path, existing_inode, is_reusable)? {
                     Some(inode) => inode,
-                    None => create_special(parent(&self.stack)?, path.name(), &special)?,
+                    None => create_special(parent(&self.stack)?, path.name(), &special_file)?,
                 };
                 attributes.apply(&inode.handle)?;
             }
@@ -87,7 +94,9 @@ impl Mirror {
                     return Err(out_of_order());
                 }
                 if self
-                    .keep_if(path, existing, |mirror, inode| Ok(mirror.cursor.open(&link_target)?.id() == inode.id()))?
+                    .keep_if(path, existing_inode, |mirror, inode| {
+                        Ok(mirror.cursor.open(&link_target)?.id() == inode.id())
+                    })?
                     .is_none()
                 {
                     let target_parent = self.cursor.open_parent(&link_target)?;
@@ -106,44 +115,44 @@ impl Mirror {
     fn keep_if(
         &mut self,
         path: &TreePath,
-        existing: Option<Inode>,
+        existing_inode: Option<Inode>,
         is_reusable: impl FnOnce(&mut Self, &Inode) -> io::Result<bool>,
     ) -> io::Result<Option<Inode>> {
-        match existing {
+        match existing_inode {
             Some(inode) if !is_reusable(self, &inode)? => {
                 remove_tree_at(parent(&self.stack)?.as_fd(), path.name()).map(|()| None)
             }
-            existing => Ok(existing),
+            existing_inode => Ok(existing_inode),
         }
     }
 
     /// Removes the entries that sort between the previous path and `path`. Returns the existing inode at `path`, if any.
     fn advance(&mut self, path: &TreePath) -> Result<Option<Inode>> {
-        if self.previous.replace(path.clone()).is_some_and(|previous| previous >= *path) {
+        if self.previous.replace(path.clone()).is_some_and(|previous_path| previous_path >= *path) {
             return Err(out_of_order()).context("create", path);
         }
         if path.depth() == 0 {
             return self.cursor.open(path).map(Some).context("open", path);
         }
         self.close_levels(path.depth())?;
-        let level = self.stack.last_mut().filter(|level| path.parent() == Some(&level.path));
-        let level = level.ok_or_else(out_of_order).context("create", path)?;
-        while let Some(name) = level.unvisited.pop_if(|name| name.as_os_str() <= path.name()) {
+        let parent_level = self.stack.last_mut().filter(|parent_level| path.parent() == Some(&parent_level.path));
+        let parent_level = parent_level.ok_or_else(out_of_order).context("create", path)?;
+        while let Some(name) = parent_level.unvisited.pop_if(|name| name.as_os_str() <= path.name()) {
             if name == path.name() {
-                let entry = open_unless_mounted(level.directory.as_fd(), &name).context("open", path)?;
+                let entry = open_unless_mounted(parent_level.directory.as_fd(), &name).context("open", path)?;
                 let entry = entry.ok_or_else(|| invalid_data("it is a mount point: unmount it first"));
                 return entry.and_then(|entry| Inode::new(entry.into())).map(Some).context("replace", path);
             }
-            remove_tree_at(level.directory.as_fd(), &name).context("remove", &level.path.join(&name))?;
+            remove_tree_at(parent_level.directory.as_fd(), &name).context("remove", &parent_level.path.join(&name))?;
         }
         Ok(None)
     }
 
     fn close_levels(&mut self, depth: usize) -> Result<()> {
-        while let Some(Level { path, directory, attributes, unvisited }) =
+        while let Some(Level { path, directory, attributes, unvisited: unvisited_names }) =
             self.stack.pop_if(|level| level.path.depth() >= depth)
         {
-            for name in unvisited {
+            for name in unvisited_names {
                 remove_tree_at(directory.as_fd(), &name).context("remove", &path.join(&name))?;
             }
             attributes.apply(&directory).context("set the attributes of", &path)?;

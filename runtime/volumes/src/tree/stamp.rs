@@ -27,7 +27,7 @@ const TRUSTED_FILE_SYSTEMS: [i64; 3] = [0xef53, 0x5846_5342, 0x9123_683e];
 /// A hash that identifies one version of one file.
 pub(crate) type Stamp = u128;
 
-/// Computes stamps during one pass.
+/// Computes stamps (hashes that identify a file's version) during one pass over a tree.
 pub(crate) struct Stamper {
     boot: blake3::Hash,
     /// The device that was flushed with `syncfs`, and the latest ctime that was at least `SETTLE_TIME` old before that flush.
@@ -47,7 +47,7 @@ impl Stamper {
         )
     }
 
-    /// A stamp that a new hard link does not change.
+    /// A hash of the file's version that omits the ctime, so that a new hard link does not change it.
     pub(crate) fn stamp_without_ctime(&self, status: &Metadata) -> Stamp {
         self.hash(status, [status.len().cast_signed(), status.mtime(), status.mtime_nsec(), 0, 0])
     }

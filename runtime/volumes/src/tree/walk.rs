@@ -15,7 +15,7 @@ use super::path::TreePath;
 use crate::Pass;
 use crate::error::{Context, Error, Result};
 
-/// An entry without content.
+/// A tree entry without file content: a directory, a special file or a hard link.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Structure {
     Directory(Attributes),
@@ -32,14 +32,14 @@ type LinkKey = (u64, u64, u64, i128);
 pub(crate) struct HardLinks(HashMap<LinkKey, (TreePath, u64)>);
 
 impl HardLinks {
-    /// Records one path of a file that has `links` hard links. Returns the file's first path, or `None` if `path` is the first.
-    pub(crate) fn record(&mut self, key: LinkKey, links: u64, path: &TreePath) -> Option<TreePath> {
-        if links < 2 {
+    /// Records one path of a file that has `link_count` hard links. Returns the file's first path, or `None` if `path` is the first.
+    pub(crate) fn record(&mut self, key: LinkKey, link_count: u64, path: &TreePath) -> Option<TreePath> {
+        if link_count < 2 {
             return None;
         }
         match self.0.entry(key) {
             MapEntry::Vacant(entry) => {
-                entry.insert((path.clone(), links - 1));
+                entry.insert((path.clone(), link_count - 1));
                 None
             }
             MapEntry::Occupied(entry) if entry.get().1 == 1 => Some(entry.remove().0),
@@ -107,7 +107,7 @@ impl Walk {
         inode
             .special()
             .context("read", path)?
-            .map(|special| Ok(Structure::Special(special, read_attributes()?)))
+            .map(|special_file| Ok(Structure::Special(special_file, read_attributes()?)))
             .transpose()
     }
 }
