@@ -53,7 +53,7 @@ impl Ssh for SshAgents {
         let id = request.metadata().get(AGENT_ID_HEADER).and_then(|id| id.to_str().ok()).unwrap_or_default();
         let socket = self.agent_socket_path(id)?;
         let mut agent = connect_to_ssh_agent(&socket).await.map_err(|error| to_grpc_status(&error))?;
-        let mut agent_requests = messages_to_byte_reader(request.into_inner(), |part| part.data);
+        let mut agent_requests = messages_to_byte_reader(request.into_inner(), |message| message.data);
         Ok(Response::new(create_response_stream(|sender| async move {
             while let Ok(agent_request) = read_agent_message(&mut agent_requests).await {
                 let data = forward_allowed_agent_request(&agent_request, &mut agent)
@@ -87,7 +87,7 @@ async fn forward_allowed_agent_request(
     request: &[u8],
     agent: &mut (impl AsyncRead + AsyncWrite + Unpin),
 ) -> io::Result<Vec<u8>> {
-    if !request.get(size_of::<u32>()).is_some_and(|kind| ALLOWED_REQUESTS.contains(kind)) {
+    if !request.get(size_of::<u32>()).is_some_and(|message_type| ALLOWED_REQUESTS.contains(message_type)) {
         return Ok(FAILURE_RESPONSE.to_vec());
     }
     agent.write_all(request).await?;

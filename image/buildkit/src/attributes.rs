@@ -32,10 +32,10 @@ const OPTIONS: [&str; 12] = [
 /// Docker's `type=KIND,KEY=VALUE`: where a build's result or its cache goes, or comes from.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct BuildPlace {
-    /// The `type` value.
+    /// The value of the `type` key in `type=KIND,KEY=VALUE`.
     #[serde(rename = "Type")]
     pub kind: String,
-    /// The other key-value pairs.
+    /// The key-value pairs other than `type`.
     #[serde(rename = "Attrs")]
     pub attributes: BTreeMap<String, String>,
 }
@@ -43,13 +43,13 @@ pub struct BuildPlace {
 /// Builds the solve request, without its build and session ids.
 pub(crate) fn build_solve_request(
     request: &BuildImage,
-    inputs: Vec<(String, String)>,
+    input_attributes: Vec<(String, String)>,
     output: &BuildPlace,
-    cache: [&[BuildPlace]; 2],
+    cache_locations: [&[BuildPlace]; 2],
 ) -> Result<SolveRequest> {
-    let [cache_imports, cache_exports] = cache;
+    let [cache_imports, cache_exports] = cache_locations;
     let mut attributes = build_frontend_attributes(request)?;
-    attributes.extend(inputs);
+    attributes.extend(input_attributes);
     if !cache_imports.is_empty() {
         // The frontend does not see the cache options of the solve request.
         attributes.insert("cache-imports".to_owned(), serde_json::to_string(cache_imports).unwrap_or_default());
@@ -61,7 +61,7 @@ pub(crate) fn build_solve_request(
     }
     let entitlements = request.values("network").filter(|network| *network == "host");
     Ok(SolveRequest {
-        // Releases before 0.13 read the deprecated fields; later ones read `exporters`.
+        // BuildKit releases before 0.13 read the deprecated fields; later ones read `exporters`.
         exporter_deprecated: output.kind.clone(),
         exporter_attrs_deprecated: exporter_attributes.clone(),
         exporters: vec![Exporter { r#type: output.kind.clone(), attrs: exporter_attributes }],
@@ -77,9 +77,9 @@ pub(crate) fn build_solve_request(
     })
 }
 
-/// The image names in these exporter attributes.
-pub(crate) fn parse_exported_image_names(result: &HashMap<String, String>) -> Vec<Reference> {
-    let image_names = result.get("name").into_iter().flat_map(|names| names.split(','));
+/// Parses the image names in the attributes of a BuildKit exporter.
+pub(crate) fn parse_exported_image_names(exporter_attributes: &HashMap<String, String>) -> Vec<Reference> {
+    let image_names = exporter_attributes.get("name").into_iter().flat_map(|names| names.split(','));
     image_names.filter_map(|name| name.parse().ok()).collect()
 }
 
@@ -138,10 +138,10 @@ fn parse_shm_size(text: &str) -> Result<String> {
     parse_binary_size(text).map(|size| size.to_string()).map_err(|error| Error::bad_argument(error.to_string()))
 }
 
-/// `NAME:ADDRESS` or `NAME=ADDRESS`.
+/// Parses an `--add-host` value: `NAME:ADDRESS` or `NAME=ADDRESS`.
 fn parse_extra_host(text: &str) -> Result<String> {
-    let pair = text.split_once('=').or_else(|| text.split_once(':'));
-    let (name, address) = pair.ok_or_else(|| Error::bad_argument(format!("invalid host {text}")))?;
+    let name_and_address = text.split_once('=').or_else(|| text.split_once(':'));
+    let (name, address) = name_and_address.ok_or_else(|| Error::bad_argument(format!("invalid host {text}")))?;
     Ok(format!("{name}={}", address.trim_matches(['[', ']'])))
 }
 

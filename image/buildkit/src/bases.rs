@@ -8,16 +8,17 @@ pub(crate) fn parse_base_images(dockerfile: &str, arguments: &[&str]) -> BTreeSe
     let build_args: BTreeMap<&str, &str> = arguments.iter().filter_map(|argument| argument.split_once('=')).collect();
     let mut variables: BTreeMap<String, String> = BTreeMap::new();
     let (mut stages, mut images, mut in_stage) = (BTreeSet::new(), BTreeSet::new(), false);
-    let joined = dockerfile.replace("\\\r\n", " ").replace("\\\n", " ");
-    for line in joined.lines().filter(|line| !line.trim_start().starts_with('#')) {
+    let joined_lines = dockerfile.replace("\\\r\n", " ").replace("\\\n", " ");
+    for line in joined_lines.lines().filter(|line| !line.trim_start().starts_with('#')) {
         let mut tokens = line.split_whitespace();
         let instruction = tokens.next().unwrap_or_default().to_ascii_uppercase();
         let image = match instruction.as_str() {
             "ARG" if !in_stage => {
                 for token in tokens {
-                    let (name, default) =
+                    let (name, default_value) =
                         token.split_once('=').map_or((token, None), |(name, value)| (name, Some(value)));
-                    let value = build_args.get(name).copied().or(default.map(|value| value.trim_matches(['"', '\''])));
+                    let value =
+                        build_args.get(name).copied().or(default_value.map(|value| value.trim_matches(['"', '\''])));
                     variables.extend(value.map(|value| (name.to_owned(), value.to_owned())));
                 }
                 None
@@ -48,26 +49,28 @@ pub(crate) fn parse_base_images(dockerfile: &str, arguments: &[&str]) -> BTreeSe
 
 /// Expands the variables in a word; `None` if one is undefined.
 fn expand_variables(token: &str, variables: &BTreeMap<String, String>) -> Option<String> {
-    let mut text = String::new();
+    let mut expanded_text = String::new();
     let mut rest = token;
-    while let Some((before, after)) = rest.split_once('$') {
-        text.push_str(before);
-        let (name, default, remainder) = match after.strip_prefix('{') {
+    while let Some((literal_prefix, after_dollar)) = rest.split_once('$') {
+        expanded_text.push_str(literal_prefix);
+        let (name, default_value, remainder) = match after_dollar.strip_prefix('{') {
             Some(expression) => {
                 let (expression, remainder) = expression.split_once('}')?;
-                let (name, default) =
-                    expression.split_once(":-").map_or((expression, None), |(name, text)| (name, Some(text)));
-                (name, default, remainder)
+                let (name, default_value) = expression
+                    .split_once(":-")
+                    .map_or((expression, None), |(name, expanded_text)| (name, Some(expanded_text)));
+                (name, default_value, remainder)
             }
             None => {
-                let name_end = after.find(|c: char| !c.is_ascii_alphanumeric() && c != '_').unwrap_or(after.len());
-                (&after[..name_end], None, &after[name_end..])
+                let name_end =
+                    after_dollar.find(|c: char| !c.is_ascii_alphanumeric() && c != '_').unwrap_or(after_dollar.len());
+                (&after_dollar[..name_end], None, &after_dollar[name_end..])
             }
         };
-        text.push_str(variables.get(name).map(String::as_str).or(default)?);
+        expanded_text.push_str(variables.get(name).map(String::as_str).or(default_value)?);
         rest = remainder;
     }
-    Some(text + rest)
+    Some(expanded_text + rest)
 }
 
 #[cfg(test)]

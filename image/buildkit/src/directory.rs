@@ -44,10 +44,10 @@ impl Directory {
                 return Ok(stats.collect());
             }
         };
-        let mut walk =
+        let mut walker =
             DirectoryWalker { root, filter, pending_parents: Vec::new(), names: HashMap::new(), found: Vec::new() };
-        walk.walk_directory("")?;
-        Ok(walk.found)
+        walker.walk_directory("")?;
+        Ok(walker.found)
     }
 
     /// Opens a file for reading.
@@ -65,8 +65,8 @@ impl Directory {
 }
 
 /// Whether a listed entry has content that can be requested.
-pub(crate) fn is_regular_file(listed: &Stat) -> bool {
-    listed.mode & NON_REGULAR_MODE_BITS == 0
+pub(crate) fn is_regular_file(entry_stat: &Stat) -> bool {
+    entry_stat.mode & NON_REGULAR_MODE_BITS == 0
 }
 
 /// Selects the requested files.
@@ -147,9 +147,9 @@ impl DirectoryWalker<'_> {
 
     fn add_entry_stat(&mut self, name: String, metadata: &Metadata) -> Result<()> {
         let path = self.root.join(&name);
-        let kind = FileType::from_raw_mode(metadata.mode());
+        let file_type = FileType::from_raw_mode(metadata.mode());
         // A socket is useless in an image: its listener is on this host.
-        if kind == FileType::Socket {
+        if file_type == FileType::Socket {
             return Ok(());
         }
         let mut entry_stat = Stat {
@@ -157,7 +157,7 @@ impl DirectoryWalker<'_> {
             mod_time: metadata.mtime().saturating_mul(1_000_000_000).saturating_add(metadata.mtime_nsec()),
             ..Stat::default()
         };
-        match kind {
+        match file_type {
             FileType::Directory => {}
             FileType::Symlink => {
                 let link = fs::read_link(&path).map_err(Error::file("read", &path))?;
@@ -196,13 +196,13 @@ fn saturating_i64(size: u64) -> i64 {
 fn derive_mtime_from_content(content: &[u8]) -> i64 {
     let mut hasher = DefaultHasher::new();
     hasher.write(content);
-    // The result is before 2007, which every file system can store.
+    // The shift keeps the derived mtime before 2007, which every file system can store.
     saturating_i64(hasher.finish() >> 4)
 }
 
 /// Converts a mode to Go's `FileMode`, which BuildKit uses. Its non-permission bits differ from the kernel's.
 fn to_go_file_mode(mode: u32) -> u32 {
-    let kind = match FileType::from_raw_mode(mode) {
+    let file_type_bits = match FileType::from_raw_mode(mode) {
         FileType::Directory => 1 << 31,
         FileType::Symlink => 1 << 27,
         FileType::BlockDevice => 1 << 26,
@@ -210,9 +210,9 @@ fn to_go_file_mode(mode: u32) -> u32 {
         FileType::Fifo => 1 << 25,
         _ => 0,
     };
-    let special: [(u32, u32); 3] = [(0o4000, 1 << 23), (0o2000, 1 << 22), (0o1000, 1 << 20)];
-    let special = special.iter().filter(|(bit, _)| mode & bit != 0).map(|(_, go_bit)| go_bit).sum::<u32>();
-    kind | special | (mode & 0o777)
+    let special_bits: [(u32, u32); 3] = [(0o4000, 1 << 23), (0o2000, 1 << 22), (0o1000, 1 << 20)];
+    let special_bits = special_bits.iter().filter(|(bit, _)| mode & bit != 0).map(|(_, go_bit)| go_bit).sum::<u32>();
+    file_type_bits | special_bits | (mode & 0o777)
 }
 
 #[cfg(test)]
@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn build_context_lists_parents_first_and_only_for_matching_files() {
+    fn build_context_lists_a_directory_before_its_files_and_only_if_something_in_it_matches() {
         let directory = tempfile::tempdir().unwrap();
         let root = directory.path();
         for name in ["a/x/deep", "a/y", "a.txt", "b/x"] {

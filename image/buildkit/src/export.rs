@@ -88,8 +88,10 @@ impl FileSend for ExportService {
         request: Request<Streaming<BytesMessage>>,
     ) -> Result<Response<Self::DiffCopyStream>, Status> {
         let archive = SyncIoBridge::new(messages_to_byte_reader(request.into_inner(), |part| part.data));
-        let export = self.0.clone();
-        run_blocking(move || export.write_archive_to_target(archive)).await.map_err(|error| to_grpc_status(&error))?;
+        let export_receiver = self.0.clone();
+        run_blocking(move || export_receiver.write_archive_to_target(archive))
+            .await
+            .map_err(|error| to_grpc_status(&error))?;
         Ok(Response::new(stream::empty().boxed()))
     }
 }

@@ -45,7 +45,7 @@ impl FileSync for FileSyncService {
                     .map_err(|error| to_grpc_status(&error))?;
             // One request per file, plus the end marker.
             let (request_tx, request_rx) = mpsc::channel(files.len() + 1);
-            // Cancel safe: when either has ended, the other has nothing left to do.
+            // Cancel safe: when either the request reader or the file sender has ended, the other has nothing left to do.
             tokio::select! {
                 shared = serve_files(directory, files, request_rx, sender) => shared,
                 lost = receive_file_requests(requests, request_tx) => Err(lost),
@@ -164,12 +164,12 @@ impl SyncParams {
             let pattern_error = |error| Error::bad_argument(format!("invalid file pattern: {error}"));
             Patterns::parse(patterns).map_err(pattern_error)
         };
-        let mut include = self.include.clone();
+        let mut include_patterns = self.include.clone();
         if let Directory::Here(root) = directory {
-            include.extend(resolve_follow_paths(root, &self.followed).into_iter().flatten());
+            include_patterns.extend(resolve_follow_paths(root, &self.followed).into_iter().flatten());
         }
-        let include = (!include.is_empty()).then(|| parse_patterns(&include)).transpose()?;
-        Ok(FileFilter { include, left_out: parse_patterns(&self.left_out)? })
+        let include_patterns = (!include_patterns.is_empty()).then(|| parse_patterns(&include_patterns)).transpose()?;
+        Ok(FileFilter { include: include_patterns, left_out: parse_patterns(&self.left_out)? })
     }
 }
 

@@ -76,12 +76,12 @@ impl BuildInputs {
 
     /// Stdin is a context archive, or a Dockerfile without a context.
     fn use_stdin_context(&mut self, mut input: Box<dyn Read + Send>, file: Option<&str>) -> Result<()> {
-        let mut head = Vec::new();
-        input.by_ref().take(HEADER_BYTES).read_to_end(&mut head).map_err(Error::Pipe)?;
+        let mut leading_bytes = Vec::new();
+        input.by_ref().take(HEADER_BYTES).read_to_end(&mut leading_bytes).map_err(Error::Pipe)?;
         let is_archive = ARCHIVE_MAGICS
             .iter()
-            .any(|(offset, magic)| head.get(*offset..).is_some_and(|rest| rest.starts_with(magic)));
-        let input = Box::new(io::Cursor::new(head).chain(input));
+            .any(|(offset, magic)| leading_bytes.get(*offset..).is_some_and(|rest| rest.starts_with(magic)));
+        let input = Box::new(io::Cursor::new(leading_bytes).chain(input));
         if !is_archive {
             if file.is_some() {
                 return Err(Error::bad_argument("both stdin and --file provide a Dockerfile: use only one"));
@@ -108,8 +108,8 @@ impl BuildInputs {
     }
 
     fn use_named_dockerfile(&mut self, context: &Path, file: &str) -> Result<()> {
-        let candidates = [PathBuf::from(file), context.join(file)];
-        let dockerfile_path = candidates.iter().find(|path| path.is_file());
+        let candidate_paths = [PathBuf::from(file), context.join(file)];
+        let dockerfile_path = candidate_paths.iter().find(|path| path.is_file());
         let dockerfile_path =
             dockerfile_path.ok_or_else(|| Error::bad_argument(format!("there is no Dockerfile at {file}")))?;
         let name = dockerfile_path.file_name().unwrap_or_default().to_string_lossy().into_owned();
@@ -148,7 +148,7 @@ impl BuildInputs {
                 "failed to get build context {name}: there is no directory {location}"
             )));
         }
-        // The prefix avoids a clash with the names of the build's own directories.
+        // The `named-` prefix avoids a clash with the names of the build's context and Dockerfile directories.
         let key = format!("named-{name}");
         self.add_frontend_attribute(format!("context:{name}"), format!("local:{key}"));
         self.directories.insert(key, Directory::Here(location.into()));

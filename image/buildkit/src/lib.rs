@@ -124,8 +124,9 @@ impl BuildKit {
         build: BuildSession,
         on_progress: &(dyn Fn(BuildProgress) + Sync),
     ) -> Result<BuildResult> {
-        let control = ControlClient::new(self.connect().await?).max_decoding_message_size(MESSAGE_BYTES_MAX);
-        let BuildSession { input, secrets, agents, credentials, cache_from, cache_to, output, target } = build;
+        let control_client = ControlClient::new(self.connect().await?).max_decoding_message_size(MESSAGE_BYTES_MAX);
+        let BuildSession { input, secrets, agents: ssh_agents, credentials, cache_from, cache_to, output, target } =
+            build;
         let (request, inputs) = run_blocking(move || {
             let inputs = BuildInputs::from_request(&request, input)?;
             Ok((request, inputs))
@@ -133,7 +134,7 @@ impl BuildKit {
         .await?;
         let solve_request =
             attributes::build_solve_request(&request, inputs.attributes, &output, [&cache_from, &cache_to])?;
-        let export = Arc::new(ExportReceiver::new(
+        let export_receiver = Arc::new(ExportReceiver::new(
             Arc::new(loader),
             target,
             attributes::parse_exported_image_names(&solve_request.exporter_attrs_deprecated),
@@ -144,18 +145,18 @@ impl BuildKit {
             directories: inputs.directories,
             input: inputs.upload,
             secrets,
-            agents,
+            agents: ssh_agents,
             credentials,
-            export: export.clone(),
+            export: export_receiver.clone(),
         };
         let solve_request = SolveRequest { r#ref: random_id(), session: session.id.clone(), ..solve_request };
         // Run the session in its own task, because BuildKit drops a session that does not respond, and `on_progress` may be slow.
         let mut session_tasks = JoinSet::new();
-        session_tasks.spawn(session.serve_buildkit_calls(control.clone()));
+        session_tasks.spawn(session.serve_buildkit_calls(control_client.clone()));
         // Cancel safe: neither the build nor its session would finish without the other.
         let solve_result = tokio::select! {
             biased;
-            solve_result = run_solve_with_progress(control, solve_request, on_progress) => solve_result,
+            solve_result = run_solve_with_progress(control_client, solve_request, on_progress) => solve_result,
             Some(lost) = session_tasks.join_next() => {
                 lost.unwrap_or_else(|_| Err(Status::internal("the BuildKit session failed"))).map(|never| match never {})
             }
@@ -167,11 +168,14 @@ impl BuildKit {
             });
             to_build_error(&failure)
         })?;
-        Ok(BuildResult { image: export.loaded_image_id(), details: progress::decode_exporter_response(response) })
+        Ok(BuildResult {
+            image: export_receiver.loaded_image_id(),
+            details: progress::decode_exporter_response(response),
+        })
     }
 }
 
-/// Runs the solve request and reports progress; returns the exporter's response.
+/// Runs BuildKit's solve request and reports progress; returns the response of BuildKit's exporter.
 async fn run_solve_with_progress(
     mut control: ControlClient<Channel>,
     request: SolveRequest,
@@ -180,28 +184,28 @@ async fn run_solve_with_progress(
     let mut progress_future = pin!(stream_progress(control.clone(), request.r#ref.clone(), on_progress));
     let mut solve_future = pin!(control.solve(request));
     let mut progress_done = false;
-    let solved = loop {
+    let solve_result = loop {
         // Cancel safe: both futures are pinned outside the loop and resume where they stopped.
         tokio::select! {
-            solved = &mut solve_future => break solved,
+            solve_result = &mut solve_future => break solve_result,
             () = &mut progress_future, if !progress_done => progress_done = true,
         }
     };
     if !progress_done {
         timeout(FINAL_STATUS_TIMEOUT, progress_future).await.ok();
     }
-    solved.map(|response| response.into_inner().exporter_response)
+    solve_result.map(|response| response.into_inner().exporter_response)
 }
 
 /// Streams progress to `on_progress`. A failure here does not fail the build.
 async fn stream_progress(
     mut control: ControlClient<Channel>,
-    build: String,
+    build_id: String,
     on_progress: &(dyn Fn(BuildProgress) + Sync),
 ) {
-    let Ok(updates) = control.status(StatusRequest { r#ref: build }).await else { return };
-    let mut updates = updates.into_inner();
-    while let Ok(Some(update)) = updates.message().await {
+    let Ok(status_updates) = control.status(StatusRequest { r#ref: build_id }).await else { return };
+    let mut status_updates = status_updates.into_inner();
+    while let Ok(Some(update)) = status_updates.message().await {
         on_progress(BuildProgress::from_status(update));
         // Updates may arrive without pause, so yield to other tasks.
         yield_now().await;

@@ -21,16 +21,16 @@ struct SymlinkResolver<'a> {
 impl SymlinkResolver<'_> {
     fn follow_symlinks(&mut self, path: &str) {
         let path = clean_path(path);
-        let component_ends = path.match_indices('/').map(|(at, _)| at).chain([path.len()]);
-        for end in component_ends {
-            let (prefix, suffix) = path.split_at(end);
-            let targets = self.read_symlink_targets(prefix);
-            if targets.is_empty() && !suffix.is_empty() {
+        let component_ends = path.match_indices('/').map(|(slash_index, _)| slash_index).chain([path.len()]);
+        for component_end in component_ends {
+            let (prefix, suffix) = path.split_at(component_end);
+            let link_targets = self.read_symlink_targets(prefix);
+            if link_targets.is_empty() && !suffix.is_empty() {
                 continue;
             }
             // Skip a link that was already visited: it may be a loop.
             if self.found.insert(prefix.to_owned()) {
-                targets.iter().for_each(|target| self.follow_symlinks(&format!("{target}{suffix}")));
+                link_targets.iter().for_each(|target| self.follow_symlinks(&format!("{target}{suffix}")));
             }
             return;
         }
@@ -43,8 +43,8 @@ impl SymlinkResolver<'_> {
             true => self.list_matching_names(parent, name),
             false => vec![name.to_owned()],
         };
-        let links = names.iter().filter_map(|name| fs::read_link(self.root.join(parent).join(name)).ok());
-        links.map(|link| Path::new("/").join(parent).join(link).to_string_lossy().into_owned()).collect()
+        let link_targets = names.iter().filter_map(|name| fs::read_link(self.root.join(parent).join(name)).ok());
+        link_targets.map(|link| Path::new("/").join(parent).join(link).to_string_lossy().into_owned()).collect()
     }
 
     fn list_matching_names(&self, directory: &str, pattern: &str) -> Vec<String> {

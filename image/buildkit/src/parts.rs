@@ -19,25 +19,25 @@ const CHUNK_BYTES: usize = 128 << 10;
 /// Number of messages queued for a response stream.
 const CHANNEL_CAPACITY: usize = 8;
 
-/// A response stream that `work` feeds for as long as the peer reads it.
+/// A response stream that `producer` feeds for as long as the peer reads it.
 pub(crate) fn create_response_stream<T, F>(
-    work: impl FnOnce(mpsc::Sender<T>) -> F,
+    producer: impl FnOnce(mpsc::Sender<T>) -> F,
 ) -> BoxStream<'static, Result<T, Status>>
 where
     T: Send + 'static,
     F: Future<Output = Result<(), Status>> + Send + 'static,
 {
     let (sender, receiver) = mpsc::channel(CHANNEL_CAPACITY);
-    let error_stream = stream::once(work(sender)).filter_map(|result| ready(result.err().map(Err)));
+    let error_stream = stream::once(producer(sender)).filter_map(|result| ready(result.err().map(Err)));
     stream::select(ReceiverStream::new(receiver).map(Ok), error_stream).boxed()
 }
 
 /// A reader over the payloads of a message stream.
 pub(crate) fn messages_to_byte_reader<T: 'static>(
     messages: Streaming<T>,
-    data: fn(T) -> Vec<u8>,
+    payload_of: fn(T) -> Vec<u8>,
 ) -> impl AsyncRead + Send + Unpin + 'static {
-    let chunks = messages.map(move |message| message.map(|message| Cursor::new(data(message))));
+    let chunks = messages.map(move |message| message.map(|message| Cursor::new(payload_of(message))));
     StreamReader::new(chunks.map(|chunk| chunk.map_err(io::Error::other)))
 }
 

@@ -33,10 +33,10 @@ impl Patterns {
 
     /// Whether the path or one of its parent directories matches.
     pub(crate) fn matches(&self, path: &str) -> bool {
-        self.0.iter().fold(false, |matched, pattern| {
-            match pattern.is_exception == matched && pattern.expression.is_match(path) {
-                true => !matched,
-                false => matched,
+        self.0.iter().fold(false, |is_matched, pattern| {
+            match pattern.is_exception == is_matched && pattern.expression.is_match(path) {
+                true => !is_matched,
+                false => is_matched,
             }
         })
     }
@@ -80,28 +80,28 @@ pub(crate) fn has_wildcards(name: &str) -> bool {
 
 /// A regular expression for the paths that the pattern matches, and everything below them.
 fn to_regex(pattern: &str) -> String {
-    let mut text = "(?s)^".to_owned();
+    let mut regex_source = "(?s)^".to_owned();
     let mut characters = pattern.chars().peekable();
     // As in Docker, `**.log` matches any path with that suffix, unless more wildcards follow.
     if let Some(suffix) = pattern.strip_prefix("**").filter(|suffix| !suffix.starts_with('/') && !has_wildcards(suffix))
     {
-        text.push_str(".*");
+        regex_source.push_str(".*");
         characters = suffix.chars().peekable();
     }
     while let Some(character) = characters.next() {
         match character {
             '*' if characters.next_if_eq(&'*').is_some() => {
                 characters.next_if_eq(&'/');
-                text.push_str(if characters.peek().is_none() { ".*" } else { "(?:.*/)?" });
+                regex_source.push_str(if characters.peek().is_none() { ".*" } else { "(?:.*/)?" });
             }
-            '*' => text.push_str("[^/]*"),
-            '?' => text.push_str("[^/]"),
-            '[' => text.push_str(&parse_char_class(&mut characters)),
-            '\\' => text.extend(characters.next().map(|escaped| regex::escape(&escaped.to_string()))),
-            other => text.push_str(&regex::escape(&other.to_string())),
+            '*' => regex_source.push_str("[^/]*"),
+            '?' => regex_source.push_str("[^/]"),
+            '[' => regex_source.push_str(&parse_char_class(&mut characters)),
+            '\\' => regex_source.extend(characters.next().map(|escaped_char| regex::escape(&escaped_char.to_string()))),
+            literal_char => regex_source.push_str(&regex::escape(&literal_char.to_string())),
         }
     }
-    text + "(?:/.*)?$"
+    regex_source + "(?:/.*)?$"
 }
 
 /// Parses the rest of a class such as `[a-z]`, escaping other regex syntax.

@@ -84,7 +84,7 @@ pub struct StepOutput {
 impl BuildProgress {
     pub(crate) fn from_status(status: StatusResponse) -> Self {
         let to_u64 = |number: i64| u64::try_from(number).unwrap_or_default();
-        let steps = status.vertexes.into_iter().map(|step| BuildStep {
+        let build_steps = status.vertexes.into_iter().map(|step| BuildStep {
             id: step.digest,
             name: step.name,
             inputs: step.inputs,
@@ -93,7 +93,7 @@ impl BuildProgress {
             completed: to_timestamp(step.completed),
             error: step.error,
         });
-        let counts = status.statuses.into_iter().map(|vertex_status| StepCount {
+        let step_counters = status.statuses.into_iter().map(|vertex_status| StepCount {
             step: vertex_status.vertex,
             name: vertex_status.id,
             current: to_u64(vertex_status.current),
@@ -111,8 +111,8 @@ impl BuildProgress {
         let warnings = status.warnings.into_iter();
         let warnings = warnings.map(|warning| (warning.vertex, String::from_utf8_lossy(&warning.short).into_owned()));
         Self {
-            steps: steps.collect(),
-            counts: counts.collect(),
+            steps: build_steps.collect(),
+            counts: step_counters.collect(),
             output: output.collect(),
             warnings: warnings.collect(),
             place: None,
@@ -208,7 +208,7 @@ pub(crate) fn dockerfile_excerpt_for_error(failure: &Status) -> Option<String> {
     sources.find_map(|detail| format_dockerfile_excerpt(&serde_json::from_slice(&detail.value).ok()?))
 }
 
-/// Formats the lines with surrounding context, as Docker does.
+/// Formats the failing Dockerfile lines with surrounding context, as Docker does.
 fn format_dockerfile_excerpt(source: &Source) -> Option<String> {
     const AROUND: usize = 2;
     let text = STANDARD.decode(&source.info.data).ok()?;
@@ -218,8 +218,8 @@ fn format_dockerfile_excerpt(source: &Source) -> Option<String> {
     let lines = text.lines().enumerate().map(|(index, line)| (index + 1, line));
     let lines = lines.filter(|(number, _)| (first_line.saturating_sub(AROUND)..=last_line + AROUND).contains(number));
     let lines = lines.map(|(number, line)| {
-        let mark = if (first_line..=last_line).contains(&number) { ">>>" } else { "   " };
-        format!(" {number:3} | {mark} {line}\n")
+        let line_marker = if (first_line..=last_line).contains(&number) { ">>>" } else { "   " };
+        format!(" {number:3} | {line_marker} {line}\n")
     });
     let rule = "-".repeat(20);
     Some(format!("{}:{first_line}\n{rule}\n{}{rule}\n", source.info.filename, lines.collect::<String>()))

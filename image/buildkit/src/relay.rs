@@ -111,15 +111,16 @@ impl BuildRelay {
     }
 
     /// Registers the images that a build will export, until the returned values are dropped.
-    fn register_exports(&self, solve: &RewrittenSolve) -> Vec<Arc<ExportReceiver>> {
+    fn register_exports(&self, solve_request: &RewrittenSolve) -> Vec<Arc<ExportReceiver>> {
         let mut pending_exports = self.pending_exports.lock().unwrap_or_else(PoisonError::into_inner);
-        pending_exports.retain(|_, export| export.strong_count() > 0);
-        let register = |(exporter_index, names): &(usize, Vec<Reference>)| {
-            let export = Arc::new(ExportReceiver::new(self.loader.clone(), BuildTarget::Images, names.clone()));
-            pending_exports.insert((solve.session.clone(), *exporter_index), Arc::downgrade(&export));
-            export
+        pending_exports.retain(|_, export_receiver| export_receiver.strong_count() > 0);
+        let register_export = |(exporter_index, names): &(usize, Vec<Reference>)| {
+            let export_receiver =
+                Arc::new(ExportReceiver::new(self.loader.clone(), BuildTarget::Images, names.clone()));
+            pending_exports.insert((solve_request.session.clone(), *exporter_index), Arc::downgrade(&export_receiver));
+            export_receiver
         };
-        solve.images.iter().map(register).collect()
+        solve_request.images.iter().map(register_export).collect()
     }
 }
 
@@ -135,29 +136,29 @@ impl RelayConnection {
         Ok(match request.uri().path() {
             SOLVE_PATH => {
                 let solve_service = service_fn(move |solve_request| self.clone().proxy_solve_request(solve_request));
-                let mut grpc = tonic::server::Grpc::new(RawCodec).max_decoding_message_size(MESSAGE_BYTES_MAX);
-                grpc.unary(solve_service, request).await
+                let mut grpc_server = tonic::server::Grpc::new(RawCodec).max_decoding_message_size(MESSAGE_BYTES_MAX);
+                grpc_server.unary(solve_service, request).await
             }
             SESSION_PATH => {
                 let session_service =
                     service_fn(move |session_request| self.clone().proxy_session_over_grpc(session_request));
-                let mut grpc = tonic::server::Grpc::new(ProstCodec::<BytesMessage, BytesMessage>::default());
-                grpc.streaming(session_service, request).await
+                let mut grpc_server = tonic::server::Grpc::new(ProstCodec::<BytesMessage, BytesMessage>::default());
+                grpc_server.streaming(session_service, request).await
             }
             _ => to_proxied_response(self.channel.oneshot(request.map(Body::new)).await),
         })
     }
 
-    async fn proxy_solve_request(self, incoming: Request<Vec<u8>>) -> Result<Response<Vec<u8>>, Status> {
-        let (metadata, extensions, message) = incoming.into_parts();
-        let solve = RewrittenSolve::rewrite_daemon_exports(message)
+    async fn proxy_solve_request(self, client_request: Request<Vec<u8>>) -> Result<Response<Vec<u8>>, Status> {
+        let (metadata, extensions, message) = client_request.into_parts();
+        let solve_request = RewrittenSolve::rewrite_daemon_exports(message)
             .map_err(|error| Status::invalid_argument(error.to_string()))?;
-        let exports = self.relay.register_exports(&solve);
-        let mut control = tonic::client::Grpc::new(self.channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
-        control.ready().await.map_err(|error| connection_lost_status(&error))?;
-        let request = Request::from_parts(metadata, extensions, solve.message);
-        let mut response = control.unary(request, PathAndQuery::from_static(SOLVE_PATH), RawCodec).await?;
-        if let Some(image) = exports.iter().find_map(|export| export.loaded_image_id()) {
+        let export_receivers = self.relay.register_exports(&solve_request);
+        let mut control_client = tonic::client::Grpc::new(self.channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
+        control_client.ready().await.map_err(|error| connection_lost_status(&error))?;
+        let request = Request::from_parts(metadata, extensions, solve_request.message);
+        let mut response = control_client.unary(request, PathAndQuery::from_static(SOLVE_PATH), RawCodec).await?;
+        if let Some(image) = export_receivers.iter().find_map(|export| export.loaded_image_id()) {
             response.get_mut().extend(encode_image_id(image));
         }
         Ok(response)
@@ -166,14 +167,14 @@ impl RelayConnection {
     /// Proxies a session that is tunnelled in the messages of the client's gRPC call.
     async fn proxy_session_over_grpc(
         self,
-        incoming: Request<Streaming<BytesMessage>>,
+        client_stream: Request<Streaming<BytesMessage>>,
     ) -> Result<Response<BoxStream<'static, Result<BytesMessage, Status>>>, Status> {
-        let (metadata, _, incoming) = incoming.into_parts();
+        let (metadata, _, client_stream) = client_stream.into_parts();
         let (proxy_end, client_end) = duplex(TUNNEL_BUFFER_BYTES);
-        let client = join(messages_to_byte_reader(incoming, |chunk| chunk.data), proxy_end);
+        let client = join(messages_to_byte_reader(client_stream, |chunk| chunk.data), proxy_end);
         let session_future = async move { self.proxy_session(&metadata.into_headers(), client).await };
-        let failure = stream::once(session_future).filter_map(|result| ready(result.err().map(Err)));
-        Ok(Response::new(stream::select(to_message_stream(client_end).map(Ok), failure).boxed()))
+        let error_stream = stream::once(session_future).filter_map(|result| ready(result.err().map(Err)));
+        Ok(Response::new(stream::select(to_message_stream(client_end).map(Ok), error_stream).boxed()))
     }
 
     async fn proxy_session(
@@ -183,15 +184,15 @@ impl RelayConnection {
     ) -> Result<(), Status> {
         let session = headers.get(SESSION_ID_HEADER).and_then(|name| name.to_str().ok()).unwrap_or_default().to_owned();
         let session_metadata = build_session_metadata(headers);
-        let mut http = hyper::client::conn::http2::Builder::new(TokioExecutor::new());
-        http.initial_connection_window_size(HTTP2_WINDOW_SIZE).max_header_list_size(HEADER_BYTES_MAX);
+        let mut http2_builder = hyper::client::conn::http2::Builder::new(TokioExecutor::new());
+        http2_builder.initial_connection_window_size(HTTP2_WINDOW_SIZE).max_header_list_size(HEADER_BYTES_MAX);
         let (client, connection) =
-            http.handshake(TokioIo::new(client)).await.map_err(|error| connection_lost_status(&error))?;
+            http2_builder.handshake(TokioIo::new(client)).await.map_err(|error| connection_lost_status(&error))?;
         let proxy = SessionProxy { pending_exports: self.relay.pending_exports, session, client };
-        let serve = |tunnel| serve_http2(tunnel, move |request| proxy.clone().serve_grpc(request));
+        let serve_tunnel = |tunnel| serve_http2(tunnel, move |request| proxy.clone().serve_grpc(request));
         // Cancel safe: once either side has disconnected, the other is useless.
         tokio::select! {
-            ended = open_session(ControlClient::new(self.channel), session_metadata, serve) => ended.map(drop),
+            ended = open_session(ControlClient::new(self.channel), session_metadata, serve_tunnel) => ended.map(drop),
             _ = connection => Ok(()),
         }
     }
@@ -231,10 +232,11 @@ impl SessionProxy {
 /// The metadata that announces a session to BuildKit. It always offers the export method, even if the client does not.
 fn build_session_metadata(headers: &HeaderMap) -> MetadataMap {
     let is_session_header = |name: &str| SESSION_HEADER_PREFIXES.iter().any(|prefix| name.starts_with(prefix));
-    let forwarded = headers.iter().filter(|(name, _)| is_session_header(name.as_str()));
-    let mut forwarded: HeaderMap = forwarded.map(|(name, value)| (name.clone(), value.clone())).collect();
-    forwarded.append(SESSION_METHOD_HEADER, HeaderValue::from_static(EXPORT_PATH));
-    MetadataMap::from_headers(forwarded)
+    let forwarded_headers = headers.iter().filter(|(name, _)| is_session_header(name.as_str()));
+    let mut forwarded_headers: HeaderMap =
+        forwarded_headers.map(|(name, value)| (name.clone(), value.clone())).collect();
+    forwarded_headers.append(SESSION_METHOD_HEADER, HeaderValue::from_static(EXPORT_PATH));
+    MetadataMap::from_headers(forwarded_headers)
 }
 
 /// Serves HTTP/2 requests on a connection until the peer disconnects.
@@ -244,10 +246,10 @@ async fn serve_http2<F>(
 ) where
     F: Future<Output = Result<HttpResponse, Infallible>> + Send + 'static,
 {
-    let mut http = hyper::server::conn::http2::Builder::new(TokioExecutor::new());
-    http.initial_connection_window_size(HTTP2_WINDOW_SIZE).max_header_list_size(HEADER_BYTES_MAX);
+    let mut http2_builder = hyper::server::conn::http2::Builder::new(TokioExecutor::new());
+    http2_builder.initial_connection_window_size(HTTP2_WINDOW_SIZE).max_header_list_size(HEADER_BYTES_MAX);
     let service = hyper::service::service_fn(handler);
-    if let Err(error) = http.serve_connection(TokioIo::new(connection), service).await {
+    if let Err(error) = http2_builder.serve_connection(TokioIo::new(connection), service).await {
         tracing::debug!(%error, "a build connection closed with an error");
     }
 }
@@ -323,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn buildkit_exports_are_pending_only_during_their_build() {
+    fn buildkit_relay_forgets_pending_image_exports_when_their_build_ends() {
         let relay = relay();
         let images = vec![(1, Vec::new())];
         let solve = RewrittenSolve { message: Vec::new(), session: "a".to_owned(), images };

@@ -16,7 +16,7 @@ use crate::bases;
 pub struct BuildImage {
     /// The build context: a directory, a URL, or `-` for stdin.
     pub context: String,
-    /// Docker's flags with their values.
+    /// The flags of `docker build`, with their values.
     pub options: Vec<(String, String)>,
     /// The names that the image gets.
     pub tags: Vec<Reference>,
@@ -42,8 +42,9 @@ impl BuildImage {
     /// A file of credentials cannot be read or understood.
     pub fn credentials_from_helpers(&self, credentials: &CredentialFiles) -> Result<Option<String>> {
         let images = self.base_images();
-        let caches = self.values("cache-from").chain(self.values("cache-to"));
-        let images = images.iter().map(String::as_str).chain(caches).filter_map(|name| name.parse::<Reference>().ok());
+        let cache_references = self.values("cache-from").chain(self.values("cache-to"));
+        let images =
+            images.iter().map(String::as_str).chain(cache_references).filter_map(|name| name.parse::<Reference>().ok());
         Ok(credentials.to_auth_json(&images.map(|image| image.domain().to_owned()).collect())?)
     }
 
@@ -61,12 +62,12 @@ impl BuildImage {
     /// The text of the Dockerfile, if it is a regular file on this machine.
     pub fn read_dockerfile(&self) -> Option<String> {
         let context = Path::new(&self.context);
-        let mut candidates: Vec<PathBuf> =
+        let mut candidate_paths: Vec<PathBuf> =
             self.values("file").flat_map(|file| [PathBuf::from(file), context.join(file)]).collect();
-        if candidates.is_empty() {
-            candidates.extend(["Containerfile", "Dockerfile"].map(|name| context.join(name)));
+        if candidate_paths.is_empty() {
+            candidate_paths.extend(["Containerfile", "Dockerfile"].map(|name| context.join(name)));
         }
         // Skip pipes: they can be read only once, and buildah must read them.
-        candidates.iter().filter(|path| path.is_file()).find_map(|path| fs::read_to_string(path).ok())
+        candidate_paths.iter().filter(|path| path.is_file()).find_map(|path| fs::read_to_string(path).ok())
     }
 }

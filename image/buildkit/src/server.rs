@@ -24,7 +24,7 @@ pub struct BuildKit {
     /// A directory with the CA certificate (`ca.pem` or `ca.crt`) and, if the server requires client authentication, a
     /// certificate and key (`cert.pem` and `key.pem`, or `tls.crt` and `tls.key`). Without it, TLS is off.
     pub certificates: Option<PathBuf>,
-    /// The server name in its certificate, if it differs from the address.
+    /// The name in the BuildKit daemon's TLS certificate, if it differs from the host in the address.
     pub server_name: Option<String>,
 }
 

@@ -59,15 +59,15 @@ impl Auth for AuthService {
     async fn credentials(&self, request: Request<CredentialsRequest>) -> Result<Response<CredentialsResponse>, Status> {
         let (files, host) = (self.0.clone(), request.into_inner().host);
         let registry = if host == DOCKER_HUB { "docker.io".to_owned() } else { host };
-        let lookup =
+        let credential_lookup =
             run_blocking(move || Ok(files.find(&registry, "")?)).await.map_err(|error| to_grpc_status(&error))?;
-        if let Some(helper_error) = lookup.trouble {
+        if let Some(helper_error) = credential_lookup.trouble {
             tracing::warn!(trouble = helper_error, "cannot get registry credentials for BuildKit");
         }
-        let stored = lookup.credentials.unwrap_or_default();
-        Ok(Response::new(match stored.identity_token {
+        let stored_credentials = credential_lookup.credentials.unwrap_or_default();
+        Ok(Response::new(match stored_credentials.identity_token {
             Some(secret) => CredentialsResponse { username: String::new(), secret },
-            None => CredentialsResponse { username: stored.username, secret: stored.password },
+            None => CredentialsResponse { username: stored_credentials.username, secret: stored_credentials.password },
         }))
     }
 

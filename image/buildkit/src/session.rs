@@ -52,7 +52,7 @@ const OFFERED_METHODS: [(&str, &str); 8] = [
 /// The resources that a client offers to its build.
 pub(crate) struct Session {
     pub id: String,
-    /// The shared key. Sessions with the same key send only changed files.
+    /// BuildKit's shared session key. A session with the same key as an earlier one sends only changed files.
     pub shared: String,
     pub directories: BTreeMap<String, Directory>,
     pub input: Option<Box<dyn Read + Send>>,
@@ -67,7 +67,10 @@ impl Session {
     ///
     /// # Errors
     /// Always fails eventually, when BuildKit disconnects.
-    pub(crate) async fn serve_buildkit_calls(self, control: ControlClient<Channel>) -> Result<Infallible, Status> {
+    pub(crate) async fn serve_buildkit_calls(
+        self,
+        control_client: ControlClient<Channel>,
+    ) -> Result<Infallible, Status> {
         let metadata = self.build_session_metadata()?;
         let services = Server::builder()
             .initial_connection_window_size(HTTP2_WINDOW_SIZE)
@@ -79,9 +82,9 @@ impl Session {
             .add_service(UploadServer::new(UploadService(Mutex::new(self.input))))
             .add_service(FileSyncServer::new(FileSyncService(self.directories)))
             .add_service(FileSendServer::new(ExportService(self.export)).max_decoding_message_size(MESSAGE_BYTES_MAX));
-        let serve =
+        let serve_tunnel =
             |tunnel| services.serve_with_incoming(stream::iter([Ok::<_, io::Error>(tunnel)]).chain(stream::pending()));
-        open_session(control, metadata, serve).await
+        open_session(control_client, metadata, serve_tunnel).await
     }
 
     fn build_session_metadata(&self) -> Result<MetadataMap, Status> {
@@ -99,23 +102,23 @@ impl Session {
     }
 }
 
-/// Opens a session, in which BuildKit's calls are tunnelled over a gRPC stream. `serve` gets the server end of the
+/// Opens a session, in which BuildKit's calls are tunnelled over a gRPC stream. `serve_tunnel` gets the server end of the
 /// tunnel.
 ///
 /// # Errors
-/// Always fails eventually: BuildKit disconnected, or `serve` ended.
+/// Always fails eventually: BuildKit disconnected, or `serve_tunnel` ended.
 pub(crate) async fn open_session<S: Future>(
     mut control: ControlClient<Channel>,
-    introduction: MetadataMap,
-    serve: impl FnOnce(DuplexStream) -> S,
+    session_metadata: MetadataMap,
+    serve_tunnel: impl FnOnce(DuplexStream) -> S,
 ) -> Result<Infallible, Status> {
     let (stream_end, server_end) = duplex(TUNNEL_BUFFER_BYTES);
     let (reader, mut writer) = split(stream_end);
-    let request = Request::from_parts(introduction, Extensions::default(), to_message_stream(reader));
+    let request = Request::from_parts(session_metadata, Extensions::default(), to_message_stream(reader));
     let mut incoming_reader = messages_to_byte_reader(control.session(request).await?.into_inner(), |chunk| chunk.data);
     // Cancel safe: once either side has ended, the other is useless.
     tokio::select! {
-        _ = serve(server_end) => {}
+        _ = serve_tunnel(server_end) => {}
         _ = copy(&mut incoming_reader, &mut writer) => {}
     }
     Err(Status::unavailable("BuildKit has ended the session"))

@@ -17,7 +17,8 @@ use super::attributes::parse_exported_image_names;
 
 /// The exporter with which Docker's BuildKit stores a result in its daemon.
 const MOBY_EXPORTER: &str = "moby";
-/// The exporter used instead. Docker's archive format cannot hold several platforms or build provenance.
+/// The BuildKit exporter that replaces Docker's `moby` exporter. It writes OCI archives, because Docker's archive format cannot hold
+/// several platforms or build provenance.
 const OCI_EXPORTER: &str = "oci";
 /// The fields of `SolveRequest` that configure exporters.
 const EXPORTER_FIELDS: [u32; 3] = [3, 4, 13];
@@ -49,12 +50,12 @@ impl RewrittenSolve {
                 .push(Exporter { r#type: request.exporter_deprecated, attrs: request.exporter_attrs_deprecated });
         }
         let mut images = Vec::new();
-        for (number, result) in export_list.iter_mut().enumerate() {
-            if result.r#type != MOBY_EXPORTER {
+        for (exporter_index, exporter) in export_list.iter_mut().enumerate() {
+            if exporter.r#type != MOBY_EXPORTER {
                 continue;
             }
-            images.push((number, parse_exported_image_names(&result.attrs)));
-            result.r#type = OCI_EXPORTER.to_owned();
+            images.push((exporter_index, parse_exported_image_names(&exporter.attrs)));
+            exporter.r#type = OCI_EXPORTER.to_owned();
         }
         let message = match images.is_empty() {
             true => message,
@@ -67,30 +68,30 @@ impl RewrittenSolve {
 fn replace_exporters(message: &[u8], new_exporters: Vec<Exporter>) -> Result<Vec<u8>, DecodeError> {
     // BuildKit before 0.13 supports a single exporter.
     let first_exporter = new_exporters.first().cloned().unwrap_or_default();
-    let replacement = SolveRequest {
+    let exporter_fields = SolveRequest {
         exporter_deprecated: first_exporter.r#type,
         exporter_attrs_deprecated: first_exporter.attrs,
         exporters: new_exporters,
         ..SolveRequest::default()
     };
     let mut message = strip_protobuf_fields(message, &EXPORTER_FIELDS)?;
-    message.extend(replacement.encode_to_vec());
+    message.extend(exporter_fields.encode_to_vec());
     Ok(message)
 }
 
 /// Copies an encoded message without the given fields.
 fn strip_protobuf_fields(mut message: &[u8], fields: &[u32]) -> Result<Vec<u8>, DecodeError> {
-    let mut stripped = Vec::with_capacity(message.len());
+    let mut stripped_message = Vec::with_capacity(message.len());
     while !message.is_empty() {
         let mut after_field = message;
-        let (field, kind) = decode_key(&mut after_field)?;
-        skip_field(kind, field, &mut after_field, DecodeContext::default())?;
-        if !fields.contains(&field) {
-            stripped.extend_from_slice(&message[..message.len() - after_field.len()]);
+        let (field_number, wire_type) = decode_key(&mut after_field)?;
+        skip_field(wire_type, field_number, &mut after_field, DecodeContext::default())?;
+        if !fields.contains(&field_number) {
+            stripped_message.extend_from_slice(&message[..message.len() - after_field.len()]);
         }
         message = after_field;
     }
-    Ok(stripped)
+    Ok(stripped_message)
 }
 
 /// Bytes to append to BuildKit's response to a [`RewrittenSolve`]. They override the image's digests with the local id, which
@@ -167,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn solve_rewrites_moby_exporter_to_oci() {
+    fn buildkit_solve_request_has_its_moby_exporter_rewritten_to_oci() {
         let moby = result("moby", &[("name", "app,r.example/app:1")]);
         let solve = RewrittenSolve::rewrite_daemon_exports(asked(&[result("local", &[]), moby.clone()])).unwrap();
         let names = ["app", "r.example/app:1"].map(|name| name.parse().unwrap());
@@ -189,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn solve_rewrites_moby_exporter_with_push_to_oci_only() {
+    fn buildkit_solve_request_with_a_pushing_moby_exporter_gets_only_an_oci_exporter() {
         let pushed = result("moby", &[("name", "r.example/app"), ("push", "true")]);
         let solve = RewrittenSolve::rewrite_daemon_exports(asked(&[pushed, result("local", &[])])).unwrap();
         let forwarded = SolveRequest::decode(solve.message.as_slice()).unwrap();
@@ -198,14 +199,14 @@ mod tests {
     }
 
     #[test]
-    fn solve_with_standard_exporter_is_forwarded_unchanged() {
+    fn buildkit_solve_request_with_a_standard_exporter_is_forwarded_unchanged() {
         let message = asked(&[result("local", &[])]);
         let solve = RewrittenSolve::rewrite_daemon_exports(message.clone()).unwrap();
         assert_eq!((solve.message, solve.images.len()), (message, 0));
     }
 
     #[test]
-    fn solve_response_digests_are_replaced_by_local_image_id() {
+    fn buildkit_solve_response_has_its_digests_replaced_by_the_local_image_id() {
         let image: ImageId = format!("sha256:{}", "a".repeat(64)).parse().unwrap();
         let original = HashMap::from([(DIGEST.to_owned(), "of its manifest".to_owned())]);
         let original = SolveResponse { exporter_response: original }.encode_to_vec();
