@@ -48,7 +48,7 @@ impl RootCa {
     }
 
     /// A copy with a new root to rotate to, replacing any pending one.
-    pub fn with_next_root(self, next: Self, cross_signed_pem: Vec<u8>) -> Self {
-        Self { rotation: Some(Box::new(RootRotation { next: Some(Box::new(next)), cross_signed_pem })), ..self }
+    pub fn with_next_root(self, next_root: Self, cross_signed_pem: Vec<u8>) -> Self {
+        Self { rotation: Some(Box::new(RootRotation { next: Some(Box::new(next_root)), cross_signed_pem })), ..self }
     }
 }

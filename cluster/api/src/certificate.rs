@@ -28,7 +28,7 @@ impl RouteAuthority {
     pub const INTERNAL: &'static str = "internal";
 }
 
-/// Omits the keys.
+/// Leaves the certificate's private keys out of the debug output.
 impl fmt::Debug for RouteCertificate {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter
@@ -42,7 +42,7 @@ impl fmt::Debug for RouteCertificate {
     }
 }
 
-/// Omits the key.
+/// Leaves the issuer's private key out of the debug output.
 impl fmt::Debug for RouteAuthority {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter

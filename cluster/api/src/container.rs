@@ -17,7 +17,7 @@ impl fmt::Display for BlobKind {
 }
 
 impl BlobKind {
-    /// Exclusive upper limit on the data size, in bytes.
+    /// Exclusive upper limit on the size of a secret or config, in bytes.
     pub fn bytes_max(self) -> usize {
         match self {
             Self::Secret | Self::Login => 500 << 10,
@@ -35,14 +35,14 @@ impl BlobReference {
         data.len() <= Self::ENV_BYTES_MAX && !data.contains(&0) && str::from_utf8(data).is_ok()
     }
 
-    /// Whether the file is updated in the running task for every new version.
+    /// Whether the secret's or config's file is updated in the running task for every new version.
     pub fn updates_in_running_task(&self) -> bool {
         !self.on_change.is_empty()
     }
 
     /// The signal that notifies the process of the file's new content.
-    pub fn reload_signal<'a>(&'a self, new: &'a AssignedBlob) -> Option<&'a str> {
-        let on_change = if new.on_change.is_empty() { &self.on_change } else { &new.on_change };
+    pub fn reload_signal<'a>(&'a self, new_version: &'a AssignedBlob) -> Option<&'a str> {
+        let on_change = if new_version.on_change.is_empty() { &self.on_change } else { &new_version.on_change };
         on_change.strip_prefix("signal=")
     }
 

@@ -20,11 +20,12 @@ impl KeyType for EspKeyLength {
 impl NetworkKey {
     /// Derives the key for one direction between two nodes. Each direction has its own: reusing a counter with the same
     /// key breaks AES-GCM.
-    pub fn derive_esp_key(&self, from: Ipv4Addr, to: Ipv4Addr) -> [u8; ESP_KEY_LENGTH] {
+    pub fn derive_esp_key(&self, source_ip: Ipv4Addr, destination_ip: Ipv4Addr) -> [u8; ESP_KEY_LENGTH] {
         let mut esp_key = [0; ESP_KEY_LENGTH];
         let secret = Salt::new(HKDF_SHA256, b"skep encrypted overlay").extract(self.secret.as_bytes());
-        let (from, to) = (from.octets(), to.octets());
-        let fill_result = secret.expand(&[&from, &to], EspKeyLength).and_then(|key| key.fill(&mut esp_key));
+        let (source_ip, destination_ip) = (source_ip.octets(), destination_ip.octets());
+        let fill_result =
+            secret.expand(&[&source_ip, &destination_ip], EspKeyLength).and_then(|key| key.fill(&mut esp_key));
         debug_assert!(fill_result.is_ok(), "the length is far below what HKDF can give");
         esp_key
     }

@@ -14,7 +14,8 @@ const DNS_SOLVERS_MAX: usize = 100;
 impl ProxySpec {
     /// The HTTP port and the HTTPS port.
     pub fn ports(&self) -> [u32; 2] {
-        [(self.http_port, 80), (self.https_port, 443)].map(|(port, default)| if port == 0 { default } else { port })
+        [(self.http_port, 80), (self.https_port, 443)]
+            .map(|(port, default_port)| if port == 0 { default_port } else { port })
     }
 
     /// The settings that the proxies receive.
@@ -55,29 +56,31 @@ impl ProxyOptions {
         !(self.trusted_from.is_empty() && self.health_path.is_empty() && self.fallback_cert_secret.is_empty())
     }
 
-    /// The solver with the longest domain that covers a host name or `*.DOMAIN`.
+    /// The ACME DNS solver with the longest domain that covers `host`, which is a host name or `*.DOMAIN`.
     pub fn dns_solver_for(&self, host: &str) -> Option<&DnsSolver> {
-        let covers = |domain: &str| {
+        let covers_host = |domain: &str| {
             domain.is_empty() || host.strip_suffix(domain).is_some_and(|rest| rest.is_empty() || rest.ends_with('.'))
         };
-        self.dns_solvers.iter().filter(|solver| covers(&solver.domain)).max_by_key(|solver| solver.domain.len())
+        self.dns_solvers.iter().filter(|solver| covers_host(&solver.domain)).max_by_key(|solver| solver.domain.len())
     }
 }
 
 impl ProxyOptionsChange {
-    /// The options after this change. Their secrets are not looked up.
+    /// Returns the proxy options with this change applied. The secrets that they name are not looked up.
     ///
     /// # Errors
     /// An option is invalid. The message names the option and the remedy.
-    pub fn apply_to(&self, current: &ProxyOptions) -> Result<ProxyOptions, String> {
-        let (change, current) = (self.clone(), current.clone());
+    pub fn apply_to(&self, current_options: &ProxyOptions) -> Result<ProxyOptions, String> {
+        let (options_change, current_options) = (self.clone(), current_options.clone());
         let options = ProxyOptions {
-            trusted_from: change.trusted_from.map_or(current.trusted_from, |list| list.values),
-            client_ip_header: change.client_ip_header.unwrap_or(current.client_ip_header),
-            health_path: change.health_path.unwrap_or(current.health_path),
-            fallback_cert_secret: change.fallback_cert_secret.unwrap_or(current.fallback_cert_secret),
-            dns_solvers: change.dns_solvers.map_or(Ok(current.dns_solvers), |list| parse_solvers(&list.values))?,
-            eab_secret: change.eab_secret.unwrap_or(current.eab_secret),
+            trusted_from: options_change.trusted_from.map_or(current_options.trusted_from, |list| list.values),
+            client_ip_header: options_change.client_ip_header.unwrap_or(current_options.client_ip_header),
+            health_path: options_change.health_path.unwrap_or(current_options.health_path),
+            fallback_cert_secret: options_change.fallback_cert_secret.unwrap_or(current_options.fallback_cert_secret),
+            dns_solvers: options_change
+                .dns_solvers
+                .map_or(Ok(current_options.dns_solvers), |list| parse_solvers(&list.values))?,
+            eab_secret: options_change.eab_secret.unwrap_or(current_options.eab_secret),
         };
         options.front_settings()?;
         Ok(options)
@@ -93,7 +96,7 @@ fn parse_solvers(values: &[String]) -> Result<Vec<DnsSolver>, String> {
     for text in values {
         let solver =
             parse_solver(text).ok_or("invalid --acme-dns: give SECRET or DOMAIN=SECRET, such as example.com=dns")?;
-        if solvers.iter().any(|other| other.domain == solver.domain) {
+        if solvers.iter().any(|existing_solver| existing_solver.domain == solver.domain) {
             return Err("--acme-dns has two secrets for the same names: give each DOMAIN=SECRET once".to_owned());
         }
         solvers.push(solver);
@@ -105,8 +108,9 @@ fn parse_solver(text: &str) -> Option<DnsSolver> {
     let (domain, secret) = match text.split_once('=') {
         Some((domain, secret)) => {
             let domain = domain.strip_prefix("*.").unwrap_or(domain);
-            let is_name = |name: &String| !domain.contains(['/', ':', ',', '*']) && name.parse::<IpAddr>().is_err();
-            (skep_routes::route_name(domain).ok().filter(is_name)?, secret)
+            let is_domain_name =
+                |name: &String| !domain.contains(['/', ':', ',', '*']) && name.parse::<IpAddr>().is_err();
+            (skep_routes::route_name(domain).ok().filter(is_domain_name)?, secret)
         }
         None => (String::new(), text),
     };

@@ -11,16 +11,16 @@ pub type EncodedChanges = std::sync::Arc<Vec<u8>>;
 #[derive(Debug, Default)]
 #[non_exhaustive]
 pub struct SplicedAssignments {
-    /// On the receiving side, the whole message.
+    /// The assignments message. On the receiving node, it includes the shared changes too.
     pub message: AssignmentsMessage,
     /// Encoded changes that are also sent to other nodes.
     pub shared: Vec<EncodedChanges>,
 }
 
 impl SplicedAssignments {
-    /// A message followed by encoded changes.
-    pub fn new(message: AssignmentsMessage, shared: Vec<EncodedChanges>) -> Self {
-        Self { message, shared }
+    /// Creates an assignments message that is followed by already encoded changes.
+    pub fn new(message: AssignmentsMessage, shared_changes: Vec<EncodedChanges>) -> Self {
+        Self { message, shared: shared_changes }
     }
 }
 

@@ -11,11 +11,11 @@ use crate::{VolumeCopy, VolumeOperation, VolumeOperationKind, VolumePhase};
 pub enum OperationPurpose {
     /// Moves volumes to another node.
     Move,
-    /// Saves volumes.
+    /// Backs up volumes.
     Backup,
     /// Restores volumes.
     Restore,
-    /// Saves the swarm's state.
+    /// Backs up the swarm's state.
     SwarmBackup,
     /// Deletes unreferenced data from a repository.
     Prune,
@@ -46,7 +46,7 @@ impl VolumeCopy {
         format!("{name}@{node_id}")
     }
 
-    /// The slots, parsed into service name and slot number.
+    /// The task slots of this volume copy, each parsed into service name and slot number.
     pub fn parsed_slots(&self) -> impl Iterator<Item = (&str, u64)> {
         self.slots.iter().filter_map(|slot| {
             let (service, number) = slot.rsplit_once('.')?;
