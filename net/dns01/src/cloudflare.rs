@@ -50,8 +50,8 @@ struct ApiError {
 
 impl ApiError {
     fn describe(&self) -> String {
-        let chain = [self].into_iter().chain(self.error_chain.iter().flatten());
-        Vec::from_iter(chain.map(|error| format!("error {}: {}", error.code, error.message))).join("; ")
+        let errors = [self].into_iter().chain(self.error_chain.iter().flatten());
+        Vec::from_iter(errors.map(|error| format!("error {}: {}", error.code, error.message))).join("; ")
     }
 }
 
@@ -108,13 +108,13 @@ struct Api<'a> {
 impl Api<'_> {
     /// Finds the zone's ID through the API instead of DNS, because a private DNS view may have different zones.
     async fn find_zone(&self, name: &Name) -> Result<String> {
-        for candidate in ancestors(name) {
-            let candidate = display_name(&candidate);
-            if candidate.starts_with('_') || !candidate.contains('.') {
+        for candidate_zone in ancestors(name) {
+            let candidate_zone = display_name(&candidate_zone);
+            if candidate_zone.starts_with('_') || !candidate_zone.contains('.') {
                 continue;
             }
-            let zones: Vec<Zone> = self.list(&["zones"], &[("name", &candidate), ("status", "active")]).await?;
-            if let Some(zone) = zones.into_iter().find(|zone| is_same_name(&zone.name, &candidate)) {
+            let zones: Vec<Zone> = self.list(&["zones"], &[("name", &candidate_zone), ("status", "active")]).await?;
+            if let Some(zone) = zones.into_iter().find(|zone| is_same_name(&zone.name, &candidate_zone)) {
                 return Ok(zone.id);
             }
         }
@@ -126,9 +126,10 @@ impl Api<'_> {
 
     async fn add(&self, zone_id: &str, name: &str, value: &str) -> Result<()> {
         let record = json!({"type": "TXT", "name": name, "content": format!("\"{value}\""), "ttl": TTL_SECONDS});
-        let created = self.call(self.endpoint.post(&["zones", zone_id, "dns_records"], &record), RECORD_EXISTS).await?;
+        let created_record =
+            self.call(self.endpoint.post(&["zones", zone_id, "dns_records"], &record), RECORD_EXISTS).await?;
         // Detect a name outside the zone: Cloudflare accepts it, but appends the zone's name to it.
-        if created["name"].as_str().is_some_and(|stored| !is_same_name(stored, name)) {
+        if created_record["name"].as_str().is_some_and(|stored_name| !is_same_name(stored_name, name)) {
             self.remove(zone_id, name, value).await?;
             return Err(Error::new(format!(
                 "{name} is outside the zone of the secret's zone-id: correct or remove it"
@@ -139,7 +140,7 @@ impl Api<'_> {
 
     /// Removes the TXT records with this value. The value is a unique digest, so one page of results holds all matches.
     async fn remove(&self, zone_id: &str, name: &str, value: &str) -> Result<()> {
-        // The prefix also finds a record to which the API has appended the zone's name.
+        // Filtering by name prefix also finds a record to which Cloudflare's API has appended the zone's name.
         let filters = [("type", "TXT"), ("name.startswith", name), ("content.contains", value)];
         let records: Vec<Record> = self.list(&["zones", zone_id, "dns_records"], &filters).await?;
         for record in records {
@@ -159,12 +160,12 @@ impl Api<'_> {
             .map_err(|_| Error::new("Cloudflare's API sends a list in an unknown format: check the secret's url"))
     }
 
-    /// Returns the response's `result`. The `harmless` error codes count as success.
-    async fn call(&self, request: RequestBuilder, harmless: &[u32]) -> Result<Value> {
+    /// Returns the response's `result`. The `ignored_codes` error codes count as success.
+    async fn call(&self, request: RequestBuilder, ignored_codes: &[u32]) -> Result<Value> {
         let (status, body) = self.endpoint.send(request.bearer_auth(self.token)).await?;
         let Envelope { success, errors, result } = serde_json::from_slice(&body).unwrap_or_default();
         let errors = errors.unwrap_or_default();
-        let error = errors.iter().find(|error| !harmless.contains(&error.code));
+        let error = errors.iter().find(|error| !ignored_codes.contains(&error.code));
         let detail = match error {
             Some(error) => error.describe().replace(self.token, "TOKEN"),
             None if !errors.is_empty() => return Ok(Value::Null),
@@ -188,6 +189,6 @@ impl Api<'_> {
 }
 
 /// Compares a name from Cloudflare's API with an ASCII name. The API may return an internationalised name in Unicode.
-fn is_same_name(returned: &str, ascii: &str) -> bool {
-    Name::from_str_relaxed(returned).is_ok_and(|name| display_name(&name) == ascii)
+fn is_same_name(returned_name: &str, ascii_name: &str) -> bool {
+    Name::from_str_relaxed(returned_name).is_ok_and(|name| display_name(&name) == ascii_name)
 }

@@ -48,16 +48,16 @@ impl Solver {
     /// Parses a DNS provider's settings and credentials from a secret, without using the network.
     pub fn parse(secret: &[u8]) -> Result<Self> {
         let mut fields = Fields::parse(secret)?;
-        let providers = "cloudflare, rfc2136 or http";
-        let provider = match fields.required("provider", providers, Some)? {
+        let provider_names = "cloudflare, rfc2136 or http";
+        let provider = match fields.required("provider", provider_names, Some)? {
             "cloudflare" => Provider::Cloudflare(Cloudflare::parse(&mut fields)?),
             "rfc2136" => Provider::Rfc2136(Rfc2136::parse(&mut fields)?),
             "http" => Provider::Hook(Hook::parse(&mut fields)?),
-            _ => return Err(Error::new(format!("provider must be {providers}"))),
+            _ => return Err(Error::new(format!("provider must be {provider_names}"))),
         };
         let addresses = format!("up to {ADDRESSES_MAX} of IP or IP:PORT, separated by commas");
         let resolvers = fields.optional("resolvers", &addresses, parse_addresses)?;
-        let check = fields.optional("check-servers", &format!("none, or {addresses}"), |text| match text {
+        let check_servers = fields.optional("check-servers", &format!("none, or {addresses}"), |text| match text {
             "none" => Some(Check::Off),
             _ => parse_addresses(text).map(Check::Servers),
         })?;
@@ -70,7 +70,7 @@ impl Solver {
         let timeout = fields.optional("timeout", "a duration from 1s to 1h", |text| parse_duration(text, 1, 3600))?;
         let delay = fields.optional("delay", "a duration from 0s to 10m", |text| parse_duration(text, 0, 600))?;
         fields.finish()?;
-        if matches!(check, Some(Check::Off)) && (delay.is_none() || timeout.is_some()) {
+        if matches!(check_servers, Some(Check::Off)) && (delay.is_none() || timeout.is_some()) {
             return Err(Error::new("check-servers=none needs a delay, such as delay=2m, and cannot have a timeout"));
         }
         let default_delay = if matches!(provider, Provider::Cloudflare(_)) { CLOUDFLARE_DELAY } else { Duration::ZERO };
@@ -79,15 +79,15 @@ impl Solver {
             delay: delay.unwrap_or(default_delay),
             provider,
             resolvers,
-            check: check.unwrap_or(Check::Zone),
+            check: check_servers.unwrap_or(Check::Zone),
             follow_cname: follow_cname.unwrap_or(FollowCname::Auto),
         })
     }
 }
 
 pub(crate) fn parse_address(text: &str) -> Option<SocketAddr> {
-    let without_port = || Some((text.trim_matches(['[', ']']).parse::<IpAddr>().ok()?, DNS_PORT).into());
-    text.parse::<SocketAddr>().ok().or_else(without_port).filter(|address| address.port() != 0)
+    let parse_without_port = || Some((text.trim_matches(['[', ']']).parse::<IpAddr>().ok()?, DNS_PORT).into());
+    text.parse::<SocketAddr>().ok().or_else(parse_without_port).filter(|address| address.port() != 0)
 }
 
 fn parse_addresses(text: &str) -> Option<Vec<SocketAddr>> {

@@ -19,7 +19,7 @@ impl<'a> Fields<'a> {
         }
         let text = str::from_utf8(secret).ok().filter(|text| !text.contains('\0'));
         let text = text.ok_or_else(|| Error::new("it is in UTF-16, Latin-1 or another encoding: save it as UTF-8"))?;
-        let mut unread = BTreeMap::new();
+        let mut unread_fields = BTreeMap::new();
         for (number, line) in (1..).zip(text.trim_start_matches('\u{feff}').lines().map(str::trim)) {
             if line.is_empty() || line.starts_with('#') {
                 continue;
@@ -27,41 +27,41 @@ impl<'a> Fields<'a> {
             let Some((key, value)) = line.split_once('=') else {
                 return Err(Error::new(format!("line {number} is not KEY=VALUE, as in provider=cloudflare")));
             };
-            if let Some((first_line, _)) = unread.insert(key.trim(), (number, unquote(value.trim()))) {
+            if let Some((first_line, _)) = unread_fields.insert(key.trim(), (number, unquote(value.trim()))) {
                 return Err(Error::new(format!(
                     "line {number} repeats the key of line {first_line}: remove one of them"
                 )));
             }
         }
-        Ok(Self { unread, known: Vec::new() })
+        Ok(Self { unread: unread_fields, known: Vec::new() })
     }
 
-    /// Reads a key if it is there. `expected` describes what `parse` accepts.
+    /// Reads an optional `key=value` setting from the secret. `expected_format` describes what `parse` accepts.
     pub(crate) fn optional<T>(
         &mut self,
         key: &'static str,
-        expected: &str,
+        expected_format: &str,
         parse: impl FnOnce(&'a str) -> Option<T>,
     ) -> Result<Option<T>> {
         self.known.push(key);
         let Some((number, value)) = self.unread.remove(key) else { return Ok(None) };
         if value.is_empty() {
-            return Err(Error::new(format!("line {number}: {key} is empty, but must be {expected}")));
+            return Err(Error::new(format!("line {number}: {key} is empty, but must be {expected_format}")));
         }
-        parse(value).map(Some).ok_or_else(|| Error::new(format!("line {number}: {key} must be {expected}")))
+        parse(value).map(Some).ok_or_else(|| Error::new(format!("line {number}: {key} must be {expected_format}")))
     }
 
     pub(crate) fn required<T>(
         &mut self,
         key: &'static str,
-        expected: &str,
+        expected_format: &str,
         parse: impl FnOnce(&'a str) -> Option<T>,
     ) -> Result<T> {
-        self.optional(key, expected, parse)?
-            .ok_or_else(|| Error::new(format!("{key} is missing: add a line \"{key}=\" with {expected}")))
+        self.optional(key, expected_format, parse)?
+            .ok_or_else(|| Error::new(format!("{key} is missing: add a line \"{key}=\" with {expected_format}")))
     }
 
-    /// Fails if a key has not been read.
+    /// Fails if the secret has a setting that was never read.
     pub(crate) fn finish(self) -> Result<()> {
         let Some((number, _)) = self.unread.into_values().min() else { return Ok(()) };
         Err(Error::new(format!("line {number} has an unknown key: this provider has {}", self.known.join(", "))))

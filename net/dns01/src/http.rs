@@ -21,11 +21,11 @@ pub(crate) struct Endpoint<'a> {
 }
 
 impl<'a> Endpoint<'a> {
-    pub(crate) fn new(settings: &ClientSettings, title: &'static str, base: &'a Url) -> Result<Self> {
+    pub(crate) fn new(settings: &ClientSettings, provider_name: &'static str, base_url: &'a Url) -> Result<Self> {
         // The client follows no redirect, which matters because requests carry credentials.
-        let client = skep_http::http_client(base.authority(), settings)
-            .map_err(|cause| connection_error(title, base, &cause))?;
-        Ok(Self { title, base, client })
+        let client = skep_http::http_client(base_url.authority(), settings)
+            .map_err(|cause| connection_error(provider_name, base_url, &cause))?;
+        Ok(Self { title: provider_name, base: base_url, client })
     }
 
     /// `path` is appended to that of the base URL.
@@ -48,16 +48,16 @@ impl<'a> Endpoint<'a> {
         let to_error =
             |error: reqwest::Error| connection_error(self.title, self.base, &root_cause(&error.without_url()));
         let mut response = request.send().await.map_err(to_error)?;
-        let (title, status, mut body) = (self.title, response.status(), Vec::new());
+        let (provider_name, status, mut body) = (self.title, response.status(), Vec::new());
         if status.is_redirection() {
             return Err(Error::new(format!(
-                "{title} answers {status}, and skep follows no redirect: correct the secret's url"
+                "{provider_name} answers {status}, and skep follows no redirect: correct the secret's url"
             )));
         }
         while let Some(chunk) = response.chunk().await.map_err(to_error)? {
             if body.len() + chunk.len() > RESPONSE_BYTES_MAX {
                 let limit = RESPONSE_BYTES_MAX >> 20;
-                return Err(Error::new(format!("{title} sends over {limit} MiB: check the secret's url")));
+                return Err(Error::new(format!("{provider_name} sends over {limit} MiB: check the secret's url")));
             }
             body.extend_from_slice(&chunk);
         }
@@ -67,8 +67,8 @@ impl<'a> Endpoint<'a> {
 
 pub(crate) fn parse_url(text: &str) -> Option<Url> {
     let url = Url::parse(text).ok().filter(|_| !text.contains(char::is_whitespace))?;
-    let is_plain = url.username().is_empty() && url.password().is_none() && url.fragment().is_none();
-    (matches!(url.scheme(), "http" | "https") && is_plain).then_some(url)
+    let is_bare_url = url.username().is_empty() && url.password().is_none() && url.fragment().is_none();
+    (matches!(url.scheme(), "http" | "https") && is_bare_url).then_some(url)
 }
 
 pub(crate) fn parse_token(text: &str) -> Option<String> {
@@ -84,7 +84,7 @@ fn root_cause(error: &dyn StdError) -> String {
     error.source().map_or_else(|| error.to_string(), root_cause)
 }
 
-fn connection_error(title: &str, url: &Url, cause: &str) -> Error {
+fn connection_error(provider_name: &str, url: &Url, cause: &str) -> Error {
     let cause = cause.replace(bare_host(url), "HOST");
-    Error::new(format!("cannot reach {title}: {cause}; every manager must be able to connect to it"))
+    Error::new(format!("cannot reach {provider_name}: {cause}; every manager must be able to connect to it"))
 }

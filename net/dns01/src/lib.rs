@@ -1,6 +1,6 @@
 //! Publishes the TXT records of ACME's DNS-01 challenge.
 //!
-//! A [`Solver`] is parsed from a secret. It holds no state, so any manager can repeat or undo the steps of another.
+//! A [`Solver`] is parsed from a secret. It holds no state, so any manager can repeat or undo another manager's DNS changes.
 
 mod cloudflare;
 mod config;
@@ -52,8 +52,8 @@ impl Solver {
     /// The name of the record that validates `host`, which may be a wildcard, after following CNAMEs.
     pub async fn record_name(&self, host: &str) -> Result<String> {
         let name = parse_name(&format!("_acme-challenge.{}", host.strip_prefix("*.").unwrap_or(host)))?;
-        let target = with_timeout(self.resolver().await?.follow_cnames(name, self.follow_cname)).await?;
-        Ok(display_name(&target))
+        let cname_target = with_timeout(self.resolver().await?.follow_cnames(name, self.follow_cname)).await?;
+        Ok(display_name(&cname_target))
     }
 
     /// Adds a TXT value, keeping the name's other values. Idempotent.
@@ -92,13 +92,13 @@ impl Solver {
     }
 }
 
-async fn with_timeout<T>(step: impl Future<Output = Result<T>>) -> Result<T> {
-    tokio::time::timeout(STEP_TIMEOUT, step).await.map_err(|_| {
+async fn with_timeout<T>(future: impl Future<Output = Result<T>>) -> Result<T> {
+    tokio::time::timeout(STEP_TIMEOUT, future).await.map_err(|_| {
         Error::new(format!("the DNS provider or the resolvers took over {STEP_TIMEOUT:?}: check the leader's network"))
     })?
 }
 
-/// An absolute name in lower case. The error quotes `text`.
+/// Parses `text` as an absolute, lower-case DNS name. The error quotes `text`.
 fn parse_name(text: &str) -> Result<Name> {
     let name = Name::from_ascii(text).ok().filter(|name| name.num_labels() > 0);
     let mut name = name.ok_or_else(|| Error::new(format!("{text} is too long or is not a valid DNS name")))?;
@@ -111,7 +111,7 @@ fn display_name(name: &Name) -> String {
     name.to_lowercase().to_ascii().trim_end_matches('.').to_owned()
 }
 
-/// The name and its parents, without the root.
+/// Returns a DNS name and its parent domains, without the root.
 fn ancestors(name: &Name) -> Vec<Name> {
     (1..=name.iter().count()).rev().map(|labels| name.trim_to(labels)).collect()
 }

@@ -16,11 +16,11 @@ const ADDRESSES_MAX: usize = 64;
 pub(crate) async fn check_zone(resolver: &Resolver, port: u16, name: &Name, value: &str) -> Result<()> {
     let (hosts, addresses): (Vec<_>, Vec<_>) = find_servers(resolver, port, name).await?.into_iter().unzip();
     let replies = query_all(&addresses, name).await;
-    let responding: Vec<_> = addresses.iter().zip(&replies).filter(|(_, reply)| reply.is_ok()).collect();
+    let responding_servers: Vec<_> = addresses.iter().zip(&replies).filter(|(_, reply)| reply.is_ok()).collect();
     for ((host, address), reply) in hosts.iter().zip(&addresses).zip(&replies) {
         // Ignore an address if only the other IP family responds, because many hosts have no IPv6 route and some have no IPv4 route.
-        let only_other_family_responds =
-            !responding.is_empty() && responding.iter().all(|(other, _)| other.is_ipv4() != address.is_ipv4());
+        let only_other_family_responds = !responding_servers.is_empty()
+            && responding_servers.iter().all(|(other_address, _)| other_address.is_ipv4() != address.is_ipv4());
         if !only_other_family_responds && let Some(problem) = find_problem(reply, name, value) {
             return Err(Error::new(format!(
                 "the name server {host} ({address}) {problem}; if the ACME server uses other name servers, \
@@ -65,14 +65,14 @@ async fn query_all(addresses: &[SocketAddr], name: &Name) -> Vec<io::Result<Repl
 }
 
 fn find_problem(reply: &io::Result<Reply>, name: &Name, value: &str) -> Option<String> {
-    let is_value = |data: &RData| matches!(data, RData::TXT(text) if text.txt_data.concat() == value.as_bytes());
+    let is_expected_txt = |data: &RData| matches!(data, RData::TXT(text) if text.txt_data.concat() == value.as_bytes());
     let name_text = display_name(name);
     Some(match reply {
         Err(error) => format!("does not answer: {error}"),
         Ok(reply) if !reply.is_conclusive() => format!("answers {} for {name_text}", reply.code()),
         // A cache that intercepts port 53 proves nothing about the server behind it.
         Ok(reply) if !reply.message.authoritative => format!("is not authoritative for {name_text}"),
-        Ok(reply) if reply.answers(name).any(is_value) => return None,
+        Ok(reply) if reply.answers(name).any(is_expected_txt) => return None,
         Ok(_) => format!("does not have the new TXT record of {name_text}"),
     })
 }

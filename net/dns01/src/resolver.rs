@@ -51,8 +51,8 @@ impl Resolver {
         Ok(Self::new(ResolvConf::parse(&String::from_utf8_lossy(&bytes)).socket_addresses()))
     }
 
-    pub(crate) async fn lookup(&self, name: &Name, kind: RecordType) -> Result<Reply> {
-        let mut request = query(name, kind);
+    pub(crate) async fn lookup(&self, name: &Name, record_type: RecordType) -> Result<Reply> {
+        let mut request = query(name, record_type);
         request.metadata.recursion_desired = true;
         let mut failures = Vec::new();
         let servers = self.servers.iter().enumerate().cycle().skip(self.preferred.load(Ordering::Relaxed));
@@ -66,15 +66,17 @@ impl Resolver {
                 Err(error) => failures.push(format!("{server} does not answer: {error}")),
             }
         }
-        let (name, failures, setting) = (display_name(name), failures.join(", "), self.setting);
-        Err(Error::new(format!("cannot look up {kind} of {name}: {failures}; check the secret's {setting}")))
+        let (name, failures, setting_name) = (display_name(name), failures.join(", "), self.setting);
+        Err(Error::new(format!(
+            "cannot look up {record_type} of {name}: {failures}; check the secret's {setting_name}"
+        )))
     }
 
-    pub(crate) async fn follow_cnames(&self, start: Name, mode: FollowCname) -> Result<Name> {
+    pub(crate) async fn follow_cnames(&self, initial_name: Name, mode: FollowCname) -> Result<Name> {
         if mode == FollowCname::Never {
-            return Ok(start);
+            return Ok(initial_name);
         }
-        let mut name = start.clone();
+        let mut name = initial_name.clone();
         for _ in 0..=CNAMES_MAX {
             let Some(target) = self.cname(&name).await? else { return Ok(name) };
             if mode == FollowCname::Auto && self.wildcard_cname(&name).await?.as_ref() == Some(&target) {
@@ -82,8 +84,10 @@ impl Resolver {
             }
             name = target;
         }
-        let start = display_name(&start);
-        Err(Error::new(format!("the CNAMEs of {start} form a loop or a chain of over {CNAMES_MAX}: correct them")))
+        let initial_name = display_name(&initial_name);
+        Err(Error::new(format!(
+            "the CNAMEs of {initial_name} form a loop or a chain of over {CNAMES_MAX}: correct them"
+        )))
     }
 
     async fn cname(&self, name: &Name) -> Result<Option<Name>> {
@@ -97,18 +101,18 @@ impl Resolver {
     /// Detects a wildcard CNAME by looking up a sibling name that does not exist.
     async fn wildcard_cname(&self, name: &Name) -> Result<Option<Name>> {
         match name.base_name().prepend_label(format!("skep-{:08x}", rand::random::<u32>())) {
-            Ok(sibling) => self.cname(&sibling).await,
-            // The sibling's name would be too long.
+            Ok(sibling_name) => self.cname(&sibling_name).await,
+            // The sibling DNS name that is queried to detect a wildcard would be too long.
             Err(_) => Ok(None),
         }
     }
 
     /// The apex of the zone that contains `name`.
     pub(crate) async fn zone(&self, name: &Name) -> Result<Name> {
-        for candidate in ancestors(name) {
-            let reply = self.lookup(&candidate, RecordType::SOA).await?;
-            if reply.answers(&candidate).any(|data| matches!(data, RData::SOA(_))) {
-                return Ok(candidate);
+        for candidate_zone in ancestors(name) {
+            let reply = self.lookup(&candidate_zone, RecordType::SOA).await?;
+            if reply.answers(&candidate_zone).any(|data| matches!(data, RData::SOA(_))) {
+                return Ok(candidate_zone);
             }
         }
         Err(Error::new(format!("no DNS zone contains {}: check the secret's {}", display_name(name), self.setting)))
@@ -116,8 +120,9 @@ impl Resolver {
 
     /// Resolves `name` to at least one IP address, IPv4 first.
     pub(crate) async fn addresses(&self, name: &Name) -> Result<Vec<IpAddr>> {
-        let (v4, v6) = tokio::try_join!(self.lookup(name, RecordType::A), self.lookup(name, RecordType::AAAA))?;
-        let records = v4.message.answers.iter().chain(&v6.message.answers);
+        let (a_reply, aaaa_reply) =
+            tokio::try_join!(self.lookup(name, RecordType::A), self.lookup(name, RecordType::AAAA))?;
+        let records = a_reply.message.answers.iter().chain(&aaaa_reply.message.answers);
         let addresses: Vec<IpAddr> = records.filter_map(|record| record.data.ip_addr()).collect();
         if addresses.is_empty() {
             let name = display_name(name);

@@ -118,8 +118,8 @@ fn check_reply(reply: &Reply, verifier: Option<TSigVerifier>) -> std::result::Re
     let remedy = match (signature.and_then(|signature| signature.error), reply.message.response_code) {
         (None, ResponseCode::NoError) => {
             // hickory subtracts the TSIG fudge from the signing time without checking for underflow.
-            let has_time = signature.is_some_and(|signature| signature.time >= u64::from(signature.fudge));
-            if has_time && verifier.is_some_and(|mut verifier| verifier.verify(&reply.bytes).is_ok()) {
+            let has_valid_time = signature.is_some_and(|signature| signature.time >= u64::from(signature.fudge));
+            if has_valid_time && verifier.is_some_and(|mut verifier| verifier.verify(&reply.bytes).is_ok()) {
                 return Ok(());
             }
             "without a valid signature: check that it is the primary server and has the key"

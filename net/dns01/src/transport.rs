@@ -41,9 +41,9 @@ impl Reply {
 }
 
 /// A query that does not request recursion.
-pub(crate) fn query(name: &Name, kind: RecordType) -> Message {
+pub(crate) fn query(name: &Name, record_type: RecordType) -> Message {
     let mut message = Message::new(rand::random(), MessageType::Query, OpCode::Query);
-    message.add_query(Query::query(name.clone(), kind));
+    message.add_query(Query::query(name.clone(), record_type));
     message
 }
 
@@ -97,8 +97,8 @@ fn decode(request: &Message, bytes: Vec<u8>) -> Option<Reply> {
     let reply = Reply { message: Message::from_vec(&bytes).ok()?, bytes };
     let message = &reply.message;
     let may_omit_question = request.op_code == OpCode::Update || !reply.is_conclusive();
-    let matches = (message.id, message.op_code, message.message_type)
+    let matches_request = (message.id, message.op_code, message.message_type)
         == (request.id, request.op_code, MessageType::Response)
         && (message.queries == request.queries || (message.queries.is_empty() && may_omit_question));
-    matches.then_some(reply)
+    matches_request.then_some(reply)
 }

@@ -150,7 +150,7 @@ async fn cloudflare_concurrent_record_removal_is_not_an_error() {
 }
 
 #[tokio::test]
-async fn cloudflare_zone_id_skips_zone_list_and_wrong_zone_leaves_no_record() {
+async fn cloudflare_zone_id_setting_avoids_listing_zones_and_rejects_names_outside_the_zone() {
     let (api, secret) = start(Api { forbids_zone_list: true, ..Api::default() }).await;
     assert_fails(parse(&secret).unwrap().add(&ClientSettings::default(), NAME, "one").await, "may read the zone");
     let solver = parse(&format!("{secret} zone-id={ZONE_ID}")).unwrap();
