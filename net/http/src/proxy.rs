@@ -23,29 +23,30 @@ impl Proxies {
         Self::parse(|name| std::env::var(name).ok())
     }
 
-    fn parse(variable: impl Fn(&str) -> Option<String>) -> Result<Self, String> {
+    fn parse(read_env: impl Fn(&str) -> Option<String>) -> Result<Self, String> {
         let read_variable = |name: &str| {
-            [name.to_owned(), name.to_lowercase()].iter().find_map(|name| variable(name).filter(|it| !it.is_empty()))
+            [name.to_owned(), name.to_lowercase()].iter().find_map(|name| read_env(name).filter(|it| !it.is_empty()))
         };
         let parse_proxy = |name: &str| {
             let Some(text) = read_variable(name) else { return Ok(None) };
             // In Go, socks5 lets the proxy resolve names.
             let text = text.trim().replacen("socks5://", "socks5h://", 1);
             let url = Url::parse(&if text.contains("://") { text } else { format!("http://{text}") });
-            // The value may hold a password, so it is not shown.
+            // The proxy URL may contain a password, so the error does not show it.
             let url = url.ok().filter(|url| matches!(url.scheme(), "http" | "https" | "socks5h") && url.has_host());
             url.map(Some).ok_or_else(|| format!("{name} is not an http://, https:// or socks5:// URL"))
         };
-        let exceptions = read_variable("NO_PROXY").unwrap_or_default().to_lowercase();
-        let exceptions = exceptions.split(',').map(str::trim).filter(|it| !it.is_empty()).map(str::to_owned).collect();
-        Ok(Self { http: parse_proxy("HTTP_PROXY")?, https: parse_proxy("HTTPS_PROXY")?, exceptions })
+        let no_proxy_entries = read_variable("NO_PROXY").unwrap_or_default().to_lowercase();
+        let no_proxy_entries =
+            no_proxy_entries.split(',').map(str::trim).filter(|it| !it.is_empty()).map(str::to_owned).collect();
+        Ok(Self { http: parse_proxy("HTTP_PROXY")?, https: parse_proxy("HTTPS_PROXY")?, exceptions: no_proxy_entries })
     }
 
     /// The proxy for a request; `None` for a direct connection.
     pub(crate) fn proxy_for_url(&self, url: &Url) -> Option<Url> {
         let is_loopback =
             url.host_str() == Some("localhost") || host_as_ip_address(url).is_some_and(|it| it.is_loopback());
-        if is_loopback || self.exceptions.iter().any(|exception| no_proxy_matches(exception, url)) {
+        if is_loopback || self.exceptions.iter().any(|no_proxy_entry| no_proxy_matches(no_proxy_entry, url)) {
             return None;
         }
         if url.scheme() == "https" { self.https.clone() } else { self.http.clone() }
@@ -53,16 +54,16 @@ impl Proxies {
 }
 
 /// Whether an entry of `NO_PROXY` applies to a request.
-fn no_proxy_matches(exception: &str, url: &Url) -> bool {
-    if exception == "*" {
+fn no_proxy_matches(no_proxy_entry: &str, url: &Url) -> bool {
+    if no_proxy_entry == "*" {
         return true;
     }
-    if let Ok(subnet) = exception.parse::<IpNet>() {
+    if let Ok(subnet) = no_proxy_entry.parse::<IpNet>() {
         return host_as_ip_address(url).is_some_and(|address| subnet.contains(&address));
     }
-    let (host, port) = match exception.rsplit_once(':') {
-        Some((host, port)) if exception.parse::<IpAddr>().is_err() && !port.ends_with(']') => (host, Some(port)),
-        _ => (exception, None),
+    let (host, port) = match no_proxy_entry.rsplit_once(':') {
+        Some((host, port)) if no_proxy_entry.parse::<IpAddr>().is_err() && !port.ends_with(']') => (host, Some(port)),
+        _ => (no_proxy_entry, None),
     };
     if port.is_some_and(|port| port.parse().ok() != url.port_or_known_default()) {
         return false;

@@ -141,9 +141,9 @@ pub fn is_cloud_metadata(address: IpAddr) -> bool {
 }
 
 impl Resolver {
-    /// A resolver that returns only addresses within `reach`.
-    pub(crate) fn with_scope(reach: AddressScope) -> Resolver {
-        Resolver { hosts: "/etc/hosts".into(), configuration: "/etc/resolv.conf".into(), reach }
+    /// A resolver that returns only addresses within `address_scope`.
+    pub(crate) fn with_scope(address_scope: AddressScope) -> Resolver {
+        Resolver { hosts: "/etc/hosts".into(), configuration: "/etc/resolv.conf".into(), reach: address_scope }
     }
 
     async fn lookup_host(&self, name: &str) -> Result<Vec<IpAddr>, LookupError> {
@@ -151,8 +151,8 @@ impl Resolver {
             return Ok(vec![address]);
         }
         let normalized_name = name.trim_end_matches('.').to_ascii_lowercase();
-        let hosts = fs::read_to_string(&self.hosts).unwrap_or_default();
-        let hosts_addresses = addresses_in_hosts(&hosts, &normalized_name);
+        let hosts_file = fs::read_to_string(&self.hosts).unwrap_or_default();
+        let hosts_addresses = addresses_in_hosts(&hosts_file, &normalized_name);
         if !hosts_addresses.is_empty() {
             return Ok(hosts_addresses);
         }
@@ -160,11 +160,11 @@ impl Resolver {
             return Ok(vec![Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()]);
         }
         let text = fs::read_to_string(&self.configuration).unwrap_or_default();
-        let configuration = ResolvConf::parse(&text);
-        let servers = configuration.socket_addresses();
+        let resolv_conf = ResolvConf::parse(&text);
+        let servers = resolv_conf.socket_addresses();
         let mut last_error: LookupError = format!("no such host: {name}").into();
-        for candidate in configuration.candidates(name) {
-            match query_a_and_aaaa(&servers, &candidate).await {
+        for candidate_name in resolv_conf.candidates(name) {
+            match query_a_and_aaaa(&servers, &candidate_name).await {
                 Ok(addresses) if !addresses.is_empty() => return Ok(addresses),
                 Ok(_) => {}
                 Err(error) => last_error = format!("cannot resolve {name}: {error}").into(),
@@ -174,9 +174,9 @@ impl Resolver {
     }
 }
 
-fn addresses_in_hosts(hosts: &str, name: &str) -> Vec<IpAddr> {
+fn addresses_in_hosts(hosts_file: &str, name: &str) -> Vec<IpAddr> {
     let mut addresses = Vec::new();
-    for line in hosts.lines() {
+    for line in hosts_file.lines() {
         let mut fields = line.split('#').next().unwrap_or_default().split_ascii_whitespace();
         let Some(Ok(address)) = fields.next().map(str::parse) else { continue };
         if fields.any(|alias| alias.eq_ignore_ascii_case(name)) && !addresses.contains(&address) {
@@ -207,20 +207,20 @@ async fn query_a_and_aaaa(servers: &[SocketAddr], name: &str) -> io::Result<Vec<
 
 /// Some name servers drop AAAA queries, so IPv4 addresses wait only briefly for that answer.
 async fn await_aaaa_response(
-    first: &io::Result<Vec<IpAddr>>,
-    second: impl Future<Output = io::Result<Vec<IpAddr>>>,
+    a_result: &io::Result<Vec<IpAddr>>,
+    aaaa_query: impl Future<Output = io::Result<Vec<IpAddr>>>,
 ) -> io::Result<Vec<IpAddr>> {
-    match first {
-        Ok(addresses) if !addresses.is_empty() => timeout(AAAA_TIMEOUT, second).await.unwrap_or(Ok(Vec::new())),
-        _ => second.await,
+    match a_result {
+        Ok(addresses) if !addresses.is_empty() => timeout(AAAA_TIMEOUT, aaaa_query).await.unwrap_or(Ok(Vec::new())),
+        _ => aaaa_query.await,
     }
 }
 
-async fn query_name_servers(servers: &[SocketAddr], name: &str, kind: RecordType) -> io::Result<Vec<IpAddr>> {
+async fn query_name_servers(servers: &[SocketAddr], name: &str, record_type: RecordType) -> io::Result<Vec<IpAddr>> {
     let mut last_error = io::Error::other("no name server");
     for _ in 0..ATTEMPTS {
         for server in servers {
-            match query_server(*server, name, kind).await {
+            match query_server(*server, name, record_type).await {
                 Ok(addresses) => return Ok(addresses),
                 Err(error) => {
                     last_error = io::Error::new(error.kind(), format!("name server {}: {error}", server.ip()))
@@ -231,26 +231,26 @@ async fn query_name_servers(servers: &[SocketAddr], name: &str, kind: RecordType
     Err(last_error)
 }
 
-async fn query_server(server: SocketAddr, name: &str, kind: RecordType) -> io::Result<Vec<IpAddr>> {
-    let query = Query::query(Name::from_ascii(name).map_err(io::Error::other)?, kind);
+async fn query_server(server: SocketAddr, name: &str, record_type: RecordType) -> io::Result<Vec<IpAddr>> {
+    let query = Query::query(Name::from_ascii(name).map_err(io::Error::other)?, record_type);
     let mut message = Message::query();
     message.metadata.recursion_desired = true;
     message.add_query(query.clone());
     let request = message.to_vec().map_err(io::Error::other)?;
-    let answer = exchange_udp(server, &request, message.metadata.id, &query).await?;
-    let answer = if answer.metadata.truncation {
-        let answer = with_answer_timeout(exchange_tcp(server, &request)).await?;
-        check_matches_query(&answer, message.metadata.id, &query)?;
-        answer
+    let response = exchange_udp(server, &request, message.metadata.id, &query).await?;
+    let response = if response.metadata.truncation {
+        let response = with_answer_timeout(exchange_tcp(server, &request)).await?;
+        check_matches_query(&response, message.metadata.id, &query)?;
+        response
     } else {
-        answer
+        response
     };
-    match answer.metadata.response_code {
+    match response.metadata.response_code {
         ResponseCode::NoError | ResponseCode::NXDomain => {}
         code => return Err(io::Error::other(format!("answered {code}"))),
     }
     // A recursive server follows CNAMEs and includes the target records.
-    let addresses: BTreeSet<IpAddr> = answer
+    let addresses: BTreeSet<IpAddr> = response
         .answers
         .iter()
         .filter_map(|record| match &record.data {
@@ -262,8 +262,8 @@ async fn query_server(server: SocketAddr, name: &str, kind: RecordType) -> io::R
     Ok(addresses.into_iter().collect())
 }
 
-async fn with_answer_timeout<T>(work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
-    timeout(ANSWER_TIMEOUT, work).await.unwrap_or_else(|_| Err(io::Error::new(io::ErrorKind::TimedOut, "no answer")))
+async fn with_answer_timeout<T>(future: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+    timeout(ANSWER_TIMEOUT, future).await.unwrap_or_else(|_| Err(io::Error::new(io::ErrorKind::TimedOut, "no answer")))
 }
 
 async fn exchange_udp(server: SocketAddr, request: &[u8], id: u16, query: &Query) -> io::Result<Message> {
@@ -280,10 +280,10 @@ async fn exchange_udp(server: SocketAddr, request: &[u8], id: u16, query: &Query
         loop {
             let length = socket.recv(&mut buffer).await?;
             // A response that does not match the query may be forged: keep waiting for the real one.
-            if let Ok(answer) = Message::from_vec(&buffer[..length])
-                && check_matches_query(&answer, id, query).is_ok()
+            if let Ok(response) = Message::from_vec(&buffer[..length])
+                && check_matches_query(&response, id, query).is_ok()
             {
-                return Ok(answer);
+                return Ok(response);
             }
         }
     })
@@ -295,14 +295,14 @@ async fn exchange_tcp(server: SocketAddr, request: &[u8]) -> io::Result<Message>
     let length = u16::try_from(request.len()).map_err(io::Error::other)?;
     stream.write_all(&length.to_be_bytes()).await?;
     stream.write_all(request).await?;
-    let mut answer = vec![0; usize::from(stream.read_u16().await?)];
-    stream.read_exact(&mut answer).await?;
-    Message::from_vec(&answer).map_err(io::Error::other)
+    let mut response = vec![0; usize::from(stream.read_u16().await?)];
+    stream.read_exact(&mut response).await?;
+    Message::from_vec(&response).map_err(io::Error::other)
 }
 
-fn check_matches_query(answer: &Message, id: u16, query: &Query) -> io::Result<()> {
-    let echoed = answer.queries.first().is_some_and(|echoed| echoed == query);
-    if answer.metadata.id == id && echoed {
+fn check_matches_query(response: &Message, id: u16, query: &Query) -> io::Result<()> {
+    let echoed_query = response.queries.first().is_some_and(|echoed_query| echoed_query == query);
+    if response.metadata.id == id && echoed_query {
         Ok(())
     } else {
         Err(io::Error::other("the response does not match the query"))

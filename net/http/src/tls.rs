@@ -32,66 +32,70 @@ const BUNDLES: [&str; 6] = [
 ];
 const DIRECTORIES: &str = "/etc/ssl/certs:/etc/pki/tls/certs";
 
-/// Builds a TLS client configuration that trusts the system's CAs and those in `authorities`, or any server if `verify`
+/// Builds a TLS client configuration that trusts the system's CAs and those in `ca_files`, or any server if `verify_server`
 /// is false. `identity` is a client certificate and its key.
 ///
 /// # Errors
 /// Fails if a file cannot be read; the error names the file.
 pub fn tls_client(
-    authorities: &[PathBuf],
+    ca_files: &[PathBuf],
     identity: Option<(&Path, &Path)>,
-    verify: bool,
+    verify_server: bool,
 ) -> Result<ClientConfig, String> {
-    build_client_config(build_verifier(None, authorities, verify)?, identity)
+    build_client_config(build_verifier(None, ca_files, verify_server)?, identity)
 }
 
 /// TLS configurations for one host and for the hosts it refers to.
 #[derive(Debug)]
 pub struct HostTls {
-    /// The configuration for the host itself.
+    /// The TLS configuration for the host itself, as opposed to the hosts that it refers to.
     pub for_host: ClientConfig,
     /// The configuration for other hosts, without the client certificate. `None` if no client certificate is configured.
     pub others: Option<ClientConfig>,
 }
 
 /// The TLS configuration for one host. The error names the file at fault.
-pub fn tls_config_for_host(host: &str, settings: &ClientSettings, verify: bool) -> Result<HostTls, String> {
+pub fn tls_config_for_host(host: &str, settings: &ClientSettings, verify_server: bool) -> Result<HostTls, String> {
     let host_directories: Vec<PathBuf> =
         settings.certificate_directories.iter().map(|directory| directory.join(host)).collect();
-    let authorities: Vec<PathBuf> =
+    let ca_files: Vec<PathBuf> =
         host_directories.iter().flat_map(|directory| files_with_extension(directory, "crt")).collect();
     let certificate = host_directories.iter().flat_map(|directory| files_with_extension(directory, "cert")).next();
     let key = certificate.as_ref().map(|path| path.with_extension("key"));
-    let verifier = build_verifier(settings.certificate_bundle.as_deref(), &authorities, verify)?;
-    let others = certificate.is_some().then(|| build_client_config(Arc::clone(&verifier), None)).transpose()?;
-    Ok(HostTls { for_host: build_client_config(verifier, certificate.as_deref().zip(key.as_deref()))?, others })
+    let verifier = build_verifier(settings.certificate_bundle.as_deref(), &ca_files, verify_server)?;
+    let other_hosts_config =
+        certificate.is_some().then(|| build_client_config(Arc::clone(&verifier), None)).transpose()?;
+    Ok(HostTls {
+        for_host: build_client_config(verifier, certificate.as_deref().zip(key.as_deref()))?,
+        others: other_hosts_config,
+    })
 }
 
-/// Builds the server certificate verifier; without `verify` it accepts any server. Per-host CAs are read and an
+/// Builds the server certificate verifier; without `verify_server` it accepts any server. Per-host CAs are read and an
 /// explicitly configured bundle is opened immediately, so that errors in them reach the user.
 fn build_verifier(
-    bundle: Option<&Path>,
-    authorities: &[PathBuf],
-    verify: bool,
+    ca_bundle: Option<&Path>,
+    ca_files: &[PathBuf],
+    verify_server: bool,
 ) -> Result<Arc<dyn ServerCertVerifier>, String> {
     let signature_verifier = AnyServer::new(Arc::new(ring::default_provider()));
-    if !verify {
+    if !verify_server {
         return Ok(Arc::new(signature_verifier));
     }
-    if let Some(path) = bundle {
+    if let Some(path) = ca_bundle {
         fs::File::open(path).map_err(|error| format!("{}: {error}", path.display()))?;
     }
     let mut host_cas = Vec::new();
-    for path in authorities {
+    for path in ca_files {
         for certificate in read_certificates(path)? {
             RootCertStore::empty().add(certificate.clone()).map_err(|error| format!("{}: {error}", path.display()))?;
             host_cas.push(certificate);
         }
     }
-    let bundle = bundle.map(Path::to_owned);
+    let ca_bundle = ca_bundle.map(Path::to_owned);
     Ok(Arc::new(SystemVerifier {
         signatures: signature_verifier,
-        bundle,
+        bundle: ca_bundle,
         host_cas,
         bundled: OnceLock::new(),
         scattered: OnceLock::new(),
@@ -108,7 +112,7 @@ struct TrustStore {
 impl TrustStore {
     fn new(certificates: Vec<CertificateDer<'static>>, with_built_in: bool) -> Result<Self, String> {
         let mut roots = RootCertStore::empty();
-        // Bundles contain old certificates that cannot be parsed.
+        // CA bundles contain old certificates that cannot be parsed, so those are skipped.
         roots.add_parsable_certificates(certificates.iter().cloned());
         if with_built_in {
             roots.extend(webpki_roots::TLS_SERVER_ROOTS.iter().cloned());
@@ -124,15 +128,18 @@ impl TrustStore {
         name: &ServerName<'_>,
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        if !self.certificates.iter().any(|trusted| trusted.as_ref() == server.as_ref()) {
+        if !self.certificates.iter().any(|trusted_cert| trusted_cert.as_ref() == server.as_ref()) {
             return self.verifier.verify_server_cert(server, intermediates, name, &[], now);
         }
         // The server's own certificate is trusted. `openssl req -x509` marks it as a CA, which webpki refuses for a server.
         verify_server_name(&ParsedCertificate::try_from(server)?, name)?;
-        let (_, parsed) = x509_parser::parse_x509_certificate(server).map_err(|_| CertificateError::BadEncoding)?;
+        let (_, parsed_certificate) =
+            x509_parser::parse_x509_certificate(server).map_err(|_| CertificateError::BadEncoding)?;
         match now.as_secs().cast_signed() {
-            now if now < parsed.validity().not_before.timestamp() => Err(CertificateError::NotValidYet.into()),
-            now if now > parsed.validity().not_after.timestamp() => Err(CertificateError::Expired.into()),
+            now if now < parsed_certificate.validity().not_before.timestamp() => {
+                Err(CertificateError::NotValidYet.into())
+            }
+            now if now > parsed_certificate.validity().not_after.timestamp() => Err(CertificateError::Expired.into()),
             _ => Ok(ServerCertVerified::assertion()),
         }
     }
@@ -150,16 +157,16 @@ struct SystemVerifier {
     host_cas: Vec<CertificateDer<'static>>,
     /// The per-host CAs plus the CA bundle.
     bundled: OnceLock<Result<TrustStore, String>>,
-    /// The certificate directories, which are read only if `bundled` refuses a server.
+    /// The CAs from the certificate directories, which are read only if the `bundled` trust store rejects a server's certificate.
     scattered: OnceLock<Option<TrustStore>>,
 }
 
 impl SystemVerifier {
     fn read_ca_bundle(&self) -> Result<TrustStore, String> {
-        let bundle = self.bundle.clone().or_else(|| BUNDLES.iter().map(PathBuf::from).find(|path| path.exists()));
-        let bundled = bundle.map(|path| read_certificates(&path)).transpose()?.unwrap_or_default();
-        let with_built_in = bundled.is_empty();
-        TrustStore::new([bundled, self.host_cas.clone()].concat(), with_built_in)
+        let bundle_path = self.bundle.clone().or_else(|| BUNDLES.iter().map(PathBuf::from).find(|path| path.exists()));
+        let bundle_certificates = bundle_path.map(|path| read_certificates(&path)).transpose()?.unwrap_or_default();
+        let with_built_in = bundle_certificates.is_empty();
+        TrustStore::new([bundle_certificates, self.host_cas.clone()].concat(), with_built_in)
     }
 
     #[allow(clippy::disallowed_methods, reason = "TLS libraries take this variable from the process")]
@@ -187,7 +194,9 @@ impl ServerCertVerifier for SystemVerifier {
         bundle_store.verify_server_certificate(end_entity, intermediates, name, now).or_else(|error| {
             let directory_store = self.scattered.get_or_init(|| self.read_ca_directories()).as_ref();
             directory_store
-                .and_then(|trust| trust.verify_server_certificate(end_entity, intermediates, name, now).ok())
+                .and_then(|trust_store| {
+                    trust_store.verify_server_certificate(end_entity, intermediates, name, now).ok()
+                })
                 .ok_or(error)
         })
     }
@@ -230,8 +239,8 @@ fn build_client_config(
 }
 
 fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
-    let parsed = CertificateDer::pem_file_iter(path).and_then(Iterator::collect);
-    parsed.map_err(|error| format!("{}: {error}", path.display()))
+    let certificates = CertificateDer::pem_file_iter(path).and_then(Iterator::collect);
+    certificates.map_err(|error| format!("{}: {error}", path.display()))
 }
 
 /// Installs ring as the default rustls crypto provider, for crates that rely on the default.
