@@ -74,21 +74,21 @@ impl AccessLog {
     }
 
     pub(crate) fn append(&self, record: &Record<'_>) {
-        let mut pending = lock(&self.writer.pending);
-        let length = pending.len();
-        if length > MAX_PENDING_BYTES || serde_json::to_writer(&mut *pending, record).is_err() {
-            pending.truncate(length);
+        let mut pending_lines = lock(&self.writer.pending);
+        let length = pending_lines.len();
+        if length > MAX_PENDING_BYTES || serde_json::to_writer(&mut *pending_lines, record).is_err() {
+            pending_lines.truncate(length);
             self.writer.dropped.fetch_add(1, Relaxed);
             return;
         }
-        pending.push(b'\n');
+        pending_lines.push(b'\n');
         if length == 0 {
             // If the channel is full, a wakeup is already pending.
             self.wake.try_send(()).ok();
         }
     }
 
-    /// Writes the pending lines. Blocks.
+    /// Writes the pending access log lines, blocking the calling thread.
     pub(crate) fn flush(&self) {
         self.writer.flush();
     }

@@ -107,10 +107,10 @@ impl TaskBody {
         let frame = match Pin::new(&mut self.incoming).poll_frame(context) {
             Poll::Ready(frame) => frame,
             Poll::Pending => {
-                let exchange = self.exchange.clone();
+                let http_exchange = self.exchange.clone();
                 ready!(
                     self.idle
-                        .get_or_insert_with(|| Box::pin(async move { exchange.idle().await }))
+                        .get_or_insert_with(|| Box::pin(async move { http_exchange.idle().await }))
                         .as_mut()
                         .poll(context)
                 );
@@ -131,9 +131,9 @@ impl Drop for TaskBody {
     fn drop(&mut self) {
         let is_uploading = self.has_upload && self.exchange.progress().is_uploading;
         if (self.is_complete || self.incoming.is_end_stream())
-            && let Some(lease) = self.lease.take()
+            && let Some(connection_lease) = self.lease.take()
         {
-            lease.release(is_uploading);
+            connection_lease.release(is_uploading);
         }
     }
 }

@@ -67,11 +67,11 @@ impl StreamControl {
         self.responses.fetch_add(1, Relaxed);
     }
 
-    /// Makes the client's HTTP/2 pings restart the exchange's idle timeout.
-    pub(crate) fn count_pings_for(&self, exchange: &Arc<Exchange>) {
+    /// Makes the client's HTTP/2 pings restart the idle timeout of this request and its response.
+    pub(crate) fn count_pings_for(&self, http_exchange: &Arc<Exchange>) {
         let mut listeners = lock(&self.ping_listeners);
         listeners.retain(|listener| listener.strong_count() > 0);
-        listeners.push(Arc::downgrade(exchange));
+        listeners.push(Arc::downgrade(http_exchange));
     }
 
     fn record_ping(&self) {
@@ -107,11 +107,19 @@ impl ClientStream {
         } else {
             Scanner::Http1(Http1Scanner::default())
         };
-        let (control, scanned, interim) = Default::default();
-        let mut this =
-            Self { stream, connection, control, scanner, scanned, unscanned: initial_bytes, interim, linger: None };
-        this.receive(&[]);
-        Ok(this)
+        let (control, scanned_input, interim_response) = Default::default();
+        let mut client_stream = Self {
+            stream,
+            connection,
+            control,
+            scanner,
+            scanned: scanned_input,
+            unscanned: initial_bytes,
+            interim: interim_response,
+            linger: None,
+        };
+        client_stream.receive(&[]);
+        Ok(client_stream)
     }
 
     pub(crate) fn is_http2(&self) -> bool {
@@ -130,17 +138,17 @@ impl ClientStream {
         }
         let mut in_place_len = 0;
         if self.unscanned.is_empty() {
-            let (consumed, replacement) = self.scanner.scan(input);
-            self.unscanned = input[consumed..].to_vec();
-            match replacement {
-                Some(replacement) => self.scanned = replacement.into(),
-                None => in_place_len = consumed,
+            let (consumed_len, rewritten_input) = self.scanner.scan(input);
+            self.unscanned = input[consumed_len..].to_vec();
+            match rewritten_input {
+                Some(rewritten_input) => self.scanned = rewritten_input.into(),
+                None => in_place_len = consumed_len,
             }
         } else {
             self.unscanned.extend(input);
-            if let (consumed @ 1.., replacement) = self.scanner.scan(&self.unscanned) {
-                let remainder = self.unscanned.split_off(consumed);
-                self.scanned = replacement.unwrap_or(std::mem::replace(&mut self.unscanned, remainder)).into();
+            if let (consumed_len @ 1.., rewritten_input) = self.scanner.scan(&self.unscanned) {
+                let remainder = self.unscanned.split_off(consumed_len);
+                self.scanned = rewritten_input.unwrap_or(std::mem::replace(&mut self.unscanned, remainder)).into();
             }
         }
         match &mut self.scanner {
@@ -171,14 +179,14 @@ impl AsyncRead for ClientStream {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let start = buffer.filled().len();
+        let start_offset = buffer.filled().len();
         while self.scanned.is_empty() {
             ready!(Pin::new(&mut self.stream).poll_read(context, buffer))?;
-            if buffer.filled().len() == start || self.connection.is_upgraded.load(Relaxed) {
+            if buffer.filled().len() == start_offset || self.connection.is_upgraded.load(Relaxed) {
                 return Poll::Ready(Ok(()));
             }
-            let in_place_len = self.receive(&buffer.filled()[start..]);
-            buffer.set_filled(start + in_place_len);
+            let in_place_len = self.receive(&buffer.filled()[start_offset..]);
+            buffer.set_filled(start_offset + in_place_len);
             if in_place_len > 0 {
                 return Poll::Ready(Ok(()));
             }
@@ -225,10 +233,10 @@ impl AsyncWrite for ClientStream {
                 return Poll::Ready(Ok(()));
             }
         }
-        let linger = this.linger.get_or_insert_with(|| Box::pin(tokio::time::sleep(LINGER)));
-        let mut discarded = [0; 8192];
-        while linger.as_mut().poll(context).is_pending() {
-            let mut buffer = ReadBuf::new(&mut discarded);
+        let linger_timer = this.linger.get_or_insert_with(|| Box::pin(tokio::time::sleep(LINGER)));
+        let mut discard_buffer = [0; 8192];
+        while linger_timer.as_mut().poll(context).is_pending() {
+            let mut buffer = ReadBuf::new(&mut discard_buffer);
             ready!(Pin::new(&mut this.stream).poll_read(context, &mut buffer))?;
             if buffer.filled().is_empty() {
                 break;

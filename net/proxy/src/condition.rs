@@ -25,17 +25,17 @@ struct Compiled {
 
 impl Conditions {
     pub(crate) fn new(conditions: &[Condition]) -> Result<Self, CompileError> {
-        let mut compiled = Vec::new();
+        let mut compiled_conditions = Vec::new();
         for Condition { test, negated } in conditions.iter().cloned() {
-            let guard = match &test {
+            let path_guard = match &test {
                 RequestTest::Path(path) => {
                     Some(Guard::new(&Matcher { path: path.clone(), ..Matcher::default() }, negated)?)
                 }
                 _ => None,
             };
-            compiled.push(Compiled { regex: test.regex()?, test, negated, guard });
+            compiled_conditions.push(Compiled { regex: test.regex()?, test, negated, guard: path_guard });
         }
-        Ok(Self(compiled))
+        Ok(Self(compiled_conditions))
     }
 
     /// Whether the conditions can match differently for two requests with the same host and path, as when a header must hold a token.
@@ -47,37 +47,40 @@ impl Conditions {
         self.0.iter().filter_map(|it| if let RequestTest::Path(path) = &it.test { Some(path) } else { None })
     }
 
-    pub(crate) fn match_head(&self, head: &Parts) -> bool {
-        self.0.iter().all(|it| it.holds_for_head(head))
+    pub(crate) fn match_head(&self, request_head: &Parts) -> bool {
+        self.0.iter().all(|it| it.holds_for_head(request_head))
     }
 
     pub(crate) fn match_location(&self, lookup: Lookup<'_>) -> bool {
         self.0.iter().all(|it| it.holds_at(lookup.host, lookup.path))
     }
 
-    /// As [`Guard::compare`]. An exception from a restricted route applies only in its exact spelling.
-    pub(crate) fn compare(&self, lookup: Lookup<'_>, folded: &str) -> Option<Difference> {
+    /// Compares the request path like [`Guard::compare`]. A path that is exempted from a restricted route is exempt only in its exact
+    /// spelling.
+    pub(crate) fn compare(&self, lookup: Lookup<'_>, folded_path: &str) -> Option<Difference> {
         self.0.iter().try_fold(Difference::Spelling, |difference, condition| match &condition.guard {
-            Some(guard) if !condition.negated => Some(difference.max(guard.compare(lookup.path, folded)?)),
+            Some(path_guard) if !condition.negated => {
+                Some(difference.max(path_guard.compare(lookup.path, folded_path)?))
+            }
             _ => condition.holds_at(lookup.host, &normalize_path(lookup.path)).then_some(difference),
         })
     }
 
-    /// The excluded paths that a server could treat as equivalent to `reading`, which is one interpretation of the request's path.
-    pub(crate) fn excluded_spellings(&self, reading: &str) -> Vec<String> {
-        let folded = fold(reading);
-        let mut spellings = Vec::new();
+    /// The excluded paths that a server could treat as equivalent to `path_variant`, which is one interpretation of the request's path.
+    pub(crate) fn excluded_spellings(&self, path_variant: &str) -> Vec<String> {
+        let folded_path = fold(path_variant);
+        let mut excluded_paths = Vec::new();
         for condition in self.0.iter().filter(|condition| condition.negated) {
-            let (RequestTest::Path(path), Some(guard)) = (&condition.test, &condition.guard) else { continue };
-            match (path, guard.compare(reading, &folded)) {
+            let (RequestTest::Path(path), Some(path_guard)) = (&condition.test, &condition.guard) else { continue };
+            match (path, path_guard.compare(path_variant, &folded_path)) {
                 (_, None) => {}
                 (PathMatch::Segments(text) | PathMatch::Prefix(text) | PathMatch::Exact(text), _) => {
-                    spellings.push(text.clone())
+                    excluded_paths.push(text.clone())
                 }
                 (_, Some(_)) => {
-                    let forms = [reading, &folded, folded.trim_end_matches('/')];
-                    spellings.extend(
-                        forms
+                    let path_forms = [path_variant, &folded_path, folded_path.trim_end_matches('/')];
+                    excluded_paths.extend(
+                        path_forms
                             .map(|form| normalize_path(form).into_owned())
                             .into_iter()
                             .filter(|form| condition.finds(form)),
@@ -85,7 +88,7 @@ impl Conditions {
                 }
             }
         }
-        spellings
+        excluded_paths
     }
 }
 
@@ -95,7 +98,7 @@ impl Compiled {
     }
 
     fn holds_at(&self, host: &str, path: &str) -> bool {
-        let passes = match &self.test {
+        let test_matches = match &self.test {
             RequestTest::Host(HostMatch::Any) | RequestTest::Path(PathMatch::Any) => true,
             RequestTest::Host(HostMatch::Exact(name)) => host == name,
             RequestTest::Host(HostMatch::Wildcard(domain)) => host.split_once('.').is_some_and(|it| it.1 == domain),
@@ -110,56 +113,62 @@ impl Compiled {
                 return true;
             }
         };
-        passes != self.negated
+        test_matches != self.negated
     }
 
-    fn holds_for_head(&self, head: &Parts) -> bool {
+    fn holds_for_head(&self, request_head: &Parts) -> bool {
         let value_matches = |expected: &ValueMatch, value: &str| match expected {
             ValueMatch::Any => true,
             ValueMatch::Exact(text) => value == text,
             ValueMatch::Regex(_) => self.finds(value),
         };
-        let passes = match &self.test {
-            RequestTest::Method(method) => head.method.as_str() == method,
-            RequestTest::Header(name, expected) => any_header(head, name, |value| value_matches(expected, value)),
-            RequestTest::Query(name, expected) => query_values(head, name).any(|value| value_matches(expected, &value)),
+        let test_matches = match &self.test {
+            RequestTest::Method(method) => request_head.method.as_str() == method,
+            RequestTest::Header(name, expected) => {
+                any_header(request_head, name, |value| value_matches(expected, value))
+            }
+            RequestTest::Query(name, expected) => {
+                query_values(request_head, name).any(|value| value_matches(expected, &value))
+            }
             RequestTest::FirstQuery(name, expected) => {
-                query_values(head, name).next().is_some_and(|value| value_matches(expected, &value))
+                query_values(request_head, name).next().is_some_and(|value| value_matches(expected, &value))
             }
             RequestTest::Host(_) | RequestTest::Path(_) => return true,
         };
-        passes != self.negated
+        test_matches != self.negated
     }
 }
 
 /// Tests a header's values as the task would receive them.
-fn any_header(head: &Parts, name: &str, test: impl Fn(&str) -> bool) -> bool {
+fn any_header(request_head: &Parts, name: &str, predicate: impl Fn(&str) -> bool) -> bool {
     let is_connection_option = |name: &str| {
         let mut options =
-            head.headers.get_all(CONNECTION).iter().flat_map(|it| it.as_bytes().split(|byte| *byte == b','));
+            request_head.headers.get_all(CONNECTION).iter().flat_map(|it| it.as_bytes().split(|byte| *byte == b','));
         options.any(|option| option.trim_ascii().eq_ignore_ascii_case(name.as_bytes()))
     };
-    let mut values = head.headers.get_all(name).iter().map(HeaderValue::as_bytes).map(String::from_utf8_lossy);
+    let mut values = request_head.headers.get_all(name).iter().map(HeaderValue::as_bytes).map(String::from_utf8_lossy);
     if name == CONNECTION {
-        is_connection_option("upgrade") && head.headers.contains_key(UPGRADE) && test("Upgrade")
-    } else if name == COOKIE && head.version == Version::HTTP_2 {
-        head.headers.contains_key(COOKIE) && test(&Vec::from_iter(values).join("; "))
+        is_connection_option("upgrade") && request_head.headers.contains_key(UPGRADE) && predicate("Upgrade")
+    } else if name == COOKIE && request_head.version == Version::HTTP_2 {
+        request_head.headers.contains_key(COOKIE) && predicate(&Vec::from_iter(values).join("; "))
     } else {
         // A client cannot remove the headers that the proxy sets.
-        let is_forwarded = name == UPGRADE || name == "x-real-ip" || name.starts_with("x-forwarded-");
-        (is_forwarded || !is_connection_option(name)) && values.any(|value| test(&value))
+        let is_set_by_proxy = name == UPGRADE || name == "x-real-ip" || name.starts_with("x-forwarded-");
+        (is_set_by_proxy || !is_connection_option(name)) && values.any(|value| predicate(&value))
     }
 }
 
 /// The values of a query parameter. As in Traefik, a semicolon also separates parameters, and a parameter with an invalid escape is
 /// ignored.
-fn query_values(head: &Parts, name: &str) -> impl Iterator<Item = String> {
+fn query_values(request_head: &Parts, name: &str) -> impl Iterator<Item = String> {
     let unescape = |text: &str| {
         let is_escape = |rest: &str| rest.bytes().take(2).filter(u8::is_ascii_hexdigit).count() == 2;
         text.split('%').skip(1).all(is_escape).then(|| decode(&text.replace('+', " ")).into_owned())
     };
-    head.uri.query().unwrap_or_default().split(['&', ';']).filter(|pair| !pair.is_empty()).filter_map(move |pair| {
-        let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
-        if unescape(key)? == name { unescape(value) } else { None }
-    })
+    request_head.uri.query().unwrap_or_default().split(['&', ';']).filter(|pair| !pair.is_empty()).filter_map(
+        move |pair| {
+            let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
+            if unescape(key)? == name { unescape(value) } else { None }
+        },
+    )
 }

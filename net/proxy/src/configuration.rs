@@ -55,7 +55,7 @@ enum Compiled {
     Certificate(String, Arc<CertifiedKey>),
     TlsChallenge(String, Arc<CertifiedKey>),
     HttpChallenge((String, String), String),
-    /// Changed in place, since tasks change far more often than routes.
+    /// An upstream is updated in place, since its tasks change far more often than routes.
     Upstream(Arc<Upstream>),
 }
 
@@ -72,10 +72,12 @@ impl Configuration {
     /// Applies an update and returns the problems found. A certificate that cannot be used leaves the previous one in place.
     pub(crate) fn apply(&mut self, mut update: Update, state: &State) -> Vec<String> {
         if update.complete {
-            let retained: BTreeSet<String> = update.put.iter().map(|entry| entry.key()).collect();
+            let retained_keys: BTreeSet<String> = update.put.iter().map(|entry| entry.key()).collect();
             // A new agent may not have resolved the external servers yet.
-            let removable = self.entries.iter().filter(|(_, (entry, _))| !matches!(**entry, Entry::ExternalServer(_)));
-            update.remove = removable.map(|(key, _)| key).filter(|key| !retained.contains(*key)).cloned().collect();
+            let removable_entries =
+                self.entries.iter().filter(|(_, (entry, _))| !matches!(**entry, Entry::ExternalServer(_)));
+            update.remove =
+                removable_entries.map(|(key, _)| key).filter(|key| !retained_keys.contains(*key)).cloned().collect();
         }
         let (mut problems, mut removed_upstreams, mut needs_rebuild) = (Vec::new(), Vec::new(), false);
         let mut outdated_routes = Vec::new();
@@ -85,17 +87,17 @@ impl Configuration {
                 continue;
             }
             match self.compile(&entry, &mut problems) {
-                Ok(compiled) => {
-                    needs_rebuild |= !matches!(compiled, Compiled::Upstream(_));
-                    if let Some((_, Compiled::Routes(routes))) = self.entries.insert(key, (entry, compiled)) {
+                Ok(compiled_entry) => {
+                    needs_rebuild |= !matches!(compiled_entry, Compiled::Upstream(_));
+                    if let Some((_, Compiled::Routes(routes))) = self.entries.insert(key, (entry, compiled_entry)) {
                         outdated_routes.extend(routes);
                     }
                 }
                 Err(error) => problems.push(format!("{key}: {error}")),
             }
         }
-        for (_, compiled) in update.remove.iter().filter_map(|key| self.entries.remove(key)) {
-            match compiled {
+        for (_, compiled_entry) in update.remove.iter().filter_map(|key| self.entries.remove(key)) {
+            match compiled_entry {
                 Compiled::Upstream(upstream) => removed_upstreams.push(upstream),
                 Compiled::Routes(routes) => {
                     outdated_routes.extend(routes);
@@ -147,11 +149,11 @@ impl Configuration {
                 Arc::new(Mutex::new(RouteMetrics { route, service, ..RouteMetrics::default() }))
             });
             match CompiledRoute::new(route, metrics.clone(), &mut self.upstreams) {
-                Ok(compiled) => {
-                    if let (Err(error), None) = (&compiled.steps, &route.error) {
+                Ok(compiled_route) => {
+                    if let (Err(error), None) = (&compiled_route.steps, &route.error) {
                         problems.push(format!("route {name}: {error}"));
                     }
-                    routes.push(Arc::new(compiled));
+                    routes.push(Arc::new(compiled_route));
                 }
                 Err(error) => problems.push(format!("route {name}: {error}")),
             }
@@ -160,24 +162,26 @@ impl Configuration {
     }
 
     fn build_tables(&self) -> Tables {
-        let mut tables = Tables::default();
-        self.tombstones.iter().for_each(|tombstone| tables.router.insert(tombstone));
-        for (entry, compiled) in self.entries.values() {
+        let mut routing_tables = Tables::default();
+        self.tombstones.iter().for_each(|tombstone| routing_tables.router.insert(tombstone));
+        for (entry, compiled_entry) in self.entries.values() {
             if let Entry::Routes(service) = &**entry {
-                service.routes.iter().for_each(|route| tables.certificates.add_source(route));
+                service.routes.iter().for_each(|route| routing_tables.certificates.add_source(route));
             }
-            match compiled {
-                Compiled::Settings(settings) => tables.settings = settings.clone(),
-                Compiled::Routes(routes) => routes.iter().for_each(|route| tables.router.insert(route)),
-                Compiled::Certificate(host, key) => tables.certificates.insert(host, key.clone()),
+            match compiled_entry {
+                Compiled::Settings(settings) => routing_tables.settings = settings.clone(),
+                Compiled::Routes(routes) => routes.iter().for_each(|route| routing_tables.router.insert(route)),
+                Compiled::Certificate(host, key) => routing_tables.certificates.insert(host, key.clone()),
                 Compiled::TlsChallenge(host, key) => {
-                    _ = tables.certificates.challenges.insert(host.clone(), key.clone())
+                    _ = routing_tables.certificates.challenges.insert(host.clone(), key.clone())
                 }
-                Compiled::HttpChallenge(key, response) => _ = tables.challenges.insert(key.clone(), response.clone()),
+                Compiled::HttpChallenge(key, response) => {
+                    _ = routing_tables.challenges.insert(key.clone(), response.clone())
+                }
                 Compiled::Upstream(_) => {}
             }
         }
-        tables
+        routing_tables
     }
 
     pub(crate) fn route_failures(&self) -> Vec<RouteFailure> {
@@ -194,12 +198,12 @@ impl Configuration {
     }
 
     fn route_failure(&self, service: &ServiceRoutes, route: &Route) -> Option<RouteFailure> {
-        let tasks = route.target.iter().map(|target| (Some(target), "", format!("port {}", target.port)));
+        let task_targets = route.target.iter().map(|target| (Some(target), "", format!("port {}", target.port)));
         let auth_servers = route.middlewares.iter().filter_map(|middleware| match middleware {
             Middleware::ForwardAuth(auth) => Some((auth.target.as_ref(), &*auth.url, "forward-auth server".to_owned())),
             _ => None,
         });
-        tasks.chain(auth_servers).find_map(|(target, url, name)| {
+        task_targets.chain(auth_servers).find_map(|(target, url, name)| {
             let outage = self.upstreams.outage(target, url)?;
             Some(RouteFailure {
                 error: format!("{name}: {}", outage.error?),

@@ -19,9 +19,9 @@ const RESPONSE_GRACE: Duration = Duration::from_secs(2);
 /// The protocol of a listener.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Scheme {
-    /// Without TLS.
+    /// Plain HTTP, without TLS.
     Http,
-    /// With TLS.
+    /// HTTP over TLS.
     Https,
 }
 
@@ -96,12 +96,12 @@ impl Connection {
         self.extend_deadline(deadline);
     }
 
-    pub(crate) fn end_request(&self, now: Instant, is_from_front: bool) {
+    pub(crate) fn end_request(&self, now: Instant, is_via_front_proxy: bool) {
         let mut activity = lock(&self.activity);
         activity.requests -= 1;
         if activity.requests == 0 {
             let limits = &self.state.limits;
-            activity.deadline = now + if is_from_front { limits.front_keep_alive } else { limits.keep_alive };
+            activity.deadline = now + if is_via_front_proxy { limits.front_keep_alive } else { limits.keep_alive };
         }
     }
 }

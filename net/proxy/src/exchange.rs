@@ -47,12 +47,12 @@ impl Exchange {
         connection: Arc<Connection>,
         origin: Origin,
         route: Option<Arc<CompiledRoute>>,
-        logged: Option<(Method, Option<HeaderValue>, Uri)>,
+        access_log_fields: Option<(Method, Option<HeaderValue>, Uri)>,
     ) -> Arc<Self> {
-        let started = Instant::now();
+        let started_at = Instant::now();
         let idle_timeout =
             route.as_ref().and_then(|route| route.idle_timeout).unwrap_or(connection.state.limits.request_idle);
-        connection.begin_request(started + idle_timeout);
+        connection.begin_request(started_at + idle_timeout);
         let progress = Mutex::new(Progress {
             status: CLIENT_CLOSED,
             task: None,
@@ -61,11 +61,11 @@ impl Exchange {
             is_uploading: false,
             upload_error: None,
             permits: Vec::new(),
-            last_transfer: started,
+            last_transfer: started_at,
             received: 0,
             sent: 0,
         });
-        Arc::new(Self { connection, origin, route, started, logged, progress })
+        Arc::new(Self { connection, origin, route, started: started_at, logged: access_log_fields, progress })
     }
 
     pub(crate) fn progress(&self) -> MutexGuard<'_, Progress> {
@@ -73,24 +73,24 @@ impl Exchange {
     }
 
     /// Counts bytes from and to the client, and restarts the idle timeout.
-    pub(crate) fn record_transfer(&self, received: usize, sent: usize) {
+    pub(crate) fn record_transfer(&self, bytes_received: usize, bytes_sent: usize) {
         let mut progress = self.progress();
-        progress.received += received as u64;
-        progress.sent += sent as u64;
+        progress.received += bytes_received as u64;
+        progress.sent += bytes_sent as u64;
         progress.last_transfer = Instant::now();
         self.connection.extend_deadline(progress.last_transfer + progress.idle_timeout);
     }
 
     /// Returns when nothing was transferred in either direction for the idle timeout.
     pub(crate) async fn idle(&self) {
-        let deadline = || {
+        let idle_deadline = || {
             let progress = self.progress();
             progress.last_transfer + progress.idle_timeout
         };
         loop {
-            let current_deadline = deadline();
+            let current_deadline = idle_deadline();
             tokio::time::sleep_until(current_deadline).await;
-            if deadline() <= current_deadline {
+            if idle_deadline() <= current_deadline {
                 return;
             }
         }

@@ -40,50 +40,52 @@ const NO_TASK: Refusal = Refusal(StatusCode::SERVICE_UNAVAILABLE, "The service h
 pub(crate) async fn forward(
     mut request: Request<RequestBody>,
     destination: &Destination,
-    sticky: Option<&StickyCookie>,
-    exchange: &Arc<Exchange>,
+    sticky_cookie: Option<&StickyCookie>,
+    http_exchange: &Arc<Exchange>,
 ) -> Result<Response<ResponseBody>, Refusal> {
-    let (state, upstream) = (&exchange.connection.state, &destination.upstream);
+    let (state, upstream) = (&http_exchange.connection.state, &destination.upstream);
     let slot = upstream.reserve(state.limits.requests_per_service).ok_or(BUSY)?;
     // Some clients end a bodyless request with an empty frame or chunk, and some servers reject these methods if the request is chunked.
     if !request.body().is_end_stream() && (request.method().is_safe() || request.method() == Method::DELETE) {
         Box::pin(request.body_mut().probe()).await?;
     }
-    let kind = convert(&mut request, destination)?;
-    if kind == Kind::Http2
+    let connection_kind = convert(&mut request, destination)?;
+    if connection_kind == Kind::Http2
         && is_grpc(request.headers())
         && let Some(client) = request.extensions().get::<Arc<StreamControl>>()
     {
-        client.count_pings_for(exchange);
+        client.count_pings_for(http_exchange);
     }
     let client = request.extensions_mut().remove();
     let task_as_host = request.extensions_mut().remove();
-    let cookie = sticky.and_then(|sticky| headers::cookie(request.headers(), &sticky.name)).map(Vec::from);
+    let cookie =
+        sticky_cookie.and_then(|sticky_cookie| headers::cookie(request.headers(), &sticky_cookie.name)).map(Vec::from);
     let has_upload = !request.body().is_end_stream();
     let is_repeatable = request.method().is_idempotent() && !has_upload;
-    let (mut tried_backends, mut attempts, mut sends) = (Vec::new(), 0, 0);
+    let (mut tried_backends, mut attempts, mut send_count) = (Vec::new(), 0, 0);
     loop {
         let Some(backend) = upstream.choose(cookie.as_deref(), &tried_backends) else {
             // If the tasks changed recently, wait and retry, because the only task may be being replaced, or a new one may not be listening
             // yet.
-            if upstream.changed_at().is_some_and(|at| at.min(exchange.started).elapsed() < state.limits.task_wait) {
+            if upstream.changed_at().is_some_and(|at| at.min(http_exchange.started).elapsed() < state.limits.task_wait)
+            {
                 tokio::time::sleep(TASK_POLL_INTERVAL).await;
                 tried_backends.clear();
                 continue;
             }
             return Err(if tried_backends.is_empty() { NO_TASK } else { Refusal::NO_RESPONSE });
         };
-        exchange.progress().task = Some(backend.id.clone());
+        http_exchange.progress().task = Some(backend.id.clone());
         // After one pooled connection has failed, the others are suspect too.
-        let pooled = if attempts == 0 { backend.reuse(kind, is_repeatable) } else { None };
-        let is_new_connection = pooled.is_none();
-        let mut lease = match pooled {
-            Some(lease) => lease,
+        let pooled_connection = if attempts == 0 { backend.reuse(connection_kind, is_repeatable) } else { None };
+        let is_new_connection = pooled_connection.is_none();
+        let mut connection_lease = match pooled_connection {
+            Some(connection_lease) => connection_lease,
             // Boxed, since the future is large and rarely needed.
-            None => match Box::pin(backend.connect(kind, &state.dialer)).await {
-                Ok(lease) => lease,
+            None => match Box::pin(backend.connect(connection_kind, &state.dialer)).await {
+                Ok(connection_lease) => connection_lease,
                 Err(error) => {
-                    exchange.progress().error = Some(format!("cannot connect to {}: {error}", backend.id));
+                    http_exchange.progress().error = Some(format!("cannot connect to {}: {error}", backend.id));
                     // A rejected protocol does not count against the backend. The client's `Content-Type` selects the protocol, and must
                     // not move other clients off their task.
                     if !is_protocol_refused(&error) {
@@ -95,42 +97,55 @@ pub(crate) async fn forward(
                 }
             },
         };
-        // The backend's own port is translated, so the task would not recognise it.
+        // The backend's address has a translated port that the task would not recognise, so the `Host` header uses the task's own port.
         if let Some(TaskAsHost(port)) = task_as_host {
             set_host(&mut request, SocketAddr::new(backend.address.ip(), port)).map_err(|_| Refusal::BAD_PATH)?;
         }
         let retry_copy = is_repeatable.then(|| copy_head(&request));
         let upload_hold = expect_continue(&mut request);
-        let relay = InterimRelay {
-            exchange: Arc::downgrade(exchange),
+        let interim_relay = InterimRelay {
+            exchange: Arc::downgrade(http_exchange),
             client: client.clone(),
             upload_hold: upload_hold.clone(),
         };
         attempts += 1;
-        match lease.send(request, relay).await {
+        match connection_lease.send(request, interim_relay).await {
             Ok(response) if has_unknown_coding(response.headers()) => {
-                return Err(record_failure(&io::Error::other("unsupported Transfer-Encoding"), &backend, exchange));
+                return Err(record_failure(
+                    &io::Error::other("unsupported Transfer-Encoding"),
+                    &backend,
+                    http_exchange,
+                ));
             }
             Ok(response) => {
                 let hold = upload_hold.map(|hold| hold.abandon.drop_guard());
                 let mut response = response.map(|body| {
-                    ResponseBody::Task(Box::new(TaskBody::new(body, exchange.clone(), lease, has_upload, hold, slot)))
+                    ResponseBody::Task(Box::new(TaskBody::new(
+                        body,
+                        http_exchange.clone(),
+                        connection_lease,
+                        has_upload,
+                        hold,
+                        slot,
+                    )))
                 });
                 clean_response(&mut response);
-                if let Some(sticky) = sticky.filter(|_| cookie.as_deref() != Some(backend.cookie.as_bytes())) {
-                    set_sticky_cookie(&mut response, sticky, &backend, exchange.origin.scheme);
+                if let Some(sticky_cookie) =
+                    sticky_cookie.filter(|_| cookie.as_deref() != Some(backend.cookie.as_bytes()))
+                {
+                    set_sticky_cookie(&mut response, sticky_cookie, &backend, http_exchange.origin.scheme);
                 }
                 return Ok(response);
             }
             Err(failure) => {
-                let refusal = record_failure(&failure.error, &backend, exchange);
+                let error_response = record_failure(&failure.error, &backend, http_exchange);
                 // An HTTP/2 server that turns a stream away is alive, and may be the only one.
-                let is_alive = kind == Kind::Http2 && failure.unprocessed.is_some();
-                tried_backends.extend((is_new_connection && !is_alive).then_some(backend));
-                sends += usize::from(failure.unprocessed.is_none());
-                let retry_copy = retry_copy.filter(|_| !failure.is_malformed && sends < MAX_SENDS);
+                let is_backend_alive = connection_kind == Kind::Http2 && failure.unprocessed.is_some();
+                tried_backends.extend((is_new_connection && !is_backend_alive).then_some(backend));
+                send_count += usize::from(failure.unprocessed.is_none());
+                let retry_copy = retry_copy.filter(|_| !failure.is_malformed && send_count < MAX_SENDS);
                 let retry_request = failure.unprocessed.map(|request| *request).or(retry_copy);
-                request = retry_request.filter(|_| attempts < MAX_ATTEMPTS).ok_or(refusal)?;
+                request = retry_request.filter(|_| attempts < MAX_ATTEMPTS).ok_or(error_response)?;
             }
         }
     }
@@ -139,9 +154,9 @@ pub(crate) async fn forward(
 /// If the client is still waiting for `100 Continue`, holds the upload until the task requests it.
 fn expect_continue(request: &mut Request<RequestBody>) -> Option<UploadHold> {
     request.headers_mut().remove(EXPECT);
-    let hold = request.body_mut().hold()?;
+    let upload_hold = request.body_mut().hold()?;
     request.headers_mut().insert(EXPECT, HeaderValue::from_static("100-continue"));
-    Some(hold)
+    Some(upload_hold)
 }
 
 /// Whether the body has an unknown transfer coding. `Transfer-Encoding` is not forwarded, so the client could not decode such a body.
@@ -186,7 +201,7 @@ fn convert(request: &mut Request<RequestBody>, destination: &Destination) -> Res
     })
 }
 
-/// Changes the host of a converted request.
+/// Changes the host of a request that has been converted to the backend's HTTP version.
 fn set_host(request: &mut Request<RequestBody>, address: SocketAddr) -> http::Result<()> {
     if request.version() == Version::HTTP_2 {
         *request.uri_mut() = http::uri::Builder::from(request.uri().clone()).authority(address.to_string()).build()?;
@@ -202,12 +217,12 @@ fn authenticates_connection(authorization: &HeaderValue) -> bool {
 }
 
 fn copy_head(request: &Request<RequestBody>) -> Request<RequestBody> {
-    let mut copy = Request::default();
-    *copy.method_mut() = request.method().clone();
-    *copy.uri_mut() = request.uri().clone();
-    *copy.version_mut() = request.version();
-    *copy.headers_mut() = request.headers().clone();
-    copy
+    let mut request_copy = Request::default();
+    *request_copy.method_mut() = request.method().clone();
+    *request_copy.uri_mut() = request.uri().clone();
+    *request_copy.version_mut() = request.version();
+    *request_copy.headers_mut() = request.headers().clone();
+    request_copy
 }
 
 /// Removes the parts of a response that apply only to the backend's connection.
@@ -221,9 +236,16 @@ fn clean_response(response: &mut Response<ResponseBody>) {
     }
 }
 
-fn set_sticky_cookie(response: &mut Response<ResponseBody>, sticky: &StickyCookie, backend: &Backend, scheme: Scheme) {
-    let secure = if scheme == Scheme::Https { "; Secure" } else { "" };
-    if let Ok(value) = format!("{}={}; {}{secure}", sticky.name, backend.cookie, sticky.attributes).try_into() {
+fn set_sticky_cookie(
+    response: &mut Response<ResponseBody>,
+    sticky_cookie: &StickyCookie,
+    backend: &Backend,
+    scheme: Scheme,
+) {
+    let secure_attribute = if scheme == Scheme::Https { "; Secure" } else { "" };
+    if let Ok(value) =
+        format!("{}={}; {}{secure_attribute}", sticky_cookie.name, backend.cookie, sticky_cookie.attributes).try_into()
+    {
         response.headers_mut().append(SET_COOKIE, value);
     }
 }

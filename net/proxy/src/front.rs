@@ -36,13 +36,17 @@ impl Origin {
 
     /// Determines a request's client and scheme. A malformed forwarding header is refused rather than ignored, because allow lists often
     /// contain the front proxy's own address.
-    pub(crate) fn of_request(all: &HeaderMap, connection: &Connection, front: &FrontSettings) -> Result<Self, Refusal> {
-        if !contains_address(&front.trusted_from, connection.client) {
+    pub(crate) fn of_request(
+        header_map: &HeaderMap,
+        connection: &Connection,
+        front_proxy: &FrontSettings,
+    ) -> Result<Self, Refusal> {
+        if !contains_address(&front_proxy.trusted_from, connection.client) {
             return Ok(Self::of_peer(connection));
         }
         Ok(Self {
-            client: forwarded_client(all, front)?.unwrap_or(connection.client),
-            scheme: forwarded_scheme(all)?.unwrap_or(connection.scheme),
+            client: forwarded_client(header_map, front_proxy)?.unwrap_or(connection.client),
+            scheme: forwarded_scheme(header_map)?.unwrap_or(connection.scheme),
             is_trusted: true,
         })
     }
@@ -61,22 +65,22 @@ impl Origin {
         };
         // A front proxy overwrites only the standard spelling of a header, so any other spelling comes from the client.
         let is_from_front = |name: &str| {
-            let is_usual = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
-            client_ip_header == Some(name) || (is_usual && name.starts_with("x-forwarded-"))
+            let is_plain_name = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
+            client_ip_header == Some(name) || (is_plain_name && name.starts_with("x-forwarded-"))
         };
         headers::remove_where(header_map, |name| is_reserved(name) && !(self.is_trusted && is_from_front(name)));
         remove_connection_options(header_map, is_reserved);
 
-        let (mut chain, mut client, mut port) = (None, None, None);
+        let (mut forwarded_for, mut client, mut port) = (None, None, None);
         if self.is_trusted {
             let entries =
                 header_map.get_all(X_FORWARDED_FOR).iter().chain([&peer.client_header]).map(HeaderValue::as_bytes);
-            chain = HeaderValue::try_from(Vec::from_iter(entries).join(&b", "[..])).ok();
+            forwarded_for = HeaderValue::try_from(Vec::from_iter(entries).join(&b", "[..])).ok();
             client = HeaderValue::try_from(self.client.to_string()).ok();
             port = header_map.contains_key(X_FORWARDED_PROTO).then(|| self.port_at_front(host).into());
         }
         header_map.reserve(6);
-        header_map.insert(X_FORWARDED_FOR, chain.unwrap_or_else(|| peer.client_header.clone()));
+        header_map.insert(X_FORWARDED_FOR, forwarded_for.unwrap_or_else(|| peer.client_header.clone()));
         header_map.entry(X_FORWARDED_HOST).or_insert_with(|| host.header.clone());
         header_map.entry(X_FORWARDED_PORT).or_insert_with(|| port.unwrap_or_else(|| peer.port_header.clone()));
         header_map.insert(X_FORWARDED_PROTO, HeaderValue::from_static(self.scheme.as_str()));
@@ -107,16 +111,16 @@ fn nearest_first<'a>(header_map: &'a HeaderMap, name: &str) -> impl Iterator<Ite
 }
 
 /// The client address that the front proxy reports. `None` for requests that the front proxy makes itself.
-fn forwarded_client(header_map: &HeaderMap, front: &FrontSettings) -> Result<Option<IpAddr>, Refusal> {
-    let mut client_ip_entries = front.client_ip_header.iter().flat_map(|name| nearest_first(header_map, name));
+fn forwarded_client(header_map: &HeaderMap, front_proxy: &FrontSettings) -> Result<Option<IpAddr>, Refusal> {
+    let mut client_ip_entries = front_proxy.client_ip_header.iter().flat_map(|name| nearest_first(header_map, name));
     if let Some(entry) = client_ip_entries.next() {
         return parse_address(entry).filter(|_| client_ip_entries.next().is_none()).map(Some).ok_or(BAD_CLIENT);
     }
     let mut client = None;
-    for (hops, entry) in nearest_first(header_map, "x-forwarded-for").enumerate() {
-        let address = parse_address(entry).filter(|_| hops <= HOPS_MAX).ok_or(BAD_CLIENT)?;
+    for (hop_count, entry) in nearest_first(header_map, "x-forwarded-for").enumerate() {
+        let address = parse_address(entry).filter(|_| hop_count <= HOPS_MAX).ok_or(BAD_CLIENT)?;
         client = Some(address);
-        if !contains_address(&front.trusted_from, address) {
+        if !contains_address(&front_proxy.trusted_from, address) {
             break;
         }
     }
@@ -126,13 +130,13 @@ fn forwarded_client(header_map: &HeaderMap, front: &FrontSettings) -> Result<Opt
 /// Parses a forwarded address. Some load balancers add the client's port, or brackets.
 pub(crate) fn parse_address(entry: &[u8]) -> Option<IpAddr> {
     let text = std::str::from_utf8(entry).ok()?;
-    let unbracketed = text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(text);
-    let address = unbracketed.parse::<IpAddr>().or_else(|_| text.parse::<SocketAddr>().map(|it| it.ip()));
+    let address_text = text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(text);
+    let address = address_text.parse::<IpAddr>().or_else(|_| text.parse::<SocketAddr>().map(|it| it.ip()));
     Some(address.ok()?.to_canonical())
 }
 
-fn forwarded_scheme(all: &HeaderMap) -> Result<Option<Scheme>, Refusal> {
-    let Some(name) = nearest_first(all, "x-forwarded-proto").next() else { return Ok(None) };
+fn forwarded_scheme(header_map: &HeaderMap) -> Result<Option<Scheme>, Refusal> {
+    let Some(name) = nearest_first(header_map, "x-forwarded-proto").next() else { return Ok(None) };
     match &*name.to_ascii_lowercase() {
         b"https" | b"wss" => Ok(Some(Scheme::Https)),
         b"http" | b"ws" => Ok(Some(Scheme::Http)),

@@ -84,21 +84,23 @@ impl Guard {
     }
 
     /// `None` if the path does not resemble the route's.
-    pub(crate) fn compare(&self, path: &str, folded: &str) -> Option<Difference> {
-        let after_prefix = folded.strip_prefix(self.prefix())?;
+    pub(crate) fn compare(&self, path: &str, folded_path: &str) -> Option<Difference> {
+        let after_prefix = folded_path.strip_prefix(self.prefix())?;
         match &self.path {
             PathMatch::Any => Some(Difference::Spelling),
             PathMatch::Segments(_) => {
                 (after_prefix.is_empty() || after_prefix.starts_with('/')).then_some(Difference::Spelling)
             }
-            PathMatch::Prefix(text) if folded.starts_with(text) => Some(Difference::Spelling),
-            PathMatch::Exact(text) if folded == text => Some(Difference::Spelling),
+            PathMatch::Prefix(text) if folded_path.starts_with(text) => Some(Difference::Spelling),
+            PathMatch::Exact(text) if folded_path == text => Some(Difference::Spelling),
             PathMatch::Prefix(_) | PathMatch::Exact(_) => {
                 matches!(after_prefix, "" | "/").then_some(Difference::FinalSlash)
             }
             PathMatch::Regex(_) => {
                 let is_match = |path: &str| self.path_regexes.iter().any(|regex| regex.is_match(path));
-                let either_form_matches = |test: &dyn Fn(&str) -> bool| test(path) || (folded != path && test(folded));
+                let either_form_matches = |predicate: &dyn Fn(&str) -> bool| {
+                    predicate(path) || (folded_path != path && predicate(folded_path))
+                };
                 if either_form_matches(&is_match) {
                     return Some(Difference::Spelling);
                 }

@@ -45,54 +45,62 @@ pub(crate) async fn handle(
     connection: Arc<Connection>,
     request: Request<Incoming>,
 ) -> Result<Response<ResponseBody>, Infallible> {
-    let (mut head, incoming) = request.into_parts();
-    let (version, is_head) = (head.version, head.method == Method::HEAD);
-    let mut origin = Origin::of_peer(&connection);
+    let (mut request_head, incoming_body) = request.into_parts();
+    let (version, is_head_request) = (request_head.version, request_head.method == Method::HEAD);
+    let mut request_origin = Origin::of_peer(&connection);
     // Do not keep a reference to the routing tables while the request runs, which may take hours.
-    let (log_entry, selection) = {
-        let tables = connection.state.tables();
-        let log_entry = tables
+    let (log_entry, route_selection) = {
+        let routing_tables = connection.state.tables();
+        let log_entry = routing_tables
             .settings
             .access_log
-            .then(|| (head.method.clone(), head.headers.get(HOST).cloned(), head.uri.clone()));
-        (log_entry, select(&mut head, &mut origin, &connection, &tables))
+            .then(|| (request_head.method.clone(), request_head.headers.get(HOST).cloned(), request_head.uri.clone()));
+        (log_entry, select(&mut request_head, &mut request_origin, &connection, &routing_tables))
     };
-    let is_malformed = matches!(selection, Err(Refusal(StatusCode::BAD_REQUEST, _)));
-    let route =
-        if let Ok(Selection::Route { selected, .. }) = &selection { Some(selected.route.clone()) } else { None };
-    let log_entry = log_entry.filter(|_| !matches!(selection, Ok(Selection::Health)));
-    let exchange = Exchange::begin(connection, origin, route, log_entry);
-    let mut response = match selection {
-        Ok(Selection::Route { host, selected }) => {
-            let call = Call { head, body: RequestBody::new(incoming, &exchange), host, exchange: &exchange };
-            let mut edits = Vec::new();
+    let is_malformed = matches!(route_selection, Err(Refusal(StatusCode::BAD_REQUEST, _)));
+    let route = if let Ok(Selection::Route { selected: selected_route, .. }) = &route_selection {
+        Some(selected_route.route.clone())
+    } else {
+        None
+    };
+    let log_entry = log_entry.filter(|_| !matches!(route_selection, Ok(Selection::Health)));
+    let http_exchange = Exchange::begin(connection, request_origin, route, log_entry);
+    let mut response = match route_selection {
+        Ok(Selection::Route { host, selected: selected_route }) => {
+            let middleware_call = Call {
+                head: request_head,
+                body: RequestBody::new(incoming_body, &http_exchange),
+                host,
+                exchange: &http_exchange,
+            };
+            let mut response_edits = Vec::new();
             let response = tokio::select! {
                 biased;
-                response = serve_route(call, &selected, &mut edits) => response,
-                () = exchange.idle() => TIMED_OUT.into(),
+                response = serve_route(middleware_call, &selected_route, &mut response_edits) => response,
+                () = http_exchange.idle() => TIMED_OUT.into(),
             };
-            middleware::finish(edits, response, &exchange).await
+            middleware::finish(response_edits, response, &http_exchange).await
         }
         Ok(Selection::Challenge(key_authorization)) => respond(StatusCode::OK, key_authorization),
         Ok(Selection::Health) => health_response(),
         Ok(Selection::ServerOptions) => respond(StatusCode::OK, ""),
         Err(refusal) => refusal.into(),
     };
-    exchange.progress().status = response.status().as_u16();
-    exchange.record_transfer(0, 0);
+    http_exchange.progress().status = response.status().as_u16();
+    http_exchange.record_transfer(0, 0);
     // A retired proxy closes a connection only together with a response. Closing an idle connection could race with the client's next
     // request.
-    let is_retired = exchange.connection.state.retired.is_cancelled();
+    let is_retired = http_exchange.connection.state.retired.is_cancelled();
     if version == Version::HTTP_2 {
         if is_retired {
-            exchange.connection.shut_down.notify_one();
+            http_exchange.connection.shut_down.notify_one();
         }
         // hyper drops the body of a response to `HEAD` only for HTTP/1.
-        if is_head {
+        if is_head_request {
             *response.body_mut() = ResponseBody::Empty;
         }
         // The HTTP/2 server needs the exchange for the stream's idle timeout.
-        response.extensions_mut().insert(exchange);
+        response.extensions_mut().insert(http_exchange);
     } else if (is_retired || is_malformed) && response.status() != StatusCode::SWITCHING_PROTOCOLS {
         response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
     }
@@ -107,51 +115,52 @@ fn health_response() -> Response<ResponseBody> {
 
 /// Sets `origin` as soon as it is known, so that refusals are logged with their client.
 fn select(
-    head: &mut Parts,
+    request_head: &mut Parts,
     origin: &mut Origin,
     connection: &Connection,
     tables: &Tables,
 ) -> Result<Selection, Refusal> {
-    let front = &tables.settings.front;
-    *origin = Origin::of_request(&head.headers, connection, front)?;
-    let host = request::validate(head, connection);
+    let front_settings = &tables.settings.front;
+    *origin = Origin::of_request(&request_head.headers, connection, front_settings)?;
+    let host = request::validate(request_head, connection);
     // Some load balancers send health checks without a host.
-    if front.health_path.as_deref() == Some(head.uri.path())
-        && matches!(head.method, Method::GET | Method::HEAD | Method::OPTIONS)
+    if front_settings.health_path.as_deref() == Some(request_head.uri.path())
+        && matches!(request_head.method, Method::GET | Method::HEAD | Method::OPTIONS)
         && host.as_ref().err().is_none_or(|refusal| *refusal == request::BAD_HOST)
     {
         return Ok(Selection::Health);
     }
     // `OPTIONS *` is about the server itself, so it needs neither a host nor a path.
-    if head.method == Method::OPTIONS
-        && head.uri.path() == "*"
+    if request_head.method == Method::OPTIONS
+        && request_head.uri.path() == "*"
         && matches!(host, Err(request::BAD_HOST | Refusal::BAD_PATH))
     {
         return Ok(Selection::ServerOptions);
     }
     let host = host?;
-    origin.write_headers(&mut head.headers, &host, connection, front);
-    let original = head.uri.path();
-    let path = &*normalize_path(original);
+    origin.write_headers(&mut request_head.headers, &host, connection, front_settings);
+    let original_path = request_head.uri.path();
+    let path = &*normalize_path(original_path);
     if let Some(token) = path.strip_prefix(CHALLENGE_PATH)
         && let Some(response) = tables.challenges.get(&(host.name.clone(), token.to_owned()))
     {
         return Ok(Selection::Challenge(response.clone()));
     }
     // As in Traefik, `ClientIP` matches the connection's peer address.
-    let mut lookup = Lookup { host: &host.name, path, scheme: connection.scheme, client: connection.client, head };
-    let selected = match (connection.scheme, origin.scheme) {
-        (Scheme::Http, Scheme::Https) => select_after_tls(&tables.router, &mut lookup)?,
-        _ => tables.router.select(lookup)?,
+    let mut route_lookup =
+        Lookup { host: &host.name, path, scheme: connection.scheme, client: connection.client, head: request_head };
+    let selected_route = match (connection.scheme, origin.scheme) {
+        (Scheme::Http, Scheme::Https) => select_after_tls(&tables.router, &mut route_lookup)?,
+        _ => tables.router.select(route_lookup)?,
     };
-    let route = &selected.route;
-    tables.router.check_final_dots(lookup, host.header.as_bytes(), route)?;
-    let has_same_route = |path| tables.router.leads_to(Lookup { path, ..lookup }, route);
-    // The client's spelling is kept where it is safe: S3 keys contain `//`, and signatures cover the exact path.
-    if path != original && (route.inspects_path() || !is_plain(original) || !has_same_route(original)) {
-        head.uri = request::with_path(&head.uri, path)?;
+    let route = &selected_route.route;
+    tables.router.check_final_dots(route_lookup, host.header.as_bytes(), route)?;
+    let has_same_route = |path| tables.router.leads_to(Lookup { path, ..route_lookup }, route);
+    // The path is forwarded as the client wrote it where that is safe: S3 keys contain `//`, and signatures cover the exact path.
+    if path != original_path && (route.inspects_path() || !is_plain(original_path) || !has_same_route(original_path)) {
+        request_head.uri = request::with_path(&request_head.uri, path)?;
     }
-    Ok(Selection::Route { host, selected })
+    Ok(Selection::Route { host, selected: selected_route })
 }
 
 async fn serve_route<'a>(
@@ -160,52 +169,53 @@ async fn serve_route<'a>(
     edits: &mut Vec<ResponseEdit<'a>>,
 ) -> Response<ResponseBody> {
     let Selected { route, needs_https, limited_by } = selected;
-    let exchange = call.exchange;
-    let steps = match &route.steps {
-        Ok(steps) => steps,
+    let http_exchange = call.exchange;
+    let middlewares = match &route.steps {
+        Ok(middlewares) => middlewares,
         Err(error) => {
-            exchange.progress().error = Some(error.clone());
+            http_exchange.progress().error = Some(error.clone());
             return if route.is_tombstone() { MOVING_ROUTE } else { BROKEN_ROUTE }.into();
         }
     };
-    if exchange.connection.scheme == Scheme::Https && !route.serves(Scheme::Https) {
+    if http_exchange.connection.scheme == Scheme::Https && !route.serves(Scheme::Https) {
         return Refusal::NO_ROUTE.into();
     }
-    if *needs_https || (exchange.origin.scheme == Scheme::Http && !route.serves(Scheme::Http)) {
+    if *needs_https || (http_exchange.origin.scheme == Scheme::Http && !route.serves(Scheme::Http)) {
         // A front proxy has its own certificates.
-        if exchange.origin.is_trusted || exchange.connection.state.tables().may_serve_https(&call.host.name) {
+        if http_exchange.origin.is_trusted || http_exchange.connection.state.tables().may_serve_https(&call.host.name) {
             return middleware::redirect_to_https(&call, None, true);
         }
-        exchange.progress().error = Some("the host has no certificate, and none is being ordered".to_owned());
+        http_exchange.progress().error = Some("the host has no certificate, and none is being ordered".to_owned());
         return NO_CERTIFICATE.into();
     }
-    let upgrade = request::requested_upgrade(&call.head);
+    let upgrade_protocol = request::requested_upgrade(&call.head);
     request::rewrite_headers(&mut call.head, &call.host);
-    let limits = Vec::from_iter(limited_by.iter().flat_map(|other| other.limits()));
-    match middleware::run(limits.into_iter().chain(steps), &mut call, edits).await {
+    let inherited_limits = Vec::from_iter(limited_by.iter().flat_map(|limiting_route| limiting_route.limits()));
+    match middleware::run(inherited_limits.into_iter().chain(middlewares), &mut call, edits).await {
         Some(response) => response,
-        None => send_to_task(call, upgrade, route).await.unwrap_or_else(Response::from),
+        None => send_to_task(call, upgrade_protocol, route).await.unwrap_or_else(Response::from),
     }
 }
 
 async fn send_to_task(
     call: Call<'_>,
-    upgrade: Option<HeaderValue>,
+    upgrade_protocol: Option<HeaderValue>,
     route: &CompiledRoute,
 ) -> Result<Response<ResponseBody>, Refusal> {
-    let Call { mut head, body, exchange, .. } = call;
+    let Call { head: mut request_head, body, exchange: http_exchange, .. } = call;
     let destination = route.destination.as_ref().ok_or(Refusal::NO_ROUTE)?;
     if let (true, Some((_, port))) = (route.task_as_host, &route.target) {
-        head.extensions.insert(TaskAsHost(*port));
+        request_head.extensions.insert(TaskAsHost(*port));
     }
-    let client = upgrade.and_then(|protocol| {
-        head.headers.insert(CONNECTION, HeaderValue::from_static("Upgrade"));
-        head.headers.insert(UPGRADE, protocol);
-        head.extensions.remove::<OnUpgrade>()
+    let client = upgrade_protocol.and_then(|protocol| {
+        request_head.headers.insert(CONNECTION, HeaderValue::from_static("Upgrade"));
+        request_head.headers.insert(UPGRADE, protocol);
+        request_head.extensions.remove::<OnUpgrade>()
     });
-    let mut response = forward(Request::from_parts(head, body), destination, route.sticky.as_ref(), exchange).await?;
+    let mut response =
+        forward(Request::from_parts(request_head, body), destination, route.sticky.as_ref(), http_exchange).await?;
     if response.status() == StatusCode::SWITCHING_PROTOCOLS {
-        tunnel::start(client.ok_or(Refusal::NO_RESPONSE)?, &mut response, exchange.clone());
+        tunnel::start(client.ok_or(Refusal::NO_RESPONSE)?, &mut response, http_exchange.clone());
     }
     Ok(response)
 }

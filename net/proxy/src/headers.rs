@@ -16,12 +16,13 @@ pub(crate) fn tokens(headers: &HeaderMap, name: HeaderName) -> impl Iterator<Ite
 }
 
 pub(crate) fn has_token(headers: &HeaderMap, name: HeaderName, token: &str) -> bool {
-    tokens(headers, name).any(|other| other.eq_ignore_ascii_case(token))
+    tokens(headers, name).any(|header_token| header_token.eq_ignore_ascii_case(token))
 }
 
 pub(crate) fn cookie<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a [u8]> {
-    let mut pairs = headers.get_all(COOKIE).into_iter().flat_map(|value| value.as_bytes().split(|byte| *byte == b';'));
-    pairs.find_map(|pair| pair.trim_ascii().strip_prefix(name.as_bytes())?.strip_prefix(b"="))
+    let mut cookie_pairs =
+        headers.get_all(COOKIE).into_iter().flat_map(|value| value.as_bytes().split(|byte| *byte == b';'));
+    cookie_pairs.find_map(|pair| pair.trim_ascii().strip_prefix(name.as_bytes())?.strip_prefix(b"="))
 }
 
 pub(crate) fn remove_where(headers: &mut HeaderMap, is_removed: impl Fn(&str) -> bool) {
@@ -43,19 +44,20 @@ pub(crate) fn remove_hop_by_hop(headers: &mut HeaderMap) {
 }
 
 /// Whether a task may take two names for the same header: CGI and WSGI servers turn all punctuation into `_`.
-pub(crate) fn is_same_name(first: &str, second: &str) -> bool {
-    let fold = |byte: u8| if byte.is_ascii_alphanumeric() { byte } else { b'-' };
-    first.len() == second.len() && first.bytes().map(fold).eq(second.bytes().map(fold))
+pub(crate) fn is_same_name(first_name: &str, second_name: &str) -> bool {
+    let normalize_byte = |byte: u8| if byte.is_ascii_alphanumeric() { byte } else { b'-' };
+    first_name.len() == second_name.len()
+        && first_name.bytes().map(normalize_byte).eq(second_name.bytes().map(normalize_byte))
 }
 
 /// Removes a request header in all its spellings.
 pub(crate) fn remove_all_spellings(headers: &mut HeaderMap, name: &HeaderName) {
-    remove_where(headers, |other| is_same_name(other, name.as_str()));
+    remove_where(headers, |header_name| is_same_name(header_name, name.as_str()));
 }
 
 /// Whether only the proxy may set this request header.
 pub(crate) fn is_forwarding_header(name: &str) -> bool {
     const PREFIX: &str = "x-forwarded-";
-    name.get(..PREFIX.len()).is_some_and(|start| is_same_name(start, PREFIX))
-        || ["forwarded", "x-real-ip", "x-replaced-path"].iter().any(|other| is_same_name(name, other))
+    name.get(..PREFIX.len()).is_some_and(|name_prefix| is_same_name(name_prefix, PREFIX))
+        || ["forwarded", "x-real-ip", "x-replaced-path"].iter().any(|reserved_name| is_same_name(name, reserved_name))
 }

@@ -24,15 +24,16 @@ use crate::limits::HEADER_BYTES;
 /// The maximum number of headers in a request or response. hyper allocates memory for this many for each message.
 pub(crate) const MAX_HEADERS: usize = 256;
 
-/// Returns when the connection has ended or was upgraded. After `closing`, it takes no further request.
+/// Returns when the connection has ended or was upgraded. After `close_signal`, it takes no further request.
 pub(crate) async fn serve(
     stream: ClientStream,
     connection: &Arc<Connection>,
     reset: ResetOnAbort,
-    closing: impl Future<Output = ()>,
+    close_signal: impl Future<Output = ()>,
 ) {
-    let control = stream.control();
-    let service = service_fn(|request| Box::pin(respond(request, connection.clone(), control.clone(), reset.clone())));
+    let stream_control = stream.control();
+    let service =
+        service_fn(|request| Box::pin(respond(request, connection.clone(), stream_control.clone(), reset.clone())));
     let mut server = Builder::new()
         .title_case_headers(true)
         .max_headers(MAX_HEADERS)
@@ -44,7 +45,7 @@ pub(crate) async fn serve(
     tokio::select! {
         biased;
         _ = &mut server => return,
-        () = closing => {}
+        () = close_signal => {}
     }
     Pin::new(&mut server).graceful_shutdown();
     server.await.ok();
@@ -62,12 +63,12 @@ async fn respond(
     if request.uri().scheme().is_some() && request.headers().get_all(HOST).iter().count() == 1 {
         request.headers_mut().remove(HOST);
     }
-    let interim = InterimReceiver::attach(&mut request);
+    let interim_receiver = InterimReceiver::attach(&mut request);
     let mut awaits_continue = request.body().expectation.is_some();
     let mut response_future = pin!(handler::handle(connection, request));
     let Ok(mut response) = poll_fn(|context| {
         let result = response_future.as_mut().poll(context);
-        for response in interim.take(context) {
+        for response in interim_receiver.take(context) {
             match response.status() {
                 // hyper sends `100 Continue` itself.
                 StatusCode::CONTINUE => awaits_continue = false,

@@ -31,11 +31,11 @@ impl Incoming {
     /// h2 resets a stream whose data disagrees with its `Content-Length`.
     pub(crate) fn http2(stream: RecvStream, headers: &HeaderMap) -> Self {
         let length = headers.get(CONTENT_LENGTH).and_then(|length| length.to_str().ok()?.parse().ok());
-        let remaining = length.or_else(|| stream.is_end_stream().then_some(0));
-        Self { source: Source::Http2 { stream, remaining, has_read_data: false }, expectation: None }
+        let remaining_bytes = length.or_else(|| stream.is_end_stream().then_some(0));
+        Self { source: Source::Http2 { stream, remaining: remaining_bytes, has_read_data: false }, expectation: None }
     }
 
-    /// At most trailers or an empty frame follow.
+    /// Whether all body data has been read, so that at most trailers or an empty frame follow.
     pub(crate) fn has_no_more_data(&self) -> bool {
         self.size_hint().exact() == Some(0) || self.is_end_stream()
     }
@@ -51,10 +51,10 @@ impl Body for Incoming {
         }
         match &mut self.source {
             Source::Http1(body) => Pin::new(body).poll_frame(context).map_err(Into::into),
-            Source::Http2 { stream, remaining, has_read_data } => {
+            Source::Http2 { stream, remaining: remaining_bytes, has_read_data } => {
                 if !*has_read_data && let Some(data) = ready!(stream.poll_data(context)?) {
                     stream.flow_control().release_capacity(data.len()).ok();
-                    *remaining = remaining.map(|bytes| bytes.saturating_sub(data.len() as u64));
+                    *remaining_bytes = remaining_bytes.map(|bytes| bytes.saturating_sub(data.len() as u64));
                     return Poll::Ready(Some(Ok(Frame::data(data))));
                 }
                 *has_read_data = true;
@@ -73,7 +73,9 @@ impl Body for Incoming {
     fn size_hint(&self) -> SizeHint {
         match &self.source {
             Source::Http1(body) => body.size_hint(),
-            Source::Http2 { remaining, .. } => remaining.map(SizeHint::with_exact).unwrap_or_default(),
+            Source::Http2 { remaining: remaining_bytes, .. } => {
+                remaining_bytes.map(SizeHint::with_exact).unwrap_or_default()
+            }
         }
     }
 }

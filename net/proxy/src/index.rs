@@ -38,9 +38,9 @@ impl HostIndex {
 
     /// The routes with this host or a host pattern, and a prefix of this path.
     pub(crate) fn candidates<'a>(&'a self, host: &str, path: &str) -> impl Iterator<Item = &'a Arc<CompiledRoute>> {
-        let wildcard = host.split_once('.').and_then(|(_, domain)| self.wildcards.get(domain));
-        let indexes = [self.exact.get(host), wildcard, Some(&self.others)].into_iter().flatten();
-        indexes
+        let wildcard_index = host.split_once('.').and_then(|(_, domain)| self.wildcards.get(domain));
+        let path_indexes = [self.exact.get(host), wildcard_index, Some(&self.others)].into_iter().flatten();
+        path_indexes
             .flat_map(move |index| {
                 index.lengths.iter().filter_map(move |length| index.routes.get(path.get(..*length)?))
             })

@@ -42,18 +42,18 @@ impl Queue {
     }
 }
 
-/// The client's end of the queue.
+/// The receiving end of a request's queue of interim (1xx) responses, which the client connection reads.
 pub(crate) struct InterimReceiver(Arc<Mutex<Queue>>);
 
 impl InterimReceiver {
     /// Creates the queue and attaches its sending end to the request, unless the request uses HTTP/1.0, which has no interim responses.
     pub(crate) fn attach(request: &mut Request<Incoming>) -> Self {
-        let queue = Arc::default();
+        let interim_queue = Arc::default();
         if request.version() != Version::HTTP_10 {
-            let sender = InterimSender(Arc::downgrade(&queue));
-            // The last header decides, as it does for hyper.
-            let expectation = request.headers().get_all(EXPECT).iter().next_back();
-            if expectation.is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"100-continue"))
+            let sender = InterimSender(Arc::downgrade(&interim_queue));
+            // If there are several `Expect` headers, the last one decides, as it does in hyper.
+            let expect_header = request.headers().get_all(EXPECT).iter().next_back();
+            if expect_header.is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"100-continue"))
                 && !request.body().has_no_more_data()
             {
                 request.body_mut().expectation = Some(sender.clone());
@@ -64,7 +64,7 @@ impl InterimReceiver {
                 request.extensions_mut().insert(sender);
             }
         }
-        Self(queue)
+        Self(interim_queue)
     }
 
     /// Takes the queued interim responses. `context` is woken when another is queued.
@@ -89,8 +89,8 @@ impl InterimSender {
     fn send(&self, status: StatusCode, headers: &HeaderMap) {
         let Some(queue) = self.0.upgrade() else { return };
         let mut queue = lock(&queue);
-        let sizes = headers.iter().map(|(name, value)| name.as_str().len() + value.len() + HEADER_OVERHEAD);
-        let total_bytes = queue.total_bytes + sizes.sum::<usize>();
+        let header_sizes = headers.iter().map(|(name, value)| name.as_str().len() + value.len() + HEADER_OVERHEAD);
+        let total_bytes = queue.total_bytes + header_sizes.sum::<usize>();
         if queue.total_responses < MAX_RESPONSES && total_bytes <= MAX_HEADER_BYTES {
             queue.total_responses += 1;
             queue.total_bytes = total_bytes;
@@ -113,12 +113,12 @@ pub(crate) struct InterimRelay {
 
 impl InterimRelay {
     pub(crate) fn receive(&self, status: StatusCode, headers: &HeaderMap) {
-        if let Some(exchange) = self.exchange.upgrade() {
-            exchange.record_transfer(0, 0);
+        if let Some(http_exchange) = self.exchange.upgrade() {
+            http_exchange.record_transfer(0, 0);
         }
         match (status, &self.upload_hold, &self.client) {
-            // The client gets its own 100 when its body is read, and so never gets two.
-            (StatusCode::CONTINUE, Some(hold), _) => hold.start.cancel(),
+            // The proxy sends the client its own `100 Continue` when it reads the request body, so the task's is not forwarded.
+            (StatusCode::CONTINUE, Some(upload_hold), _) => upload_hold.start.cancel(),
             (StatusCode::CONTINUE | StatusCode::SWITCHING_PROTOCOLS, ..) | (.., None) => {}
             (.., Some(client)) => client.send(status, headers),
         }

@@ -49,13 +49,13 @@ impl Default for Limits {
 }
 
 impl Limits {
-    /// The limits for a process that may have at most `files` open files.
-    pub fn for_open_files(files: u64) -> Self {
-        // Each client needs a connection to a task too. The last third is for HTTP/2 streams and pooled connections.
-        let connections = (files / 3).clamp(16, 32_768) as usize;
+    /// The limits for a process that may have at most `max_open_files` open files.
+    pub fn for_open_files(max_open_files: u64) -> Self {
+        // Each client needs a connection to a task too. The last third of the open file limit is for HTTP/2 streams and pooled connections.
+        let max_connections = (max_open_files / 3).clamp(16, 32_768) as usize;
         Self {
-            connections,
-            requests_per_service: connections / 2,
+            connections: max_connections,
+            requests_per_service: max_connections / 2,
             first_request: Duration::from_secs(30),
             keep_alive: Duration::from_secs(180),
             front_keep_alive: Duration::from_secs(16 * 60),

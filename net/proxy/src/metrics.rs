@@ -41,14 +41,14 @@ pub struct RouteMetrics {
 }
 
 impl RouteMetrics {
-    pub(crate) fn record(&mut self, status: u16, duration: Duration, received: u64, sent: u64) {
+    pub(crate) fn record(&mut self, status: u16, duration: Duration, bytes_received: u64, bytes_sent: u64) {
         let seconds = duration.as_secs_f64();
         *self.requests.entry(status).or_default() += 1;
         if let Some(bucket) = DURATION_BUCKETS.iter().position(|bound| seconds <= *bound) {
             self.duration_buckets[bucket] += 1;
         }
         self.duration_seconds += seconds;
-        self.received_bytes += received;
-        self.sent_bytes += sent;
+        self.received_bytes += bytes_received;
+        self.sent_bytes += bytes_sent;
     }
 }

@@ -35,7 +35,7 @@ pub struct RouteFailure {
 #[derive(Clone)]
 pub(crate) struct Outage {
     pub since: Instant,
-    /// `None` until a probe has confirmed the outage.
+    /// The last connection error; `None` until a probe has confirmed the outage.
     pub error: Option<String>,
 }
 

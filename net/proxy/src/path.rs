@@ -16,42 +16,49 @@ pub(crate) fn other_readings(path: &str) -> Vec<String> {
         return Vec::new();
     }
     let without_parameters = drop_parameters(path);
-    let readings = [path, &without_parameters].into_iter().flat_map(|path| [path.to_owned(), path.replace("%2F", "/")]);
-    let readings = readings.flat_map(|path| [path.replace("%5C", "/"), path]);
-    // Servers also differ in whether they resolve the dot segments that this reveals.
-    readings
-        .filter(|reading| reading != path)
-        .flat_map(|reading| [normalize_path(&reading).into_owned(), reading])
+    let interpretations =
+        [path, &without_parameters].into_iter().flat_map(|path| [path.to_owned(), path.replace("%2F", "/")]);
+    let interpretations = interpretations.flat_map(|path| [path.replace("%5C", "/"), path]);
+    // Servers also differ in whether they resolve the `.` and `..` segments that decoding the path reveals.
+    interpretations
+        .filter(|interpretation| interpretation != path)
+        .flat_map(|interpretation| [normalize_path(&interpretation).into_owned(), interpretation])
         .collect()
 }
 
 /// A normalised path and every interpretation that a server can derive from it, by applying any transformation steps in any order. A server
 /// may stop after each step.
 pub(crate) fn all_readings(path: &str) -> Result<Vec<Cow<'_, str>>, Refusal> {
-    let mut readings = vec![Cow::Borrowed(path)];
+    let mut interpretations = vec![Cow::Borrowed(path)];
     if !path.contains(['%', ';']) {
-        return Ok(readings);
+        return Ok(interpretations);
     }
-    let mut pending = other_readings(path);
-    pending.extend(next_readings(path));
-    while let Some(reading) = pending.pop() {
-        if readings.iter().all(|known| *known != reading) {
-            if readings.len() == READINGS_MAX {
+    let mut pending_paths = other_readings(path);
+    pending_paths.extend(next_readings(path));
+    while let Some(interpretation) = pending_paths.pop() {
+        if interpretations.iter().all(|known_path| *known_path != interpretation) {
+            if interpretations.len() == READINGS_MAX {
                 return Err(Refusal::BAD_PATH);
             }
-            pending.extend(next_readings(&reading));
-            readings.push(reading.into());
+            pending_paths.extend(next_readings(&interpretation));
+            interpretations.push(interpretation.into());
         }
     }
-    Ok(readings)
+    Ok(interpretations)
 }
 
 fn next_readings(path: &str) -> [String; 5] {
-    let mut merged = Vec::from_iter(path.chars());
-    merged.dedup_by(|a, b| (*a, *b) == ('/', '/'));
+    let mut path_chars = Vec::from_iter(path.chars());
+    path_chars.dedup_by(|a, b| (*a, *b) == ('/', '/'));
     // The extra escape keeps `normalize_path` from decoding.
-    let resolved = decode(&normalize_path(&path.replace('%', "%25"))).into_owned();
-    [decode(path).into_owned(), drop_parameters(path), path.replace('\\', "/"), String::from_iter(merged), resolved]
+    let resolved_path = decode(&normalize_path(&path.replace('%', "%25"))).into_owned();
+    [
+        decode(path).into_owned(),
+        drop_parameters(path),
+        path.replace('\\', "/"),
+        String::from_iter(path_chars),
+        resolved_path,
+    ]
 }
 
 fn drop_parameters(path: &str) -> String {

@@ -27,7 +27,7 @@ use crate::limits::BUFFER_BYTES;
 use crate::lock;
 use crate::task_tls::{TaskConnector, is_protocol_refused};
 
-/// Allows for two lost SYNs.
+/// The timeout for connecting to a backend. It allows for two lost SYN packets.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 /// After this long without a TCP acknowledgement, the server's node counts as lost.
 const UNACKNOWLEDGED_TIMEOUT: Duration = Duration::from_secs(10);
@@ -123,17 +123,21 @@ impl Lease {
             Sender::Http1(sender) => {
                 hyper::ext::on_informational(&mut request, move |it| relay.receive(it.status(), it.headers()));
                 let response = sender.try_send_request(request).await.map_err(|mut failure| {
-                    let (unprocessed, error) = (failure.take_message().map(Box::new), failure.error());
+                    let (unprocessed_request, error) = (failure.take_message().map(Box::new), failure.error());
                     let cause = error.source().unwrap_or(error);
                     let kind = cause.downcast_ref().map_or(io::ErrorKind::Other, io::Error::kind);
                     let is_malformed = error.is_parse();
-                    SendFailure { error: io::Error::new(kind, cause.to_string()), is_malformed, unprocessed }
+                    SendFailure {
+                        error: io::Error::new(kind, cause.to_string()),
+                        is_malformed,
+                        unprocessed: unprocessed_request,
+                    }
                 })?;
                 Ok(response.map(Incoming::http1))
             }
             Sender::Http2(connection) => {
-                let (response, upload) = Box::pin(connection.send(request, relay)).await?;
-                self.upload = upload;
+                let (response, upload_guard) = Box::pin(connection.send(request, relay)).await?;
+                self.upload = upload_guard;
                 Ok(response)
             }
         }
@@ -156,8 +160,8 @@ impl Lease {
 impl Backend {
     pub(crate) fn new(id: &str, address: SocketAddr, transport: Transport) -> Arc<Self> {
         let digest = ring::digest::digest(&ring::digest::SHA256, id.as_bytes());
-        let cookie = digest.as_ref().iter().take(8).map(|byte| format!("{byte:02x}")).collect();
-        Arc::new(Self { id: id.into(), address, cookie, transport, pool: Mutex::default() })
+        let sticky_cookie = digest.as_ref().iter().take(8).map(|byte| format!("{byte:02x}")).collect();
+        Arc::new(Self { id: id.into(), address, cookie: sticky_cookie, transport, pool: Mutex::default() })
     }
 
     /// Stops pooling connections to this backend, because a draining task is stopped only once it has no connections.
@@ -167,8 +171,8 @@ impl Backend {
 
     pub(crate) fn close_idle(&self, now: Instant) {
         let mut pool = lock(&self.pool);
-        pool.idle.retain(|(sender, _, since)| !sender.is_closed() && now - *since < IDLE_TIMEOUT);
-        pool.shared.retain(|(sender, since)| sender.is_open() && now - *since < IDLE_TIMEOUT);
+        pool.idle.retain(|(sender, _, last_used)| !sender.is_closed() && now - *last_used < IDLE_TIMEOUT);
+        pool.shared.retain(|(sender, last_used)| sender.is_open() && now - *last_used < IDLE_TIMEOUT);
     }
 
     pub(crate) fn has_failed_recently(&self) -> bool {
@@ -212,20 +216,20 @@ impl Backend {
 
     /// Opens a connection, and closes it without a request.
     pub(crate) async fn probe(self: Arc<Self>, dialer: &Dialer) -> io::Result<()> {
-        let dial = |kind| tokio::time::timeout(CONNECT_TIMEOUT, self.dial(kind, dialer));
-        match dial(Kind::Short).await? {
+        let dial_with_timeout = |kind| tokio::time::timeout(CONNECT_TIMEOUT, self.dial(kind, dialer));
+        match dial_with_timeout(Kind::Short).await? {
             // Some gRPC servers speak HTTP/2 only.
-            Err(error) if is_protocol_refused(&error) => dial(Kind::Http2).await?.map(drop),
+            Err(error) if is_protocol_refused(&error) => dial_with_timeout(Kind::Http2).await?.map(drop),
             result => result.map(drop),
         }
     }
 
     async fn dial(&self, kind: Kind, dialer: &Dialer) -> io::Result<Sender> {
-        let factory = match self.transport {
+        let socket_factory = match self.transport {
             Transport::Ingress | Transport::IngressTls(_) => &dialer.task_socket,
             Transport::Host | Transport::HostTls(..) => &dialer.host_socket,
         };
-        let socket = factory(Domain::for_address(self.address))?;
+        let socket = socket_factory(Domain::for_address(self.address))?;
         socket.set_nonblocking(true)?;
         socket.set_tcp_nodelay(true)?;
         socket.set_tcp_keepalive(

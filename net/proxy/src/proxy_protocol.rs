@@ -19,14 +19,14 @@ pub(crate) async fn read_header(stream: &mut TcpStream) -> io::Result<Option<(Ip
     let mut peek_buffer = [0; V1_MAX_BYTES];
     loop {
         let length = stream.peek(&mut peek_buffer).await?;
-        let peeked = &peek_buffer[..length];
-        if peeked.starts_with(V2_START) {
+        let peeked_bytes = &peek_buffer[..length];
+        if peeked_bytes.starts_with(V2_START) {
             return read_v2(stream).await;
         }
-        if peeked.starts_with(V1_START) {
-            return read_v1(stream, peeked.iter().position(|byte| *byte == b'\n').unwrap_or(length)).await;
+        if peeked_bytes.starts_with(V1_START) {
+            return read_v1(stream, peeked_bytes.iter().position(|byte| *byte == b'\n').unwrap_or(length)).await;
         }
-        if length == 0 || !(V1_START.starts_with(peeked) || V2_START.starts_with(peeked)) {
+        if length == 0 || !(V1_START.starts_with(peeked_bytes) || V2_START.starts_with(peeked_bytes)) {
             return Ok(None);
         }
         // Sleep and retry, because a peek returns at once with the bytes already buffered and cannot wait for more.
@@ -34,9 +34,9 @@ pub(crate) async fn read_header(stream: &mut TcpStream) -> io::Result<Option<(Ip
     }
 }
 
-/// Reads a version 1 header. The first `known` bytes of the stream are already known to belong to it.
-async fn read_v1(stream: &mut TcpStream, known: usize) -> io::Result<Option<(IpAddr, u16)>> {
-    let mut line = vec![0; known];
+/// Reads a version 1 header. The first `known_length` bytes of the stream are already known to belong to it.
+async fn read_v1(stream: &mut TcpStream, known_length: usize) -> io::Result<Option<(IpAddr, u16)>> {
+    let mut line = vec![0; known_length];
     stream.read_exact(&mut line).await?;
     while !line.ends_with(b"\n") && line.len() < V1_MAX_BYTES {
         line.push(stream.read_u8().await?);

@@ -31,10 +31,10 @@ pub(crate) fn validate(head: &mut Parts, connection: &Connection) -> Result<Host
     if header_bytes + path_and_query(&head.uri).len() > HEADER_BYTES as usize {
         return Err(Refusal(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, "The request's headers are too large.\n"));
     }
-    let mut codings = head.headers.get_all(TRANSFER_ENCODING).iter();
-    if let Some(coding) = codings.next()
+    let mut transfer_encodings = head.headers.get_all(TRANSFER_ENCODING).iter();
+    if let Some(coding) = transfer_encodings.next()
         && (!coding.as_bytes().eq_ignore_ascii_case(b"chunked")
-            || codings.next().is_some()
+            || transfer_encodings.next().is_some()
             || connection.has_ambiguous_request.load(Relaxed))
     {
         return Err(Refusal(StatusCode::BAD_REQUEST, "The length of the request's body is ambiguous.\n"));
@@ -111,8 +111,8 @@ pub(crate) fn rewrite_headers(head: &mut Parts, host: &Host) {
     // HTTP/2 splits cookies (RFC 9113, section 8.2.3).
     if header_map.get_all(COOKIE).iter().nth(1).is_some() {
         let cookies: Vec<&[u8]> = header_map.get_all(COOKIE).iter().map(HeaderValue::as_bytes).collect();
-        if let Ok(joined) = cookies.join(&b"; "[..]).try_into() {
-            header_map.insert(COOKIE, joined);
+        if let Ok(joined_cookies) = cookies.join(&b"; "[..]).try_into() {
+            header_map.insert(COOKIE, joined_cookies);
         }
     }
     header_map.insert(HOST, host.header.clone());

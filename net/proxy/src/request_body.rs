@@ -60,13 +60,14 @@ struct Recording {
 }
 
 impl RequestBody {
-    pub(crate) fn new(incoming: Incoming, exchange: &Arc<Exchange>) -> Self {
-        if incoming.has_no_more_data() {
+    pub(crate) fn new(incoming_body: Incoming, http_exchange: &Arc<Exchange>) -> Self {
+        if incoming_body.has_no_more_data() {
             return Self::default();
         }
-        exchange.progress().is_uploading = true;
-        let source = Source { incoming, exchange: exchange.clone(), allowance: u64::MAX, hold: None };
-        Self { source: Some(Box::new(source)), ..Self::default() }
+        http_exchange.progress().is_uploading = true;
+        let body_source =
+            Source { incoming: incoming_body, exchange: http_exchange.clone(), allowance: u64::MAX, hold: None };
+        Self { source: Some(Box::new(body_source)), ..Self::default() }
     }
 
     pub(crate) fn buffered(content: Bytes) -> Self {
@@ -89,17 +90,17 @@ impl RequestBody {
     /// passes.
     pub(crate) fn hold(&mut self) -> Option<UploadHold> {
         let source = self.source.as_mut().filter(|source| source.incoming.expectation.is_some())?;
-        let hold = UploadHold::default();
-        let UploadHold { start, abandon } = hold.clone();
+        let upload_hold = UploadHold::default();
+        let UploadHold { start: start_token, abandon: abandon_token } = upload_hold.clone();
         source.hold = Some(Box::pin(async move {
             tokio::select! {
                 biased;
-                () = start.cancelled() => Ok(()),
-                () = abandon.cancelled() => Err(Refusal::NO_RESPONSE),
+                () = start_token.cancelled() => Ok(()),
+                () = abandon_token.cancelled() => Err(Refusal::NO_RESPONSE),
                 () = sleep(CONTINUE_TIMEOUT) => Ok(()),
             }
         }));
-        Some(hold)
+        Some(upload_hold)
     }
 
     /// Waits briefly for the start of a body of unknown length, to learn whether it is empty.
@@ -126,8 +127,8 @@ impl RequestBody {
 
     /// The body as it was at [`Self::record`], unless too much was read since.
     pub(crate) fn rewind(mut self) -> Option<Self> {
-        let Recording { prefix, streamed } = self.recording.take()?;
-        self.prefix = if streamed.is_empty() { prefix } else { [&prefix[..], &streamed].concat().into() };
+        let Recording { prefix, streamed: streamed_bytes } = self.recording.take()?;
+        self.prefix = if streamed_bytes.is_empty() { prefix } else { [&prefix[..], &streamed_bytes].concat().into() };
         Some(self)
     }
 
@@ -156,8 +157,8 @@ impl RequestBody {
 
 impl Source {
     fn poll_data(&mut self, context: &mut Context<'_>) -> Poll<Result<Option<Bytes>, Refusal>> {
-        if let Some(hold) = &mut self.hold {
-            let decision = ready!(hold.as_mut().poll(context));
+        if let Some(upload_hold) = &mut self.hold {
+            let decision = ready!(upload_hold.as_mut().poll(context));
             self.hold = None;
             decision?;
         }

@@ -58,8 +58,8 @@ impl CompiledRoute {
     ) -> Result<Self, CompileError> {
         let destination = route.target.as_ref().map(|target| upstreams.service(target)).transpose();
         let error = route.error.clone().or_else(|| destination.as_ref().err().map(ToString::to_string));
-        let compile = |middleware| Step::new(middleware, upstreams).map_err(|error| error.to_string());
-        let mut compiled = Self {
+        let compile_middleware = |middleware| Step::new(middleware, upstreams).map_err(|error| error.to_string());
+        let mut compiled_route = Self {
             matcher: route.matcher.clone(),
             precedence: route.matcher.precedence(),
             host_regex: match &route.matcher.host {
@@ -81,16 +81,16 @@ impl CompiledRoute {
                 && !route.redirects_to_https(),
             target: route.target.as_ref().map(|target| (target.service_id.clone(), target.port)),
             expires_at: None,
-            steps: error.map_or_else(|| route.middlewares.iter().map(compile).collect(), Err),
+            steps: error.map_or_else(|| route.middlewares.iter().map(compile_middleware).collect(), Err),
             destination: destination.ok().flatten(),
             sticky: route.sticky.clone(),
             idle_timeout: route.idle_timeout_seconds.map(|seconds| Duration::from_secs(seconds.into())),
             metrics,
         };
-        if compiled.restricts_access() || compiled.limits().next().is_some() {
-            compiled.guard = Some(Guard::new(&route.matcher, !compiled.restricts_access())?);
+        if compiled_route.restricts_access() || compiled_route.limits().next().is_some() {
+            compiled_route.guard = Some(Guard::new(&route.matcher, !compiled_route.restricts_access())?);
         }
-        Ok(compiled)
+        Ok(compiled_route)
     }
 
     /// Creates a tombstone, which rejects the requests of a protected route after its removal. Moving a route to another service takes two
@@ -122,7 +122,7 @@ impl CompiledRoute {
     }
 
     pub(crate) fn has_expired(&self) -> bool {
-        self.expires_at.is_some_and(|at| at <= Instant::now())
+        self.expires_at.is_some_and(|deadline| deadline <= Instant::now())
     }
 
     /// Whether the route serves requests with this scheme, rather than redirecting or ignoring them.
@@ -140,7 +140,7 @@ impl CompiledRoute {
 
     /// The route's rate and body limits.
     pub(crate) fn limits(&self) -> impl Iterator<Item = &Step> {
-        self.steps.iter().flatten().filter(|step| step.is_limit())
+        self.steps.iter().flatten().filter(|middleware| middleware.is_limit())
     }
 
     /// Whether this route rejects every client that `other` rejects. The protection of a broken route is unknown.
@@ -155,7 +155,10 @@ impl CompiledRoute {
 
     /// Whether a middleware depends on the path.
     pub(crate) fn inspects_path(&self) -> bool {
-        self.steps.iter().flatten().any(|step| matches!(step, Step::Path(_) | Step::Redirect(_) | Step::ForwardAuth(_)))
+        self.steps
+            .iter()
+            .flatten()
+            .any(|middleware| matches!(middleware, Step::Path(_) | Step::Redirect(_) | Step::ForwardAuth(_)))
     }
 
     /// The text with which every matching path starts.
@@ -166,7 +169,7 @@ impl CompiledRoute {
         }
     }
 
-    /// Checks the conditions that the index does not.
+    /// Checks the route's match conditions that the index by host and path prefix has not checked already.
     pub(crate) fn matches(&self, lookup: Lookup<'_>) -> bool {
         let Some(path_suffix) = lookup.path.strip_prefix(self.path_prefix()) else { return false };
         let path_matches = match self.matcher.path {
@@ -194,10 +197,10 @@ impl CompiledRoute {
 
     /// How the request's spelling differs from this route's. `None` unless the route has a guard and a server could treat the request's
     /// host and path as this route's.
-    pub(crate) fn compare(&self, lookup: Lookup<'_>, folded: &str) -> Option<Difference> {
+    pub(crate) fn compare(&self, lookup: Lookup<'_>, folded_path: &str) -> Option<Difference> {
         let has_host = |guard: &&Guard| self.matches_host(lookup.host) || guard.matches_host_ignoring_case(lookup.host);
-        let difference = self.guard.as_ref().filter(has_host)?.compare(lookup.path, folded)?;
-        Some(difference.max(self.conditions.compare(lookup, folded)?))
+        let path_difference = self.guard.as_ref().filter(has_host)?.compare(lookup.path, folded_path)?;
+        Some(path_difference.max(self.conditions.compare(lookup, folded_path)?))
     }
 }
 

@@ -30,10 +30,11 @@ pub(crate) struct Selected {
 }
 
 impl Selected {
-    fn add_limits_of(&mut self, other: &Arc<CompiledRoute>) {
-        let is_known = self.limited_by.iter().chain([&self.route]).any(|it| Arc::ptr_eq(it, other));
-        if !is_known && other.limits().next().is_some() && self.route.shares_target_with(other) {
-            self.limited_by.push(other.clone());
+    fn add_limits_of(&mut self, other_route: &Arc<CompiledRoute>) {
+        let is_known =
+            self.limited_by.iter().chain([&self.route]).any(|known_route| Arc::ptr_eq(known_route, other_route));
+        if !is_known && other_route.limits().next().is_some() && self.route.shares_target_with(other_route) {
+            self.limited_by.push(other_route.clone());
         }
     }
 }
@@ -52,18 +53,18 @@ impl Router {
 
     /// The route of a request with a normalised path.
     pub(crate) fn select(&self, lookup: Lookup<'_>) -> Result<Selected, Refusal> {
-        let mut selected = self.select_by_path(lookup)?;
-        if selected.route.is_http_router && !self.guarded.is_empty() {
-            self.apply_https_routes(lookup, &mut selected)?;
+        let mut selection = self.select_by_path(lookup)?;
+        if selection.route.is_http_router && !self.guarded.is_empty() {
+            self.apply_https_routes(lookup, &mut selection)?;
         }
-        Ok(selected)
+        Ok(selection)
     }
 
     /// The best of the matching routes that serve this scheme, rather than redirect it.
     pub(crate) fn find_served(&self, lookup: Lookup<'_>) -> Option<&Arc<CompiledRoute>> {
-        let candidates = self.routes.candidates(lookup.host, lookup.path);
-        let served = candidates.filter(|route| route.serves(lookup.scheme) && route.matches(lookup));
-        served.max_by_key(|route| (route.precedence, route.may_refuse()))
+        let candidate_routes = self.routes.candidates(lookup.host, lookup.path);
+        let serving_routes = candidate_routes.filter(|route| route.serves(lookup.scheme) && route.matches(lookup));
+        serving_routes.max_by_key(|route| (route.precedence, route.may_refuse()))
     }
 
     /// Traefik reads `/a/.` as `/a` rather than `/a/`, and compares a pattern with a host's final dots. Refuses the request if
@@ -81,13 +82,14 @@ impl Router {
         }
         let lookup = Lookup { path: path.unwrap_or(lookup.path), ..lookup };
         let host_with_dots = [lookup.host, &".".repeat(trailing_dots)].concat();
-        let served = self.routes.candidates(lookup.host, lookup.path).filter(|other| other.serves(lookup.scheme));
-        let matching = served.filter(|other| match other.matcher.host {
-            HostMatch::Any | HostMatch::Regex(_) => other.matches(Lookup { host: &host_with_dots, ..lookup }),
-            _ => trailing_dots <= 1 && other.matches(lookup),
+        let serving_routes =
+            self.routes.candidates(lookup.host, lookup.path).filter(|other_route| other_route.serves(lookup.scheme));
+        let matching_routes = serving_routes.filter(|other_route| match other_route.matcher.host {
+            HostMatch::Any | HostMatch::Regex(_) => other_route.matches(Lookup { host: &host_with_dots, ..lookup }),
+            _ => trailing_dots <= 1 && other_route.matches(lookup),
         });
-        match matching.max_by_key(|other| (other.precedence, other.may_refuse())) {
-            Some(other) if route.steps.is_ok() && !route.covers(other) => {
+        match matching_routes.max_by_key(|other_route| (other_route.precedence, other_route.may_refuse())) {
+            Some(other_route) if route.steps.is_ok() && !route.covers(other_route) => {
                 Err(Refusal(http::StatusCode::BAD_REQUEST, "The final dot of the host or path is ambiguous.\n"))
             }
             _ => Ok(()),
@@ -96,12 +98,12 @@ impl Router {
 
     /// Whether exactly this spelling of the path selects `route`.
     pub(crate) fn leads_to(&self, lookup: Lookup<'_>, route: &Arc<CompiledRoute>) -> bool {
-        self.find(lookup).is_some_and(|other| Arc::ptr_eq(other, route))
+        self.find(lookup).is_some_and(|found_route| Arc::ptr_eq(found_route, route))
     }
 
     fn find(&self, lookup: Lookup<'_>) -> Option<&Arc<CompiledRoute>> {
-        let matching = self.routes.candidates(lookup.host, lookup.path).filter(|route| route.matches(lookup));
-        let route = matching.max_by_key(|route| {
+        let matching_routes = self.routes.candidates(lookup.host, lookup.path).filter(|route| route.matches(lookup));
+        let route = matching_routes.max_by_key(|route| {
             (route.precedence, route.serves(lookup.scheme), route.steps.is_err(), !route.protection.is_empty())
         })?;
         let mut tombstones = self.tombstones.candidates(lookup.host, lookup.path);
@@ -116,28 +118,27 @@ impl Router {
         if !other_readings(lookup.path).iter().all(|path| self.leads_to(Lookup { path, ..lookup }, route)) {
             return Err(Refusal::BAD_PATH);
         }
-        // An escape must not hide a character that a pattern excludes.
+        // A percent-escape in the path must not hide a character that a route's pattern excludes.
         if lookup.path.contains('%')
             && route
                 .conditions
                 .paths()
                 .chain([&route.matcher.path])
                 .any(|it| matches!(it, PathMatch::Regex(text) if !text.contains('%')))
-            && all_readings(lookup.path)?.iter().any(|interpretation| {
-                self.find(Lookup { path: &normalize_path(interpretation), ..lookup })
-                    .is_some_and(|it| !route.covers(it))
+            && all_readings(lookup.path)?.iter().any(|path_variant| {
+                self.find(Lookup { path: &normalize_path(path_variant), ..lookup }).is_some_and(|it| !route.covers(it))
             })
         {
             return Err(Refusal::BAD_PATH);
         }
         self.check_exclusions(lookup, route)?;
-        let mut selected = Selected { route: route.clone(), needs_https: false, limited_by: Vec::new() };
+        let mut selection = Selected { route: route.clone(), needs_https: false, limited_by: Vec::new() };
         if !self.guarded.is_empty() {
-            for interpretation in all_readings(lookup.path)? {
-                self.apply_guards(lookup, &interpretation, route, &mut selected)?;
+            for path_variant in all_readings(lookup.path)? {
+                self.apply_guards(lookup, &path_variant, route, &mut selection)?;
             }
         }
-        Ok(selected)
+        Ok(selection)
     }
 
     /// Keeps `/ADMIN` from a route with ``!PathPrefix(`/admin`)``, unless `/admin` is served with no more protection.
@@ -145,9 +146,9 @@ impl Router {
         if route.conditions.paths().next().is_none() || route.destination.is_none() {
             return Ok(());
         }
-        for interpretation in all_readings(lookup.path)? {
-            for path in route.conditions.excluded_spellings(&interpretation) {
-                if !self.find(Lookup { path: &path, ..lookup }).is_some_and(|other| route.covers(other)) {
+        for path_variant in all_readings(lookup.path)? {
+            for path in route.conditions.excluded_spellings(&path_variant) {
+                if !self.find(Lookup { path: &path, ..lookup }).is_some_and(|other_route| route.covers(other_route)) {
                     return Err(Refusal::BAD_PATH);
                 }
             }
@@ -160,36 +161,44 @@ impl Router {
     fn apply_guards(
         &self,
         lookup: Lookup<'_>,
-        interpretation: &str,
+        path_variant: &str,
         route: &CompiledRoute,
-        selected: &mut Selected,
+        selection: &mut Selected,
     ) -> Result<(), Refusal> {
-        let folded = fold(interpretation);
-        let index = if folded == lookup.path { &self.guarded_when_folded } else { &self.guarded };
+        let folded_path = fold(path_variant);
+        let index = if folded_path == lookup.path { &self.guarded_when_folded } else { &self.guarded };
         let prefix = route.path_prefix();
         let leaves_route =
-            !interpretation.starts_with(prefix) && !fold(&decode(interpretation)).starts_with(&*fold(&decode(prefix)));
-        for other in index.candidates(lookup.host, &folded).filter(|other| other.matches_connection(lookup)) {
+            !path_variant.starts_with(prefix) && !fold(&decode(path_variant)).starts_with(&*fold(&decode(prefix)));
+        for guarded_route in
+            index.candidates(lookup.host, &folded_path).filter(|guarded_route| guarded_route.matches_connection(lookup))
+        {
             // `find` has already decided between the routes that match.
-            if !leaves_route && (other.precedence < route.precedence || other.matches(lookup)) {
+            if !leaves_route && (guarded_route.precedence < route.precedence || guarded_route.matches(lookup)) {
                 continue;
             }
-            let Some(difference) = other.compare(Lookup { path: interpretation, ..lookup }, &folded) else { continue };
-            let is_exposed = selected.route.shares_target_with(other) && !selected.route.covers(other);
-            match difference {
-                Difference::Spelling if is_exposed || (other.may_refuse() && other.precedence > route.precedence) => {
+            let Some(path_difference) = guarded_route.compare(Lookup { path: path_variant, ..lookup }, &folded_path)
+            else {
+                continue;
+            };
+            let is_exposed =
+                selection.route.shares_target_with(guarded_route) && !selection.route.covers(guarded_route);
+            match path_difference {
+                Difference::Spelling
+                    if is_exposed || (guarded_route.may_refuse() && guarded_route.precedence > route.precedence) =>
+                {
                     return Err(Refusal::BAD_PATH);
                 }
                 // The route may still exist, and then its tombstone has no effect.
                 Difference::FinalSlash
-                    if is_exposed && !(other.is_tombstone() && self.has_successor(lookup, other)) =>
+                    if is_exposed && !(guarded_route.is_tombstone() && self.has_successor(lookup, guarded_route)) =>
                 {
-                    if !other.is_tombstone() && !other.covers(&selected.route) {
+                    if !guarded_route.is_tombstone() && !guarded_route.covers(&selection.route) {
                         return Err(Refusal::BAD_PATH);
                     }
-                    selected.route = other.clone();
+                    selection.route = guarded_route.clone();
                 }
-                _ => selected.add_limits_of(other),
+                _ => selection.add_limits_of(guarded_route),
             }
         }
         Ok(())
@@ -201,30 +210,29 @@ impl Router {
 
     /// Keeps an HTTP router from avoiding the restrictions and limits of an HTTPS route, or asking for its credentials in the clear.
     /// Their rules may overlap in any way, so this is decided for each request.
-    pub(crate) fn apply_https_routes(&self, lookup: Lookup<'_>, selected: &mut Selected) -> Result<(), Refusal> {
-        let route = selected.route.clone();
+    pub(crate) fn apply_https_routes(&self, lookup: Lookup<'_>, selection: &mut Selected) -> Result<(), Refusal> {
+        let route = selection.route.clone();
         let https_lookup = Lookup { scheme: Scheme::Https, ..lookup };
         let is_https_counterpart =
-            |other: &CompiledRoute| other.serves(Scheme::Https) && route.shares_target_with(other);
-        let is_safe = |counterpart: &CompiledRoute| {
-            route.covers(counterpart)
-                && if counterpart.matches_connection(https_lookup) {
-                    counterpart.is_tombstone() || !counterpart.protection.needs_credentials()
+            |other_route: &CompiledRoute| other_route.serves(Scheme::Https) && route.shares_target_with(other_route);
+        let is_safe = |https_route: &CompiledRoute| {
+            route.covers(https_route)
+                && if https_route.matches_connection(https_lookup) {
+                    https_route.is_tombstone() || !https_route.protection.needs_credentials()
                 } else {
                     // The HTTPS route is for other clients, so it is enough that this router has an access restriction of its own.
                     route.restricts_access()
                 }
         };
-        let mut counterparts = Vec::new();
+        let mut https_routes = Vec::new();
         for path in &all_readings(lookup.path)? {
-            let folded = fold(path);
-            let candidates = self.guarded.candidates(lookup.host, &folded);
-            counterparts.extend(
-                candidates
-                    .filter(|it| is_https_counterpart(it) && it.compare(Lookup { path, ..lookup }, &folded).is_some()),
-            );
+            let folded_path = fold(path);
+            let candidates = self.guarded.candidates(lookup.host, &folded_path);
+            https_routes.extend(candidates.filter(|it| {
+                is_https_counterpart(it) && it.compare(Lookup { path, ..lookup }, &folded_path).is_some()
+            }));
         }
-        if counterparts.is_empty() {
+        if https_routes.is_empty() {
             return Ok(());
         }
         // Another route may make this request an exception over HTTPS too.
@@ -235,22 +243,22 @@ impl Router {
                 .limited_by
                 .iter()
                 .chain([&https_selection.route])
-                .for_each(|counterpart| selected.add_limits_of(counterpart));
+                .for_each(|https_route| selection.add_limits_of(https_route));
             return Ok(());
         }
-        match counterparts
+        match https_routes
             .iter()
             .copied()
-            .filter(|counterpart| !is_safe(counterpart))
-            .min_by_key(|counterpart| counterpart.is_tombstone())
+            .filter(|https_route| !is_safe(https_route))
+            .min_by_key(|https_route| https_route.is_tombstone())
         {
-            // Browsers would remember a redirect for longer than a tombstone lasts.
-            Some(counterpart) if counterpart.is_tombstone() => selected.route = counterpart.clone(),
-            Some(_) => selected.needs_https = true,
-            None => counterparts
+            // Browsers would remember a redirect for longer than the tombstone of a removed route lasts.
+            Some(https_route) if https_route.is_tombstone() => selection.route = https_route.clone(),
+            Some(_) => selection.needs_https = true,
+            None => https_routes
                 .iter()
                 .filter(|it| it.matches_connection(https_lookup))
-                .for_each(|it| selected.add_limits_of(it)),
+                .for_each(|it| selection.add_limits_of(it)),
         }
         Ok(())
     }

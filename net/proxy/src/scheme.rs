@@ -36,15 +36,16 @@ pub(crate) fn select_after_tls(router: &Router, lookup: &mut Lookup<'_>) -> Resu
         router.apply_https_routes(*lookup, &mut http_selection)?;
     }
     let https_selection = match router.select(Lookup { scheme: Scheme::Https, ..*lookup }) {
-        Err(refusal) if refusal == Refusal::NO_ROUTE => None,
+        Err(rejection) if rejection == Refusal::NO_ROUTE => None,
         result => Some(result?).filter(|it| it.route.serves(Scheme::Https)),
     };
-    let takes_over = |other: &Selected| {
-        let is_twin = http_selection.needs_https || other.route.precedence >= route.precedence;
-        (is_twin || route.destination.is_none()) && (other.route.covers(&route) || other.route.steps.is_err())
+    let overrides_http_route = |other_selection: &Selected| {
+        let is_twin = http_selection.needs_https || other_selection.route.precedence >= route.precedence;
+        (is_twin || route.destination.is_none())
+            && (other_selection.route.covers(&route) || other_selection.route.steps.is_err())
     };
     match https_selection {
-        Some(https_selection) if takes_over(&https_selection) => {
+        Some(https_selection) if overrides_http_route(&https_selection) => {
             lookup.scheme = Scheme::Https;
             Ok(https_selection)
         }

@@ -39,7 +39,7 @@ pub struct Options {
     pub limits: Limits,
 }
 
-/// A proxy. Clones refer to the same one.
+/// A handle to the HTTP proxy. Clones share the same proxy.
 #[derive(Clone)]
 pub struct Proxy(Arc<Server>);
 
@@ -64,8 +64,8 @@ impl Proxy {
             retired: CancellationToken::new(),
         });
         let tls = TlsServer::new(state.clone()).map_err(io::Error::other)?;
-        let permits = Arc::new(Semaphore::new(limits.connections));
-        Ok(Self(Arc::new(Server { state, configuration: Mutex::default(), tls, permits })))
+        let connection_permits = Arc::new(Semaphore::new(limits.connections));
+        Ok(Self(Arc::new(Server { state, configuration: Mutex::default(), tls, permits: connection_permits })))
     }
 
     /// Changes the configuration for all later requests. Returns why entries could not be used.
@@ -76,7 +76,7 @@ impl Proxy {
     /// Serves until [`Proxy::retire`] was called and the last connection has ended.
     pub async fn serve(&self, listeners: Vec<(Scheme, std::net::TcpListener)>) -> io::Result<()> {
         let state = &self.0.state;
-        let serve = async {
+        let serve_future = async {
             let accept_loops = listeners.into_iter().map(|(scheme, listener)| self.0.accept(scheme, listener));
             state.retired.run_until_cancelled(futures::future::try_join_all(accept_loops)).await.transpose()?;
             state.clients.close();
@@ -84,7 +84,7 @@ impl Proxy {
             state.access_log.flush();
             Ok(())
         };
-        let sweep = async {
+        let sweep_loop = async {
             loop {
                 sleep(SWEEP_INTERVAL).await;
                 // Use `try_lock`, so that a configuration update does not block the requests on this thread.
@@ -93,7 +93,7 @@ impl Proxy {
                 }
             }
         };
-        let probe = async {
+        let probe_loop = async {
             loop {
                 sleep(SWEEP_INTERVAL).await;
                 let upstreams =
@@ -102,9 +102,9 @@ impl Proxy {
             }
         };
         tokio::select! {
-            result = serve => result,
-            never = probe => never,
-            never = sweep => never,
+            result = serve_future => result,
+            never = probe_loop => never,
+            never = sweep_loop => never,
         }
     }
 
@@ -121,10 +121,10 @@ impl Proxy {
     /// Returns the proxy's current connection and request counters.
     pub fn metrics(&self) -> Metrics {
         let state = &self.0.state;
-        let unrouted = lock(&state.unrouted).clone();
+        let unrouted_metrics = lock(&state.unrouted).clone();
         let routes = lock(&self.0.configuration)
             .route_metrics()
-            .chain([unrouted])
+            .chain([unrouted_metrics])
             .filter(|route| !route.requests.is_empty())
             .collect();
         Metrics { connections: state.clients.len() as u64, dropped_log_lines: state.access_log.dropped_lines(), routes }
@@ -167,37 +167,37 @@ impl Server {
             addresses =
                 timeout_at(deadline, proxy_protocol::read_header(&mut stream)).await.ok()?.ok()?.unwrap_or(addresses);
         }
-        let reset = ResetOnAbort::default();
+        let reset_guard = ResetOnAbort::default();
         let stream: Box<dyn Stream> = match scheme {
-            Scheme::Http => Box::new(ClientSocket::new(stream, &reset)),
+            Scheme::Http => Box::new(ClientSocket::new(stream, &reset_guard)),
             Scheme::Https => {
                 let acceptor = self.tls.acceptor(|| Some(stream.local_addr().ok()?.ip().to_canonical()));
                 let stream =
-                    timeout_at(deadline, acceptor.accept(ClientSocket::new(stream, &reset))).await.ok()?.ok()?;
-                // The handshake is the whole response to TLS-ALPN-01.
+                    timeout_at(deadline, acceptor.accept(ClientSocket::new(stream, &reset_guard))).await.ok()?.ok()?;
+                // An ACME TLS-ALPN-01 challenge is answered by the TLS handshake alone, so no HTTP is served afterwards.
                 (stream.get_ref().1.alpn_protocol() != Some(ACME_PROTOCOL)).then(|| Box::new(stream))?
             }
         };
         let connection = Arc::new(Connection::new(self.state.clone(), scheme, addresses, deadline, permit)?);
         let stream = timeout_at(deadline, ClientStream::open(stream, connection.clone())).await.ok()?.ok()?;
-        self.serve_requests(stream, &connection, reset).await;
+        self.serve_requests(stream, &connection, reset_guard).await;
         Some(())
     }
 
-    async fn serve_requests(&self, stream: ClientStream, connection: &Arc<Connection>, reset: ResetOnAbort) {
+    async fn serve_requests(&self, stream: ClientStream, connection: &Arc<Connection>, reset_guard: ResetOnAbort) {
         let close_signal = Notify::new();
-        let mut serving = if stream.is_http2() {
+        let mut connection_future = if stream.is_http2() {
             http2::server::serve(stream, connection, close_signal.notified()).boxed()
         } else {
-            http1::serve(stream, connection, reset, close_signal.notified()).boxed()
+            http1::serve(stream, connection, reset_guard, close_signal.notified()).boxed()
         };
         let mut is_closing = false;
         loop {
-            // The end of a request can move the deadline closer, but never closer than this.
+            // A finishing request can move the connection's deadline closer, but never closer than one keep-alive period from now.
             let next_check = connection.deadline().min(Instant::now() + self.state.limits.keep_alive);
             tokio::select! {
                 biased;
-                () = &mut serving => return,
+                () = &mut connection_future => return,
                 () = connection.shut_down.notified(), if !is_closing => {}
                 () = sleep_until(next_check) => {
                     if Instant::now() < connection.deadline() {

@@ -29,10 +29,10 @@ pub(crate) struct TaskConnector {
 
 impl TaskConnector {
     pub(crate) fn new(tls: &TaskTls) -> Result<Self, CompileError> {
-        let provider = ring::default_provider();
-        let trust = (!tls.skip_verify).then(|| Trust::new(&tls.roots_pem)).transpose()?;
-        let verifier = Verifier { trust, algorithms: provider.signature_verification_algorithms };
-        let config = ClientConfig::builder_with_provider(provider.into())
+        let crypto_provider = ring::default_provider();
+        let trusted_roots = (!tls.skip_verify).then(|| Trust::new(&tls.roots_pem)).transpose()?;
+        let verifier = Verifier { trust: trusted_roots, algorithms: crypto_provider.signature_verification_algorithms };
+        let config = ClientConfig::builder_with_provider(crypto_provider.into())
             .with_safe_default_protocol_versions()?
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(verifier))
@@ -123,19 +123,25 @@ struct Verifier {
 impl ServerCertVerifier for Verifier {
     fn verify_server_cert(
         &self,
-        leaf: &CertificateDer<'_>,
-        chain: &[CertificateDer<'_>],
+        leaf_certificate: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
         name: &ServerName<'_>,
         _ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        if let Some(trust) = &self.trust {
-            let parsed = ParsedCertificate::try_from(leaf)?;
+        if let Some(trusted_roots) = &self.trust {
+            let parsed_certificate = ParsedCertificate::try_from(leaf_certificate)?;
             // OpenSSL marks a self-signed certificate as a CA, which webpki refuses as a leaf.
-            if !trust.certificates.contains(leaf) {
-                verify_server_cert_signed_by_trust_anchor(&parsed, &trust.roots, chain, now, self.algorithms.all)?;
+            if !trusted_roots.certificates.contains(leaf_certificate) {
+                verify_server_cert_signed_by_trust_anchor(
+                    &parsed_certificate,
+                    &trusted_roots.roots,
+                    intermediates,
+                    now,
+                    self.algorithms.all,
+                )?;
             }
-            verify_server_name(&parsed, name)?;
+            verify_server_name(&parsed_certificate, name)?;
         }
         Ok(ServerCertVerified::assertion())
     }

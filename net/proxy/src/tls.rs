@@ -55,21 +55,21 @@ impl Certificates {
             || is_covered_by_fallback().is_some()
     }
 
-    fn find(&self, hello: &ClientHello<'_>, local_ip: Option<IpAddr>) -> Option<&Arc<CertifiedKey>> {
-        let catch_all = || self.names.get("*");
-        let matching = match hello.server_name().map(|name| name.trim_end_matches('.')) {
+    fn find(&self, client_hello: &ClientHello<'_>, local_ip: Option<IpAddr>) -> Option<&Arc<CertifiedKey>> {
+        let find_catch_all = || self.names.get("*");
+        let matching_certificate = match client_hello.server_name().map(|name| name.trim_end_matches('.')) {
             Some(name) => find_by_name(&self.names, name),
             // Clients send no SNI when they connect to an IP address. Behind NAT, the local address is not the one that they used.
             None => local_ip
                 .and_then(|local_ip| self.addresses.get(&local_ip))
-                .or_else(catch_all)
+                .or_else(find_catch_all)
                 .or(self.addresses.values().next()),
         };
-        matching.or_else(|| self.names.get(FALLBACK_HOST))
+        matching_certificate.or_else(|| self.names.get(FALLBACK_HOST))
     }
 }
 
-/// The value of a name, else that of its wildcard, else that of `*`.
+/// Looks up a host name: the exact entry, else the entry of its wildcard domain, else the `*` entry.
 fn find_by_name<'a, T>(values: &'a HashMap<String, T>, name: &str) -> Option<&'a T> {
     values.get(name).or_else(|| values.get(&format!("*.{}", name.split_once('.')?.1))).or_else(|| values.get("*"))
 }
@@ -80,8 +80,8 @@ fn generate_self_signed() -> Result<Arc<CertifiedKey>, CompileError> {
     let mut params = rcgen::CertificateParams::new(["fallback.invalid".to_owned()])?;
     params.distinguished_name.push(rcgen::DnType::CommonName, "skep fallback certificate");
     let chain = vec![params.self_signed(&key)?.der().clone()];
-    let signer = ring::sign::any_supported_type(&PrivateKeyDer::Pkcs8(key.serialize_der().into()))?;
-    Ok(Arc::new(CertifiedKey::new(chain, signer)))
+    let signing_key = ring::sign::any_supported_type(&PrivateKeyDer::Pkcs8(key.serialize_der().into()))?;
+    Ok(Arc::new(CertifiedKey::new(chain, signing_key)))
 }
 
 /// Parses a certificate. The leader has checked that the key matches.
@@ -138,16 +138,17 @@ impl TlsServer {
     }
 
     /// The TLS acceptor for one connection. The connection's local address is needed only if a route's host is an IP address.
-    pub(crate) fn acceptor(&self, local: impl FnOnce() -> Option<IpAddr>) -> TlsAcceptor {
+    pub(crate) fn acceptor(&self, get_local_ip: impl FnOnce() -> Option<IpAddr>) -> TlsAcceptor {
         let mut config = self.config.clone();
         if !self.resolver.state.tables().certificates.addresses.is_empty() {
-            Arc::make_mut(&mut config).cert_resolver = Arc::new(Resolver { local: local(), ..self.resolver.clone() });
+            Arc::make_mut(&mut config).cert_resolver =
+                Arc::new(Resolver { local: get_local_ip(), ..self.resolver.clone() });
         }
         config.into()
     }
 }
 
-/// A client that trusts these roots.
+/// Builds a TLS client connector that trusts these root certificates.
 pub(crate) fn connector(roots_pem: &str) -> Result<TlsConnector, CompileError> {
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(CertificateDer::pem_slice_iter(roots_pem.as_bytes()).flatten());

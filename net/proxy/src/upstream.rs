@@ -16,7 +16,7 @@ use crate::pool::{Backend, Transport};
 use crate::task_tls::TaskConnector;
 use crate::{lock, tls};
 
-/// Where a request goes.
+/// The upstream servers to which the proxy forwards a request.
 pub(crate) struct Destination {
     pub upstream: Arc<Upstream>,
     protocol: Protocol,
@@ -60,19 +60,20 @@ impl Upstreams {
         let base_upstream = self.get(key.clone());
         let Some(tls) = tls else { return Ok(base_upstream) };
         let key = (key, Some(tls.clone()));
-        if let Some(existing) = self.0.get(&key) {
-            return Ok(existing.clone());
+        if let Some(existing_upstream) = self.0.get(&key) {
+            return Ok(existing_upstream.clone());
         }
         let connector = TaskConnector::new(tls)?;
         let transport = match key.0 {
             Key::Service(..) => Transport::IngressTls(connector),
             Key::External(_) => Transport::HostTls(connector.http1, connector.name),
         };
-        let mirror = Arc::new(Upstream { mirrored: Some((base_upstream.clone(), transport)), ..Upstream::default() });
-        lock(&base_upstream.mirrors).push(Arc::downgrade(&mirror));
+        let tls_upstream =
+            Arc::new(Upstream { mirrored: Some((base_upstream.clone(), transport)), ..Upstream::default() });
+        lock(&base_upstream.mirrors).push(Arc::downgrade(&tls_upstream));
         base_upstream.update_mirrors();
-        self.0.insert(key, mirror.clone());
-        Ok(mirror)
+        self.0.insert(key, tls_upstream.clone());
+        Ok(tls_upstream)
     }
 
     pub(crate) fn service(&mut self, target: &Target) -> Result<Destination, CompileError> {
@@ -112,12 +113,12 @@ impl Upstreams {
 
     /// The outage of `target`, or without one, of the external server at `url`.
     pub(crate) fn outage(&self, target: Option<&Target>, url: &str) -> Option<Outage> {
-        let outage = |upstream: &Arc<Upstream>| lock(&upstream.outage).clone();
+        let outage_of = |upstream: &Arc<Upstream>| lock(&upstream.outage).clone();
         if let Some(target) = target {
-            return outage(self.0.get(&(Key::Service(target.service_id.clone(), target.port), target.tls.clone()))?);
+            return outage_of(self.0.get(&(Key::Service(target.service_id.clone(), target.port), target.tls.clone()))?);
         }
         let server = self.0.get(&(Key::External(url.to_owned()), None))?;
-        outage(server).or_else(|| lock(&server.mirrors).iter().find_map(|mirror| outage(&mirror.upgrade()?)))
+        outage_of(server).or_else(|| lock(&server.mirrors).iter().find_map(|mirror| outage_of(&mirror.upgrade()?)))
     }
 
     /// Closes idle connections, and forgets the upstreams that nothing refers to.
@@ -136,7 +137,8 @@ pub(crate) struct Upstream {
     pub outage: Mutex<Option<Outage>>,
     /// The upstreams that reach the same servers with TLS options of their own.
     mirrors: Mutex<Vec<Weak<Upstream>>>,
-    /// For a mirror, the upstream whose servers and request limit it shares, and how it reaches them.
+    /// Set if this upstream is a variant of another with its own TLS options: the base upstream, whose servers and request limit it shares,
+    /// and the transport to those servers.
     mirrored: Option<(Arc<Upstream>, Transport)>,
 }
 
@@ -177,13 +179,15 @@ impl Upstream {
         let transport = || self.mirrored.as_ref().map_or(Transport::Ingress, |(_, transport)| transport.clone());
         let mut balancer = lock(&self.balancer);
         let old_backends = std::mem::take(&mut balancer.backends);
-        let mut removed: HashMap<_, _> =
+        let mut removed_backends: HashMap<_, _> =
             old_backends.iter().map(|backend| ((&*backend.id, backend.address), backend)).collect();
         for task in tasks {
-            let existing = removed.remove(&(task.id.as_str(), task.address)).cloned();
-            balancer.backends.push(existing.unwrap_or_else(|| Backend::new(&task.id, task.address, transport())));
+            let existing_backend = removed_backends.remove(&(task.id.as_str(), task.address)).cloned();
+            balancer
+                .backends
+                .push(existing_backend.unwrap_or_else(|| Backend::new(&task.id, task.address, transport())));
         }
-        removed.values().for_each(|backend| backend.close());
+        removed_backends.values().for_each(|backend| backend.close());
         if !(old_backends.is_empty() && tasks.is_empty()) {
             balancer.changed_at = Some(Instant::now());
         }
@@ -203,27 +207,28 @@ impl Upstream {
         lock(&self.balancer).changed_at
     }
 
-    /// `None` if `limit` requests are in progress.
+    /// Reserves a request slot at this upstream; `None` if `limit` requests are already in progress.
     pub(crate) fn reserve(self: &Arc<Self>, limit: usize) -> Option<RequestSlot> {
         let limit_owner = self.mirrored.as_ref().map_or(self, |(upstream, _)| upstream);
-        let in_progress = limit_owner.requests.fetch_add(1, Relaxed);
+        let active_requests = limit_owner.requests.fetch_add(1, Relaxed);
         let slot = RequestSlot(limit_owner.clone());
-        (in_progress < limit).then_some(slot)
+        (active_requests < limit).then_some(slot)
     }
 
     /// The backend that the sticky cookie names, or else the next in round-robin order. A backend that failed recently is the last resort.
-    pub(crate) fn choose(&self, cookie: Option<&[u8]>, tried: &[Arc<Backend>]) -> Option<Arc<Backend>> {
-        let Balancer { backends, next, .. } = &mut *lock(&self.balancer);
-        let round_robin = (0..backends.len()).map(|offset| (*next + offset) % backends.len());
-        let mut untried = round_robin.filter(|index| !tried.iter().any(|other| Arc::ptr_eq(other, &backends[*index])));
+    pub(crate) fn choose(&self, cookie: Option<&[u8]>, tried_backends: &[Arc<Backend>]) -> Option<Arc<Backend>> {
+        let Balancer { backends, next: next_index, .. } = &mut *lock(&self.balancer);
+        let round_robin = (0..backends.len()).map(|offset| (*next_index + offset) % backends.len());
+        let mut untried_indexes =
+            round_robin.filter(|index| !tried_backends.iter().any(|other| Arc::ptr_eq(other, &backends[*index])));
         let is_healthy = |index: &usize| !backends[*index].has_failed_recently();
-        let sticky_index =
-            cookie.and_then(|cookie| untried.clone().find(|index| backends[*index].cookie.as_bytes() == cookie));
+        let sticky_index = cookie
+            .and_then(|cookie| untried_indexes.clone().find(|index| backends[*index].cookie.as_bytes() == cookie));
         if let Some(index) = sticky_index.filter(is_healthy) {
             return Some(backends[index].clone());
         }
-        let index = untried.clone().find(is_healthy).or_else(|| untried.next())?;
-        *next = index + 1;
+        let index = untried_indexes.clone().find(is_healthy).or_else(|| untried_indexes.next())?;
+        *next_index = index + 1;
         Some(backends[index].clone())
     }
 }

@@ -29,8 +29,11 @@ pub(crate) struct Http2Connection {
 }
 
 impl Http2Connection {
-    pub(crate) async fn start(stream: impl Stream + 'static, drivers: &TaskTracker) -> Result<Self, h2::Error> {
-        let (sender, driver) = Builder::new()
+    pub(crate) async fn start(
+        stream: impl Stream + 'static,
+        connection_tasks: &TaskTracker,
+    ) -> Result<Self, h2::Error> {
+        let (sender, connection_future) = Builder::new()
             .enable_push(false)
             .initial_max_send_streams(STREAMS_PER_CONNECTION as usize)
             .initial_window_size(BUFFER_BYTES)
@@ -40,8 +43,8 @@ impl Http2Connection {
             .max_header_list_size(HEADER_BYTES)
             .handshake(stream)
             .await?;
-        drivers.spawn(driver);
-        Ok(Self { sender, drivers: drivers.clone() })
+        connection_tasks.spawn(connection_future);
+        Ok(Self { sender, drivers: connection_tasks.clone() })
     }
 
     /// Whether the connection has neither ended nor received GOAWAY.
@@ -53,25 +56,26 @@ impl Http2Connection {
         self.sender.current_max_send_streams().min(STREAMS_PER_CONNECTION as usize)
     }
 
-    /// An upload that outlasts the response's head continues in the background, until the guard cancels it.
+    /// Sends a request over HTTP/2. An upload that outlasts the response headers continues in the background, until the returned drop guard
+    /// cancels it.
     pub(crate) async fn send(
         &self,
         request: Request<RequestBody>,
         relay: InterimRelay,
     ) -> Result<(Response<Incoming>, Option<DropGuard>), SendFailure> {
         let (head, mut body) = request.into_parts();
-        let is_empty = body.is_end_stream();
-        let started = self.sender.clone().send_request(Request::from_parts(head.clone(), ()), is_empty);
-        let (mut response, stream) = match started {
-            Ok(started) => started,
+        let is_body_empty = body.is_end_stream();
+        let sent_request = self.sender.clone().send_request(Request::from_parts(head.clone(), ()), is_body_empty);
+        let (mut response, stream) = match sent_request {
+            Ok(sent_request) => sent_request,
             Err(error) => return Err(failure(error, Some(Request::from_parts(head, body)))),
         };
         body.record();
-        let mut upload = (!is_empty).then(|| BodySender::new(stream));
+        let mut body_sender = (!is_body_empty).then(|| BodySender::new(stream));
         let response = poll_fn(|context| {
-            upload.take_if(|upload| upload.poll(&mut body, context).is_ready());
-            while let Some(interim) = ready!(response.poll_informational(context)?) {
-                relay.receive(interim.status(), interim.headers());
+            body_sender.take_if(|body_sender| body_sender.poll(&mut body, context).is_ready());
+            while let Some(interim_response) = ready!(response.poll_informational(context)?) {
+                relay.receive(interim_response.status(), interim_response.headers());
             }
             Pin::new(&mut response).poll(context)
         });
@@ -83,22 +87,22 @@ impl Http2Connection {
             }
         };
         body.stop_recording();
-        let guard = upload.zip(relay.exchange.upgrade()).map(|(mut upload, exchange)| {
-            let cancel = CancellationToken::new();
-            let guard = cancel.clone().drop_guard();
+        let upload_guard = body_sender.zip(relay.exchange.upgrade()).map(|(mut body_sender, http_exchange)| {
+            let cancel_token = CancellationToken::new();
+            let upload_guard = cancel_token.clone().drop_guard();
             self.drivers.spawn(async move {
                 tokio::select! {
                     biased;
-                    () = poll_fn(|context| upload.poll(&mut body, context)) => return,
-                    () = cancel.cancelled() => {}
-                    () = exchange.idle() => {}
+                    () = poll_fn(|context| body_sender.poll(&mut body, context)) => return,
+                    () = cancel_token.cancelled() => {}
+                    () = http_exchange.idle() => {}
                 }
-                upload.stream.send_reset(Reason::CANCEL);
+                body_sender.stream.send_reset(Reason::CANCEL);
             });
-            guard
+            upload_guard
         });
-        let incoming = Incoming::http2(stream, &head.headers);
-        Ok((Response::from_parts(head, incoming), guard))
+        let response_body = Incoming::http2(stream, &head.headers);
+        Ok((Response::from_parts(head, response_body), upload_guard))
     }
 }
 
@@ -108,7 +112,11 @@ fn is_unprocessed(error: &h2::Error) -> bool {
     error.is_remote() && (error.is_go_away() || error.reason() == Some(Reason::REFUSED_STREAM))
 }
 
-fn failure(error: h2::Error, unprocessed: Option<Request<RequestBody>>) -> SendFailure {
+fn failure(error: h2::Error, unprocessed_request: Option<Request<RequestBody>>) -> SendFailure {
     let kind = error.get_io().map_or(std::io::ErrorKind::Other, std::io::Error::kind);
-    SendFailure { error: std::io::Error::new(kind, error), is_malformed: false, unprocessed: unprocessed.map(Box::new) }
+    SendFailure {
+        error: std::io::Error::new(kind, error),
+        is_malformed: false,
+        unprocessed: unprocessed_request.map(Box::new),
+    }
 }

@@ -27,7 +27,7 @@ impl BodySender {
         B: Body<Data = Bytes, Error = BodyError> + Unpin,
     {
         if let Err(error) = ready!(self.poll_frames(body, context)) {
-            // gRPC derives a call's status from the reason. REFUSED_STREAM would invite a second attempt.
+            // gRPC derives a call's status from the HTTP/2 reset reason. `REFUSED_STREAM` would make the client retry.
             let reason = error.downcast_ref().and_then(h2::Error::reason);
             let reason = reason.filter(|reason| ![Reason::NO_ERROR, Reason::REFUSED_STREAM].contains(reason));
             self.stream.send_reset(reason.unwrap_or(Reason::INTERNAL_ERROR));

@@ -25,9 +25,9 @@ use crate::interim::InterimReceiver;
 use crate::limits::{BUFFER_BYTES, HEADER_BYTES, STREAMS};
 use crate::{handler, headers};
 
-/// Returns when the connection and its streams have ended. After `closing`, it sends GOAWAY.
-pub(crate) async fn serve(stream: ClientStream, connection: &Arc<Connection>, closing: impl Future<Output = ()>) {
-    let control = stream.control();
+/// Returns when the connection and its streams have ended. After `close_signal`, it sends GOAWAY.
+pub(crate) async fn serve(stream: ClientStream, connection: &Arc<Connection>, close_signal: impl Future<Output = ()>) {
+    let stream_control = stream.control();
     let handshake = Builder::new()
         .max_concurrent_streams(STREAMS)
         .max_header_list_size(HEADER_BYTES)
@@ -37,75 +37,75 @@ pub(crate) async fn serve(stream: ClientStream, connection: &Arc<Connection>, cl
         .initial_connection_window_size(16 * BUFFER_BYTES)
         .handshake(stream);
     let Ok(mut session) = handshake.await else { return };
-    let mut closing = pin!(closing.fuse());
-    let streams = TaskTracker::new();
+    let mut close_signal = pin!(close_signal.fuse());
+    let stream_tasks = TaskTracker::new();
     loop {
         tokio::select! {
             biased;
-            () = &mut closing => session.graceful_shutdown(),
+            () = &mut close_signal => session.graceful_shutdown(),
             next = session.accept() => {
                 let Some(Ok((mut request, reply))) = next else { break };
-                request.extensions_mut().insert(control.clone());
-                streams.spawn(Box::pin(serve_stream(request, reply, connection.clone())));
+                request.extensions_mut().insert(stream_control.clone());
+                stream_tasks.spawn(Box::pin(serve_stream(request, reply, connection.clone())));
             }
         }
     }
-    // This resets the remaining streams.
+    // Dropping the HTTP/2 connection resets its remaining streams.
     drop(session);
-    streams.close();
-    streams.wait().await;
+    stream_tasks.close();
+    stream_tasks.wait().await;
 }
 
-async fn serve_stream(request: Request<RecvStream>, mut reply: SendResponse<Bytes>, connection: Arc<Connection>) {
+async fn serve_stream(request: Request<RecvStream>, mut responder: SendResponse<Bytes>, connection: Arc<Connection>) {
     let (head, stream) = request.into_parts();
     let body = Incoming::http2(stream, &head.headers);
     let mut request = Request::from_parts(head, body);
     let response = {
-        let interim = InterimReceiver::attach(&mut request);
+        let interim_receiver = InterimReceiver::attach(&mut request);
         let mut response_future = pin!(handler::handle(connection, request));
         poll_fn(|context| {
-            if reply.poll_reset(context).is_ready() {
+            if responder.poll_reset(context).is_ready() {
                 return Poll::Ready(None);
             }
             let result = response_future.as_mut().poll(context);
-            for response in interim.take(context) {
-                reply.send_informational(response).ok();
+            for response in interim_receiver.take(context) {
+                responder.send_informational(response).ok();
             }
             result.map(Result::ok)
         })
         .await
     };
     if let Some(response) = response {
-        send_response(response, reply).await;
+        send_response(response, responder).await;
     }
 }
 
-async fn send_response(response: Response<ResponseBody>, mut reply: SendResponse<Bytes>) {
+async fn send_response(response: Response<ResponseBody>, mut responder: SendResponse<Bytes>) {
     let (mut head, mut body) = response.into_parts();
-    let exchange = head.extensions.remove::<Arc<Exchange>>();
-    let is_empty = body.is_end_stream();
+    let http_exchange = head.extensions.remove::<Arc<Exchange>>();
+    let is_body_empty = body.is_end_stream();
     // A middleware may have added hop-by-hop headers.
     headers::remove_hop_by_hop(&mut head.headers);
     if !head.headers.contains_key(DATE) {
         head.headers.extend(date().map(|date| (DATE, date)));
     }
-    if !is_empty && let Some(length) = body.size_hint().exact() {
+    if !is_body_empty && let Some(length) = body.size_hint().exact() {
         head.headers.entry(CONTENT_LENGTH).or_insert_with(|| length.into());
     }
-    let mut sender = match reply.send_response(Response::from_parts(head, ()), is_empty) {
-        Ok(_) if is_empty => return,
+    let mut sender = match responder.send_response(Response::from_parts(head, ()), is_body_empty) {
+        Ok(_) if is_body_empty => return,
         Ok(stream) => BodySender::new(stream),
-        Err(_) => return reply.send_reset(Reason::INTERNAL_ERROR),
+        Err(_) => return responder.send_reset(Reason::INTERNAL_ERROR),
     };
     // If the client stops reading, the body is no longer polled, so its own timer cannot fire.
     let idle_timeout = async {
-        exchange.as_ref()?.idle().await;
+        http_exchange.as_ref()?.idle().await;
         Some(())
     };
     tokio::select! {
         biased;
         () = poll_fn(|context| sender.poll(&mut body, context)) => {}
-        Some(()) = idle_timeout => reply.send_reset(Reason::CANCEL),
+        Some(()) = idle_timeout => responder.send_reset(Reason::CANCEL),
     }
 }
 

@@ -73,8 +73,8 @@ impl BasicAuth {
     /// Returns the user's name.
     async fn authenticate(&self, headers: &HeaderMap) -> Result<HeaderValue, Refusal> {
         let credentials = decode_credentials(headers).ok_or(UNAUTHORIZED)?;
-        let colon = credentials.iter().position(|byte| *byte == b':').ok_or(UNAUTHORIZED)?;
-        let user = HeaderValue::from_bytes(&credentials[..colon]).map_err(|_| UNAUTHORIZED)?;
+        let colon_index = credentials.iter().position(|byte| *byte == b':').ok_or(UNAUTHORIZED)?;
+        let user = HeaderValue::from_bytes(&credentials[..colon_index]).map_err(|_| UNAUTHORIZED)?;
         let digest = digest(&SHA256, &credentials);
         let is_cached = || lock(&self.verified).contains(digest.as_ref());
         if is_cached() {
@@ -88,13 +88,14 @@ impl BasicAuth {
         }
         let users = self.users.clone();
         // The hashing thread holds the permit, because it keeps running if the client disconnects.
-        let verify = move || users.verify(&credentials[..colon], &credentials[colon + 1..]).then_some(permit);
-        let _permit = run_blocking(verify).await.ok().flatten().ok_or(UNAUTHORIZED)?;
-        let mut verified = lock(&self.verified);
-        if verified.len() == MAX_CACHED {
-            verified.clear();
+        let verify_password =
+            move || users.verify(&credentials[..colon_index], &credentials[colon_index + 1..]).then_some(permit);
+        let _permit = run_blocking(verify_password).await.ok().flatten().ok_or(UNAUTHORIZED)?;
+        let mut verified_digests = lock(&self.verified);
+        if verified_digests.len() == MAX_CACHED {
+            verified_digests.clear();
         }
-        verified.insert(digest.as_ref().to_vec());
+        verified_digests.insert(digest.as_ref().to_vec());
         Ok(user)
     }
 }
@@ -102,8 +103,9 @@ impl BasicAuth {
 /// `USER:PASSWORD` from the only `Authorization` header.
 fn decode_credentials(headers: &HeaderMap) -> Option<Vec<u8>> {
     let mut values = headers.get_all(AUTHORIZATION).iter();
-    let (scheme, encoded) = values.next()?.to_str().ok()?.split_once(' ')?;
-    let is_basic =
-        scheme.eq_ignore_ascii_case("basic") && encoded.len() <= MAX_CREDENTIALS_BYTES && values.next().is_none();
-    is_basic.then(|| STANDARD.decode(encoded).ok())?
+    let (scheme, encoded_credentials) = values.next()?.to_str().ok()?.split_once(' ')?;
+    let is_basic = scheme.eq_ignore_ascii_case("basic")
+        && encoded_credentials.len() <= MAX_CREDENTIALS_BYTES
+        && values.next().is_none();
+    is_basic.then(|| STANDARD.decode(encoded_credentials).ok())?
 }

@@ -54,14 +54,14 @@ struct Buffer {
 }
 
 impl Buffer {
-    fn new(exchange: &Exchange, limit: u64) -> Self {
-        let state = &exchange.connection.state;
-        let target = exchange.route.as_ref().and_then(|route| route.target.as_ref());
+    fn new(http_exchange: &Exchange, max_bytes: u64) -> Self {
+        let state = &http_exchange.connection.state;
+        let target = http_exchange.route.as_ref().and_then(|route| route.target.as_ref());
         Self {
             data: Vec::new(),
             reserved: 0,
             memory: state.buffers.clone(),
-            body_limit: limit.min(state.limits.buffered_body as u64) as usize,
+            body_limit: max_bytes.min(state.limits.buffered_body as u64) as usize,
             service: target.map(|(id, _)| id.clone()).unwrap_or_default(),
             service_limit: state.limits.buffered_per_service,
             memory_limit: state.limits.buffered_total,
@@ -70,15 +70,17 @@ impl Buffer {
 
     /// Fails if the service's or the proxy's buffers would then exceed their limit, divided by `divisor`.
     fn grow(&mut self, capacity: usize, divisor: usize) -> Result<(), Refusal> {
-        let added = capacity - self.reserved;
-        let mut usage = lock(&self.memory.0);
-        let service_bytes = usage.services.get(&self.service).unwrap_or(&0) + added;
-        if service_bytes > self.service_limit / divisor || usage.total + added > self.memory_limit / divisor {
+        let added_bytes = capacity - self.reserved;
+        let mut memory_usage = lock(&self.memory.0);
+        let service_bytes = memory_usage.services.get(&self.service).unwrap_or(&0) + added_bytes;
+        if service_bytes > self.service_limit / divisor
+            || memory_usage.total + added_bytes > self.memory_limit / divisor
+        {
             return Err(NO_MEMORY);
         }
-        usage.total += added;
-        usage.services.insert(self.service.clone(), service_bytes);
-        drop(usage);
+        memory_usage.total += added_bytes;
+        memory_usage.services.insert(self.service.clone(), service_bytes);
+        drop(memory_usage);
         self.reserved = capacity;
         self.data.try_reserve_exact(capacity - self.data.len()).map_err(|_| NO_MEMORY)
     }
@@ -104,12 +106,12 @@ impl AsRef<[u8]> for Buffer {
 
 impl Drop for Buffer {
     fn drop(&mut self) {
-        let mut usage = lock(&self.memory.0);
-        usage.total -= self.reserved;
-        if let Some((service, bytes)) = usage.services.remove_entry(&self.service)
+        let mut memory_usage = lock(&self.memory.0);
+        memory_usage.total -= self.reserved;
+        if let Some((service, bytes)) = memory_usage.services.remove_entry(&self.service)
             && bytes > self.reserved
         {
-            usage.services.insert(service, bytes - self.reserved);
+            memory_usage.services.insert(service, bytes - self.reserved);
         }
     }
 }
@@ -132,25 +134,29 @@ pub(super) async fn buffer_request(call: &mut Call<'_>) -> Result<(), Refusal> {
 }
 
 /// Buffers the request's body, and returns a second handle to it.
-pub(super) async fn copy_request(call: &mut Call<'_>, limit: u64, too_large: Refusal) -> Result<RequestBody, Refusal> {
+pub(super) async fn copy_request(
+    call: &mut Call<'_>,
+    limit: u64,
+    too_large_error: Refusal,
+) -> Result<RequestBody, Refusal> {
     let buffer = Buffer::new(call.exchange, limit);
     if call.body.size_hint().lower() > buffer.body_limit as u64 {
-        return Err(too_large);
+        return Err(too_large_error);
     }
     match call.body.try_clone() {
-        Some(copy) => Ok(copy),
-        None => read_request(call, buffer, too_large).await.map(RequestBody::buffered),
+        Some(body_copy) => Ok(body_copy),
+        None => read_request(call, buffer, too_large_error).await.map(RequestBody::buffered),
     }
 }
 
-async fn read_request(call: &mut Call<'_>, mut buffer: Buffer, too_large: Refusal) -> Result<Bytes, Refusal> {
-    let interval = call.exchange.connection.state.limits.buffer_progress;
-    let (mut deadline, mut next_progress_bytes) = (Instant::now() + interval, PROGRESS_BYTES);
+async fn read_request(call: &mut Call<'_>, mut buffer: Buffer, too_large_error: Refusal) -> Result<Bytes, Refusal> {
+    let progress_timeout = call.exchange.connection.state.limits.buffer_progress;
+    let (mut deadline, mut next_progress_bytes) = (Instant::now() + progress_timeout, PROGRESS_BYTES);
     while let Some(frame) = timeout_at(deadline, call.body.frame()).await.map_err(|_| TOO_SLOW)? {
         let frame = frame.map_err(|_| call.exchange.progress().upload_error.unwrap_or(INCOMPLETE))?;
-        buffer.append(frame.data_ref().map_or(&[], |data| data), too_large)?;
+        buffer.append(frame.data_ref().map_or(&[], |data| data), too_large_error)?;
         if buffer.data.len() >= next_progress_bytes {
-            (deadline, next_progress_bytes) = (Instant::now() + interval, buffer.data.len() + PROGRESS_BYTES);
+            (deadline, next_progress_bytes) = (Instant::now() + progress_timeout, buffer.data.len() + PROGRESS_BYTES);
         }
     }
     let data = Bytes::from_owner(buffer);

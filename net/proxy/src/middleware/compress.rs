@@ -20,15 +20,17 @@ const MIN_BYTES: u64 = 1024;
 /// The gzip level is low because the thread also serves other requests.
 const LEVEL: flate2::Compression = flate2::Compression::new(3);
 
-pub(super) fn is_accepted(options: &Compression, request: &HeaderMap) -> bool {
-    let accepts = |name: &str| {
-        tokens(request, ACCEPT_ENCODING).find_map(|token| {
+pub(super) fn is_accepted(options: &Compression, request_headers: &HeaderMap) -> bool {
+    let accepts_encoding = |name: &str| {
+        tokens(request_headers, ACCEPT_ENCODING).find_map(|token| {
             let (coding, parameter) = token.split_once(';').unwrap_or((token, ""));
             let weight = parameter.split_once('=').and_then(|(_, weight)| weight.trim().parse::<f32>().ok());
             coding.trim().eq_ignore_ascii_case(name).then_some(weight != Some(0.0))
         })
     };
-    accepts("gzip").or_else(|| accepts("*")).unwrap_or(options.by_default && !request.contains_key(ACCEPT_ENCODING))
+    accepts_encoding("gzip")
+        .or_else(|| accepts_encoding("*"))
+        .unwrap_or(options.by_default && !request_headers.contains_key(ACCEPT_ENCODING))
 }
 
 fn is_compressible(options: &Compression, response: &Response<ResponseBody>) -> bool {
@@ -55,7 +57,7 @@ fn is_compressible(options: &Compression, response: &Response<ResponseBody>) -> 
 pub(super) fn apply(
     options: &Compression,
     mut response: Response<ResponseBody>,
-    is_accepted: bool,
+    accepts_gzip: bool,
 ) -> Response<ResponseBody> {
     if !is_compressible(options, &response) {
         return response;
@@ -64,7 +66,7 @@ pub(super) fn apply(
     if !has_token(headers, VARY, "accept-encoding") {
         headers.append(VARY, HeaderValue::from_static("Accept-Encoding"));
     }
-    if !is_accepted {
+    if !accepts_gzip {
         return response;
     }
     headers.insert(CONTENT_ENCODING, HeaderValue::from_static("gzip"));
@@ -72,12 +74,13 @@ pub(super) fn apply(
     headers.remove(ACCEPT_RANGES);
     // Make a strong ETag weak, because it identifies the exact uncompressed bytes.
     if let Some(tag) = headers.get_mut(ETAG).filter(|tag| tag.as_bytes().starts_with(b"\""))
-        && let Ok(weak) = [b"W/", tag.as_bytes()].concat().try_into()
+        && let Ok(weak_etag) = [b"W/", tag.as_bytes()].concat().try_into()
     {
-        *tag = weak;
+        *tag = weak_etag;
     }
     let encoder = Some(GzEncoder::new(Vec::new(), LEVEL));
-    response.map(|source| ResponseBody::Gzip(Box::new(GzipBody { source, encoder, needs_flush: false })))
+    response
+        .map(|source_body| ResponseBody::Gzip(Box::new(GzipBody { source: source_body, encoder, needs_flush: false })))
 }
 
 pub(crate) struct GzipBody {

@@ -28,9 +28,9 @@ const SIGNATURES: [(&[u8], &str); 10] = [
     (b"\0asm", "application/wasm"),
 ];
 
-pub(super) async fn apply(response: Response<ResponseBody>, exchange: &Arc<Exchange>) -> Response<ResponseBody> {
-    let is_labelled = [CONTENT_TYPE, CONTENT_ENCODING].iter().any(|name| response.headers().contains_key(name));
-    if is_labelled || response.body().is_end_stream() {
+pub(super) async fn apply(response: Response<ResponseBody>, http_exchange: &Arc<Exchange>) -> Response<ResponseBody> {
+    let has_content_headers = [CONTENT_TYPE, CONTENT_ENCODING].iter().any(|name| response.headers().contains_key(name));
+    if has_content_headers || response.body().is_end_stream() {
         return response;
     }
     let (mut head, mut body) = response.into_parts();
@@ -43,7 +43,10 @@ pub(super) async fn apply(response: Response<ResponseBody>, exchange: &Arc<Excha
     if !data.is_empty() {
         head.headers.insert(CONTENT_TYPE, HeaderValue::from_static(detect(&data[..data.len().min(INSPECTED_BYTES)])));
     }
-    Response::from_parts(head, ReadAhead { data, trailers, rest: remaining_body, exchange: exchange.clone() }.into())
+    Response::from_parts(
+        head,
+        ReadAhead { data, trailers, rest: remaining_body, exchange: http_exchange.clone() }.into(),
+    )
 }
 
 fn detect(data: &[u8]) -> &'static str {

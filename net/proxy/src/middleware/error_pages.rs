@@ -54,52 +54,56 @@ impl ErrorPages {
         }
         // Restart the idle timer, because the original error may have been the idle timeout.
         exchange.record_transfer(0, 0);
-        // The log names the task that has failed, not the one with the page.
-        let task = exchange.progress().task.take();
+        // The access log should name the task that failed, not the task that serves the error page.
+        let failed_task = exchange.progress().task.take();
         let error = exchange.progress().error.take();
-        let page = Box::pin(self.fetch(request, status, exchange)).await;
-        let failure = page.as_ref().err().map(|reason| format!("no error page: {reason}"));
+        let error_page = Box::pin(self.fetch(request, status, exchange)).await;
+        let failure = error_page.as_ref().err().map(|reason| format!("no error page: {reason}"));
         let mut progress = exchange.progress();
-        (progress.task, progress.error) = (task, error.into_iter().chain(failure).reduce(|a, b| format!("{a}; {b}")));
+        (progress.task, progress.error) =
+            (failed_task, error.into_iter().chain(failure).reduce(|a, b| format!("{a}; {b}")));
         drop(progress);
-        let Ok(mut page) = page else { return response };
+        let Ok(mut error_page) = error_page else { return response };
         // These headers belong to the original status. Without `WWW-Authenticate`, a browser does not ask for a password.
         for name in [WWW_AUTHENTICATE, RETRY_AFTER, ALLOW, VARY] {
             for value in response.headers().get_all(&name) {
-                page.headers_mut().append(&name, value.clone());
+                error_page.headers_mut().append(&name, value.clone());
             }
         }
         // The static page's own caching headers would make a CDN serve the error after it has ended, or to other users.
-        remove_where(page.headers_mut(), |name| controls_caching(name) || matches!(name, "etag" | "last-modified"));
+        remove_where(error_page.headers_mut(), |name| {
+            controls_caching(name) || matches!(name, "etag" | "last-modified")
+        });
         for (name, value) in response.headers().iter().filter(|(name, _)| controls_caching(name.as_str())) {
-            page.headers_mut().append(name, value.clone());
+            error_page.headers_mut().append(name, value.clone());
         }
-        page
+        error_page
     }
 
     async fn fetch(
         &self,
         PageRequest { mut headers, url }: PageRequest,
-        original: u16,
+        original_status: u16,
         exchange: &Arc<Exchange>,
     ) -> Result<Response<ResponseBody>, CompileError> {
         let destination = self.destination.as_ref().ok_or("its service does not exist")?;
-        let rewrite = self.options.rewrites.iter().find(|(range, _)| range.contains(&original));
-        let status = StatusCode::from_u16(rewrite.map_or(original, |(_, status)| *status))?;
+        let status_rewrite = self.options.rewrites.iter().find(|(range, _)| range.contains(&original_status));
+        let status = StatusCode::from_u16(status_rewrite.map_or(original_status, |(_, status)| *status))?;
         let path = (self.options.path.replace("{status}", status.as_str()))
-            .replace("{originalStatus}", &original.to_string())
+            .replace("{originalStatus}", &original_status.to_string())
             .replace("{url}", &utf8_percent_encode(&url, ESCAPED).to_string());
         remove_where(&mut headers, |name| !self.passes_header(name));
         let mut request = Request::default();
         (*request.uri_mut(), *request.headers_mut()) = (path.parse()?, headers);
         let result = timeout(TIMEOUT, forward(request, destination, None, exchange)).await;
-        let mut page = result.map_err(|_| "its service did not answer in time")?.map_err(|it| it.1.trim_end())?;
-        if page.status().is_informational() {
+        let mut error_page =
+            result.map_err(|_| "its service did not answer in time")?.map_err(|refusal| refusal.1.trim_end())?;
+        if error_page.status().is_informational() {
             return Err("its service has switched protocols".into());
         }
-        *page.status_mut() = status;
-        page.extensions_mut().remove::<hyper::ext::ReasonPhrase>();
-        Ok(page)
+        *error_page.status_mut() = status;
+        error_page.extensions_mut().remove::<hyper::ext::ReasonPhrase>();
+        Ok(error_page)
     }
 
     fn passes_header(&self, name: &str) -> bool {
@@ -107,7 +111,7 @@ impl ErrorPages {
         if matches!(name, "content-length" | "expect" | "range") || name.starts_with("if-") {
             return false;
         }
-        let is_listed = |names: &Vec<String>| names.iter().any(|other| other.eq_ignore_ascii_case(name));
+        let is_listed = |names: &Vec<String>| names.iter().any(|listed_name| listed_name.eq_ignore_ascii_case(name));
         name == "host" || is_forwarding_header(name) || self.options.request_headers.as_ref().is_none_or(is_listed)
     }
 }

@@ -54,7 +54,7 @@ impl ForwardAuth {
         })
     }
 
-    pub(super) async fn check<'a>(&'a self, call: &mut Call<'_>, edits: &mut Vec<ResponseEdit<'a>>) -> Answer {
+    pub(super) async fn check<'a>(&'a self, call: &mut Call<'_>, response_edits: &mut Vec<ResponseEdit<'a>>) -> Answer {
         let (head, body) = match self.send(call).await {
             Ok(response) if response.status().is_success() => response.into_parts(),
             Ok(response) => return Some(self.denial(response)),
@@ -63,7 +63,7 @@ impl ForwardAuth {
         self.copy_headers(&head.headers, &mut call.head.headers);
         if !self.options.response_cookies.is_empty() && head.headers.contains_key(SET_COOKIE) {
             let cookies = head.headers.get_all(SET_COOKIE).iter().filter(|cookie| self.passes_cookie(cookie));
-            edits.push(ResponseEdit::AuthCookies(self, cookies.cloned().collect()));
+            response_edits.push(ResponseEdit::AuthCookies(self, cookies.cloned().collect()));
         }
         // Drain the body so that the connection can be reused.
         timeout(Duration::from_millis(100), Limited::new(body, 16 << 10).collect()).await.ok();
@@ -75,12 +75,12 @@ impl ForwardAuth {
         if let Some(limit) = self.options.max_body_bytes {
             *request.body_mut() = buffer::copy_request(call, limit, TOO_LARGE).await?;
         }
-        let exchange = call.exchange;
+        let http_exchange = call.exchange;
         let response = async {
-            let response = forward(request, &self.destination, None, exchange).await.ok();
+            let response = forward(request, &self.destination, None, http_exchange).await.ok();
             let response = response.filter(|response| !response.status().is_informational()).ok_or(UNAVAILABLE)?;
             match self.options.max_response_bytes {
-                Some(limit) => buffer::limit_response(response, limit, TOO_LARGE, exchange).await,
+                Some(limit) => buffer::limit_response(response, limit, TOO_LARGE, http_exchange).await,
                 None => Ok(response),
             }
         };
@@ -120,32 +120,32 @@ impl ForwardAuth {
             let regex = self.response_headers_regex.as_ref().filter(|_| !matches!(name, "host" | "content-length"));
             regex.is_some_and(|regex| regex.is_match(&title_case(name)))
         };
-        let copied =
+        let copied_headers =
             auth_headers.iter().filter(|(name, _)| self.response_headers.contains(name) || is_match(name.as_str()));
-        let copied = Vec::from_iter(copied);
+        let copied_headers = Vec::from_iter(copied_headers);
         remove_where(request, |name| {
-            let mut names = self.response_headers.iter().chain(copied.iter().map(|(name, _)| *name));
+            let mut names = self.response_headers.iter().chain(copied_headers.iter().map(|(name, _)| *name));
             names.any(|other| is_same_name(name, other.as_str()))
                 || is_match(name)
                 || is_match(&name.replace(|c: char| !c.is_ascii_alphanumeric(), "-"))
         });
-        for (name, value) in copied {
+        for (name, value) in copied_headers {
             request.append(name, value.clone());
         }
     }
 
     fn passes_cookie(&self, cookie: &HeaderValue) -> bool {
         let name = cookie.as_bytes().split(|byte| *byte == b'=').next().unwrap_or_default().trim_ascii();
-        self.options.response_cookies.iter().any(|listed| listed.as_bytes() == name)
+        self.options.response_cookies.iter().any(|listed_name| listed_name.as_bytes() == name)
     }
 
     /// Replaces the task's cookies that have the configured names with the authentication server's.
-    pub(super) fn set_cookies(&self, cookies: Vec<HeaderValue>, response: &mut HeaderMap) {
+    pub(super) fn set_cookies(&self, cookies: Vec<HeaderValue>, response_headers: &mut HeaderMap) {
         let other_cookies =
-            Vec::from_iter(response.get_all(SET_COOKIE).iter().filter(|it| !self.passes_cookie(it)).cloned());
-        response.remove(SET_COOKIE);
+            Vec::from_iter(response_headers.get_all(SET_COOKIE).iter().filter(|it| !self.passes_cookie(it)).cloned());
+        response_headers.remove(SET_COOKIE);
         for cookie in other_cookies.into_iter().chain(cookies) {
-            response.append(SET_COOKIE, cookie);
+            response_headers.append(SET_COOKIE, cookie);
         }
     }
 
@@ -153,7 +153,7 @@ impl ForwardAuth {
         let mut headers = call.head.headers.clone();
         if !self.request_headers.is_empty() {
             remove_where(&mut headers, |name| {
-                !is_forwarding_header(name) && !self.request_headers.iter().any(|listed| listed == name)
+                !is_forwarding_header(name) && !self.request_headers.iter().any(|listed_name| listed_name == name)
             });
         }
         if call.exchange.origin.is_trusted && !self.options.trust_front {
@@ -181,23 +181,26 @@ impl ForwardAuth {
 
 /// Keeps only the forwarding headers that this proxy has determined itself, because a CDN passes on any `X-Forwarded-*` header from the
 /// client that it does not set.
-fn replace_front_headers(request: &mut HeaderMap, call: &Call<'_>) -> Option<()> {
-    let origin = &call.exchange.origin;
-    remove_where(request, |name| {
+fn replace_front_headers(request_headers: &mut HeaderMap, call: &Call<'_>) -> Option<()> {
+    let request_origin = &call.exchange.origin;
+    remove_where(request_headers, |name| {
         is_forwarding_header(name) && !matches!(name, "x-real-ip" | "x-replaced-path" | "x-forwarded-proto")
     });
     let port = call.host.header.to_str().ok()?.rsplit(':').next().filter(|port| call.host.has_port && !port.is_empty());
-    let port = port.unwrap_or(if origin.scheme == Scheme::Https { "443" } else { "80" });
-    request.insert(headers::X_FORWARDED_FOR, origin.client.to_string().try_into().ok()?);
-    request.insert(headers::X_FORWARDED_PORT, port.parse().ok()?);
+    let port = port.unwrap_or(if request_origin.scheme == Scheme::Https { "443" } else { "80" });
+    request_headers.insert(headers::X_FORWARDED_FOR, request_origin.client.to_string().try_into().ok()?);
+    request_headers.insert(headers::X_FORWARDED_PORT, port.parse().ok()?);
     for prefix in call.head.extensions.get::<StrippedPrefixes>().into_iter().flat_map(|it| &it.0) {
-        request.append("x-forwarded-prefix", prefix.clone());
+        request_headers.append("x-forwarded-prefix", prefix.clone());
     }
     Some(())
 }
 
 /// The spelling with which Traefik compares a pattern, as in `X-Auth-User`.
 fn title_case(name: &str) -> String {
-    let previous = std::iter::once('-').chain(name.chars());
-    name.chars().zip(previous).map(|(c, previous)| if previous == '-' { c.to_ascii_uppercase() } else { c }).collect()
+    let preceding = std::iter::once('-').chain(name.chars());
+    name.chars()
+        .zip(preceding)
+        .map(|(c, preceding)| if preceding == '-' { c.to_ascii_uppercase() } else { c })
+        .collect()
 }

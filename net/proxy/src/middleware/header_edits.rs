@@ -43,11 +43,12 @@ impl Cors {
         })
     }
 
-    pub(super) fn allowed_origin(&self, request: &HeaderMap) -> Option<HeaderValue> {
-        let origin = request.get(ORIGIN);
+    pub(super) fn allowed_origin(&self, request_headers: &HeaderMap) -> Option<HeaderValue> {
+        let origin = request_headers.get(ORIGIN);
         let is_match = |text: &str| self.origin_regexes.iter().any(|regex| regex.is_match(text));
-        let listed = self.origins.iter().find(|listed| *listed == "*" || origin == Some(listed));
-        listed.or_else(|| origin.filter(|origin| origin.to_str().is_ok_and(is_match))).cloned()
+        let listed_origin =
+            self.origins.iter().find(|listed_origin| *listed_origin == "*" || origin == Some(listed_origin));
+        listed_origin.or_else(|| origin.filter(|origin| origin.to_str().is_ok_and(is_match))).cloned()
     }
 
     pub(super) fn answer_preflight(&self, head: &Parts) -> Answer {
@@ -59,13 +60,13 @@ impl Cors {
         })
     }
 
-    pub(super) fn apply(&self, origin: Option<HeaderValue>, response: &mut HeaderMap) {
-        self.response.apply(response);
+    pub(super) fn apply(&self, origin: Option<HeaderValue>, response_headers: &mut HeaderMap) {
+        self.response.apply(response_headers);
         if let Some(origin) = origin {
-            response.insert(ACCESS_CONTROL_ALLOW_ORIGIN, origin);
+            response_headers.insert(ACCESS_CONTROL_ALLOW_ORIGIN, origin);
         }
-        if !has_token(response, VARY, "origin") {
-            response.append(VARY, HeaderValue::from_static("Origin"));
+        if !has_token(response_headers, VARY, "origin") {
+            response_headers.append(VARY, HeaderValue::from_static("Origin"));
         }
     }
 }

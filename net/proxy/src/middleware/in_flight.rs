@@ -39,21 +39,21 @@ impl InFlightLimiter {
         None
     }
 
-    fn acquire(&self, key: u64) -> Option<InFlightPermit> {
-        let mut counts = lock(&self.counts);
-        let count = counts.get(&key).copied().unwrap_or(0);
+    fn acquire(&self, source_key: u64) -> Option<InFlightPermit> {
+        let mut in_flight_counts = lock(&self.counts);
+        let count = in_flight_counts.get(&source_key).copied().unwrap_or(0);
         (count < self.limit).then(|| {
-            counts.insert(key, count + 1);
-            InFlightPermit { counts: self.counts.clone(), key }
+            in_flight_counts.insert(source_key, count + 1);
+            InFlightPermit { counts: self.counts.clone(), key: source_key }
         })
     }
 }
 
 impl Drop for InFlightPermit {
     fn drop(&mut self) {
-        let mut counts = lock(&self.counts);
-        if let Some(count @ 2..) = counts.remove(&self.key) {
-            counts.insert(self.key, count - 1);
+        let mut in_flight_counts = lock(&self.counts);
+        if let Some(count @ 2..) = in_flight_counts.remove(&self.key) {
+            in_flight_counts.insert(self.key, count - 1);
         }
     }
 }

@@ -84,23 +84,25 @@ impl Step {
                 strategy: IpStrategy::default(),
                 status: StatusCode::FORBIDDEN.as_u16(),
             }),
-            Middleware::AllowList(list) => Self::Allow(list.clone()),
+            Middleware::AllowList(allow_list) => Self::Allow(allow_list.clone()),
             Middleware::AllowedHosts { hosts, headers } => {
                 Self::AllowedHosts { hosts: hosts.clone(), headers: headers.clone() }
             }
             Middleware::RateLimit(limit) => Self::RateLimit(RateLimiter::new(*limit, RequestSource::default())),
             Middleware::RateLimitBy { limit, source } => Self::RateLimit(RateLimiter::new(*limit, source.clone())),
-            Middleware::InFlight { requests, source } => {
-                Self::InFlight(InFlightLimiter::new(*requests, source.clone()))
+            Middleware::InFlight { requests: max_requests, source } => {
+                Self::InFlight(InFlightLimiter::new(*max_requests, source.clone()))
             }
             Middleware::MaxBody(bytes) => Self::MaxBody(*bytes),
             Middleware::BasicAuth(auth) => Self::BasicAuth(BasicAuth::new(auth)?),
             Middleware::ForwardAuth(auth) => Self::ForwardAuth(ForwardAuth::new(auth, upstreams)?.into()),
-            Middleware::Redirect { to, permanent } => Self::Redirect(Redirector::new(to, *permanent)?),
-            Middleware::StripPrefix(prefixes) => Self::Path(PathRewrite::Strip(prefixes.clone())),
-            Middleware::StripPrefixRegex(texts) => {
-                Self::Path(PathRewrite::StripRegex(texts.iter().map(|it| compile_regex(it)).collect::<Result<_, _>>()?))
+            Middleware::Redirect { to: redirect_target, permanent } => {
+                Self::Redirect(Redirector::new(redirect_target, *permanent)?)
             }
+            Middleware::StripPrefix(prefixes) => Self::Path(PathRewrite::Strip(prefixes.clone())),
+            Middleware::StripPrefixRegex(patterns) => Self::Path(PathRewrite::StripRegex(
+                patterns.iter().map(|pattern| compile_regex(pattern)).collect::<Result<_, _>>()?,
+            )),
             Middleware::AddPrefix(prefix) => Self::Path(PathRewrite::Add(prefix.clone())),
             Middleware::ReplacePath(rewrite) => {
                 Self::Path(PathRewrite::Replace(compile_regex(&rewrite.regex)?, rewrite.replacement.clone()))
@@ -110,13 +112,13 @@ impl Step {
                 response: HeaderEdits::new(&headers.response)?,
             },
             Middleware::Cors(cors) => Self::Cors(Cors::new(cors)?),
-            Middleware::HttpsHeaders { response, indicators } => {
-                Self::HttpsHeaders { response: HeaderEdits::new(response)?, indicators: indicators.clone() }
+            Middleware::HttpsHeaders { response, indicators: https_indicators } => {
+                Self::HttpsHeaders { response: HeaderEdits::new(response)?, indicators: https_indicators.clone() }
             }
             Middleware::Compress => Self::Compress(Compression::default()),
             Middleware::CompressWith(options) => Self::Compress(options.clone()),
             &Middleware::Buffer { max_response_bytes } => Self::Buffer { max_response_bytes },
-            Middleware::ErrorPages(pages) => Self::ErrorPages(ErrorPages::new(pages, upstreams)?.into()),
+            Middleware::ErrorPages(error_pages) => Self::ErrorPages(ErrorPages::new(error_pages, upstreams)?.into()),
             Middleware::DetectContentType => Self::DetectContentType,
         })
     }
@@ -149,15 +151,15 @@ pub(crate) async fn finish(
             ResponseEdit::Headers(edits) => edits.apply(response.headers_mut()),
             ResponseEdit::Cors(cors, origin) => cors.apply(origin, response.headers_mut()),
             ResponseEdit::AuthCookies(auth, cookies) => auth.set_cookies(cookies, response.headers_mut()),
-            ResponseEdit::Compress { options, is_accepted } => {
-                response = compress::apply(options, response, is_accepted)
+            ResponseEdit::Compress { options, is_accepted: accepts_gzip } => {
+                response = compress::apply(options, response, accepts_gzip)
             }
             ResponseEdit::MaxBody(bytes) => {
-                let limited = buffer::limit_response(response, bytes, buffer::RESPONSE_TOO_LARGE, exchange);
-                response = Box::pin(limited).await.unwrap_or_else(Response::from);
+                let limited_response = buffer::limit_response(response, bytes, buffer::RESPONSE_TOO_LARGE, exchange);
+                response = Box::pin(limited_response).await.unwrap_or_else(Response::from);
             }
-            ResponseEdit::ErrorPage(pages, request) => {
-                response = Box::pin(pages.apply(*request, response, exchange)).await
+            ResponseEdit::ErrorPage(error_pages, request) => {
+                response = Box::pin(error_pages.apply(*request, response, exchange)).await
             }
             ResponseEdit::DetectContentType => response = Box::pin(content_type::apply(response, exchange)).await,
         }
@@ -167,13 +169,13 @@ pub(crate) async fn finish(
 
 /// Runs the middlewares in order until one answers the request itself.
 pub(crate) async fn run<'a>(
-    steps: impl Iterator<Item = &'a Step>,
+    middlewares: impl Iterator<Item = &'a Step>,
     call: &mut Call<'_>,
     edits: &mut Vec<ResponseEdit<'a>>,
 ) -> Answer {
-    for step in steps {
-        let early_response = match step {
-            Step::Allow(list) => access::check_address(list, call),
+    for middleware in middlewares {
+        let early_response = match middleware {
+            Step::Allow(allow_list) => access::check_address(allow_list, call),
             Step::AllowedHosts { hosts, headers } => access::check_host(hosts, headers, call),
             Step::RateLimit(limiter) => limiter.check(call),
             Step::InFlight(limiter) => limiter.check(call),
@@ -194,25 +196,25 @@ pub(crate) async fn run<'a>(
                 edits.push(ResponseEdit::Cors(cors, cors.allowed_origin(&call.head.headers)));
                 cors.answer_preflight(&call.head)
             }
-            Step::HttpsHeaders { response, indicators } => {
+            Step::HttpsHeaders { response, indicators: https_indicators } => {
                 let has_header =
                     |(name, value): &(String, String)| call.head.headers.get(name).is_some_and(|it| it == value);
-                if call.exchange.origin.scheme == Scheme::Https || indicators.iter().any(has_header) {
+                if call.exchange.origin.scheme == Scheme::Https || https_indicators.iter().any(has_header) {
                     edits.push(ResponseEdit::Headers(response));
                 }
                 None
             }
             Step::Compress(options) => {
-                let is_accepted = compress::is_accepted(options, &call.head.headers);
-                edits.push(ResponseEdit::Compress { options, is_accepted });
+                let accepts_gzip = compress::is_accepted(options, &call.head.headers);
+                edits.push(ResponseEdit::Compress { options, is_accepted: accepts_gzip });
                 None
             }
             Step::Buffer { max_response_bytes } => {
                 edits.extend(max_response_bytes.map(ResponseEdit::MaxBody));
                 Box::pin(buffer::buffer_request(call)).await.err().map(Response::from)
             }
-            Step::ErrorPages(pages) => {
-                edits.push(ResponseEdit::ErrorPage(pages, ErrorPages::prepare(call).into()));
+            Step::ErrorPages(error_pages) => {
+                edits.push(ResponseEdit::ErrorPage(error_pages, ErrorPages::prepare(call).into()));
                 None
             }
             Step::DetectContentType => {

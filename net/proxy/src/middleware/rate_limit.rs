@@ -38,29 +38,35 @@ struct Buckets {
 impl RateLimiter {
     pub(super) fn new(limit: RateLimit, source: RequestSource) -> Self {
         let keys = SourceKeys::new(source);
-        let interval = Duration::from_millis(limit.period_ms) / limit.requests.max(1);
-        Self { interval, burst: limit.burst.max(1), keys, created: Instant::now(), buckets: Mutex::default() }
+        let refill_interval = Duration::from_millis(limit.period_ms) / limit.requests.max(1);
+        Self {
+            interval: refill_interval,
+            burst: limit.burst.max(1),
+            keys,
+            created: Instant::now(),
+            buckets: Mutex::default(),
+        }
     }
 
     pub(super) fn check(&self, call: &Call<'_>) -> Answer {
-        let wait = self.take_token(self.keys.key(call), call.exchange.started - self.created).err()?;
+        let retry_after = self.take_token(self.keys.key(call), call.exchange.started - self.created).err()?;
         let mut response = Response::from(Refusal(StatusCode::TOO_MANY_REQUESTS, "Too many requests.\n"));
-        response.headers_mut().insert(RETRY_AFTER, (wait.as_secs_f64().ceil() as u64).into());
+        response.headers_mut().insert(RETRY_AFTER, (retry_after.as_secs_f64().ceil() as u64).into());
         Some(response)
     }
 
     /// Takes a token from the client's bucket. The error is the time until a token is available.
-    fn take_token(&self, client: u64, now: Duration) -> Result<(), Duration> {
+    fn take_token(&self, client_key: u64, now: Duration) -> Result<(), Duration> {
         let mut buckets = lock(&self.buckets);
         if now >= buckets.next_sweep {
             buckets.full_at.retain(|_, full_at| *full_at > now);
             buckets.next_sweep = now + SWEEP_INTERVAL;
         }
-        let has_capacity = buckets.full_at.len() < MAX_CLIENTS || buckets.full_at.contains_key(&client);
-        let full_at = buckets.full_at.entry(if has_capacity { client } else { SHARED_BUCKET }).or_default();
-        let wait = full_at.saturating_sub(now).saturating_sub(self.interval.saturating_mul(self.burst - 1));
-        if !wait.is_zero() {
-            return Err(wait);
+        let has_capacity = buckets.full_at.len() < MAX_CLIENTS || buckets.full_at.contains_key(&client_key);
+        let full_at = buckets.full_at.entry(if has_capacity { client_key } else { SHARED_BUCKET }).or_default();
+        let wait_time = full_at.saturating_sub(now).saturating_sub(self.interval.saturating_mul(self.burst - 1));
+        if !wait_time.is_zero() {
+            return Err(wait_time);
         }
         *full_at = now.max(*full_at).saturating_add(self.interval);
         Ok(())

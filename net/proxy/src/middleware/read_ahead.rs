@@ -40,7 +40,7 @@ impl Body for ReadAhead {
             return Poll::Ready(Some(Ok(Frame::data(this.data.split_to(this.data.len().min(PIECE_BYTES))))));
         }
         match &mut this.rest {
-            Some(rest) => Pin::new(rest).poll_frame(context),
+            Some(remaining_body) => Pin::new(remaining_body).poll_frame(context),
             None => Poll::Ready(this.trailers.take().map(Frame::trailers).map(Ok)),
         }
     }
@@ -52,7 +52,8 @@ impl Body for ReadAhead {
     fn size_hint(&self) -> SizeHint {
         let rest = self.rest.as_ref().map_or(Some(0), |rest| rest.size_hint().exact());
         // Over HTTP/1.1, only a chunked body has trailers.
-        let total = rest.filter(|_| self.trailers.is_none()).and_then(|rest| rest.checked_add(self.data.len() as u64));
-        total.map(SizeHint::with_exact).unwrap_or_default()
+        let total_length =
+            rest.filter(|_| self.trailers.is_none()).and_then(|rest| rest.checked_add(self.data.len() as u64));
+        total_length.map(SizeHint::with_exact).unwrap_or_default()
     }
 }

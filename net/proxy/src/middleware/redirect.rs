@@ -18,9 +18,9 @@ pub(crate) struct Redirector {
 }
 
 impl Redirector {
-    pub(super) fn new(to: &Redirect, is_permanent: bool) -> Result<Self, CompileError> {
-        let regex = if let Redirect::Regex(rewrite) = to { Some(compile_regex(&rewrite.regex)?) } else { None };
-        Ok(Self { to: to.clone(), regex, is_permanent })
+    pub(super) fn new(target: &Redirect, is_permanent: bool) -> Result<Self, CompileError> {
+        let regex = if let Redirect::Regex(rewrite) = target { Some(compile_regex(&rewrite.regex)?) } else { None };
+        Ok(Self { to: target.clone(), regex, is_permanent })
     }
 
     pub(super) fn check(&self, call: &Call<'_>) -> Answer {
@@ -44,14 +44,14 @@ impl Redirector {
 pub(crate) fn redirect_to_https(call: &Call<'_>, port: Option<u16>, is_permanent: bool) -> Response<ResponseBody> {
     let settings = &call.exchange.connection.state.tables().settings;
     // The client used port 80 but arrived at another port or through a front proxy, so this proxy's own ports are not the public ones.
-    let is_translated = !call.host.has_port && (settings.http_port != 80 || call.exchange.origin.is_trusted);
-    let port = match port.unwrap_or(if is_translated { 443 } else { settings.https_port }) {
+    let is_port_translated = !call.host.has_port && (settings.http_port != 80 || call.exchange.origin.is_trusted);
+    let port = match port.unwrap_or(if is_port_translated { 443 } else { settings.https_port }) {
         443 => String::new(),
         port => format!(":{port}"),
     };
     let (name, path) = (&call.host.name, path_and_query(&call.head.uri));
-    let (open, close) = if name.contains(':') { ("[", "]") } else { ("", "") };
-    redirect(call, format!("https://{open}{name}{close}{port}{path}"), is_permanent)
+    let (open_bracket, close_bracket) = if name.contains(':') { ("[", "]") } else { ("", "") };
+    redirect(call, format!("https://{open_bracket}{name}{close_bracket}{port}{path}"), is_permanent)
 }
 
 fn redirect(call: &Call<'_>, location: String, is_permanent: bool) -> Response<ResponseBody> {

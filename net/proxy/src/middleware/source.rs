@@ -14,27 +14,27 @@ use crate::headers::X_FORWARDED_FOR;
 const HOST_BITS: u8 = 64;
 
 /// The client address that `strategy` selects; `None` if it needs an `X-Forwarded-For` entry that no trusted front proxy has sent.
-pub(super) fn address(strategy: &IpStrategy, default: IpAddr, call: &Call<'_>) -> Option<IpAddr> {
+pub(super) fn address(strategy: &IpStrategy, default_address: IpAddr, call: &Call<'_>) -> Option<IpAddr> {
     let address = if strategy.depth == 0 && strategy.excluded.is_empty() {
-        default
+        default_address
     } else {
         let header = call.head.headers.get(X_FORWARDED_FOR).filter(|_| call.exchange.origin.is_trusted)?;
         let mut entries = header.as_bytes().rsplit(|byte| *byte == b',').map(<[u8]>::trim_ascii).map(parse_address);
         // This proxy has appended the front proxy's address to `X-Forwarded-For`, unless a middleware has replaced the header.
-        entries.next()?.filter(|last| *last == call.exchange.connection.client)?;
+        entries.next()?.filter(|last_address| *last_address == call.exchange.connection.client)?;
         match strategy.depth.checked_sub(1) {
             Some(position) => entries.nth(position)??,
             None => entries.find(|entry| !entry.is_some_and(|it| contains_address(&strategy.excluded, it)))??,
         }
     };
-    Some(strategy.ipv6_subnet.map_or(address, |bits| ipv6_subnet(address, bits)))
+    Some(strategy.ipv6_subnet.map_or(address, |prefix_len| ipv6_subnet(address, prefix_len)))
 }
 
-fn ipv6_subnet(address: IpAddr, bits: u8) -> IpAddr {
-    IpNet::new(address, bits).ok().filter(|_| address.is_ipv6()).map_or(address, |subnet| subnet.network())
+fn ipv6_subnet(address: IpAddr, prefix_len: u8) -> IpAddr {
+    IpNet::new(address, prefix_len).ok().filter(|_| address.is_ipv6()).map_or(address, |subnet| subnet.network())
 }
 
-/// Gives the requests of one source the same key. The key is a hash, since a header may be long.
+/// Computes the key by which limits group requests from the same source. The key is a hash, since the source may be a long header.
 pub(super) struct SourceKeys(RequestSource, RandomState);
 
 impl SourceKeys {
@@ -45,7 +45,7 @@ impl SourceKeys {
         Self(source, RandomState::new())
     }
 
-    /// All requests whose source is unknown share a key.
+    /// The hash of the request's source, by which limits count it. All requests whose source is unknown share one hash.
     pub(super) fn key(&self, call: &Call<'_>) -> u64 {
         let Self(source, hasher) = self;
         match source {

@@ -42,7 +42,7 @@ impl Client {
         Self::new(socket.into(), timeout)
     }
 
-    /// The first request to a new process. The second must be a complete update.
+    /// Sends the start request, which must be the first request to a new proxy process. The second must be a complete configuration update.
     pub fn start(&mut self, ports: Ports, listeners: &[TcpListener]) -> io::Result<Status> {
         let descriptors: Vec<_> = listeners.iter().map(AsFd::as_fd).collect();
         Ok(serde_json::from_slice(&self.call(Kind::START, &ports, &descriptors, 3)?.body)?)
@@ -55,8 +55,8 @@ impl Client {
 
     /// Returns when the update is in effect, with the reasons for the first entries that the proxy could not use.
     pub fn update(&mut self, update: &Update) -> io::Result<Vec<String>> {
-        let timeouts = u32::try_from(1 + update.put.len() / ENTRIES_PER_TIMEOUT).unwrap_or(u32::MAX);
-        Ok(serde_json::from_slice(&self.call(Kind::UPDATE, update, &[], timeouts)?.body)?)
+        let timeout_multiplier = u32::try_from(1 + update.put.len() / ENTRIES_PER_TIMEOUT).unwrap_or(u32::MAX);
+        Ok(serde_json::from_slice(&self.call(Kind::UPDATE, update, &[], timeout_multiplier)?.body)?)
     }
 
     /// Returns duplicates of the proxy's listening sockets. A retired proxy has none.
@@ -86,9 +86,9 @@ impl Client {
         kind: Kind,
         body: &impl Serialize,
         descriptors: &[BorrowedFd<'_>],
-        timeouts: u32,
+        timeout_multiplier: u32,
     ) -> io::Result<Frame> {
-        self.connection.time_left = self.timeout.saturating_mul(timeouts);
+        self.connection.time_left = self.timeout.saturating_mul(timeout_multiplier);
         self.connection.send(kind, body, descriptors)?;
         let lists_routes = matches!(kind, Kind::METRICS | Kind::ROUTE_FAILURES);
         let max_bytes = if lists_routes { MAX_METRICS_BYTES } else { MAX_RESPONSE_BYTES };

@@ -29,9 +29,9 @@ pub(super) fn set_resource_limits() -> io::Result<u64> {
     let file_bytes = getrlimit(Resource::RLIMIT_FSIZE)?.1.min(MAX_FILE_BYTES);
     setrlimit(Resource::RLIMIT_FSIZE, file_bytes, file_bytes)?;
     setrlimit(Resource::RLIMIT_CORE, 0, 0)?;
-    let (soft, hard) = getrlimit(Resource::RLIMIT_NOFILE)?;
+    let (soft_limit, hard_limit) = getrlimit(Resource::RLIMIT_NOFILE)?;
     // The hard limit may be above `fs.nr_open`.
-    Ok(setrlimit(Resource::RLIMIT_NOFILE, hard, hard).map_or(soft, |()| hard))
+    Ok(setrlimit(Resource::RLIMIT_NOFILE, hard_limit, hard_limit).map_or(soft_limit, |()| hard_limit))
 }
 
 /// These settings are per thread, so they must be applied before any other thread starts.
@@ -47,14 +47,14 @@ pub(super) fn forbid_new_privileges() -> io::Result<()> {
 pub(super) fn spawn_host_socket_thread() -> io::Result<impl Fn(Domain) -> io::Result<Socket> + Send + Sync> {
     let (request_sender, request_receiver) = mpsc::channel::<(Domain, mpsc::SyncSender<io::Result<Socket>>)>();
     thread::Builder::new().name("host-sockets".to_owned()).spawn(move || {
-        for (domain, reply) in request_receiver {
-            reply.send(Socket::new(domain, Type::STREAM, None)).ok();
+        for (domain, reply_sender) in request_receiver {
+            reply_sender.send(Socket::new(domain, Type::STREAM, None)).ok();
         }
     })?;
     Ok(move |domain| {
-        let (reply, socket) = mpsc::sync_channel(1);
-        request_sender.send((domain, reply)).map_err(io::Error::other)?;
-        socket.recv().map_err(io::Error::other)?
+        let (reply_sender, socket_receiver) = mpsc::sync_channel(1);
+        request_sender.send((domain, reply_sender)).map_err(io::Error::other)?;
+        socket_receiver.recv().map_err(io::Error::other)?
     })
 }
 

@@ -43,9 +43,11 @@ impl Control {
         Self { proxy, runtime, status, listeners: Mutex::new(Some(listeners)) }
     }
 
-    pub(super) fn receive_first_configuration(&self, agent: &mut Connection) -> io::Result<()> {
-        match parse_update(&agent.receive(MAX_REQUEST_BYTES)?.body)? {
-            (update, problems) if update.complete => agent.send(Kind::OK, &self.apply(update, problems), &[]),
+    pub(super) fn receive_first_configuration(&self, agent_connection: &mut Connection) -> io::Result<()> {
+        match parse_update(&agent_connection.receive(MAX_REQUEST_BYTES)?.body)? {
+            (update, problems) if update.complete => {
+                agent_connection.send(Kind::OK, &self.apply(update, problems), &[])
+            }
             _ => Err(io::Error::other("the first update is not complete")),
         }
     }
@@ -60,9 +62,9 @@ impl Control {
     }
 
     pub(super) fn serve_in_background(self: &Arc<Self>, mut connection: Connection) -> io::Result<()> {
-        let control = Arc::clone(self);
-        let serve = move || while control.answer_request(&mut connection).is_ok() {};
-        thread::Builder::new().name("control".to_owned()).spawn(serve).map(drop)
+        let control_state = Arc::clone(self);
+        let serve_requests = move || while control_state.answer_request(&mut connection).is_ok() {};
+        thread::Builder::new().name("control".to_owned()).spawn(serve_requests).map(drop)
     }
 
     fn answer_request(&self, connection: &mut Connection) -> io::Result<()> {
@@ -92,7 +94,7 @@ impl Control {
                 failures.truncate(MAX_ROUTE_FAILURES);
                 connection.send(Kind::OK, &failures, &[])
             }
-            Kind(other) => connection.send(Kind::ERROR, &format!("unknown control request {other}"), &[]),
+            Kind(unknown_kind) => connection.send(Kind::ERROR, &format!("unknown control request {unknown_kind}"), &[]),
         }
     }
 
@@ -113,22 +115,22 @@ pub(super) fn parse_update(body: &[u8]) -> serde_json::Result<(Update, Vec<Strin
         put: Vec<&'a RawValue>,
         remove: Vec<String>,
     }
-    let RawUpdate { complete, put, remove } = serde_json::from_slice(body)?;
+    let RawUpdate { complete: is_complete, put: put_entries, remove: removed_keys } = serde_json::from_slice(body)?;
     let mut problems = Vec::new();
-    let parse = |raw: &RawValue| {
-        serde_json::from_str(raw.get()).ok().or_else(|| {
+    let parse_entry = |raw_entry: &RawValue| {
+        serde_json::from_str(raw_entry.get()).ok().or_else(|| {
             problems = vec![TOO_NEW.to_owned()];
-            refuse_unknown_routes(&serde_json::from_str(raw.get()).ok()?)
+            refuse_unknown_routes(&serde_json::from_str(raw_entry.get()).ok()?)
         })
     };
-    let put = put.into_iter().filter_map(parse).map(Arc::new).collect();
-    Ok((Update { complete, put, remove }, problems))
+    let put_entries = put_entries.into_iter().filter_map(parse_entry).map(Arc::new).collect();
+    Ok((Update { complete: is_complete, put: put_entries, remove: removed_keys }, problems))
 }
 
 /// A route that cannot be parsed answers 503: its previous version, or a less specific route, may lack a restriction.
 fn refuse_unknown_routes(entry: &Value) -> Option<Entry> {
     let service = entry.get("Routes")?;
-    let parse = |route: &Value| {
+    let parse_route = |route: &Value| {
         Route::deserialize(route).ok().or_else(|| {
             let matcher = Matcher::deserialize(&route["matcher"]).ok()?;
             Some(Route { matcher, error: Some(TOO_NEW.to_owned()), ..Route::default() })
@@ -137,6 +139,12 @@ fn refuse_unknown_routes(entry: &Value) -> Option<Entry> {
     Some(Entry::Routes(ServiceRoutes {
         service_id: service["service_id"].as_str()?.to_owned(),
         service_name: service["service_name"].as_str()?.to_owned(),
-        routes: service.get("full_routes").unwrap_or(&service["routes"]).as_array()?.iter().filter_map(parse).collect(),
+        routes: service
+            .get("full_routes")
+            .unwrap_or(&service["routes"])
+            .as_array()?
+            .iter()
+            .filter_map(parse_route)
+            .collect(),
     }))
 }

@@ -13,23 +13,23 @@ const BACKLOG: i32 = 65535;
 const KEEPALIVE: TcpKeepalive =
     TcpKeepalive::new().with_time(Duration::from_secs(60)).with_interval(Duration::from_secs(15));
 
-/// Listens on a port of all IPv4 addresses, and of all IPv6 addresses if the kernel has IPv6. Sockets in `existing` that
+/// Listens on a port of all IPv4 addresses, and of all IPv6 addresses if the kernel has IPv6. Sockets in `existing_listeners` that
 /// already do so are duplicated instead.
 ///
 /// # Errors
 /// The port is in use.
-pub fn listen(port: u16, existing: &[TcpListener]) -> io::Result<Vec<TcpListener>> {
+pub fn listen(port: u16, existing_listeners: &[TcpListener]) -> io::Result<Vec<TcpListener>> {
     let reuse_or_bind = |address: SocketAddr| {
         let is_usable = |listener: &&TcpListener| {
-            listener.local_addr().is_ok_and(|local| local == address)
+            listener.local_addr().is_ok_and(|bound_address| bound_address == address)
                 && SockRef::from(*listener).is_listener().unwrap_or(false)
         };
-        existing.iter().find(is_usable).map_or_else(|| bind(address), TcpListener::try_clone)
+        existing_listeners.iter().find(is_usable).map_or_else(|| bind(address), TcpListener::try_clone)
     };
-    let ipv4 = reuse_or_bind((Ipv4Addr::UNSPECIFIED, port).into())?;
+    let ipv4_listener = reuse_or_bind((Ipv4Addr::UNSPECIFIED, port).into())?;
     match reuse_or_bind((Ipv6Addr::UNSPECIFIED, port).into()) {
-        Err(error) if matches!(error.raw_os_error(), Some(EAFNOSUPPORT | EADDRNOTAVAIL)) => Ok(vec![ipv4]),
-        ipv6 => Ok(vec![ipv4, ipv6?]),
+        Err(error) if matches!(error.raw_os_error(), Some(EAFNOSUPPORT | EADDRNOTAVAIL)) => Ok(vec![ipv4_listener]),
+        ipv6_result => Ok(vec![ipv4_listener, ipv6_result?]),
     }
 }
 

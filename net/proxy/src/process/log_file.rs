@@ -23,8 +23,8 @@ pub(super) struct LogFile {
 impl LogFile {
     pub(super) fn open(path: &Path, max_bytes: u64) -> io::Result<Self> {
         path.parent().map(skep_common::files::make_directory).transpose().map_err(|error| error.source)?;
-        let open = |path: &Path| File::options().read(true).append(true).create(true).mode(0o600).open(path);
-        Ok(Self { rotated: open(&rotated_path(path))?, current: open(path)?, max_bytes })
+        let open_for_append = |path: &Path| File::options().read(true).append(true).create(true).mode(0o600).open(path);
+        Ok(Self { rotated: open_for_append(&rotated_path(path))?, current: open_for_append(path)?, max_bytes })
     }
 
     /// Appends all of `lines` or nothing, after a rotation if they do not fit.
@@ -35,17 +35,17 @@ impl LogFile {
     }
 
     fn append_locked(&self, lines: &[u8]) -> io::Result<()> {
-        let mut current = &self.current;
-        let mut length = current.metadata()?.len();
+        let mut current_file = &self.current;
+        let mut length = current_file.metadata()?.len();
         if length + lines.len() as u64 > self.max_bytes {
             self.rotated.set_len(0)?;
-            current.rewind()?;
+            current_file.rewind()?;
             // A failed copy is ignored, so that on a full disk the old lines are dropped to free space for new ones.
-            io::copy(&mut current, &mut &self.rotated).ok();
-            current.set_len(0)?;
+            io::copy(&mut current_file, &mut &self.rotated).ok();
+            current_file.set_len(0)?;
             length = 0;
         }
-        current.write_all(lines).inspect_err(|_| _ = current.set_len(length))
+        current_file.write_all(lines).inspect_err(|_| _ = current_file.set_len(length))
     }
 }
 
@@ -89,26 +89,26 @@ impl LogReader {
     /// # Errors
     /// The log does not exist, or cannot be read.
     pub fn read_new_lines(&mut self) -> io::Result<Vec<u8>> {
-        let current = File::open(&self.path)?;
-        current.lock_shared()?;
+        let current_file = File::open(&self.path)?;
+        current_file.lock_shared()?;
         let mut lines = Vec::new();
         match File::open(rotated_path(&self.path)) {
-            Ok(rotated) => {
-                let mut head = Vec::new();
-                (&rotated).take(HEAD_BYTES).read_to_end(&mut head)?;
-                let rotation = Some((rotated.metadata()?.modified()?, head));
-                if rotation != self.rotation {
-                    lines = read_lines_from(&rotated, self.offset)?;
-                    (self.rotation, self.offset) = (rotation, 0);
+            Ok(rotated_file) => {
+                let mut first_bytes = Vec::new();
+                (&rotated_file).take(HEAD_BYTES).read_to_end(&mut first_bytes)?;
+                let rotation_id = Some((rotated_file.metadata()?.modified()?, first_bytes));
+                if rotation_id != self.rotation {
+                    lines = read_lines_from(&rotated_file, self.offset)?;
+                    (self.rotation, self.offset) = (rotation_id, 0);
                 }
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => return Err(error),
         }
-        if current.metadata()?.len() < self.offset {
+        if current_file.metadata()?.len() < self.offset {
             self.offset = 0;
         }
-        let new_lines = read_lines_from(&current, self.offset)?;
+        let new_lines = read_lines_from(&current_file, self.offset)?;
         self.offset += new_lines.len() as u64;
         lines.extend(new_lines);
         Ok(lines)
@@ -120,9 +120,9 @@ fn read_lines_from(mut file: &File, offset: u64) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     file.seek(SeekFrom::Start(offset.saturating_sub(1)))?;
     file.read_to_end(&mut bytes)?;
-    bytes.truncate(bytes.iter().rposition(|byte| *byte == b'\n').map_or(0, |last| last + 1));
+    bytes.truncate(bytes.iter().rposition(|byte| *byte == b'\n').map_or(0, |last_newline| last_newline + 1));
     if offset > 0 {
-        bytes.drain(..bytes.iter().position(|byte| *byte == b'\n').map_or(0, |first| first + 1));
+        bytes.drain(..bytes.iter().position(|byte| *byte == b'\n').map_or(0, |first_newline| first_newline + 1));
     }
     Ok(bytes)
 }

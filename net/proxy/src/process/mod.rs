@@ -72,8 +72,8 @@ pub fn run(arguments: &[OsString]) -> io::Result<()> {
     let [root, run_root, namespace] = arguments else {
         return Err(io::Error::other("only the agent can start the proxy: use `skep swarm update --proxy on`"));
     };
-    let mut agent = Connection::new(UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?));
-    let start_frame = agent.receive(protocol::MAX_REQUEST_BYTES)?;
+    let mut agent_connection = Connection::new(UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?));
+    let start_frame = agent_connection.receive(protocol::MAX_REQUEST_BYTES)?;
     let ports: Ports = serde_json::from_slice(&start_frame.body)?;
     let listeners: Vec<TcpListener> = start_frame.descriptors.into_iter().map(TcpListener::from).collect();
     let with_scheme = |listener: &TcpListener| {
@@ -84,11 +84,11 @@ pub fn run(arguments: &[OsString]) -> io::Result<()> {
 
     let mut status = Status { ports, ..Status::default() };
     let mut open_log = |path: PathBuf, max_bytes| {
-        let opened = LogFile::open(&path, max_bytes).inspect_err(|error| {
+        let open_result = LogFile::open(&path, max_bytes).inspect_err(|error| {
             let (path, pid) = (path.display(), std::process::id());
             status.warning = format!("the proxy cannot open {path}: {error}; fix that, and restart it by `kill {pid}`");
         });
-        opened.ok()
+        open_result.ok()
     };
     let error_log = open_log(error_log_path(root.as_ref()), ERROR_LOG_BYTES);
     error_log.as_ref().map(nix::unistd::dup2_stderr).transpose()?;
@@ -97,16 +97,16 @@ pub fn run(arguments: &[OsString]) -> io::Result<()> {
         None => Box::new(io::sink()),
     };
     let (proxy, runtime, socket) = set_up(run_root.as_ref(), namespace.as_ref(), access_log)
-        .inspect_err(|error| _ = agent.send(Kind::ERROR, &error.to_string(), &[]))?;
+        .inspect_err(|error| _ = agent_connection.send(Kind::ERROR, &error.to_string(), &[]))?;
     if let Some(log) = error_log {
         thread::Builder::new().name("error-log".to_owned()).spawn(move || rotate_periodically(&log))?;
     }
-    agent.send(Kind::OK, &status, &[])?;
+    agent_connection.send(Kind::OK, &status, &[])?;
 
-    let control = Arc::new(Control::new(proxy.clone(), runtime.handle().clone(), status, listeners));
-    control.receive_first_configuration(&mut agent)?;
-    control.serve_in_background(agent)?;
-    thread::Builder::new().name("control".to_owned()).spawn(move || control.accept_connections(&socket))?;
+    let control_state = Arc::new(Control::new(proxy.clone(), runtime.handle().clone(), status, listeners));
+    control_state.receive_first_configuration(&mut agent_connection)?;
+    control_state.serve_in_background(agent_connection)?;
+    thread::Builder::new().name("control".to_owned()).spawn(move || control_state.accept_connections(&socket))?;
     let result = runtime.block_on(proxy.serve(scheme_listeners));
     runtime.shutdown_background();
     result

@@ -88,28 +88,31 @@ impl Connection {
         let length = u32::try_from(frame.len() - HEADER_BYTES).map_err(io::Error::other)?;
         frame[2..HEADER_BYTES].copy_from_slice(&length.to_be_bytes());
         self.transfer(frame.len(), |stream, offset| {
-            let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MAX_DESCRIPTORS))];
-            let mut control = SendAncillaryBuffer::new(&mut space);
-            if offset == 0 && !descriptors.is_empty() && !control.push(SendAncillaryMessage::ScmRights(descriptors)) {
+            let mut cmsg_storage = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MAX_DESCRIPTORS))];
+            let mut ancillary_buffer = SendAncillaryBuffer::new(&mut cmsg_storage);
+            if offset == 0
+                && !descriptors.is_empty()
+                && !ancillary_buffer.push(SendAncillaryMessage::ScmRights(descriptors))
+            {
                 return Err(Errno::TOOMANYREFS);
             }
-            sendmsg(stream, &[IoSlice::new(&frame[offset..])], &mut control, SendFlags::NOSIGNAL)
+            sendmsg(stream, &[IoSlice::new(&frame[offset..])], &mut ancillary_buffer, SendFlags::NOSIGNAL)
         })
     }
 
     pub(super) fn receive(&mut self, max_bytes: usize) -> io::Result<Frame> {
         let (mut header, mut descriptors) = ([0; HEADER_BYTES], Vec::new());
         self.transfer(HEADER_BYTES, |stream, offset| {
-            let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MAX_DESCRIPTORS))];
-            let mut control = RecvAncillaryBuffer::new(&mut space);
+            let mut cmsg_storage = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MAX_DESCRIPTORS))];
+            let mut ancillary_buffer = RecvAncillaryBuffer::new(&mut cmsg_storage);
             let buffers = &mut [IoSliceMut::new(&mut header[offset..])];
-            let received = recvmsg(stream, buffers, &mut control, RecvFlags::CMSG_CLOEXEC)?;
-            for message in control.drain() {
-                if let RecvAncillaryMessage::ScmRights(rights) = message {
-                    descriptors.extend(rights);
+            let recv_result = recvmsg(stream, buffers, &mut ancillary_buffer, RecvFlags::CMSG_CLOEXEC)?;
+            for message in ancillary_buffer.drain() {
+                if let RecvAncillaryMessage::ScmRights(passed_fds) = message {
+                    descriptors.extend(passed_fds);
                 }
             }
-            Ok(received.bytes)
+            Ok(recv_result.bytes)
         })?;
         let [version, kind, length @ ..] = header;
         let length = u32::from_be_bytes(length) as usize;
@@ -122,27 +125,27 @@ impl Connection {
         Ok(Frame { kind: Kind(kind), body, descriptors })
     }
 
-    /// Calls `step` with the number of bytes transferred so far, until all bytes are transferred.
+    /// Calls `transfer_some` with the number of bytes transferred so far, until all bytes are transferred.
     fn transfer(
         &mut self,
         length: usize,
-        mut step: impl FnMut(&UnixStream, usize) -> Result<usize, Errno>,
+        mut transfer_some: impl FnMut(&UnixStream, usize) -> Result<usize, Errno>,
     ) -> io::Result<()> {
-        let mut transferred = 0;
-        while transferred < length {
+        let mut transferred_bytes = 0;
+        while transferred_bytes < length {
             if self.time_left.is_zero() {
                 return Err(io::Error::new(ErrorKind::TimedOut, "it does not respond"));
             }
-            let started = Instant::now();
-            match step(&self.stream, transferred) {
+            let started_at = Instant::now();
+            match transfer_some(&self.stream, transferred_bytes) {
                 Ok(0) | Err(Errno::PIPE | Errno::CONNRESET) => {
                     return Err(io::Error::new(ErrorKind::UnexpectedEof, "the control connection was closed"));
                 }
-                Ok(bytes) => transferred += bytes,
+                Ok(bytes) => transferred_bytes += bytes,
                 Err(Errno::AGAIN | Errno::INTR) => {}
                 Err(errno) => return Err(errno.into()),
             }
-            self.time_left = self.time_left.saturating_sub(started.elapsed().min(WAIT_SLICE));
+            self.time_left = self.time_left.saturating_sub(started_at.elapsed().min(WAIT_SLICE));
         }
         Ok(())
     }

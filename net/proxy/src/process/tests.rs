@@ -25,7 +25,7 @@ fn connect_to_control(runtime: &Runtime, listeners: Vec<TcpListener>) -> UnixStr
 }
 
 #[test]
-fn listeners_are_handed_over_until_the_proxy_is_retired() {
+fn proxy_hands_over_its_listening_sockets_until_it_is_told_to_shut_down() {
     let test = || {
         unshare(CloneFlags::CLONE_NEWNET).unwrap();
         let runtime = Runtime::new().unwrap();

@@ -44,53 +44,56 @@ pub(crate) struct Http1Scanner {
 impl Http1Scanner {
     pub(super) fn step(&mut self, input: &[u8]) -> Step {
         if self.skip > 0 {
-            let skipped = self.skip.min(input.len() as u64);
-            self.skip -= skipped;
-            return Step::Pass(skipped as usize);
+            let skipped_bytes = self.skip.min(input.len() as u64);
+            self.skip -= skipped_bytes;
+            return Step::Pass(skipped_bytes as usize);
         }
         match self.position {
             Position::Start if matches!(input, [b'\r' | b'\n', ..]) => Step::Pass(1),
             Position::Start | Position::Method => {
-                let Some(end) = input.iter().position(|byte| *byte == b' ') else {
+                let Some(delimiter_index) = input.iter().position(|byte| *byte == b' ') else {
                     self.position = Position::Method;
                     return Step::Pass(input.len());
                 };
                 self.requests += 1;
                 self.position = Position::Target { is_query: false };
-                Step::Pass(end + 1)
+                Step::Pass(delimiter_index + 1)
             }
             Position::Target { is_query } => self.step_in_target(input, is_query),
             _ => {
-                let end = input.iter().position(|byte| *byte == b'\n');
-                self.line.extend_from_slice(&input[..end.unwrap_or(input.len()).min(LINE_BYTES - self.line.len())]);
-                let Some(end) = end else { return Step::Pass(input.len()) };
+                let delimiter_index = input.iter().position(|byte| *byte == b'\n');
+                self.line.extend_from_slice(
+                    &input[..delimiter_index.unwrap_or(input.len()).min(LINE_BYTES - self.line.len())],
+                );
+                let Some(delimiter_index) = delimiter_index else { return Step::Pass(input.len()) };
                 (self.position, self.skip) = self.after_line();
                 self.is_ambiguous |= matches!(self.position, Position::Headers { length: Some(_), is_chunked: true });
                 self.line.clear();
-                Step::Pass(end + 1)
+                Step::Pass(delimiter_index + 1)
             }
         }
     }
 
     fn step_in_target(&mut self, input: &[u8], is_query: bool) -> Step {
         let may_escape = !self.is_uncertain && self.last_upgrade <= self.responses;
-        let end = if may_escape { input.iter().position(|byte| *byte <= b' ') } else { Some(0) };
+        let target_end = if may_escape { input.iter().position(|byte| *byte <= b' ') } else { Some(0) };
         // The next input may complete a character.
         let incomplete_char_len = || input.utf8_chunks().last().map_or(0, |chunk| chunk.invalid().len());
-        let part = &input[..end.unwrap_or_else(|| input.len() - incomplete_char_len())];
-        self.position = match end {
+        let target_bytes = &input[..target_end.unwrap_or_else(|| input.len() - incomplete_char_len())];
+        self.position = match target_end {
             Some(_) => Position::Version,
-            None if part.is_empty() => return Step::Incomplete,
-            None => Position::Target { is_query: is_query || part.contains(&b'?') },
+            None if target_bytes.is_empty() => return Step::Incomplete,
+            None => Position::Target { is_query: is_query || target_bytes.contains(&b'?') },
         };
-        target::escape(part, is_query)
-            .map_or(Step::Pass(part.len()), |replacement| Step::Replace(part.len(), replacement))
+        target::escape(target_bytes, is_query)
+            .map_or(Step::Pass(target_bytes.len()), |replacement| Step::Replace(target_bytes.len(), replacement))
     }
 
     fn after_line(&mut self) -> (Position, u64) {
         let (line, is_truncated) = (self.line.trim_ascii_end(), self.line.len() == LINE_BYTES);
-        let header_value =
-            |name: &[u8]| line.split_at_checked(name.len()).filter(|(start, _)| start.eq_ignore_ascii_case(name));
+        let header_value = |name: &[u8]| {
+            line.split_at_checked(name.len()).filter(|(line_prefix, _)| line_prefix.eq_ignore_ascii_case(name))
+        };
         match (self.position, line) {
             (Position::Headers { is_chunked: true, .. }, b"") => (Position::ChunkSize, 0),
             (Position::Headers { length, .. }, b"") => (Position::Start, length.unwrap_or(0)),
@@ -144,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn http1_scanner_detects_ambiguous_length_only_in_headers_at_any_split() {
+    fn http1_scanner_detects_chunked_with_content_length_in_headers_but_not_in_bodies() {
         let both = "POST / HTTP/1.1\r\ntransfer-ENCODING: chunked\r\nContent-Length: 5\r\n\r\n0\r\n\r\n";
         let in_bodies = uploads(both);
         for size in 1..in_bodies.len() {
@@ -168,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn http1_scanner_escapes_nothing_in_possible_body_or_tunnel() {
+    fn http1_scanner_does_not_escape_bytes_that_may_belong_to_a_body_or_tunnel() {
         let zeros = "0".repeat(LINE_BYTES);
         for start in [
             format!("Content-Length: {zeros}99\r\n\r\n"),

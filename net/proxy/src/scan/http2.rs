@@ -1,6 +1,7 @@
 //! Follows the frames of HTTP/2. It escapes `:path`, and notices pings, which h2 answers without a trace.
 //!
-//! **Invariant:** HPACK's dynamic table stays as the client has it, so a path that the client adds to the table is not escaped.
+//! **Invariant:** the server's HPACK dynamic table must stay identical to the client's, so a `:path` that the client adds to the table is
+//! not escaped.
 
 use std::borrow::Cow;
 
@@ -19,7 +20,7 @@ const FLAG_PRIORITY: u8 = 0x20;
 const LEADING_FIELDS: usize = 7;
 
 pub(crate) struct Http2Scanner {
-    /// Bytes before the next frame.
+    /// The number of input bytes to pass through before the next HTTP/2 frame starts.
     skip: usize,
     pub has_ping: bool,
 }
@@ -31,34 +32,37 @@ impl Http2Scanner {
 
     pub(super) fn step(&mut self, input: &[u8]) -> Step {
         if self.skip == 0 {
-            let Some(&[high, middle, low, kind, flags, ..]) = input.first_chunk::<FRAME_HEAD_BYTES>() else {
+            let Some(&[length_high, length_middle, length_low, frame_type, flags, ..]) =
+                input.first_chunk::<FRAME_HEAD_BYTES>()
+            else {
                 return Step::Incomplete;
             };
-            let length = u32::from_be_bytes([0, high, middle, low]) as usize;
-            if kind == HEADERS && length <= PAYLOAD_BYTES {
+            let length = u32::from_be_bytes([0, length_high, length_middle, length_low]) as usize;
+            if frame_type == HEADERS && length <= PAYLOAD_BYTES {
                 let Some(frame) = input.get(..FRAME_HEAD_BYTES + length) else { return Step::Incomplete };
                 return escape_path(frame, flags)
                     .map_or(Step::Pass(frame.len()), |replacement| Step::Replace(frame.len(), replacement));
             }
-            self.has_ping |= kind == PING && flags & FLAG_ACK == 0;
+            self.has_ping |= frame_type == PING && flags & FLAG_ACK == 0;
             self.skip = FRAME_HEAD_BYTES + length;
         }
-        let skipped = self.skip.min(input.len());
-        self.skip -= skipped;
-        Step::Pass(skipped)
+        let skipped_bytes = self.skip.min(input.len());
+        self.skip -= skipped_bytes;
+        Step::Pass(skipped_bytes)
     }
 }
 
 /// Returns a HEADERS frame with its `:path` escaped. `None` leaves the frame unchanged, for h2 to accept or reject.
 fn escape_path(frame: &[u8], flags: u8) -> Option<Vec<u8>> {
     let is_padded = flags & FLAG_PADDED != 0;
-    let start = FRAME_HEAD_BYTES + usize::from(is_padded) + if flags & FLAG_PRIORITY == 0 { 0 } else { 5 };
-    let end = frame.len().checked_sub(if is_padded { usize::from(*frame.get(FRAME_HEAD_BYTES)?) } else { 0 })?;
-    let mut block = Block(frame.get(start..end)?);
-    block.seek_path()?;
-    let before_path = &frame[..end - block.0.len()];
-    let path = target::escape(&block.string()?, false)?;
-    let mut new_frame = [before_path, &encode_length(path.len()), &path, &frame[end - block.0.len()..]].concat();
+    let block_start = FRAME_HEAD_BYTES + usize::from(is_padded) + if flags & FLAG_PRIORITY == 0 { 0 } else { 5 };
+    let block_end = frame.len().checked_sub(if is_padded { usize::from(*frame.get(FRAME_HEAD_BYTES)?) } else { 0 })?;
+    let mut header_block = Block(frame.get(block_start..block_end)?);
+    header_block.seek_path()?;
+    let before_path = &frame[..block_end - header_block.0.len()];
+    let path = target::escape(&header_block.string()?, false)?;
+    let mut new_frame =
+        [before_path, &encode_length(path.len()), &path, &frame[block_end - header_block.0.len()..]].concat();
     let length = new_frame.len() - FRAME_HEAD_BYTES;
     new_frame[..3].copy_from_slice(&(length as u32).to_be_bytes()[1..]);
     (length <= PAYLOAD_BYTES).then_some(new_frame)
@@ -119,13 +123,13 @@ impl<'a> Block<'a> {
 
 /// Encodes the length prefix of an HPACK string that has no Huffman coding.
 fn encode_length(length: usize) -> Vec<u8> {
-    let Some(mut rest) = length.checked_sub(0x7f) else { return vec![length as u8] };
+    let Some(mut remaining_length) = length.checked_sub(0x7f) else { return vec![length as u8] };
     let mut bytes = vec![0x7f];
-    while rest >= 0x80 {
-        bytes.push(rest as u8 | 0x80);
-        rest >>= 7;
+    while remaining_length >= 0x80 {
+        bytes.push(remaining_length as u8 | 0x80);
+        remaining_length >>= 7;
     }
-    bytes.push(rest as u8);
+    bytes.push(remaining_length as u8);
     bytes
 }
 
@@ -143,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn http2_scanner_escapes_only_paths_outside_dynamic_table_at_any_split() {
+    fn http2_scanner_escapes_only_paths_that_are_not_added_to_the_hpack_dynamic_table() {
         let stream = |path: &str| {
             let unchanged = [frame(0, b"\x04", "/<"), frame(HEADERS, b"\x44", "/<")].concat();
             let changed = [&b"\x04"[..], b"\x15", b"\0\x05:path"].map(|name| frame(HEADERS, name, path)).concat();

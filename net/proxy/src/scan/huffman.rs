@@ -33,28 +33,28 @@ const SYMBOLS: [&[u8]; 26] = [
     b"\x0a\x0d\x16",
 ];
 
-/// `None` if the input is invalid.
+/// Decodes an HPACK Huffman string; `None` if the input is invalid.
 pub(super) fn decode(input: &[u8]) -> Option<Vec<u8>> {
     let mut output = Vec::with_capacity(input.len() * 2);
-    // `first` is the lowest code of `bits` bits.
-    let (mut code, mut first, mut bits) = (0_usize, 0, 0_u32);
+    // `first_code` is the lowest Huffman code that is `code_length` bits long.
+    let (mut code, mut first_code, mut code_length) = (0_usize, 0, 0_u32);
     for byte in input {
         for shift in (0..8).rev() {
             code = code << 1 | usize::from(byte >> shift & 1);
-            bits += 1;
-            let Some(row) = bits.checked_sub(SHORTEST_CODE) else { continue };
-            let symbols = SYMBOLS.get(row as usize)?;
-            match symbols.get(code - first) {
+            code_length += 1;
+            let Some(table_row) = code_length.checked_sub(SHORTEST_CODE) else { continue };
+            let symbols = SYMBOLS.get(table_row as usize)?;
+            match symbols.get(code - first_code) {
                 Some(symbol) => {
                     output.push(*symbol);
-                    (code, first, bits) = (0, 0, 0);
+                    (code, first_code, code_length) = (0, 0, 0);
                 }
-                None => first = (first + symbols.len()) << 1,
+                None => first_code = (first_code + symbols.len()) << 1,
             }
         }
     }
-    // The padding consists of ones.
-    (bits < 8 && code.count_ones() == bits).then_some(output)
+    // Valid padding after the last Huffman code is fewer than 8 bits, all of them ones.
+    (code_length < 8 && code.count_ones() == code_length).then_some(output)
 }
 
 #[cfg(test)]

@@ -26,13 +26,13 @@ pub(crate) enum Scanner {
 impl Scanner {
     /// Returns how many bytes were consumed, and their replacement if they change. The rest must start the next input.
     pub(crate) fn scan(&mut self, input: &[u8]) -> (usize, Option<Vec<u8>>) {
-        let (mut consumed, mut output) = (0, None::<Vec<u8>>);
-        while let (scanned, rest @ [_, ..]) = input.split_at(consumed) {
-            let step = match self {
+        let (mut consumed_bytes, mut output) = (0, None::<Vec<u8>>);
+        while let (scanned_input, rest @ [_, ..]) = input.split_at(consumed_bytes) {
+            let scan_step = match self {
                 Self::Http1(scanner) => scanner.step(rest),
                 Self::Http2(scanner) => scanner.step(rest),
             };
-            consumed += match step {
+            consumed_bytes += match scan_step {
                 Step::Pass(length) => {
                     if let Some(output) = &mut output {
                         output.extend_from_slice(&rest[..length]);
@@ -40,24 +40,24 @@ impl Scanner {
                     length
                 }
                 Step::Replace(length, replacement) => {
-                    output.get_or_insert_with(|| scanned.to_vec()).extend(replacement);
+                    output.get_or_insert_with(|| scanned_input.to_vec()).extend(replacement);
                     length
                 }
                 Step::Incomplete => break,
             };
         }
-        (consumed, output)
+        (consumed_bytes, output)
     }
 
     /// The output for an input that arrives in parts of `size` bytes.
     #[cfg(test)]
     fn scan_in_parts(&mut self, input: &[u8], size: usize) -> Vec<u8> {
-        let (mut pending, mut output) = (Vec::new(), Vec::new());
+        let (mut pending_input, mut output) = (Vec::new(), Vec::new());
         for part in input.chunks(size) {
-            pending.extend(part);
-            let (consumed, replacement) = self.scan(&pending);
-            let original = pending.drain(..consumed).collect();
-            output.extend(replacement.unwrap_or(original));
+            pending_input.extend(part);
+            let (consumed_bytes, replacement) = self.scan(&pending_input);
+            let original_bytes = pending_input.drain(..consumed_bytes).collect();
+            output.extend(replacement.unwrap_or(original_bytes));
         }
         output
     }

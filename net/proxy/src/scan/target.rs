@@ -2,23 +2,25 @@
 
 use percent_encoding::percent_encode_byte;
 
-/// `None` if nothing changes. `is_query` says whether an earlier part of the target had a `?`.
-pub(super) fn escape(part: &[u8], mut is_query: bool) -> Option<Vec<u8>> {
-    if !part.iter().any(|byte| matches!(byte, b'"' | b'<' | b'>' | b'`' | 0x80..)) {
+/// Percent-encodes part of a request target; `None` if nothing changes. `is_query` says whether an earlier part of the target had a `?`.
+pub(super) fn escape(target_part: &[u8], mut is_query: bool) -> Option<Vec<u8>> {
+    if !target_part.iter().any(|byte| matches!(byte, b'"' | b'<' | b'>' | b'`' | 0x80..)) {
         return None;
     }
-    let mut escaped = Vec::with_capacity(part.len());
-    for chunk in part.utf8_chunks() {
+    let mut escaped_bytes = Vec::with_capacity(target_part.len());
+    for chunk in target_part.utf8_chunks() {
         for byte in chunk.valid().bytes() {
             is_query |= byte == b'?';
             match (byte, is_query) {
-                (b'<' | b'>', _) | (b'"', true) | (b'`', false) => escaped.extend(percent_encode_byte(byte).bytes()),
-                _ => escaped.push(byte),
+                (b'<' | b'>', _) | (b'"', true) | (b'`', false) => {
+                    escaped_bytes.extend(percent_encode_byte(byte).bytes())
+                }
+                _ => escaped_bytes.push(byte),
             }
         }
-        escaped.extend(chunk.invalid().iter().flat_map(|byte| percent_encode_byte(*byte).bytes()));
+        escaped_bytes.extend(chunk.invalid().iter().flat_map(|byte| percent_encode_byte(*byte).bytes()));
     }
-    (escaped.len() != part.len()).then_some(escaped)
+    (escaped_bytes.len() != target_part.len()).then_some(escaped_bytes)
 }
 
 #[cfg(test)]

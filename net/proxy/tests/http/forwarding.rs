@@ -60,7 +60,7 @@ async fn proxy_does_not_share_authenticated_task_connection() {
 }
 
 #[tokio::test]
-async fn proxy_holds_request_while_only_task_is_replaced() {
+async fn proxy_delays_a_request_while_the_only_task_of_a_service_is_being_replaced() {
     let limits = Limits { task_wait: Duration::from_secs(600), ..Limits::default() };
     let proxy =
         Fixture::with_limits([route("a.test", []), Route { target: target("none"), ..route("b.test", []) }], limits)
@@ -171,7 +171,7 @@ async fn client_disconnect_cancels_proxied_request() {
 }
 
 #[tokio::test]
-async fn proxy_connections_survive_config_changes_and_retirement() {
+async fn proxy_connections_survive_config_changes_and_graceful_shutdown() {
     let proxy = Fixture::new([route("a.test", [])]).await;
     let mut persistent = proxy.open(GET).await;
     read_until(&mut persistent, "\n\n").await;
@@ -194,7 +194,7 @@ async fn proxy_connections_survive_config_changes_and_retirement() {
 }
 
 #[tokio::test]
-async fn http_upgrade_requires_both_client_and_task() {
+async fn proxy_upgrades_a_connection_only_if_both_client_and_task_agree() {
     let proxy = Fixture::new([route("a.test", [])]).await;
     check(&proxy.send(format!("{UPGRADE}GET / HTTP/1.0\r\nHost: b.test\r\n\r\n")).await, &["200 OK", "404 Not"]);
     let task = proxy.become_task("web").await;

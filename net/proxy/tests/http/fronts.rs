@@ -122,7 +122,7 @@ async fn forwarded_client_address_is_resolved_per_request() {
 }
 
 #[tokio::test]
-async fn forwarded_https_does_not_bypass_protection_of_either_entrypoint() {
+async fn x_forwarded_proto_https_cannot_bypass_access_rules_of_http_or_https_routers() {
     const HOST: &str = "Host(`a.test`)";
     const PATH: &str = "Host(`a.test`) && PathPrefix(`/a`)";
     for (routers, status) in [

@@ -188,7 +188,7 @@ async fn unusual_http2_paths_reach_task_percent_encoded() {
 }
 
 #[tokio::test]
-async fn task_as_host_sets_h2c_authority_to_task_address_and_target_port() {
+async fn proxy_sets_h2c_authority_to_the_task_address_with_the_task_as_host_option() {
     let mut h2c = Route { task_as_host: true, ..route("a.test", []) };
     h2c.target.as_mut().unwrap().protocol = Protocol::H2c;
     check(&Fixture::new([h2c]).await.get("a.test/x?y", "").await, &["GET http://127.0.0.1:80/x?y HTTP/2.0"]);

@@ -91,7 +91,7 @@ async fn path_case_and_encoding_cannot_bypass_protected_route() {
 }
 
 #[tokio::test]
-async fn an_open_route_does_not_expose_a_protected_one() {
+async fn unprotected_route_does_not_expose_the_paths_of_a_protected_route() {
     let closed = |name| route(name, [Middleware::Allow(vec![])]);
     let routes = [
         closed("a.test/Admin"),

@@ -116,7 +116,7 @@ async fn a_refused_grpc_call_does_not_move_sticky_clients() {
 }
 
 #[tokio::test]
-async fn route_failure_clears_with_http2_only_tls_task() {
+async fn proxy_clears_a_route_failure_once_a_tls_task_that_speaks_only_http2_responds() {
     let ca = authority();
     let proxy = Fixture::new(with_options("protocol=https,target-verify=false")).await;
     let wait_for_failures = async |count| {
