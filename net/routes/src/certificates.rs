@@ -22,27 +22,27 @@ impl<'a> Sources<'a> {
     }
 
     /// Adds the certificates that a route needs, and returns their source.
-    pub(crate) fn add_route(&self, declared: &DeclaredRoute, certificates: &mut BTreeMap<String, Tls>) -> Tls {
-        let host = &declared.route.matcher.host;
-        let mut source = self.add(host, certificates);
-        if source == Tls::Off && !matches!(host, HostMatch::Exact(_)) {
-            for domain in &declared.domains {
+    pub(crate) fn add_route(&self, declared_route: &DeclaredRoute, certificates: &mut BTreeMap<String, Tls>) -> Tls {
+        let host = &declared_route.route.matcher.host;
+        let mut certificate_source = self.add(host, certificates);
+        if certificate_source == Tls::Off && !matches!(host, HostMatch::Exact(_)) {
+            for domain in &declared_route.domains {
                 // A secret is checked against the host of each route that names it, and a pattern would fail that check.
                 if let tls @ (Tls::Acme | Tls::Internal) = self.add(domain, certificates) {
-                    source = tls;
+                    certificate_source = tls;
                 }
             }
         }
-        source
+        certificate_source
     }
 
     /// Adds a host's certificate, if it can have one.
     pub(crate) fn add(&self, host: &HostMatch, certificates: &mut BTreeMap<String, Tls>) -> Tls {
-        let source = self.source(host);
-        if source != Tls::Off {
-            certificates.insert(host.to_string(), source.clone());
+        let certificate_source = self.source(host);
+        if certificate_source != Tls::Off {
+            certificates.insert(host.to_string(), certificate_source.clone());
         }
-        source
+        certificate_source
     }
 
     fn source(&self, host: &HostMatch) -> Tls {
@@ -50,24 +50,26 @@ impl<'a> Sources<'a> {
             return explicit_source.clone();
         }
         let is_acme_host = || self.context.acme_hosts.contains(&host.to_string());
-        let default = values::default_tls(host);
+        let default_source = values::default_tls(host);
         match host {
             HostMatch::Exact(name) => {
                 let wildcard_source =
                     name.split_once('.').map(|(_, domain)| self.source(&HostMatch::Wildcard(domain.to_owned())));
                 match wildcard_source {
-                    Some(source @ (Tls::Secret(_) | Tls::Acme)) => source,
-                    _ if default != Tls::Acme || self.public.contains(host) || is_acme_host() => default,
+                    Some(certificate_source @ (Tls::Secret(_) | Tls::Acme)) => certificate_source,
+                    _ if default_source != Tls::Acme || self.public.contains(host) || is_acme_host() => default_source,
                     _ if self.context.has_fallback_certificate => Tls::Off,
                     _ => Tls::Internal,
                 }
             }
             HostMatch::Wildcard(domain)
-                if default == Tls::Off && self.public.contains(host) && (self.has_dns(domain) || is_acme_host()) =>
+                if default_source == Tls::Off
+                    && self.public.contains(host)
+                    && (self.has_dns(domain) || is_acme_host()) =>
             {
                 Tls::Acme
             }
-            _ => default,
+            _ => default_source,
         }
     }
 

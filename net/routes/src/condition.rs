@@ -16,7 +16,7 @@ const REGEX_MEMORY_MAX: usize = 2 << 20;
 pub struct Condition {
     /// The test applied to the request.
     pub test: RequestTest,
-    /// The request must fail the test.
+    /// Inverts the condition: it matches if the request fails the test.
     pub negated: bool,
 }
 
@@ -41,9 +41,9 @@ pub enum RequestTest {
 /// A condition on the value of a header or a query parameter.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum ValueMatch {
-    /// Every value.
+    /// Matches any value.
     Any,
-    /// This value.
+    /// Matches exactly this value.
     Exact(String),
     /// Values in which this regular expression is found.
     Regex(String),

@@ -28,7 +28,7 @@ pub enum Entry {
 }
 
 impl Entry {
-    /// An entry replaces the one with the same key.
+    /// The key that identifies this configuration entry. A new entry replaces the one with the same key.
     pub fn key(&self) -> String {
         match self {
             Self::Settings(_) => "settings".to_owned(),
@@ -78,7 +78,7 @@ pub struct ServiceRoutes {
 pub struct Certificate {
     /// A host name, `*.DOMAIN`, or `*` for clients that name no other host.
     pub host: String,
-    /// The chain, leaf first.
+    /// The certificate chain in PEM, leaf first.
     pub chain_pem: String,
     /// The private key.
     pub key_pem: Redacted,
@@ -112,7 +112,7 @@ pub enum ChallengeResponse {
 pub struct Backends {
     /// The service's ID.
     pub service_id: String,
-    /// The port that routes name.
+    /// The service's container port that routes forward to.
     pub port: u16,
     /// The service's tasks.
     pub tasks: Vec<Task>,

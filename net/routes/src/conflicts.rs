@@ -28,21 +28,21 @@ impl<'a> Claims<'a> {
         let schemes = [Schemes::Http, Schemes::Https]
             .into_iter()
             .filter(|scheme| !from_labels || overlap(*scheme, matcher.schemes));
-        let keys: Vec<Matcher> = schemes.map(|schemes| Matcher { schemes, ..matcher.clone() }).collect();
-        let duplicate_error = |holder: &'a Declaration| {
+        let scheme_matchers: Vec<Matcher> = schemes.map(|schemes| Matcher { schemes, ..matcher.clone() }).collect();
+        let duplicate_error = |owning_service: &'a Declaration| {
             let remedy = "remove one, or change its host or path";
             (
-                holder,
+                owning_service,
                 format!(
                     "the route {matcher} of service {} conflicts with the same route of service {}: {remedy}",
-                    service.name, holder.name
+                    service.name, owning_service.name
                 ),
             )
         };
-        if let Some(holder) = keys.iter().find_map(|key| self.matchers.get(key)) {
-            return Err(duplicate_error(holder));
+        if let Some(owning_service) = scheme_matchers.iter().find_map(|key| self.matchers.get(key)) {
+            return Err(duplicate_error(owning_service));
         }
-        for &(holder, held_matcher) in self.hosts.get(&(&matcher.host, !from_labels)).into_iter().flatten() {
+        for &(owning_service, held_matcher) in self.hosts.get(&(&matcher.host, !from_labels)).into_iter().flatten() {
             if !overlap(held_matcher.schemes, matcher.schemes) {
                 continue;
             }
@@ -50,18 +50,18 @@ impl<'a> Claims<'a> {
                 && held_matcher.clients == matcher.clients
                 && held_matcher.conditions == matcher.conditions
             {
-                return Err(duplicate_error(holder));
+                return Err(duplicate_error(owning_service));
             }
             if shadows(held_matcher, matcher) || shadows(matcher, held_matcher) {
                 let message = format!(
                     "the route {matcher} of service {} conflicts with {held_matcher} of service {}, because the Traefik router's \
                      priority leaves one of them no requests: change that priority, or declare both with --route",
-                    service.name, holder.name
+                    service.name, owning_service.name
                 );
-                return Err((holder, message));
+                return Err((owning_service, message));
             }
         }
-        self.matchers.extend(keys.into_iter().map(|key| (key, service)));
+        self.matchers.extend(scheme_matchers.into_iter().map(|key| (key, service)));
         self.hosts.entry((&matcher.host, from_labels)).or_default().push((service, matcher));
         Ok(())
     }
@@ -76,16 +76,16 @@ impl<'a> Claims<'a> {
         if *tls == Tls::Off {
             return Ok(());
         }
-        let (holder, held_source) = *self.sources.entry(host).or_insert((service, tls));
-        if held_source == tls {
+        let (owning_service, claimed_source) = *self.sources.entry(host).or_insert((service, tls));
+        if claimed_source == tls {
             return Ok(());
         }
         let message = format!(
-            "tls={tls} of service {} conflicts with tls={held_source} of service {}, because {host} has one certificate: \
+            "tls={tls} of service {} conflicts with tls={claimed_source} of service {}, because {host} has one certificate: \
              remove one of the two options",
-            service.name, holder.name
+            service.name, owning_service.name
         );
-        Err((holder, message))
+        Err((owning_service, message))
     }
 
     /// The certificate source that a route names for the host.
@@ -111,15 +111,19 @@ fn prefix(matcher: &Matcher) -> Option<&str> {
     }
 }
 
-/// Whether `wide` takes every request of `narrow`, which has the same host.
-fn shadows(wide: &Matcher, narrow: &Matcher) -> bool {
-    let start = match &narrow.path {
+/// Whether `wide_matcher` matches every request of `narrow_matcher`, which has the same host.
+fn shadows(wide_matcher: &Matcher, narrow_matcher: &Matcher) -> bool {
+    let path_start = match &narrow_matcher.path {
         PathMatch::Exact(path) => path,
-        _ => prefix(narrow).unwrap_or_default(),
+        _ => prefix(narrow_matcher).unwrap_or_default(),
     };
-    let covers = match (&wide.path, prefix(wide).and_then(|prefix| start.strip_prefix(prefix))) {
-        (PathMatch::Segments(_), Some(rest)) => rest.is_empty() || rest.starts_with('/'),
-        (_, rest) => rest.is_some(),
-    };
-    covers && wide.clients.is_empty() && wide.conditions.is_empty() && wide.precedence() > narrow.precedence()
+    let covers_path =
+        match (&wide_matcher.path, prefix(wide_matcher).and_then(|prefix| path_start.strip_prefix(prefix))) {
+            (PathMatch::Segments(_), Some(rest)) => rest.is_empty() || rest.starts_with('/'),
+            (_, rest) => rest.is_some(),
+        };
+    covers_path
+        && wide_matcher.clients.is_empty()
+        && wide_matcher.conditions.is_empty()
+        && wide_matcher.precedence() > narrow_matcher.precedence()
 }

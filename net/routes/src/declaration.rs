@@ -80,7 +80,7 @@ pub(crate) enum CertificateNeed {
     None,
     /// Any certificate will do, and the route does not trigger an ACME order.
     Private,
-    /// From the ACME server, if the name is public.
+    /// A certificate from the ACME server, if the host name is public.
     Public,
 }
 
@@ -91,7 +91,7 @@ pub(crate) enum Definition {
     Chain(Vec<String>),
 }
 
-/// What Traefik calls a service.
+/// A Traefik "service": the backend to which a router forwards requests.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Backend {
     pub(crate) target: Target,
@@ -105,7 +105,7 @@ pub(crate) struct Backend {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum HostHeader {
     Client,
-    /// The task's address.
+    /// The `Host` header is set to the task's address.
     Task,
     Fixed(String),
 }

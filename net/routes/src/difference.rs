@@ -13,7 +13,7 @@ pub struct Difference {
     pub subject: String,
     /// How much the difference matters.
     pub severity: Severity,
-    /// What differs, and the remedy if there is one.
+    /// How skep's behaviour differs from Traefik's, and the remedy if there is one.
     pub message: String,
 }
 
@@ -21,9 +21,9 @@ pub struct Difference {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Severity {
-    /// Nothing needs to be done.
+    /// A difference from Traefik that needs no action.
     Note,
-    /// Clients may notice it, but the applications are served with all their protection.
+    /// Clients may notice the difference from Traefik, but the applications are served with all their access controls.
     Warning,
     /// A router is not served.
     Refused,

@@ -17,8 +17,9 @@ impl Error {
 
     /// The distinct messages in one line; `None` without errors.
     pub(crate) fn join(errors: &[Self]) -> Option<String> {
-        let mut seen = std::collections::HashSet::new();
-        let messages = Vec::from_iter(errors.iter().map(|error| error.0.as_str()).filter(|text| seen.insert(*text)));
+        let mut seen_messages = std::collections::HashSet::new();
+        let messages =
+            Vec::from_iter(errors.iter().map(|error| error.0.as_str()).filter(|text| seen_messages.insert(*text)));
         (!messages.is_empty()).then(|| messages.join("; "))
     }
 }

@@ -25,7 +25,7 @@ pub struct FrontSettings {
 }
 
 impl FrontSettings {
-    /// Parses the values of the flags. An empty text leaves a setting off.
+    /// Parses the flags for running behind a CDN or load balancer. An empty string disables a setting.
     ///
     /// # Errors
     /// The invalid flag, and the remedy.

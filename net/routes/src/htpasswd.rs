@@ -15,7 +15,7 @@ const BCRYPT_COST_MAX: u32 = 14;
 const PASSWORD_LENGTH_MAX: usize = 256;
 const CRYPT_ALPHABET: &[u8; 64] = b"./0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
 
-/// The users of one file.
+/// The users and password hashes of one htpasswd file.
 #[derive(Clone)]
 pub struct Users {
     hashes: HashMap<Vec<u8>, Hash>,
@@ -63,9 +63,10 @@ impl Users {
                 bail!("htpasswd line {number} repeats a user: remove one of the two lines");
             }
         }
-        let slowest = hashes.values().max_by_key(|hash| hash.cost()).cloned();
-        let slowest = slowest.ok_or_else(|| error!("there are no users: create one with `htpasswd -nB USER`"))?;
-        Ok(Self { hashes, slowest })
+        let slowest_hash = hashes.values().max_by_key(|hash| hash.cost()).cloned();
+        let slowest_hash =
+            slowest_hash.ok_or_else(|| error!("there are no users: create one with `htpasswd -nB USER`"))?;
+        Ok(Self { hashes, slowest: slowest_hash })
     }
 
     /// Whether this is the user's password. Every failure takes at least as long as the slowest hash, also for an unknown user.
@@ -140,10 +141,10 @@ fn md5_crypt(password: &[u8], magic: &str, salt: &str) -> Vec<u8> {
         digest =
             md5(&[first, if round % 3 == 0 { &[] } else { salt }, if round % 7 == 0 { &[] } else { password }, last]);
     }
-    let mut encoded = Vec::new();
-    for group in [0, 6, 12, 1, 7, 13, 2, 8, 14, 3, 9, 15, 4, 10, 5, 11].chunks(3) {
-        let bits = group.iter().fold(0, |bits, index: &usize| bits << 8 | usize::from(digest[*index]));
-        encoded.extend((0..=group.len()).map(|digit| CRYPT_ALPHABET[(bits >> (6 * digit)) & 63]));
+    let mut encoded_digest = Vec::new();
+    for byte_indexes in [0, 6, 12, 1, 7, 13, 2, 8, 14, 3, 9, 15, 4, 10, 5, 11].chunks(3) {
+        let bits = byte_indexes.iter().fold(0, |bits, index: &usize| bits << 8 | usize::from(digest[*index]));
+        encoded_digest.extend((0..=byte_indexes.len()).map(|digit| CRYPT_ALPHABET[(bits >> (6 * digit)) & 63]));
     }
-    encoded
+    encoded_digest
 }

@@ -9,7 +9,7 @@ use crate::{Declaration, Headers, Middleware, PageServer, Protocol, Route, Targe
 /// The maximum number of middlewares of one route, including those in chains. It also ends a chain that contains itself.
 const MIDDLEWARES_MAX: usize = 64;
 
-/// The oldest definition of a name.
+/// The definition of a middleware, Traefik service or alias by the oldest service that defines that name.
 struct Defined<'a, T> {
     owner: &'a Declaration,
     value: &'a T,
@@ -27,38 +27,39 @@ impl<'a, T: PartialEq> Names<'a, T> {
     fn new<I: IntoIterator<Item = (&'a String, &'a T)>>(
         kind: &'static str,
         services: &[&'a Declaration],
-        definitions: impl Fn(&'a Declaration) -> I,
+        definitions_of: impl Fn(&'a Declaration) -> I,
     ) -> Self {
-        let mut defined: HashMap<_, HashMap<_, _>> = HashMap::new();
-        for &owner in services {
-            for (name, value) in definitions(owner) {
-                for stack in owner.stack.as_deref().into_iter().chain([""]) {
-                    let first_definition = defined.entry(stack).or_default().entry(name.as_str()).or_insert(Defined {
-                        owner,
-                        value,
-                        other: None,
-                    });
+        let mut definitions_by_stack: HashMap<_, HashMap<_, _>> = HashMap::new();
+        for &defining_service in services {
+            for (name, value) in definitions_of(defining_service) {
+                for stack in defining_service.stack.as_deref().into_iter().chain([""]) {
+                    let first_definition = definitions_by_stack
+                        .entry(stack)
+                        .or_default()
+                        .entry(name.as_str())
+                        .or_insert(Defined { owner: defining_service, value, other: None });
                     if first_definition.other.is_none() && first_definition.value != value {
-                        first_definition.other = Some(owner);
+                        first_definition.other = Some(defining_service);
                     }
                 }
             }
         }
-        Self { kind, defined }
+        Self { kind, defined: definitions_by_stack }
     }
 
-    /// Looks up a name in the stack of `from`, then in the whole swarm.
-    fn find(&self, from: &Declaration, name: &str) -> Result<Option<(&Declaration, &T)>> {
-        let in_stack = |stack: &str| self.defined.get(stack)?.get(name);
-        let Some(definition) = from.stack.as_deref().and_then(in_stack).or_else(|| in_stack("")) else {
+    /// Looks up a name in the stack of `referring_service`, then in the whole swarm.
+    fn find(&self, referring_service: &Declaration, name: &str) -> Result<Option<(&Declaration, &T)>> {
+        let find_in_stack = |stack: &str| self.defined.get(stack)?.get(name);
+        let Some(definition) = referring_service.stack.as_deref().and_then(find_in_stack).or_else(|| find_in_stack(""))
+        else {
             return Ok(None);
         };
-        if let Some(other) = definition.other {
+        if let Some(conflicting_service) = definition.other {
             bail!(
                 "the {} {name:?} is ambiguous between the services {} and {}: use a unique name",
                 self.kind,
                 definition.owner.name,
-                other.name
+                conflicting_service.name
             );
         }
         Ok(Some((definition.owner, definition.value)))
@@ -66,19 +67,20 @@ impl<'a, T: PartialEq> Names<'a, T> {
 }
 
 impl<T: PartialEq> Names<'_, Result<T>> {
-    /// Returns a valid definition and its service, preferring the definitions of `from`. A reference to a label's definition never resolves
+    /// Returns a valid definition and its service, preferring the definitions of `referring_service`. A reference to a label's definition never resolves
     /// to a file's, or the reverse.
     fn require<'s>(
         &'s self,
-        from: &'s Declaration,
+        referring_service: &'s Declaration,
         file: &'s Declaration,
-        definitions: fn(&Declaration) -> &BTreeMap<String, Result<T>>,
+        definitions_of: fn(&Declaration) -> &BTreeMap<String, Result<T>>,
         reference: &str,
     ) -> Result<(&'s Declaration, &'s T)> {
-        let (name, provider) =
-            reference.split_once('@').unwrap_or((reference, if from.is_file() { "file" } else { "swarm" }));
+        let (name, provider) = reference
+            .split_once('@')
+            .unwrap_or((reference, if referring_service.is_file() { "file" } else { "swarm" }));
         if provider == "file" {
-            let Some(value) = definitions(file).get(name) else {
+            let Some(value) = definitions_of(file).get(name) else {
                 bail!(
                     "no imported file defines the {} \"{}@file\": give its file to `skep route import`",
                     self.kind,
@@ -89,11 +91,15 @@ impl<T: PartialEq> Names<'_, Result<T>> {
         }
         let undefined_error =
             || error!("no service defines the {} {name:?}: deploy the service with its labels", self.kind);
-        let (owner, value) = match definitions(from).get(name).filter(|_| !from.is_file()) {
-            Some(value) => (from, value),
-            None => self.find(from, name)?.ok_or_else(undefined_error)?,
-        };
-        Ok((owner, value.as_ref().map_err(|error| error.clone().context(format!("service {}", owner.name)))?))
+        let (defining_service, value) =
+            match definitions_of(referring_service).get(name).filter(|_| !referring_service.is_file()) {
+                Some(value) => (referring_service, value),
+                None => self.find(referring_service, name)?.ok_or_else(undefined_error)?,
+            };
+        Ok((
+            defining_service,
+            value.as_ref().map_err(|error| error.clone().context(format!("service {}", defining_service.name)))?,
+        ))
     }
 }
 
@@ -115,9 +121,9 @@ pub(crate) struct Linker<'a> {
 }
 
 impl<'a> Linker<'a> {
-    pub(crate) fn new(services: &[&'a Declaration], file: &'a Declaration) -> Self {
+    pub(crate) fn new(services: &[&'a Declaration], file_provider: &'a Declaration) -> Self {
         Self {
-            file,
+            file: file_provider,
             services: services.iter().map(|service| (service.name.to_ascii_lowercase(), *service)).collect(),
             aliases: Names::new("host", services, |service| service.aliases.iter().map(|alias| (alias, &service.id))),
             middlewares: Names::new("middleware", services, |service| &service.middlewares),
@@ -127,45 +133,46 @@ impl<'a> Linker<'a> {
 
     /// The route with all its middlewares, or with none and all its errors. It keeps its target either way, since a service's tasks
     /// are replaced when it loses its last port.
-    pub(crate) fn link(&self, service: &Declaration, declared: &DeclaredRoute) -> (Route, Vec<Error>) {
-        let mut route = Route { middlewares: Vec::new(), ..declared.route.clone() };
-        let mut chain = Chain { errors: declared.errors.clone(), ..Chain::default() };
-        for name in &declared.entrypoint_middlewares {
+    pub(crate) fn link(&self, service: &Declaration, declared_route: &DeclaredRoute) -> (Route, Vec<Error>) {
+        let mut route = Route { middlewares: Vec::new(), ..declared_route.route.clone() };
+        let mut middleware_chain = Chain { errors: declared_route.errors.clone(), ..Chain::default() };
+        for name in &declared_route.entrypoint_middlewares {
             // A service must not replace an entrypoint's middleware with its own of the same name.
-            let provider = if name.contains('@') || service.is_file() { "" } else { "@swarm" };
-            self.expand(self.file, &[format!("{name}{provider}")], &mut chain);
+            let provider_suffix = if name.contains('@') || service.is_file() { "" } else { "@swarm" };
+            self.expand(self.file, &[format!("{name}{provider_suffix}")], &mut middleware_chain);
         }
-        self.add_steps(service, &declared.route.middlewares, &mut chain);
-        self.expand(service, &declared.middlewares, &mut chain);
-        match declared
+        self.add_steps(service, &declared_route.route.middlewares, &mut middleware_chain);
+        self.expand(service, &declared_route.middlewares, &mut middleware_chain);
+        match declared_route
             .backend_name
             .as_ref()
             .map(|name| self.backend(service, name))
-            .or(declared.backend.clone().map(Ok))
+            .or(declared_route.backend.clone().map(Ok))
         {
             Some(Ok(backend)) => {
                 (route.target, route.sticky) = (Some(backend.target), backend.sticky);
                 route.task_as_host = backend.host_header == HostHeader::Task;
                 if let HostHeader::Fixed(host) = backend.host_header {
                     let request = vec![("host".to_owned(), host)];
-                    chain.steps.push(Middleware::Headers(Headers { request, ..Headers::default() }));
+                    middleware_chain.steps.push(Middleware::Headers(Headers { request, ..Headers::default() }));
                 }
             }
-            Some(Err(error)) => chain.errors.push(error),
+            Some(Err(error)) => middleware_chain.errors.push(error),
             None => {}
         }
-        route.error = route.error.or_else(|| Error::join(&chain.errors));
+        route.error = route.error.or_else(|| Error::join(&middleware_chain.errors));
         if route.error.is_none() {
-            route.middlewares = chain.steps;
+            route.middlewares = middleware_chain.steps;
         }
-        (route, chain.errors)
+        (route, middleware_chain.errors)
     }
 
-    fn backend(&self, from: &Declaration, name: &str) -> Result<Backend> {
-        let (owner, backend) = self.backends.require(from, self.file, |it| &it.backends, name)?;
+    fn backend(&self, referring_service: &Declaration, name: &str) -> Result<Backend> {
+        let (defining_service, backend) =
+            self.backends.require(referring_service, self.file, |it| &it.backends, name)?;
         let mut backend = backend.clone();
         if let Some(host) = &backend.host {
-            let Some(service) = self.service(owner, without_tasks(host))? else {
+            let Some(service) = self.service(defining_service, without_tasks(host))? else {
                 bail!(
                     "the server {host} of the Traefik service {name:?} is not a swarm service: deploy it, or a service that \
                      forwards to it"
@@ -176,7 +183,7 @@ impl<'a> Linker<'a> {
         Ok(backend)
     }
 
-    fn expand(&self, from: &Declaration, names: &[String], chain: &mut Chain) {
+    fn expand(&self, referring_service: &Declaration, names: &[String], chain: &mut Chain) {
         for name in names {
             chain.count += 1;
             if chain.count > MIDDLEWARES_MAX {
@@ -185,23 +192,23 @@ impl<'a> Linker<'a> {
                 ));
                 return;
             }
-            match self.middlewares.require(from, self.file, |it| &it.middlewares, name) {
-                Ok((owner, Definition::Steps(steps))) => self.add_steps(owner, steps, chain),
+            match self.middlewares.require(referring_service, self.file, |it| &it.middlewares, name) {
+                Ok((owner, Definition::Steps(middlewares))) => self.add_steps(owner, middlewares, chain),
                 Ok((owner, Definition::Chain(names))) => self.expand(owner, names, chain),
                 Err(error) => chain.errors.push(error),
             }
         }
     }
 
-    fn add_steps(&self, owner: &Declaration, steps: &[Middleware], chain: &mut Chain) {
-        for mut step in steps.iter().cloned() {
-            chain.errors.extend(self.link_step(owner, &mut step).err());
-            chain.steps.push(step);
+    fn add_steps(&self, owner: &Declaration, middlewares: &[Middleware], chain: &mut Chain) {
+        for mut middleware in middlewares.iter().cloned() {
+            chain.errors.extend(self.link_step(owner, &mut middleware).err());
+            chain.steps.push(middleware);
         }
     }
 
-    fn link_step(&self, owner: &Declaration, step: &mut Middleware) -> Result<()> {
-        match step {
+    fn link_step(&self, owner: &Declaration, middleware: &mut Middleware) -> Result<()> {
+        match middleware {
             Middleware::ForwardAuth(auth) => auth.target = self.url_target(owner, &auth.url, auth.tls.as_ref())?,
             Middleware::ErrorPages(pages) => {
                 pages.target = match &pages.server {
@@ -215,22 +222,23 @@ impl<'a> Linker<'a> {
         Ok(())
     }
 
-    fn service(&self, from: &Declaration, name: &str) -> Result<Option<&Declaration>> {
+    fn service(&self, referring_service: &Declaration, name: &str) -> Result<Option<&Declaration>> {
         match self.services.get(name) {
             Some(service) => Ok(Some(*service)),
-            None => Ok(self.aliases.find(from, name)?.map(|(service, _)| service)),
+            None => Ok(self.aliases.find(referring_service, name)?.map(|(service, _)| service)),
         }
     }
 
     /// Resolves a URL to the swarm service and port that it names; `None` for a server outside the swarm.
-    fn url_target(&self, from: &Declaration, url: &str, tls: Option<&TaskTls>) -> Result<Option<Target>> {
+    fn url_target(&self, referring_service: &Declaration, url: &str, tls: Option<&TaskTls>) -> Result<Option<Target>> {
         let url = values::url(url)?;
         let name = without_tasks(&url.host);
-        // A service may have its public name as an alias. With https, the public name is meant.
+        // A service may have its public DNS name as a network alias. An https URL with a dotted host refers to the public server, not to
+        // that alias.
         if values::is_address(name) || (url.is_https && name.contains('.')) {
             return Ok(None);
         }
-        match self.service(from, name)? {
+        match self.service(referring_service, name)? {
             Some(_) if url.is_https && tls.is_none() => {
                 bail!("the proxy cannot verify the TLS certificate of the forward-auth service {name}: use http://")
             }

@@ -33,7 +33,7 @@ pub struct ErrorPages {
     pub statuses: Vec<RangeInclusive<u16>>,
     /// The status that the client gets instead of the original one.
     pub rewrites: Vec<(RangeInclusive<u16>, u16)>,
-    /// The service as the user named it.
+    /// The service that provides the error pages, as the user named it.
     pub server: PageServer,
     /// The error page service's tasks; `None` if the service does not exist, which leaves responses unchanged.
     pub target: Option<Target>,
@@ -52,7 +52,8 @@ pub enum PageServer {
     Url(String),
 }
 
-/// Which address stands for the client. By default, a router's allow list checks the peer, and a limit the real client.
+/// Selects which IP address counts as the client's. By default, a router's allow list checks the TCP peer, and a request limit uses the
+/// real client's address.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct IpStrategy {
@@ -87,9 +88,9 @@ impl Default for RequestSource {
 pub struct AllowList {
     /// The networks of the allowed clients.
     pub networks: Vec<IpNet>,
-    /// The address that is checked. A request without it is refused.
+    /// Selects the client address that is checked against the allow list. A request without that address is rejected.
     pub strategy: IpStrategy,
-    /// The status of a refusal.
+    /// The HTTP status for a rejected request.
     pub status: u16,
 }
 
@@ -128,8 +129,8 @@ pub(crate) fn status(text: &str) -> Result<u16> {
 
 /// Parses an HTTP status or status range, such as `404` or `500-599`.
 pub(crate) fn status_range(text: &str) -> Result<RangeInclusive<u16>> {
-    let (first, last) = text.split_once('-').unwrap_or((text, text));
-    let range = status(first)?..=status(last)?;
+    let (first_status, last_status) = text.split_once('-').unwrap_or((text, text));
+    let range = status(first_status)?..=status(last_status)?;
     if range.is_empty() {
         bail!("the range {text:?} is empty: write the lower status first");
     }

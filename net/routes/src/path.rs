@@ -9,29 +9,31 @@ pub fn normalize_path(path: &str) -> Cow<'_, str> {
     if !path.starts_with('/') || !path.as_bytes().windows(2).any(may_change) {
         return Cow::Borrowed(path);
     }
-    let normalized = resolve_segments(&normalize_escapes(path));
-    if normalized == path { Cow::Borrowed(path) } else { Cow::Owned(normalized) }
+    let normalized_path = resolve_segments(&normalize_escapes(path));
+    if normalized_path == path { Cow::Borrowed(path) } else { Cow::Owned(normalized_path) }
 }
 
 /// The escaping part of [`normalize_path`].
 pub(crate) fn normalize_escapes(path: &str) -> String {
     let hex_digit = |digit: u8| char::from(b"0123456789ABCDEF"[usize::from(digit)]);
-    let mut normalized = String::with_capacity(path.len());
+    let mut normalized_path = String::with_capacity(path.len());
     let mut rest = path.as_bytes();
-    while let [first, after @ ..] = rest {
-        let (byte, is_literal, after) = match split_escape(rest) {
-            Some((byte, after)) => (byte, byte.is_ascii_alphanumeric() || b"-._~".contains(&byte), after),
+    while let [first_byte, remaining_bytes @ ..] = rest {
+        let (byte, is_literal, remaining_bytes) = match split_escape(rest) {
+            Some((byte, remaining_bytes)) => {
+                (byte, byte.is_ascii_alphanumeric() || b"-._~".contains(&byte), remaining_bytes)
+            }
             // A stray `%` could form a new escape with the characters that are decoded after it.
-            None => (*first, first.is_ascii_graphic() && *first != b'%', after),
+            None => (*first_byte, first_byte.is_ascii_graphic() && *first_byte != b'%', remaining_bytes),
         };
         if is_literal {
-            normalized.push(char::from(byte));
+            normalized_path.push(char::from(byte));
         } else {
-            normalized.extend(['%', hex_digit(byte >> 4), hex_digit(byte & 15)]);
+            normalized_path.extend(['%', hex_digit(byte >> 4), hex_digit(byte & 15)]);
         }
-        rest = after;
+        rest = remaining_bytes;
     }
-    normalized
+    normalized_path
 }
 
 fn split_escape(text: &[u8]) -> Option<(u8, &[u8])> {
@@ -41,16 +43,16 @@ fn split_escape(text: &[u8]) -> Option<(u8, &[u8])> {
 }
 
 fn resolve_segments(path: &str) -> String {
-    let mut normalized = String::with_capacity(path.len());
+    let mut normalized_path = String::with_capacity(path.len());
     for segment in path.split('/') {
         match segment {
             "" | "." => {}
-            ".." => normalized.truncate(normalized.rfind('/').unwrap_or(0)),
-            _ => normalized.extend(["/", segment]),
+            ".." => normalized_path.truncate(normalized_path.rfind('/').unwrap_or(0)),
+            _ => normalized_path.extend(["/", segment]),
         }
     }
     if matches!(path.rsplit('/').next(), Some("" | "." | "..")) {
-        normalized.push('/');
+        normalized_path.push('/');
     }
-    normalized
+    normalized_path
 }

@@ -70,8 +70,8 @@ fn check_of(middleware: &Middleware) -> Option<Check> {
     }
 }
 
-fn is_as_strict(actual: &Middleware, required: &Middleware) -> bool {
-    match (actual, required) {
+fn is_as_strict(actual_middleware: &Middleware, required_middleware: &Middleware) -> bool {
+    match (actual_middleware, required_middleware) {
         (Middleware::Allow(actual_networks), Middleware::Allow(required_networks)) => {
             actual_networks.iter().all(|network| required_networks.iter().any(|other| other.contains(network)))
         }
@@ -79,6 +79,6 @@ fn is_as_strict(actual: &Middleware, required: &Middleware) -> bool {
         (Middleware::BasicAuth(a), Middleware::BasicAuth(b)) => {
             (&a.secret, &a.users, &a.user_header) == (&b.secret, &b.users, &b.user_header)
         }
-        _ => actual == required,
+        _ => actual_middleware == required_middleware,
     }
 }

@@ -34,7 +34,7 @@ pub struct Resolved {
     pub ports: BTreeMap<String, BTreeSet<PortUse>>,
     /// Routes that exclude each other. The older service wins.
     pub conflicts: Vec<Conflict>,
-    /// Routes that are not in `services`.
+    /// The routes that could not be added to `services`, each with the reason.
     pub problems: Vec<Problem>,
     /// The source of each certificate, by [`Certificate::host`](crate::config::Certificate::host). Never [`Tls::Off`].
     pub certificates: BTreeMap<String, Tls>,
@@ -85,33 +85,33 @@ pub fn resolve_with(services: &[&Declaration], context: &Context) -> Resolved {
     let config = context.traefik.clone().unwrap_or_default();
     let linker = Linker::new(services, &config.file);
     let services = [&[&config.file], services].concat();
-    let mut claims = Claims::default();
-    let mut resolved = Resolved::default();
+    let mut route_claims = Claims::default();
+    let mut route_table = Resolved::default();
     let accepted_routes =
-        Vec::from_iter(services.iter().map(|service| resolved.claim_routes(service, &linker, &mut claims)));
-    let certificate_sources = Sources::new(&services, &claims, context);
+        Vec::from_iter(services.iter().map(|service| route_table.claim_routes(service, &linker, &mut route_claims)));
+    let certificate_sources = Sources::new(&services, &route_claims, context);
     // Assign certificates to all routes first, because the handling of a route without a certificate depends on all other routes.
     let certified_routes = Vec::from_iter(
-        services.iter().zip(accepted_routes).map(|(it, routes)| resolved.certify(it, routes, &certificate_sources)),
+        services.iter().zip(accepted_routes).map(|(it, routes)| route_table.certify(it, routes, &certificate_sources)),
     );
     for (service, mut routes) in services.iter().zip(certified_routes) {
-        resolved.add_findings(service);
-        for (declared, route) in
+        route_table.add_findings(service);
+        for (declared_route, route) in
             routes.iter_mut().filter(|(it, route)| it.certificate != CertificateNeed::None && route.error.is_none())
         {
-            resolved.review_certificate(service, declared, route, &claims);
+            route_table.review_certificate(service, declared_route, route, &route_claims);
         }
         if !routes.is_empty() {
-            resolved.services.push(ServiceRoutes {
+            route_table.services.push(ServiceRoutes {
                 service_id: service.id.clone(),
                 service_name: service.name.clone(),
                 routes: routes.into_iter().map(|(_, route)| route).collect(),
             });
         }
     }
-    resolved.differences.sort();
-    resolved.differences.dedup();
-    resolved
+    route_table.differences.sort();
+    route_table.differences.dedup();
+    route_table
 }
 
 type Linked<'a> = Vec<(&'a DeclaredRoute, Route)>;
@@ -123,9 +123,9 @@ impl Resolved {
     }
 
     /// Records a difference from Traefik for the route's router. Does nothing for skep's own routes, which have no router.
-    fn report(&mut self, service: &Declaration, declared: &DeclaredRoute, severity: Severity, message: &str) {
-        if let Some(name) = &declared.router {
-            let severity = if declared.is_traefik_itself { severity.min(Severity::Warning) } else { severity };
+    fn report(&mut self, service: &Declaration, declared_route: &DeclaredRoute, severity: Severity, message: &str) {
+        if let Some(name) = &declared_route.router {
+            let severity = if declared_route.is_traefik_itself { severity.min(Severity::Warning) } else { severity };
             self.add_difference(service, Difference::new(severity, format!("router {name}"), message));
         }
     }
@@ -151,8 +151,10 @@ impl Resolved {
         claims: &mut Claims<'a>,
     ) -> Linked<'a> {
         let new_problem = |name, message| Problem { service_id: service.id.clone(), name, message };
-        let new_conflict =
-            |holder: &Declaration, message| Conflict { service_ids: [holder.id.clone(), service.id.clone()], message };
+        let new_conflict = |owning_service: &Declaration, message| Conflict {
+            service_ids: [owning_service.id.clone(), service.id.clone()],
+            message,
+        };
         self.problems.extend(service.problems.iter().cloned().map(|(name, message)| new_problem(name, message)));
         let mut routes = Vec::new();
         let linked_routes = self.link_routes(linker, service);
@@ -160,37 +162,46 @@ impl Resolved {
         let is_limited = |route: &Route| is_restricted(route) || !route.matcher.conditions.is_empty();
         let restricted_ports: BTreeSet<_> = linked_routes.iter().filter(|it| is_limited(it)).map(target_port).collect();
         // When two routes conflict, the first is kept. Order them so that an unrestricted route never wins over a restricted one.
-        let mut order = Vec::from_iter(0..linked_routes.len());
-        order.sort_by_cached_key(|&index| !is_restricted(&linked_routes[index]));
+        let mut claim_order = Vec::from_iter(0..linked_routes.len());
+        claim_order.sort_by_cached_key(|&index| !is_restricted(&linked_routes[index]));
         let claim_route = |index: usize| (index, claims.claim_requests(service, &service.routes[index].route.matcher));
-        let outcomes: BTreeMap<_, _> = order.into_iter().map(claim_route).collect();
-        for ((declared, mut route), outcome) in service.routes.iter().zip(linked_routes).zip(outcomes.into_values()) {
+        let claim_results: BTreeMap<_, _> = claim_order.into_iter().map(claim_route).collect();
+        for ((declared_route, mut route), claim_result) in
+            service.routes.iter().zip(linked_routes).zip(claim_results.into_values())
+        {
             // The proxy redirects the requests of an HTTP router that are restricted over HTTPS.
-            let has_restricted = restricted_ports.contains(&target_port(&route)) || restricted_ports.contains(&None);
-            let may_redirect = has_restricted && is_router(&route) && route.matcher.schemes == Schemes::Http;
-            for (target, usage) in port_uses(&route, outcome.is_ok() && !may_redirect && !is_limited(&route)) {
+            let port_is_restricted =
+                restricted_ports.contains(&target_port(&route)) || restricted_ports.contains(&None);
+            let may_redirect = port_is_restricted && is_router(&route) && route.matcher.schemes == Schemes::Http;
+            for (target, usage) in port_uses(&route, claim_result.is_ok() && !may_redirect && !is_limited(&route)) {
                 self.ports.entry(target.service_id.clone()).or_default().insert(usage);
                 self.served_targets
-                    .extend((outcome.is_ok() && route.error.is_none()).then(|| target.service_id.clone()));
+                    .extend((claim_result.is_ok() && route.error.is_none()).then(|| target.service_id.clone()));
             }
-            if let Err((holder, message)) = outcome {
-                self.report(service, declared, Severity::Refused, &message);
-                self.conflicts.push(new_conflict(holder, message.clone()));
+            if let Err((owning_service, message)) = claim_result {
+                self.report(service, declared_route, Severity::Refused, &message);
+                self.conflicts.push(new_conflict(owning_service, message.clone()));
                 self.problems.push(new_problem(route.matcher.to_string(), message));
                 continue;
             }
             // A route that loses a conflict over its certificate source is still sent to the proxies, so that a less specific route does
             // not serve its path.
-            if let Err((holder, message)) = claims.claim_source(service, &declared.route) {
-                self.report(service, declared, Severity::Refused, &message);
-                self.conflicts.push(new_conflict(holder, message.clone()));
+            if let Err((owning_service, message)) = claims.claim_source(service, &declared_route.route) {
+                self.report(service, declared_route, Severity::Refused, &message);
+                self.conflicts.push(new_conflict(owning_service, message.clone()));
                 route.error = Some(message);
             }
-            if declared.blocks_host && matches!(route.matcher.host, HostMatch::Exact(_) | HostMatch::Wildcard(_)) {
-                self.report(service, declared, Severity::Refused, "its TLS options block every route of its hosts");
+            if declared_route.blocks_host && matches!(route.matcher.host, HostMatch::Exact(_) | HostMatch::Wildcard(_))
+            {
+                self.report(
+                    service,
+                    declared_route,
+                    Severity::Refused,
+                    "its TLS options block every route of its hosts",
+                );
                 route.matcher = Matcher { host: route.matcher.host, priority: Some(i64::MAX), ..Matcher::default() };
             }
-            routes.push((declared, route));
+            routes.push((declared_route, route));
         }
         routes
     }
@@ -201,7 +212,7 @@ impl Resolved {
         let restricted_matchers =
             routes.iter().filter(|it| is_router(it) && is_restricted(it) && it.matcher.conditions.is_empty());
         let restricted_matchers = Vec::from_iter(restricted_matchers.map(|it| it.matcher.clone()));
-        for ((route, declared), mut errors) in routes.iter_mut().zip(&service.routes).zip(errors) {
+        for ((route, declared_route), mut errors) in routes.iter_mut().zip(&service.routes).zip(errors) {
             if !is_router(route) {
                 continue;
             }
@@ -213,7 +224,7 @@ impl Resolved {
                 errors.push(frontends.error.clone());
             }
             for error in errors {
-                self.report(service, declared, Severity::Refused, &error.0);
+                self.report(service, declared_route, Severity::Refused, &error.0);
             }
             // Serve a route that asks for credentials over HTTPS only, because Traefik's own configuration may have redirected the whole
             // HTTP entrypoint.
@@ -222,20 +233,30 @@ impl Resolved {
                 && !route.redirects_to_https()
             {
                 route.matcher.schemes = Schemes::Https;
-                self.report(service, declared, Severity::Note, "HTTP is redirected before credentials are asked for");
+                self.report(
+                    service,
+                    declared_route,
+                    Severity::Note,
+                    "HTTP is redirected before credentials are asked for",
+                );
             }
         }
         routes
     }
 
-    fn certify<'a>(&mut self, service: &Declaration, mut routes: Linked<'a>, sources: &Sources<'_>) -> Linked<'a> {
-        for (declared, route) in &mut routes {
-            if declared.certificate != CertificateNeed::None || route.tls != Tls::Off {
-                route.tls = sources.add_route(declared, &mut self.certificates);
+    fn certify<'a>(
+        &mut self,
+        service: &Declaration,
+        mut routes: Linked<'a>,
+        certificate_sources: &Sources<'_>,
+    ) -> Linked<'a> {
+        for (declared_route, route) in &mut routes {
+            if declared_route.certificate != CertificateNeed::None || route.tls != Tls::Off {
+                route.tls = certificate_sources.add_route(declared_route, &mut self.certificates);
             }
         }
         for domain in service.domains.iter().filter(|domain| matches!(domain, HostMatch::Wildcard(_))) {
-            if sources.add(domain, &mut self.certificates) == Tls::Off {
+            if certificate_sources.add(domain, &mut self.certificates) == Tls::Off {
                 let message =
                     "a wildcard needs `skep swarm update --acme-dns`; until then, each host is ordered by itself";
                 self.add_difference(
@@ -298,9 +319,11 @@ fn is_restricted(route: &Route) -> bool {
     route.error.is_some() || !route.matcher.clients.is_empty() || !route.protection().is_empty()
 }
 
-fn port_uses(route: &Route, public: bool) -> impl Iterator<Item = (&Target, PortUse)> {
-    let target_use =
-        route.target.as_ref().map(|it| (it, PortUse { port: it.port, route: route.matcher.to_string(), public }));
+fn port_uses(route: &Route, is_public: bool) -> impl Iterator<Item = (&Target, PortUse)> {
+    let target_use = route
+        .target
+        .as_ref()
+        .map(|it| (it, PortUse { port: it.port, route: route.matcher.to_string(), public: is_public }));
     route
         .helper_targets()
         .map(|(purpose, it)| (it, PortUse { port: it.port, route: format!("{purpose}:{}", it.port), public: false }))

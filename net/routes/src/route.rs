@@ -58,7 +58,7 @@ pub enum HostMatch {
     /// Every host.
     #[default]
     Any,
-    /// This host.
+    /// Matches exactly this host name.
     Exact(String),
     /// Hosts with exactly one more label than this domain. `*.example.com` is stored as `example.com`.
     Wildcard(String),
@@ -76,7 +76,7 @@ pub enum PathMatch {
     Segments(String),
     /// Paths that start with this text, as Traefik's `PathPrefix`.
     Prefix(String),
-    /// This path.
+    /// Matches exactly this path.
     Exact(String),
     /// Paths in which this regular expression is found.
     Regex(String),
@@ -90,7 +90,7 @@ pub enum Schemes {
     Https,
     /// HTTP only.
     Http,
-    /// Both, without a redirect.
+    /// Serves the route over both HTTP and HTTPS, without a redirect.
     Both,
 }
 
@@ -191,14 +191,14 @@ pub enum Middleware {
     RateLimitBy {
         /// The allowed request rate for each source.
         limit: RateLimit,
-        /// Which requests share a bucket.
+        /// The request property, such as the client address, by which requests share a token bucket.
         source: RequestSource,
     },
     /// Answers 429 while too many requests are in progress.
     InFlight {
-        /// The limit for each source, on each node.
+        /// The maximum number of concurrent requests for each request source, on each node.
         requests: u32,
-        /// Which requests count together.
+        /// The request property, such as the client address, by which requests are grouped for the limit.
         source: RequestSource,
     },
     /// Buffers the whole request body before forwarding it, so that the task is told its length.
@@ -257,9 +257,9 @@ pub struct ForwardAuth {
     pub url: String,
     /// The service that the URL's host names; `None` for a server outside the swarm.
     pub target: Option<Target>,
-    /// The client's headers that the server receives; empty for all.
+    /// The client's headers that the authentication server receives; empty for all.
     pub request_headers: Vec<String>,
-    /// The server's headers that replace the client's in the request to the task.
+    /// The authentication server's response headers that replace the client's in the request to the task.
     pub response_headers: Vec<String>,
     /// The server's headers whose name, spelled like `X-Auth-User`, matches this regular expression also replace the client's.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -271,7 +271,7 @@ pub struct ForwardAuth {
     /// the URI.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub trust_front: bool,
-    /// The server is requested with the client's method instead of GET.
+    /// The authentication server is called with the client's HTTP method instead of GET.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub preserve_method: bool,
     /// An external server's relative `Location` is resolved against `url`.
@@ -283,7 +283,7 @@ pub struct ForwardAuth {
     /// The size limit of the authentication server's response. A larger response counts as 401.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub max_response_bytes: Option<u64>,
-    /// The server's 401 becomes a redirect to this URL.
+    /// A 401 from the authentication server becomes a redirect to this URL.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub sign_in_url: Option<String>,
     /// How an `https` server is verified; `None` for the node's root certificates.
@@ -296,9 +296,9 @@ pub struct ForwardAuth {
 pub enum Redirect {
     /// Redirects to the same URL over HTTPS, at this port or the proxy's. Requests over HTTPS pass.
     Https(Option<u16>),
-    /// This `scheme://host[:port]`, with the request's path and query.
+    /// Redirects to this `scheme://host[:port]`, keeping the request's path and query.
     Origin(String),
-    /// This URL or absolute path.
+    /// Redirects to this URL or absolute path.
     Location(String),
     /// The whole URL, rewritten. Requests that do not match pass.
     Regex(Rewrite),

@@ -208,9 +208,9 @@ impl RouteSpec {
 
     fn error_pages(&self) -> Result<Option<ErrorPages>> {
         let Some((server, path)) = self.parsed("error-page", error_page)? else { return Ok(None) };
-        let default = (!self.has("error-status")).then_some("502-504");
+        let default_statuses = (!self.has("error-status")).then_some("502-504");
         Ok(Some(ErrorPages {
-            statuses: self.all("error-status").chain(default).map(status_range).collect::<Result<_>>()?,
+            statuses: self.all("error-status").chain(default_statuses).map(status_range).collect::<Result<_>>()?,
             rewrites: Vec::new(),
             server,
             target: None,
@@ -285,7 +285,7 @@ impl RouteSpec {
             request: self.all("request-header").map(values::header_line).collect::<Result<_>>()?,
             response: self.all("header").map(values::header_line).collect::<Result<_>>()?,
         };
-        let steps = [
+        let middlewares = [
             self.has("allow").then_some(Middleware::Allow(networks)),
             rate.map(Middleware::RateLimit),
             self.parsed("max-body", size)?.map(Middleware::MaxBody),
@@ -300,7 +300,7 @@ impl RouteSpec {
             // The redirect comes last, in place of the target, so that the configured headers are added to its response.
             self.parsed("redirect", redirect)?.map(|to| Middleware::Redirect { to, permanent: self.has("permanent") }),
         ];
-        Ok(steps.into_iter().flatten().collect())
+        Ok(middlewares.into_iter().flatten().collect())
     }
 }
 
@@ -362,27 +362,31 @@ fn split_secret<'a>(option: &str, value: &'a str) -> Option<(&'static str, &'a s
 /// Splits at commas, as CSV. Quotes may also enclose only the value; elsewhere they are literal.
 fn split_fields(text: &str) -> Result<Vec<String>> {
     let mut fields = Vec::new();
-    let mut unparsed = text;
+    let mut unparsed_text = text;
     loop {
-        unparsed = unparsed.trim_start();
-        let (raw_field, remainder) = unparsed.split_at(unparsed.find(',').unwrap_or(unparsed.len()));
-        let start = if raw_field.starts_with('"') { 0 } else { raw_field.find('=').map_or(0, |equals| equals + 1) };
-        let (head, tail) =
-            if raw_field[start..].starts_with('"') { unparsed.split_at(start) } else { (raw_field, remainder) };
+        unparsed_text = unparsed_text.trim_start();
+        let (raw_field, remainder) = unparsed_text.split_at(unparsed_text.find(',').unwrap_or(unparsed_text.len()));
+        let value_start =
+            if raw_field.starts_with('"') { 0 } else { raw_field.find('=').map_or(0, |equals| equals + 1) };
+        let (head, tail) = if raw_field[value_start..].starts_with('"') {
+            unparsed_text.split_at(value_start)
+        } else {
+            (raw_field, remainder)
+        };
         let mut field = head.to_owned();
         let mut quoted_parts = Vec::new();
-        unparsed = tail;
-        while let Some(quoted) = unparsed.strip_prefix('"') {
+        unparsed_text = tail;
+        while let Some(quoted_text) = unparsed_text.strip_prefix('"') {
             let (part, remainder) =
-                quoted.split_once('"').ok_or_else(|| error!("a double quote in the route is not closed"))?;
+                quoted_text.split_once('"').ok_or_else(|| error!("a double quote in the route is not closed"))?;
             quoted_parts.push(part);
-            unparsed = remainder;
+            unparsed_text = remainder;
         }
         field.push_str(&quoted_parts.join("\""));
         fields.push(field);
-        match unparsed.trim_start().strip_prefix(',') {
-            Some(next) => unparsed = next,
-            None if unparsed.trim().is_empty() => return Ok(fields),
+        match unparsed_text.trim_start().strip_prefix(',') {
+            Some(next) => unparsed_text = next,
+            None if unparsed_text.trim().is_empty() => return Ok(fields),
             None => bail!("a comma must follow a closing double quote: write \"\" for a quote within quotes"),
         }
     }
@@ -430,7 +434,7 @@ fn split_short_form(text: &str) -> Result<Vec<(String, String)>> {
 
 /// Normalises an option's value; `None` if it is the default. Sizes, rates and durations keep the user's units.
 fn normalize_value(name: &str, text: &str) -> Result<Option<String>> {
-    let lower = text.to_ascii_lowercase();
+    let lowercase_text = text.to_ascii_lowercase();
     let value = match name {
         "host" => values::host(text)?.to_string(),
         "path" if text.contains('*') => {
@@ -438,9 +442,9 @@ fn normalize_value(name: &str, text: &str) -> Result<Option<String>> {
         }
         "path" => values::path(text)?.trim_end_matches('/').to_owned(),
         "target" => values::port(text)?.to_string(),
-        "protocol" => protocol(text).and(Ok(lower))?,
+        "protocol" => protocol(text).and(Ok(lowercase_text))?,
         "tls" => tls_source(text)?.to_string(),
-        "sticky" if ["yes", "no", "on", "off"].contains(&lower.as_str()) => {
+        "sticky" if ["yes", "no", "on", "off"].contains(&lowercase_text.as_str()) => {
             bail!("write true, false or a cookie's name")
         }
         "sticky" if values::boolean(text).is_err() => values::cookie_name(text)?,
@@ -459,13 +463,13 @@ fn normalize_value(name: &str, text: &str) -> Result<Option<String>> {
         "request-header" | "header" => values::header_line(text).map(|(name, value)| format!("{name}:{value}"))?,
         _ => values::boolean(text)?.to_string(),
     };
-    let default = match name {
+    let default_value = match name {
         "protocol" => "http",
         "https-redirect" | "target-verify" => "true",
         flag if FLAGS.contains(&flag) => "false",
         _ => "",
     };
-    Ok((value != default).then_some(value))
+    Ok((value != default_value).then_some(value))
 }
 
 fn protocol(text: &str) -> Result<Protocol> {

@@ -37,9 +37,9 @@ pub fn compile_regex(text: &str) -> Result<Regex> {
     if text.len() > LENGTH_MAX {
         bail!("a regular expression is limited to {LENGTH_MAX} bytes");
     }
-    let compiled =
+    let build_result =
         RegexBuilder::new(text).size_limit(REGEX_MEMORY_MAX).dfa_size_limit(REGEX_MEMORY_MAX).nest_limit(64).build();
-    compiled.map_err(|error| {
+    build_result.map_err(|error| {
         // Use only the last line of the error, because the earlier lines repeat the expression.
         let message = error.to_string();
         let reason = message.lines().last().unwrap_or_default().trim_start_matches("error: ");
@@ -49,8 +49,8 @@ pub fn compile_regex(text: &str) -> Result<Regex> {
 
 /// A DNS name in lower-case ASCII without the final dot, or an IP address without brackets.
 pub(crate) fn host_name(text: &str) -> Result<String> {
-    let bracketed = text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')?.parse::<Ipv6Addr>().ok());
-    if let Some(address) = bracketed.map(IpAddr::V6).or_else(|| text.parse().ok()) {
+    let ipv6_address = text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')?.parse::<Ipv6Addr>().ok());
+    if let Some(address) = ipv6_address.map(IpAddr::V6).or_else(|| text.parse().ok()) {
         return Ok(address.to_string());
     }
     if text.is_empty() {
@@ -64,14 +64,14 @@ pub(crate) fn host_name(text: &str) -> Result<String> {
             "{text:?} is not a host name: use letters, digits and inner hyphens, at most 63 between dots and 253 in all"
         )
     };
-    let ascii = idna::domain_to_ascii(text).map_err(|_| invalid_host_error())?;
-    let name = ascii.strip_suffix('.').unwrap_or(&ascii);
-    let is_label = |label: &str| {
+    let ascii_name = idna::domain_to_ascii(text).map_err(|_| invalid_host_error())?;
+    let name = ascii_name.strip_suffix('.').unwrap_or(&ascii_name);
+    let is_valid_label = |label: &str| {
         (1..=63).contains(&label.len())
             && label.trim_matches('-') == label
             && label.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
     };
-    if name.len() > 253 || !name.split('.').all(is_label) {
+    if name.len() > 253 || !name.split('.').all(is_valid_label) {
         return Err(invalid_host_error());
     }
     if name.rsplit('.').next().is_some_and(is_digits) {
@@ -126,7 +126,7 @@ pub(crate) fn path(text: &str) -> Result<String> {
     Ok(path.into_owned())
 }
 
-/// The start of a path. Its last segment is incomplete, so `/.` stays as it is.
+/// Parses a URL path prefix. Its last segment may be incomplete, so a trailing `/.` is not normalised away.
 pub(crate) fn path_prefix(text: &str) -> Result<String> {
     path(text)?;
     let mut prefix = normalize_path(&format!("{text}_")).into_owned();
@@ -269,7 +269,7 @@ pub(crate) struct Url {
     pub(crate) is_https: bool,
     pub(crate) host: String,
     pub(crate) port: u16,
-    /// Nothing follows the host and port.
+    /// Whether the URL has nothing after the host and port.
     pub(crate) is_origin: bool,
 }
 
@@ -286,8 +286,8 @@ pub(crate) fn url(text: &str) -> Result<Url> {
     }
     let (host, port) = authority(server)?;
     let port_text = port.map(|port| format!(":{port}")).unwrap_or_default();
-    let slash = if rest.starts_with(['?', '#']) { "/" } else { "" };
-    let text = url_text(&format!("{scheme}://{}{port_text}{slash}{rest}", bracketed(&host)))?;
+    let path_separator = if rest.starts_with(['?', '#']) { "/" } else { "" };
+    let text = url_text(&format!("{scheme}://{}{port_text}{path_separator}{rest}", bracketed(&host)))?;
     text.parse::<http::Uri>().map_err(|error| error!("the URL is invalid: {error}"))?;
     Ok(Url { text, is_https, host, port: port.unwrap_or(if is_https { 443 } else { 80 }), is_origin: rest.is_empty() })
 }

@@ -18,9 +18,9 @@ pub(crate) struct WireRoutes {
 }
 
 impl From<ServiceRoutes> for WireRoutes {
-    fn from(ServiceRoutes { service_id, service_name, routes: full }: ServiceRoutes) -> Self {
-        let routes: Vec<Route> = full.iter().map(Route::for_release_0_2).collect();
-        Self { service_id, service_name, full_routes: (full != routes).then_some(full), routes }
+    fn from(ServiceRoutes { service_id, service_name, routes: full_routes }: ServiceRoutes) -> Self {
+        let routes: Vec<Route> = full_routes.iter().map(Route::for_release_0_2).collect();
+        Self { service_id, service_name, full_routes: (full_routes != routes).then_some(full_routes), routes }
     }
 }
 
@@ -84,7 +84,9 @@ fn without_ignored_options(middleware: Middleware) -> Option<Middleware> {
     Some(match middleware {
         Middleware::Buffer { max_response_bytes: None } => return None,
         Middleware::CompressWith(_) => Middleware::Compress,
-        Middleware::AllowList(list) if list.strategy == IpStrategy::default() => Middleware::Allow(list.networks),
+        Middleware::AllowList(allow_list) if allow_list.strategy == IpStrategy::default() => {
+            Middleware::Allow(allow_list.networks)
+        }
         Middleware::HttpsHeaders { response, .. } => Middleware::Headers(Headers { request: Vec::new(), response }),
         Middleware::ForwardAuth(auth) => Middleware::ForwardAuth(ForwardAuth {
             trust_front: false,

@@ -61,7 +61,7 @@ fn a_stored_route_with_an_unknown_option_blocks_its_path() {
 }
 
 #[test]
-fn forward_auth_finds_the_nearest_service() {
+fn forward_auth_host_resolves_by_exact_service_name_then_same_stack_then_any_stack() {
     let find = |url: &str, others: &[&str]| {
         let mut all = vec![service("shop_web", &[&format!("a:80,forward-auth={url}")], "")];
         assert!(all[0].errors().is_empty());

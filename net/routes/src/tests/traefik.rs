@@ -277,7 +277,7 @@ fn traefik_router_on_both_entrypoints_prompts_for_auth_over_https_only() {
 }
 
 #[test]
-fn open_duplicate_router_keeps_protected_router_and_its_port_private() {
+fn unprotected_duplicate_router_does_not_replace_a_protected_one_or_expose_its_port() {
     for entrypoints in ["web", "web,websecure"] {
         let labels = format!(
             "R.a.rule=Host(`a`)\nR.a.entrypoints={entrypoints}
@@ -302,7 +302,7 @@ fn client_ip_rule_treats_ipv4_mapped_network_as_ipv4() {
 }
 
 #[test]
-fn only_router_covering_whole_frontend_replaces_traefik_v1_basic_auth() {
+fn traefik_v1_basic_auth_is_replaced_only_by_a_router_that_covers_the_whole_frontend() {
     for (frontend, open, restricted, expected) in [
         ("Host:a", "Host(`a`)", "Host(`a`) && Path(`/metrics`)", "!a a/metrics"),
         ("Host:a", "Host(`a`)", "Host(`b`)", "!a b"),

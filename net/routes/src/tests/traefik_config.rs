@@ -295,7 +295,7 @@ fn route_breakage_check_flags_change_in_another_service() {
 }
 
 #[test]
-fn a_misspelt_key_that_traefik_rejects_leaves_no_open_router() {
+fn misspelt_traefik_label_key_blocks_all_routers_of_the_service() {
     for fixed in ["", PORTS] {
         for (old, new) in [("admin.rule", "admin.rul"), ("R.admin.middlewares", "https.routers.admin.middlewares")] {
             let resolved = resolve(fixed, "", &GUARDED.replace(old, new));

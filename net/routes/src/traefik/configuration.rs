@@ -63,25 +63,26 @@ impl TraefikConfig {
         let mut file = Declaration::named(FILE_PROVIDER, FILE_PROVIDER);
         let root = Labels::default();
         let (options, static_keys_check) = root.collect("", static_options);
-        let (mut dynamic, dynamic_keys_check) = root.collect("", dynamic_options);
+        let (mut dynamic_config, dynamic_keys_check) = root.collect("", dynamic_options);
         config.errors.extend(static_keys_check.and(dynamic_keys_check).err());
         if !options.is_empty() {
             config.read_static(options);
         }
-        // Sections without content.
+        // Accept these sections of Traefik's dynamic configuration when they are empty.
         for key in ["http", "http.routers", "http.middlewares", "http.services", "http.serverstransports", "tls"] {
-            dynamic.values.remove(key);
+            dynamic_config.values.remove(key);
         }
-        config.tls_options = TlsOptions::read(dynamic.subtree("tls.options"));
-        for (name, section) in dynamic.subtree("http.serverstransports").children() {
+        config.tls_options = TlsOptions::read(dynamic_config.subtree("tls.options"));
+        for (name, section) in dynamic_config.subtree("http.serverstransports").children() {
             config.transports.entry(name).or_insert_with(|| Transport::read(section));
         }
-        report_other_protocols(&mut dynamic, &mut file);
-        let routers = v2::Reader { service: None, config: &config }.read(&mut dynamic, Labels::default(), &mut file);
+        report_other_protocols(&mut dynamic_config, &mut file);
+        let routers =
+            v2::Reader { service: None, config: &config }.read(&mut dynamic_config, Labels::default(), &mut file);
         add_routers(&routers, &config, &mut file);
         // Ignore certificates and certificate stores here, because `route check` reports them.
-        dynamic.ignore(&["tls.certificates", "tls.stores"]);
-        let errors = config.errors.iter().cloned().chain(dynamic.finish().err());
+        dynamic_config.ignore(&["tls.certificates", "tls.stores"]);
+        let errors = config.errors.iter().cloned().chain(dynamic_config.finish().err());
         file.differences.extend(errors.map(|error| Difference::new(Severity::Refused, "configuration", error)));
         for (name, entrypoint) in &config.entrypoints {
             let to_rejection =

@@ -42,7 +42,7 @@ pub(super) fn by_name(name: &str) -> Result<Schemes> {
 }
 
 pub(super) fn read(options: &mut Labels) -> Result<BTreeMap<String, Entrypoint>> {
-    let defaults = options.list("defaultentrypoints", |name| Ok(name.to_ascii_lowercase()))?;
+    let default_entrypoints = options.list("defaultentrypoints", |name| Ok(name.to_ascii_lowercase()))?;
     let mut entrypoint_options = options.subtree("entrypoints");
     entrypoint_options.accept_default("", "true");
     entrypoint_options.optional::<()>("", |_| bail!("write each option as entrypoints.NAME.OPTION"))?;
@@ -51,7 +51,8 @@ pub(super) fn read(options: &mut Labels) -> Result<BTreeMap<String, Entrypoint>>
     let mut entrypoints = BTreeMap::new();
     for (name, mut section) in sections {
         let listener = listeners.get(&name).copied();
-        let mut entrypoint = Entrypoint { listener, is_default: defaults.contains(&name), ..Entrypoint::default() };
+        let mut entrypoint =
+            Entrypoint { listener, is_default: default_entrypoints.contains(&name), ..Entrypoint::default() };
         entrypoint.is_default |= section.flag("asdefault")?;
         if listener.is_some() {
             entrypoint.read_options(section, &listeners);
@@ -73,24 +74,26 @@ fn assign_listeners(sections: &mut [(String, Labels)]) -> Result<BTreeMap<String
         443 => Some(Schemes::Https),
         _ => None,
     };
-    let mut candidates = Vec::new();
+    let mut entrypoint_candidates = Vec::new();
     for (name, section) in sections {
         let address = section.optional("address", TEXT)?.unwrap_or_default().to_ascii_lowercase();
-        let published = section.optional("publishedport", values::number::<u16>)?;
+        let published_port = section.optional("publishedport", values::number::<u16>)?;
         let (host, port) = address.trim_end_matches("/tcp").rsplit_once(':').unwrap_or((&address, ""));
-        let is_public = matches!(host, "" | "0.0.0.0" | "[::]") && published != Some(0);
-        let guesses = [listener_for_port(published), listener_for_port(port.parse().ok()), by_name(name).ok()];
-        let best_guess = guesses.into_iter().enumerate().find_map(|(rank, listener)| Some((rank, listener?)));
+        let is_public = matches!(host, "" | "0.0.0.0" | "[::]") && published_port != Some(0);
+        let listener_guesses =
+            [listener_for_port(published_port), listener_for_port(port.parse().ok()), by_name(name).ok()];
+        let best_guess = listener_guesses.into_iter().enumerate().find_map(|(rank, listener)| Some((rank, listener?)));
         if let Some((rank, listener)) =
             best_guess.filter(|(rank, _)| !port.ends_with("/udp") && (is_public || *rank == 0))
         {
-            let other_port = published.or(port.parse().ok()).filter(|port| listener_for_port(Some(*port)).is_none());
-            candidates.push(((other_port.is_some(), rank), listener, other_port, &*name, &*section));
+            let other_port =
+                published_port.or(port.parse().ok()).filter(|port| listener_for_port(Some(*port)).is_none());
+            entrypoint_candidates.push(((other_port.is_some(), rank), listener, other_port, &*name, &*section));
         }
     }
     let mut listeners = BTreeMap::new();
     for (listener, flag) in [(Schemes::Http, "--proxy-http-port"), (Schemes::Https, "--proxy-https-port")] {
-        let listener_candidates = candidates.iter().filter(|candidate| candidate.1 == listener);
+        let listener_candidates = entrypoint_candidates.iter().filter(|candidate| candidate.1 == listener);
         let Some((rank, _, port, name, section)) = listener_candidates.clone().min_by_key(|candidate| candidate.0)
         else {
             continue;
@@ -166,17 +169,17 @@ impl Entrypoint {
             None => bail!("{to:?} is not the entrypoint on port 443: name that, or write :PORT"),
         })?;
         section.accept_default("scheme", "https");
-        let permanent = section.optional("permanent", values::boolean)?.unwrap_or(key == "to");
+        let is_permanent = section.optional("permanent", values::boolean)?.unwrap_or(key == "to");
         let priority = section.optional("priority", values::number)?.unwrap_or(i64::MAX - 1);
-        if !permanent || port.is_some() {
+        if !is_permanent || port.is_some() {
             section.warn(
                 "",
                 "a router that is not on this entrypoint is redirected permanently, to the proxy's HTTPS port",
             );
         }
-        // As for any router, 0 stands for the length of the rule.
+        // As for any Traefik router, priority 0 means that the length of the rule is used as the priority.
         let priority = if priority == 0 { "HostRegexp(`^.+$`)".len() as i64 } else { priority };
-        self.redirect = Some(Redirection { port, permanent, priority });
+        self.redirect = Some(Redirection { port, permanent: is_permanent, priority });
         section.finish()
     }
 }

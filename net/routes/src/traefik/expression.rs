@@ -38,10 +38,10 @@ pub(super) fn check_length(text: &str) -> Result<()> {
 /// Evaluates every call. Also returns an error if text follows the expression.
 pub(super) fn evaluate<T: Logic>(
     text: &str,
-    call: impl FnMut(&str, &[String]) -> Result<T>,
+    evaluate_call: impl FnMut(&str, &[String]) -> Result<T>,
 ) -> Result<(T, Option<Error>)> {
     check_length(text)?;
-    let mut parser = Parser { rest: text, call };
+    let mut parser = Parser { rest: text, call: evaluate_call };
     let value = parser.disjunction(0)?;
     Ok((value, (!parser.rest.is_empty()).then(|| parser.expected("&&, || or the end"))))
 }

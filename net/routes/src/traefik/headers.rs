@@ -28,19 +28,19 @@ type Pairs = Vec<(String, String)>;
 
 pub(super) fn headers(options: &mut Labels) -> Result<Vec<Middleware>> {
     let https_indicators = options.or_default("sslproxyheaders", |it, key| custom(&it.subtree(key)));
-    let (hosts, redirect) = (allowed_hosts(options)?, ssl_redirect(options)?);
+    let (host_filter, redirect) = (allowed_hosts(options)?, ssl_redirect(options)?);
     if redirect.is_some() && !https_indicators.is_empty() {
         options.warn("sslproxyheaders", "sslredirect reads only X-Forwarded-Proto, from --proxy-trusted-from");
     }
     let is_production = !options.flag("isdevelopment")?;
     let mut response_headers = security(options)?;
-    let pins = options.optional("publickey", policy)?.map(|value| ("public-key-pins".to_owned(), value));
-    let mut over_https = Vec::from_iter(pins.filter(|_| is_production));
-    let sts = strict_transport_security(options)?.filter(|_| is_production);
+    let key_pins_header = options.optional("publickey", policy)?.map(|value| ("public-key-pins".to_owned(), value));
+    let mut over_https = Vec::from_iter(key_pins_header.filter(|_| is_production));
+    let hsts_header = strict_transport_security(options)?.filter(|_| is_production);
     if options.or_default("forcestsheader", Labels::flag) {
-        response_headers.extend(sts);
+        response_headers.extend(hsts_header);
     } else {
-        over_https.extend(sts);
+        over_https.extend(hsts_header);
     }
     // If two headers have the same name, the later one wins.
     response_headers.extend(custom(&options.subtree("customresponseheaders"))?);
@@ -48,15 +48,15 @@ pub(super) fn headers(options: &mut Labels) -> Result<Vec<Middleware>> {
         request: custom(&options.subtree("customrequestheaders"))?,
         response: BTreeMap::from_iter(response_headers).into_iter().collect(),
     };
-    let steps = [
+    let middlewares = [
         cors(options)?,
         (headers != Headers::default()).then_some(Middleware::Headers(headers)),
-        hosts.filter(|_| is_production),
+        host_filter.filter(|_| is_production),
         redirect.filter(|_| is_production),
         (!over_https.is_empty())
             .then_some(Middleware::HttpsHeaders { response: over_https, indicators: https_indicators }),
     ];
-    Ok(steps.into_iter().flatten().collect())
+    Ok(middlewares.into_iter().flatten().collect())
 }
 
 fn allowed_hosts(options: &mut Labels) -> Result<Option<Middleware>> {
@@ -94,10 +94,11 @@ fn security(options: &mut Labels) -> Result<Pairs> {
 }
 
 fn strict_transport_security(options: &mut Labels) -> Result<Option<(String, String)>> {
-    let subdomains = if options.flag("stsincludesubdomains")? { "; includeSubDomains" } else { "" };
-    let preload = if options.flag("stspreload")? { "; preload" } else { "" };
+    let subdomains_suffix = if options.flag("stsincludesubdomains")? { "; includeSubDomains" } else { "" };
+    let preload_suffix = if options.flag("stspreload")? { "; preload" } else { "" };
     let seconds = options.optional("stsseconds", values::number::<u64>)?.filter(|seconds| *seconds > 0);
-    Ok(seconds.map(|it| ("strict-transport-security".to_owned(), format!("max-age={it}{subdomains}{preload}"))))
+    Ok(seconds
+        .map(|it| ("strict-transport-security".to_owned(), format!("max-age={it}{subdomains_suffix}{preload_suffix}"))))
 }
 
 fn cors(options: &mut Labels) -> Result<Option<Middleware>> {
@@ -110,23 +111,23 @@ fn cors(options: &mut Labels) -> Result<Option<Middleware>> {
         cors.response.push(("access-control-allow-credentials".to_owned(), "true".to_owned()));
     }
     let max_age = options.optional("accesscontrolmaxage", values::number::<i64>)?;
-    let mut list_header = |name: &str| -> Result<_> {
+    let mut read_list_header = |name: &str| -> Result<_> {
         let items = options.list(&name.replace('-', ""), values::header_value)?;
         Ok((!items.is_empty()).then(|| (name.to_owned(), items.join(","))))
     };
-    cors.response.extend(list_header("access-control-expose-headers")?);
+    cors.response.extend(read_list_header("access-control-expose-headers")?);
     cors.preflight = cors.response.clone();
-    cors.preflight.extend(list_header("access-control-allow-headers")?);
-    cors.preflight.extend(list_header("access-control-allow-methods")?);
+    cors.preflight.extend(read_list_header("access-control-allow-headers")?);
+    cors.preflight.extend(read_list_header("access-control-allow-methods")?);
     cors.preflight.extend(max_age.map(|seconds| ("access-control-max-age".to_owned(), seconds.to_string())));
-    let is_used = cors != Cors::default();
+    let is_cors_configured = cors != Cors::default();
     if options
         .or_default("addvaryheader", |it, key| it.optional(key, values::boolean))
-        .is_some_and(|adds| adds != is_used)
+        .is_some_and(|adds_header| adds_header != is_cors_configured)
     {
         options.warn("addvaryheader", "Vary: Origin is added exactly if another CORS option is set");
     }
-    Ok(is_used.then_some(Middleware::Cors(cors)))
+    Ok(is_cors_configured.then_some(Middleware::Cors(cors)))
 }
 
 fn ssl_redirect(options: &mut Labels) -> Result<Option<Middleware>> {

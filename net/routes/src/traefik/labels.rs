@@ -8,7 +8,7 @@ use std::rc::Rc;
 use crate::error::{Error, Result, bail, error};
 use crate::{Difference, Severity, values};
 
-/// How many unsupported keys one message names.
+/// The maximum number of unsupported label keys that one message lists.
 const KEYS_SHOWN_MAX: usize = 16;
 
 /// The labels at and below one key. The label at that key itself has the key `""`.
@@ -23,20 +23,23 @@ pub(super) struct Labels {
 }
 
 impl Labels {
-    /// An empty subtree of the same tree.
+    /// Creates an empty set of labels with this prefix, as part of the same label tree.
     pub(super) fn sibling(&self, prefix: String) -> Self {
         Self { prefix, values: BTreeMap::new(), differences: self.differences.clone() }
     }
 
-    /// The entries whose keys begin with `start`, and an error if two keys that differ only in case have different values.
-    pub(super) fn collect(&self, start: &str, entries: &BTreeMap<String, String>) -> (Self, Result<()>) {
-        let mut labels = self.sibling(start.trim_end_matches('.').to_owned());
+    /// The entries whose keys begin with `key_prefix`, and an error if two keys that differ only in case have different values.
+    pub(super) fn collect(&self, key_prefix: &str, entries: &BTreeMap<String, String>) -> (Self, Result<()>) {
+        let mut labels = self.sibling(key_prefix.trim_end_matches('.').to_owned());
         let mut duplicate_check = Ok(());
         for (key, value) in entries {
             let key = key.trim().to_ascii_lowercase();
             let value = value.trim();
-            if let Some(key) = key.strip_prefix(start)
-                && labels.values.insert(key.to_owned(), value.to_owned()).is_some_and(|other| other != value)
+            if let Some(key) = key.strip_prefix(key_prefix)
+                && labels
+                    .values
+                    .insert(key.to_owned(), value.to_owned())
+                    .is_some_and(|previous_value| previous_value != value)
             {
                 duplicate_check =
                     Err(labels.error(key, error!("two spellings of this key have different values: remove one")));
@@ -46,8 +49,8 @@ impl Labels {
     }
 
     fn full_key(&self, key: &str) -> String {
-        let dot = if key.is_empty() || self.prefix.is_empty() { "" } else { "." };
-        format!("{}{dot}{}", self.prefix, key.escape_debug())
+        let separator = if key.is_empty() || self.prefix.is_empty() { "" } else { "." };
+        format!("{}{separator}{}", self.prefix, key.escape_debug())
     }
 
     fn name(&self, key: &str) -> String {
@@ -80,16 +83,16 @@ impl Labels {
 
     /// Takes the labels at and below `key`.
     pub(super) fn subtree(&mut self, key: &str) -> Self {
-        let start = format!("{key}.");
+        let key_prefix = format!("{key}.");
         // This range covers all keys that start with `KEY.`, because `/` follows `.` in ASCII.
-        let nested_labels = self.values.extract_if(start.clone()..format!("{key}/"), |_, _| true);
+        let nested_labels = self.values.extract_if(key_prefix.clone()..format!("{key}/"), |_, _| true);
         let mut values: BTreeMap<_, _> =
-            nested_labels.map(|(key, value)| (key[start.len()..].to_owned(), value)).collect();
+            nested_labels.map(|(key, value)| (key[key_prefix.len()..].to_owned(), value)).collect();
         values.extend(self.values.remove(key).map(|value| (String::new(), value)));
         Self { values, ..self.sibling(self.full_key(key)) }
     }
 
-    /// Splits by the next part of the key.
+    /// Splits the labels into subtrees by the next dot-separated part of their keys.
     pub(super) fn children(mut self) -> Vec<(String, Self)> {
         let mut children = Vec::new();
         while let Some(name) = self.values.keys().next().and_then(|key| key.split('.').next()).map(str::to_owned) {
@@ -110,7 +113,7 @@ impl Labels {
         self.subtree(key).values.len() + self.items(key).len() > 0
     }
 
-    /// Drops subtrees that make no difference.
+    /// Silently removes the labels below these keys, because they do not affect routing.
     pub(super) fn ignore(&mut self, keys: &[&str]) {
         for key in keys {
             self.remove(key);
@@ -143,8 +146,12 @@ impl Labels {
 
     /// Reads an option that can safely fall back to its default, because the default admits no additional clients. An invalid value is only
     /// a warning, because release 0.2.0 served such routes.
-    pub(super) fn or_default<T: Default>(&mut self, key: &str, read: impl FnOnce(&mut Self, &str) -> Result<T>) -> T {
-        read(self, key).unwrap_or_else(|error| {
+    pub(super) fn or_default<T: Default>(
+        &mut self,
+        key: &str,
+        read_value: impl FnOnce(&mut Self, &str) -> Result<T>,
+    ) -> T {
+        read_value(self, key).unwrap_or_else(|error| {
             self.remove(key);
             self.warn(key, format!("its default applies until you correct it: {error}"));
             T::default()
@@ -174,13 +181,13 @@ impl Labels {
     }
 
     /// Accepts an unsupported option at its default value.
-    pub(super) fn accept_default(&mut self, key: &str, default: &str) {
-        if self.values.get(key).is_some_and(|value| value.eq_ignore_ascii_case(default)) {
+    pub(super) fn accept_default(&mut self, key: &str, default_value: &str) {
+        if self.values.get(key).is_some_and(|value| value.eq_ignore_ascii_case(default_value)) {
             self.values.remove(key);
         }
     }
 
-    /// Fails if a label was not read.
+    /// Fails if any label was never read, which means that it is unsupported.
     pub(super) fn finish(&self) -> Result<()> {
         let mut names = Vec::from_iter(self.values.keys().take(KEYS_SHOWN_MAX).map(|key| self.name(key)));
         if self.values.len() > names.len() {
@@ -194,10 +201,10 @@ impl Labels {
     }
 }
 
-/// Accepts any value.
+/// A label value parser that accepts any text.
 pub(super) const TEXT: fn(&str) -> Result<String> = |text| Ok(text.to_owned());
 
-/// At least one item, separated by commas.
+/// Parses a comma-separated list of at least one item.
 pub(super) fn list<T>(text: &str, parse: impl Fn(&str) -> Result<T>) -> Result<Vec<T>> {
     let items: Vec<T> =
         text.split(',').map(str::trim).filter(|item| !item.is_empty()).map(parse).collect::<Result<_>>()?;

@@ -17,11 +17,11 @@ const RETRIES: &str = "the proxy always tries other tasks if a request is safe t
 /// Reads `traefik.http.middlewares.NAME`.
 pub(super) fn definition(labels: Labels) -> Result<Definition> {
     let prefix = labels.prefix.clone();
-    let Ok([(kind, mut options)]) = <[_; 1]>::try_from(labels.children()) else {
+    let Ok([(middleware_type, mut options)]) = <[_; 1]>::try_from(labels.children()) else {
         bail!("the labels {prefix} define several types of middleware: give each its own name");
     };
-    if kind != "chain" {
-        return steps(&kind, options).map(Definition::Steps);
+    if middleware_type != "chain" {
+        return steps(&middleware_type, options).map(Definition::Steps);
     }
     let names = options.required("middlewares", |text| list(text, reference))?;
     options.finish()?;
@@ -29,9 +29,9 @@ pub(super) fn definition(labels: Labels) -> Result<Definition> {
 }
 
 /// Reads the options of one type of middleware.
-pub(super) fn steps(kind: &str, mut labels: Labels) -> Result<Vec<Middleware>> {
+pub(super) fn steps(middleware_type: &str, mut labels: Labels) -> Result<Vec<Middleware>> {
     let options = &mut labels;
-    let steps = match kind {
+    let middlewares = match middleware_type {
         "addprefix" => vec![options.required("prefix", add_prefix)?],
         "basicauth" => vec![basic_auth(options)?],
         "buffering" => limits::buffering(options)?,
@@ -70,7 +70,7 @@ pub(super) fn steps(kind: &str, mut labels: Labels) -> Result<Vec<Middleware>> {
         _ => Vec::new(),
     };
     labels.finish()?;
-    Ok(steps)
+    Ok(middlewares)
 }
 
 pub(super) fn add_prefix(text: &str) -> Result<Middleware> {
@@ -118,7 +118,7 @@ fn basic_auth(options: &mut Labels) -> Result<Middleware> {
 
 fn redirect_scheme(options: &mut Labels) -> Result<Middleware> {
     let port = options.optional("port", values::port)?;
-    let destination = options.required("scheme", |scheme| match scheme.to_ascii_lowercase().as_str() {
+    let redirect_target = options.required("scheme", |scheme| match scheme.to_ascii_lowercase().as_str() {
         "https" => Ok(Redirect::Https(port)),
         "http" => {
             let port = port.filter(|port| *port != 80).map(|port| format!(":{port}")).unwrap_or_default();
@@ -129,5 +129,5 @@ fn redirect_scheme(options: &mut Labels) -> Result<Middleware> {
         }
         _ => bail!("{scheme:?} is neither https nor http: use redirectregex"),
     })?;
-    Ok(Middleware::Redirect { to: destination, permanent: options.flag("permanent")? })
+    Ok(Middleware::Redirect { to: redirect_target, permanent: options.flag("permanent")? })
 }

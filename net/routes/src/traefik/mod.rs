@@ -31,20 +31,20 @@ pub(crate) use self::superseded::SupersededFrontends;
 use crate::error::{Result, error};
 use crate::{Declaration, Difference, ServiceInput, Severity, values};
 
-/// The subject of a difference that keeps all of a service's labels from taking effect.
+/// The subject under which a problem is reported if it prevents all of a service's Traefik labels from taking effect.
 pub(crate) const LABELS: &str = "labels";
 const WRONG_PREFIX: &str = "its key does not start with \"traefik.http.\": correct or remove it";
 
-/// Adds what the service's labels declare.
+/// Adds to `declaration` the routes and middlewares that the service's Traefik labels declare.
 pub(crate) fn read_labels(service: &ServiceInput<'_>, config: &TraefikConfig, declaration: &mut Declaration) {
     let root = Labels::default();
     let (mut labels, duplicate_check) = root.collect("traefik.", service.labels);
-    let enabled = labels.values.remove("enable").map(|text| values::boolean(&text)).transpose();
-    if labels.is_empty() || enabled == Ok(Some(false)) {
+    let enable_label = labels.values.remove("enable").map(|text| values::boolean(&text)).transpose();
+    if labels.is_empty() || enable_label == Ok(Some(false)) {
         return;
     }
-    let exclusion = config.provider.exclusion(service, enabled != Ok(None));
-    if let Ok(Some(reason)) = exclusion {
+    let exclusion_reason = config.provider.exclusion(service, enable_label != Ok(None));
+    if let Ok(Some(reason)) = exclusion_reason {
         declaration.differences.push(Difference::new(
             Severity::Warning,
             LABELS,
@@ -57,20 +57,21 @@ pub(crate) fn read_labels(service: &ServiceInput<'_>, config: &TraefikConfig, de
     labels.no_effect(&["tls.stores", "tls.options"], "use --proxy-fallback-cert, or a router's tls section");
     let (skep_labels, extra_duplicate_check) = root.collect("skep.", service.labels);
     let mut routers = v2::Reader { service: Some(service), config }.read(&mut labels, skep_labels, declaration);
-    let http = labels.subtree("http");
-    let mut validation = duplicate_check
+    let http_labels = labels.subtree("http");
+    let mut validation_result = duplicate_check
         .and(extra_duplicate_check)
-        .and(enabled.map_err(|error| labels.error("enable", error)))
-        .and(exclusion)
+        .and(enable_label.map_err(|error| labels.error("enable", error)))
+        .and(exclusion_reason)
         .map(drop);
-    if routers.is_empty() && http.values.keys().any(|key| key == "port" || key.starts_with("frontend.")) {
-        // These labels are a Traefik 1 segment that happens to be named `http`.
-        labels.values.extend(http.values.into_iter().map(|(key, value)| (format!("http.{key}"), value)));
+    if routers.is_empty() && http_labels.values.keys().any(|key| key == "port" || key.starts_with("frontend.")) {
+        // These labels are a Traefik 1 segment that happens to be named `http_labels`.
+        labels.values.extend(http_labels.values.into_iter().map(|(key, value)| (format!("http.{key}"), value)));
     } else {
-        validation = validation.and(http.finish());
+        validation_result = validation_result.and(http_labels.finish());
     }
-    validation = validation.and(check_misspelt_sections(&labels, declaration));
-    validation = validation.and(routers.iter().find_map(|router| router.misspelt_rule.clone()).map_or(Ok(()), Err));
+    validation_result = validation_result.and(check_misspelt_sections(&labels, declaration));
+    validation_result =
+        validation_result.and(routers.iter().find_map(|router| router.misspelt_rule.clone()).map_or(Ok(()), Err));
     if routers.is_empty() {
         routers = v1::read(service, labels, config);
     } else if let Some(key) = v1::restriction(&labels) {
@@ -79,11 +80,11 @@ pub(crate) fn read_labels(service: &ServiceInput<'_>, config: &TraefikConfig, de
         );
         let error = labels.error(key, error);
         if routers.iter().all(|router| router.middleware_names.is_empty()) {
-            validation = validation.and(Err(error.clone()));
+            validation_result = validation_result.and(Err(error.clone()));
         }
         declaration.v1_restriction = Some(SupersededFrontends::new(v1::read(service, labels, config), error));
     }
-    if let Err(error) = validation {
+    if let Err(error) = validation_result {
         // Refuse all of the service's routers and middlewares, because it is unknown which of them the invalid label belongs to.
         if routers.is_empty() {
             declaration.differences.push(Difference::new(Severity::Refused, LABELS, &error));
@@ -104,8 +105,8 @@ fn report_misspelt_prefixes(service: &ServiceInput<'_>, declaration: &mut Declar
             && key.ends_with(".middlewares")
             && closest_match(prefix, ["traefik."]).is_some()
         {
-            let subject = format!("label {}", key.escape_debug());
-            declaration.differences.push(Difference::new(Severity::Refused, subject, WRONG_PREFIX));
+            let label_description = format!("label {}", key.escape_debug());
+            declaration.differences.push(Difference::new(Severity::Refused, label_description, WRONG_PREFIX));
         }
     }
 }
@@ -114,13 +115,13 @@ fn report_misspelt_prefixes(service: &ServiceInput<'_>, declaration: &mut Declar
 /// Traefik serves none of the service's routers, so skep must not serve them without a middleware that the label names.
 fn check_misspelt_sections(labels: &Labels, declaration: &mut Declaration) -> Result<()> {
     let mut result = Ok(());
-    let is_candidate =
+    let may_be_misspelt =
         |key: &&String| key.ends_with(".middlewares") || (key.split('.').count() > 2 && !key.contains("frontend."));
-    for key in labels.values.keys().filter(is_candidate) {
+    for key in labels.values.keys().filter(may_be_misspelt) {
         if key.split('.').take(2).any(|part| matches!(part, "routers" | "middlewares" | "services")) {
             let error = error!("{WRONG_PREFIX}");
-            let subject = format!("label traefik.{}", key.escape_debug());
-            declaration.differences.push(Difference::new(Severity::Refused, subject, &error));
+            let label_description = format!("label traefik.{}", key.escape_debug());
+            declaration.differences.push(Difference::new(Severity::Refused, label_description, &error));
             if key.starts_with("http") && key.contains("middlewares") {
                 result = Err(labels.error(key, error));
             }

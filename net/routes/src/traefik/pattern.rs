@@ -21,8 +21,8 @@ pub(super) fn translate(text: &str) -> String {
             Some('d') => regex.push_str("[0-9]"),
             Some('D') => regex.push_str("[^0-9]"),
             // `\<` and `\>` are literal characters in Go, but word boundaries in Rust's regex syntax.
-            Some(literal @ ('<' | '>')) => regex.push(literal),
-            Some(escaped) => regex.extend([c, escaped]),
+            Some(literal_char @ ('<' | '>')) => regex.push(literal_char),
+            Some(escaped_char) => regex.extend([c, escaped_char]),
             None => regex.push(c),
         }
     }
@@ -38,21 +38,21 @@ pub(super) fn is_template(text: &str) -> bool {
     })
 }
 
-/// The unanchored regular expression of a template. `{name}` stands for `default`, and `normalize` is applied to literal text.
-pub(super) fn expand_template(text: &str, default: &str, normalize: fn(&str) -> String) -> Result<String> {
+/// The unanchored regular expression of a template. `{name}` stands for `default_pattern`, and `normalize` is applied to literal text.
+pub(super) fn expand_template(text: &str, default_pattern: &str, normalize: fn(&str) -> String) -> Result<String> {
     let mut regex = String::new();
-    let mut unparsed = text;
-    while let Some((literal, remainder)) = unparsed.split_once('{') {
-        let mut depth = 1;
+    let mut remaining_text = text;
+    while let Some((literal, remainder)) = remaining_text.split_once('{') {
+        let mut brace_depth = 1;
         let is_closing_brace = |c: char| {
-            depth += i32::from(c == '{') - i32::from(c == '}');
-            depth == 0
+            brace_depth += i32::from(c == '{') - i32::from(c == '}');
+            brace_depth == 0
         };
         let (variable, remainder) =
             remainder.split_once(is_closing_brace).ok_or_else(|| error!("a brace in {text:?} is not closed"))?;
-        let pattern = variable.split_once(':').map_or(default, |(_, pattern)| pattern);
+        let pattern = variable.split_once(':').map_or(default_pattern, |(_, pattern)| pattern);
         regex.extend([&regex::escape(&normalize(literal)), "(?:", pattern, ")"]);
-        unparsed = remainder;
+        remaining_text = remainder;
     }
-    Ok(regex + &regex::escape(&normalize(unparsed)))
+    Ok(regex + &regex::escape(&normalize(remaining_text)))
 }

@@ -8,7 +8,7 @@ use crate::declaration::CertificateNeed;
 use crate::error::{Error, error};
 use crate::{HostMatch, Matcher, RequestTest, Schemes};
 
-/// A router on one listener, or on both.
+/// How a router is served on the HTTP listener, the HTTPS listener, or both.
 #[derive(Default)]
 pub(super) struct Placement<'a> {
     pub(super) schemes: Schemes,
@@ -24,18 +24,18 @@ pub(super) struct Placement<'a> {
 
 /// The listeners on which one alternative of the router's rule is served, and the reason for each entrypoint that is skipped.
 ///
-/// `has_tls_twin` means that another router of the same service has the same matcher and sets `tls`. A router without `tls` is then the
+/// `has_matching_tls_router` means that another router of the same service has the same matcher and sets `tls`. A router without `tls` is then the
 /// HTTP half of that pair.
 pub(super) fn placements<'a>(
     router: &'a Router,
     matcher: &Matcher,
-    has_tls_twin: bool,
+    has_matching_tls_router: bool,
     config: &'a TraefikConfig,
 ) -> (Vec<Placement<'a>>, Vec<Error>) {
     let names = &router.entrypoints;
     if config.entrypoints.is_empty() {
         return match names.iter().map(|name| by_name(name)).collect::<Result<Vec<_>, _>>() {
-            Ok(listeners) => (vec![guess(router, &listeners, has_tls_twin, config)], Vec::new()),
+            Ok(listeners) => (vec![guess(router, &listeners, has_matching_tls_router, config)], Vec::new()),
             Err(error) => block(matcher, vec![error]),
         };
     }
@@ -47,7 +47,7 @@ pub(super) fn placements<'a>(
     if !names.is_empty() && skip_reasons.len() == names.len() {
         return block(matcher, skip_reasons);
     }
-    let (mut http, mut https, mut mismatch) = (None, None, None);
+    let (mut http_placement, mut https_placement, mut mismatch) = (None, None, None);
     for (name, entrypoint) in &config.entrypoints {
         if !(names.contains(name) || (names.is_empty() && entrypoint.is_default)) {
             continue;
@@ -58,18 +58,21 @@ pub(super) fn placements<'a>(
                 "the entrypoint {name:?} is not port 80 or 443 of all addresses: publish the service's port, or import \
                  the entrypoint with publishedPort if it is public"
             )),
-            (Some(Schemes::Http), Schemes::Http) => http = Some(placement),
-            (Some(Schemes::Https), Schemes::Https) => https = Some(placement),
+            (Some(Schemes::Http), Schemes::Http) => http_placement = Some(placement),
+            (Some(Schemes::Https), Schemes::Https) => https_placement = Some(placement),
             (_, Schemes::Http) => mismatch = Some(error!("the router has no TLS on the HTTPS port: set tls=true")),
             _ => mismatch = Some(error!("the router has TLS on the HTTP port: give it the entrypoint on port 443")),
         }
     }
-    let router_placements = match (http, https) {
+    let router_placements = match (http_placement, https_placement) {
         // An HTTPS route already redirects HTTP permanently to the default port, so no separate HTTP route is needed.
-        (Some(Placement { redirect: Some(Redirection { port: None, permanent: true, .. }), .. }), Some(https)) => {
-            vec![https]
+        (
+            Some(Placement { redirect: Some(Redirection { port: None, permanent: true, .. }), .. }),
+            Some(https_placement),
+        ) => {
+            vec![https_placement]
         }
-        (http, https) => Vec::from_iter(http.into_iter().chain(https)),
+        (http_placement, https_placement) => Vec::from_iter(http_placement.into_iter().chain(https_placement)),
     };
     skip_reasons.extend(mismatch.filter(|_| router_placements.is_empty()));
     if router_placements.is_empty() && skip_reasons.is_empty() {
@@ -83,7 +86,7 @@ pub(super) fn placements<'a>(
 /// may be private.
 fn block<'a>(matcher: &Matcher, errors: Vec<Error>) -> (Vec<Placement<'a>>, Vec<Error>) {
     match matcher.host {
-        // A catch-all for a private port must not block other hosts on the public ones.
+        // A catch-all router for a private port must not block other hosts on the public ports.
         HostMatch::Any | HostMatch::Regex(_) => (Vec::new(), errors),
         _ => (vec![Placement { schemes: Schemes::Both, errors, ..Placement::default() }], Vec::new()),
     }
@@ -97,9 +100,9 @@ fn on_entrypoint<'a>(
 ) -> Placement<'a> {
     let tls = router.tls.as_ref().or(entrypoint.tls.as_ref());
     let mut errors = entrypoint.errors.clone();
-    let mut tests = matcher.conditions.iter().map(|it| &it.test);
+    let mut request_tests = matcher.conditions.iter().map(|it| &it.test);
     if entrypoint.encodes_semicolons
-        && tests.any(|it| matches!(it, RequestTest::Query(..) | RequestTest::FirstQuery(..)))
+        && request_tests.any(|it| matches!(it, RequestTest::Query(..) | RequestTest::FirstQuery(..)))
     {
         errors.push(error!("Query cannot be combined with the entrypoint's encodeQuerySemicolons: remove one"));
     }
@@ -116,14 +119,20 @@ fn on_entrypoint<'a>(
     }
 }
 
-/// Without the static configuration, an HTTPS entrypoint is taken to have TLS and a resolver.
-fn guess<'a>(router: &'a Router, listeners: &[Schemes], has_tls_twin: bool, config: &TraefikConfig) -> Placement<'a> {
+/// Guesses a router's listeners when Traefik's static configuration is missing. An HTTPS entrypoint is assumed to have TLS and a
+/// certificate resolver.
+fn guess<'a>(
+    router: &'a Router,
+    listeners: &[Schemes],
+    has_matching_tls_router: bool,
+    config: &TraefikConfig,
+) -> Placement<'a> {
     let tls = router.tls.as_ref();
     let schemes = match (listeners.contains(&Schemes::Http), listeners.contains(&Schemes::Https)) {
         _ if tls.is_some() => Schemes::Https,
         (false, true) => Schemes::Https,
         (true, false) => Schemes::Http,
-        _ if has_tls_twin => Schemes::Http,
+        _ if has_matching_tls_router => Schemes::Http,
         (true, true) => Schemes::Both,
         (false, false) => Schemes::Https,
     };

@@ -45,8 +45,8 @@ impl Provider {
         if self.needs_enable_label && !is_enabled {
             return Ok(Some("exposedByDefault is false, and traefik.enable is not set"));
         }
-        let matches = self.matches(service).map_err(|error| error.context("the provider's constraints"))?;
-        Ok((!matches).then_some("the provider's constraints exclude the service"))
+        let meets_constraints = self.matches(service).map_err(|error| error.context("the provider's constraints"))?;
+        Ok((!meets_constraints).then_some("the provider's constraints exclude the service"))
     }
 
     fn matches(&self, service: &ServiceInput<'_>) -> Result<bool> {
@@ -60,12 +60,12 @@ impl Provider {
             }
         }
         let Some(constraints) = &self.constraints else { return Ok(true) };
-        let (matches, trailing_error) = evaluate(constraints, |name, arguments| match (name, arguments) {
+        let (meets_constraints, trailing_error) = evaluate(constraints, |name, arguments| match (name, arguments) {
             ("Label", [key, value]) => Ok(label_value(key) == value),
             ("LabelRegex", [key, regex]) => Ok(compile_regex(&translate(regex))?.is_match(label_value(key))),
             _ => bail!("use Label or LabelRegex, with a key and a value"),
         })?;
-        trailing_error.map_or(Ok(matches), Err)
+        trailing_error.map_or(Ok(meets_constraints), Err)
     }
 }
 

@@ -47,8 +47,8 @@ fn pairs<'a>(mut parts: impl Iterator<Item = &'a str>) -> Result<Vec<(&'a str, &
 }
 
 fn header(name: &str, value: ValueMatch) -> Result<RequestTest> {
-    let Ok(parsed) = http::HeaderName::try_from(name) else { bail!("{name:?} is not a header name") };
-    match parsed.as_str() {
+    let Ok(header_name) = http::HeaderName::try_from(name) else { bail!("{name:?} is not a header name") };
+    match header_name.as_str() {
         "host" | "transfer-encoding" | "trailer" | "forwarded" | "x-forwarded-server" => {
             bail!("the header {name} has another value here than in Traefik: match something else")
         }

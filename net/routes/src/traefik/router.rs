@@ -32,7 +32,7 @@ pub(super) struct Router {
     pub(super) backend_name: Option<String>,
     /// Whether the router targets Traefik's dashboard, ping or metrics, so that dropping it affects no application.
     pub(super) is_traefik_itself: bool,
-    /// A frontend of Traefik 1, which has no way to name a resolver.
+    /// Whether this is a Traefik 1 frontend, which cannot name a certificate resolver.
     pub(super) is_v1: bool,
 }
 
@@ -59,7 +59,7 @@ impl Router {
         router
     }
 
-    /// Refuses the router.
+    /// Marks the router as rejected with this error.
     pub(super) fn fail(&mut self, error: Error) {
         self.errors.push(error);
     }
@@ -87,7 +87,7 @@ impl Router {
         config: &TraefikConfig,
         has_tls_twin: impl Fn(&Matcher) -> bool,
     ) {
-        let subject = format!("router {}", self.name);
+        let router_description = format!("router {}", self.name);
         let count = declaration.routes.len();
         let mut skip_reasons = Vec::new();
         for matcher in &self.matchers {
@@ -95,9 +95,9 @@ impl Router {
             skip_reasons.extend(reasons);
             for placement in placements {
                 let route = self.route(matcher, placement, config, declaration.is_file());
-                let domains =
+                let new_domains =
                     Vec::from_iter(route.domains.iter().filter(|it| !declaration.domains.contains(it)).cloned());
-                declaration.domains.extend(domains);
+                declaration.domains.extend(new_domains);
                 declaration.routes.push(route);
             }
         }
@@ -109,7 +109,9 @@ impl Router {
         } else if self.tls_source.is_some() && routes.iter().all(|it| it.route.tls == Tls::Off) {
             skip_reasons.push(error!("its label skep.routers.NAME.tls has no effect, since it does not serve HTTPS"));
         }
-        declaration.differences.extend(skip_reasons.iter().map(|error| Difference::new(severity, &subject, error)));
+        declaration
+            .differences
+            .extend(skip_reasons.iter().map(|error| Difference::new(severity, &router_description, error)));
     }
 
     fn route(
@@ -120,7 +122,7 @@ impl Router {
         is_in_file: bool,
     ) -> DeclaredRoute {
         let matcher = Matcher { schemes: placement.schemes, priority: Some(self.priority), ..matcher.clone() };
-        let mut declared = DeclaredRoute {
+        let mut declared_route = DeclaredRoute {
             route: Route { matcher, idle_timeout_seconds: self.idle_timeout_seconds, ..Route::default() },
             router: Some(self.name.clone()),
             is_traefik_itself: self.is_traefik_itself,
@@ -130,27 +132,30 @@ impl Router {
             ..DeclaredRoute::default()
         };
         if let Some(redirect) = placement.redirect {
-            let to = Redirect::Https(redirect.port);
-            declared.route.middlewares = vec![Middleware::Redirect { to, permanent: redirect.permanent }];
-            return declared;
+            let redirect_target = Redirect::Https(redirect.port);
+            declared_route.route.middlewares =
+                vec![Middleware::Redirect { to: redirect_target, permanent: redirect.permanent }];
+            return declared_route;
         }
         if placement.schemes != Schemes::Http {
             let tls = placement.tls.cloned().unwrap_or_default();
-            let restriction = config.tls_options.restriction(&tls);
-            declared.blocks_host = restriction.is_some();
-            declared.errors.extend(restriction.cloned().or(config.tls_options.check_defined(&tls, is_in_file).err()));
+            let tls_restriction = config.tls_options.restriction(&tls);
+            declared_route.blocks_host = tls_restriction.is_some();
+            declared_route
+                .errors
+                .extend(tls_restriction.cloned().or(config.tls_options.check_defined(&tls, is_in_file).err()));
             if placement.certificate == CertificateNeed::Public {
-                declared.domains = tls.domains;
+                declared_route.domains = tls.domains;
             }
-            declared.route.tls = self.tls_source.clone().unwrap_or_default();
+            declared_route.route.tls = self.tls_source.clone().unwrap_or_default();
         }
-        declared.route.middlewares = self.steps.clone();
+        declared_route.route.middlewares = self.steps.clone();
         DeclaredRoute {
             entrypoint_middlewares: placement.middlewares.to_vec(),
             middlewares: self.middleware_names.clone(),
             backend: self.backend.clone(),
             backend_name: self.backend_name.clone(),
-            ..declared
+            ..declared_route
         }
     }
 }

@@ -32,7 +32,8 @@ pub(super) enum Syntax {
 #[derive(Default)]
 pub(super) struct Rule {
     pub(super) matchers: Vec<Matcher>,
-    /// A condition could not be represented and was left out. `matchers` then match too much, and serve only to block.
+    /// Set if a condition of the rule could not be represented and was omitted. `matchers` then match too many requests, so they are used
+    /// only to block requests.
     pub(super) error: Option<Error>,
 }
 
@@ -80,7 +81,8 @@ impl Rule {
                 )),
             };
             match matcher {
-                // Such a pattern matches no host in Traefik, so a leftover catch-all must not block all hosts.
+                // A `{name:regex}` template matches no host in Traefik 3's syntax, so a catch-all left over from Traefik 2 must not block
+                // all hosts.
                 Ok(_) if lowercase_name == "hostregexp" && syntax == Syntax::Regexes && is_template(text) => {
                     Self { matchers: Vec::new(), error: check_syntax(&lowercase_name, text, syntax).err() }
                 }
@@ -106,9 +108,9 @@ impl Rule {
         Self { matchers: Vec::from_iter(matcher), error: None }
     }
 
-    fn other_clients(excluded: &[IpNet]) -> Self {
+    fn other_clients(excluded_networks: &[IpNet]) -> Self {
         let all_networks = [IpNet::V4(Ipv4Net::default()), IpNet::V6(Ipv6Net::default())];
-        Self::clients(all_networks.into_iter().flat_map(|network| subtract(network, excluded)).collect())
+        Self::clients(all_networks.into_iter().flat_map(|network| subtract(network, excluded_networks)).collect())
     }
 
     /// The requests that fail one of the matcher's conditions.
@@ -141,19 +143,19 @@ impl Logic for Rule {
     }
 
     fn and(self, other: Self) -> Self {
-        let mut product = Self { matchers: Vec::new(), error: self.error.or(other.error) };
+        let mut combined_rule = Self { matchers: Vec::new(), error: self.error.or(other.error) };
         if self.matchers.len() * other.matchers.len() > ALTERNATIVES_MAX {
             let has_hosts = self.matchers.iter().all(|matcher| matcher.host != HostMatch::Any);
             return Self { matchers: if has_hosts { self.matchers } else { other.matchers }, error: Some(too_many()) };
         }
         for a in &self.matchers {
             for b in &other.matchers {
-                let intersection =
-                    intersect(a, b, &mut product.error).filter(|intersection| !product.matchers.contains(intersection));
-                product.matchers.extend(intersection);
+                let intersection = intersect(a, b, &mut combined_rule.error)
+                    .filter(|intersection| !combined_rule.matchers.contains(intersection));
+                combined_rule.matchers.extend(intersection);
             }
         }
-        product
+        combined_rule
     }
 
     fn negate(self) -> Self {
@@ -168,7 +170,8 @@ fn required(test: RequestTest) -> Condition {
     Condition { test, negated: false }
 }
 
-/// Validates a test. A pattern that is too large for a route's host or path stays a condition, which has a higher limit.
+/// Validates a request condition. A regex that is too large for a route's host or path stays a separate condition, which has a higher size
+/// limit.
 fn checked_test(test: RequestTest) -> Result<Matcher> {
     let mut matcher = Matcher::default();
     match test {
@@ -232,11 +235,11 @@ fn host_regex(text: &str, is_template: bool) -> Result<Matcher> {
     to_matcher(text)
 }
 
-fn path_template(text: &str, end: &str) -> Result<Matcher> {
+fn path_template(text: &str, regex_suffix: &str) -> Result<Matcher> {
     if !text.starts_with('/') {
         bail!("the path {text:?} must start with a slash");
     }
-    path_regex(&format!("^{}{end}", expand_template(text, "[^/]+", normalize_escapes)?))
+    path_regex(&format!("^{}{regex_suffix}", expand_template(text, "[^/]+", normalize_escapes)?))
 }
 
 fn path_regex(text: &str) -> Result<Matcher> {
@@ -274,21 +277,21 @@ fn intersect(a: &Matcher, b: &Matcher, error: &mut Option<Error>) -> Option<Matc
         }
         _ => return None,
     };
-    let mut clients = match (a.clients.as_slice(), b.clients.as_slice()) {
-        ([], clients) | (clients, []) => clients.to_vec(),
+    let mut client_networks = match (a.clients.as_slice(), b.clients.as_slice()) {
+        ([], client_networks) | (client_networks, []) => client_networks.to_vec(),
         (a, b) => Some(without_subnets(within(a, b).chain(within(b, a)).collect()))
             .filter(|common_networks| !common_networks.is_empty())?,
     };
     let mut conditions = a.conditions.clone();
     conditions.extend(extra_conditions.into_iter().filter(|condition| !a.conditions.contains(condition)));
-    if conditions.len() > CONDITIONS_MAX || clients.len() > 2 * NETWORKS_MAX {
+    if conditions.len() > CONDITIONS_MAX || client_networks.len() > 2 * NETWORKS_MAX {
         error.get_or_insert_with(|| {
             error!("the rule joins more than {CONDITIONS_MAX} conditions, or too many networks: simplify it")
         });
         conditions.truncate(CONDITIONS_MAX);
-        clients.clear();
+        client_networks.clear();
     }
-    Some(Matcher { host: host.clone(), path: path.clone(), clients, conditions, ..Matcher::default() })
+    Some(Matcher { host: host.clone(), path: path.clone(), clients: client_networks, conditions, ..Matcher::default() })
 }
 
 /// Sorts networks, and drops those that another contains.
@@ -298,25 +301,28 @@ fn without_subnets(mut networks: Vec<IpNet>) -> Vec<IpNet> {
     networks
 }
 
-/// The `networks` that one of `outer` contains. `outer` is sorted and has no overlaps.
-fn within(networks: &[IpNet], outer: &[IpNet]) -> impl Iterator<Item = IpNet> {
+/// The `networks` that one of `outer_networks` contains. `outer_networks` is sorted and has no overlaps.
+fn within(networks: &[IpNet], outer_networks: &[IpNet]) -> impl Iterator<Item = IpNet> {
     networks.iter().copied().filter(|network| {
-        outer[..outer.partition_point(|other| other <= network)].last().is_some_and(|other| other.contains(network))
+        outer_networks[..outer_networks.partition_point(|other| other <= network)]
+            .last()
+            .is_some_and(|other| other.contains(network))
     })
 }
 
-fn subtract(network: IpNet, excluded: &[IpNet]) -> Vec<IpNet> {
-    if excluded.iter().any(|other| other.contains(&network)) {
+fn subtract(network: IpNet, excluded_networks: &[IpNet]) -> Vec<IpNet> {
+    if excluded_networks.iter().any(|other| other.contains(&network)) {
         return Vec::new();
     }
-    let excluded_subnets: Vec<IpNet> = excluded.iter().copied().filter(|other| network.contains(other)).collect();
+    let excluded_subnets: Vec<IpNet> =
+        excluded_networks.iter().copied().filter(|other| network.contains(other)).collect();
     if excluded_subnets.is_empty() {
         return vec![network];
     }
-    let half = |address| IpNet::new(address, network.prefix_len() + 1).ok();
+    let half_subnet = |address| IpNet::new(address, network.prefix_len() + 1).ok();
     [network.network(), network.broadcast()]
         .into_iter()
-        .filter_map(half)
-        .flat_map(|half| subtract(half.trunc(), &excluded_subnets))
+        .filter_map(half_subnet)
+        .flat_map(|half_subnet| subtract(half_subnet.trunc(), &excluded_subnets))
         .collect()
 }

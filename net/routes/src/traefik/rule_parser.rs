@@ -19,34 +19,37 @@ pub(super) fn syntax(text: &str) -> Result<Syntax> {
     }
 }
 
-/// The syntax of a rule without `rulesyntax`. Traefik reads a whole rule in one syntax, so one call decides for all.
+/// Detects the syntax of a rule that has no `rulesyntax` label. Traefik reads a whole rule in one syntax, so one matcher call determines it
+/// for the whole rule.
 pub(super) fn detect_syntax(text: &str) -> Syntax {
     if first_call(text, Syntax::Templates).is_some() { Syntax::Templates } else { Syntax::Unknown }
 }
 
 /// Rejects a rule that Traefik rejects in this syntax. Otherwise its router could take requests away from a protected router.
 pub(super) fn check_calls(text: &str, syntax: Syntax) -> Result<()> {
-    let (other, version) = match syntax {
+    let (other_syntax, traefik_version) = match syntax {
         Syntax::Templates => (Syntax::Regexes, 3),
         Syntax::Regexes => (Syntax::Templates, 2),
         Syntax::Unknown => return Ok(()),
     };
-    match first_call(text, other) {
-        Some(name) => bail!("this use of {name} needs the syntax of Traefik {version}: set rulesyntax to v{version}"),
+    match first_call(text, other_syntax) {
+        Some(name) => bail!(
+            "this use of {name} needs the syntax of Traefik {traefik_version}: set rulesyntax to v{traefik_version}"
+        ),
         None => Ok(()),
     }
 }
 
-/// The name of the first call that has a meaning only in this syntax.
+/// The name of the rule's first matcher call that is valid only in this syntax.
 fn first_call(text: &str, syntax: Syntax) -> Option<String> {
     let mut call_name = None;
-    let visit = |name: &str, arguments: &[String]| {
+    let visit_call = |name: &str, arguments: &[String]| {
         if call_name.is_none() && syntax_of(&name.to_ascii_lowercase(), arguments) == syntax {
             call_name = Some(name.to_owned());
         }
         Ok(true)
     };
-    evaluate(text, visit).ok()?;
+    evaluate(text, visit_call).ok()?;
     call_name
 }
 

@@ -6,7 +6,7 @@ use crate::declaration::{Backend, HostHeader};
 use crate::error::{Result, bail, error};
 use crate::{FILE_PROVIDER, Protocol, ServiceInput, StickyCookie, Target, TaskTls, values};
 
-/// A `serversTransport`.
+/// The settings of a Traefik `serversTransport`, which configures connections to backend servers.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub(super) struct Transport {
     skip_verify: bool,
@@ -29,41 +29,42 @@ impl Transport {
     }
 }
 
-/// Reads `http.services.NAME`, and `skep.services.NAME` in `extra`. `service` is `None` in a file.
+/// Reads `http.services.NAME`, and `skep.services.NAME` in `skep_labels`. `service` is `None` in a file.
 pub(super) fn backend(
     service: Option<&ServiceInput<'_>>,
     mut labels: Labels,
-    mut extra: Labels,
+    mut skep_labels: Labels,
     config: &TraefikConfig,
 ) -> Result<Backend> {
-    let mut balancer = labels.subtree("loadbalancer");
+    let mut balancer_labels = labels.subtree("loadbalancer");
     labels.finish()?;
-    balancer.no_effect(&["healthcheck", "passivehealthcheck"], "give the service a health check of its own");
-    balancer.no_effect(&["strategy", "server.weight"], "the proxy spreads requests over all tasks");
-    balancer.not_needed(&["responseforwarding"], "responses are passed on at once");
-    let (scheme, port, host) = match (server_url(&mut balancer)?, service) {
+    balancer_labels.no_effect(&["healthcheck", "passivehealthcheck"], "give the service a health check of its own");
+    balancer_labels.no_effect(&["strategy", "server.weight"], "the proxy spreads requests over all tasks");
+    balancer_labels.not_needed(&["responseforwarding"], "responses are passed on at once");
+    let (scheme, port, host) = match (server_url(&mut balancer_labels)?, service) {
         (Some((scheme, url)), _) => (scheme, Ok(url.port), Some(url)),
         (None, Some(service)) => {
-            let scheme = balancer.optional("server.scheme", server_scheme)?.unwrap_or_default();
-            (scheme, container_port(service, &mut balancer, "server.port"), None)
+            let scheme = balancer_labels.optional("server.scheme", server_scheme)?.unwrap_or_default();
+            (scheme, container_port(service, &mut balancer_labels, "server.port"), None)
         }
-        (None, None) => return Err(balancer.error("servers", error!("no server has a url: add one"))),
+        (None, None) => return Err(balancer_labels.error("servers", error!("no server has a url: add one"))),
     };
-    let transport = balancer.optional("serverstransport", |name| transport_name(name, service.is_none(), config))?;
+    let transport =
+        balancer_labels.optional("serverstransport", |name| transport_name(name, service.is_none(), config))?;
     let name = host.as_ref().map(|url| url.host.clone());
-    let tls = scheme.has_tls.then(|| task_tls(config, &transport.unwrap_or_default(), name.clone(), &mut extra));
-    let tls = tls.transpose().map_err(|error| balancer.error("", error))?;
-    let host_header = match (balancer.optional("passhostheader", values::boolean)?, &host) {
+    let tls = scheme.has_tls.then(|| task_tls(config, &transport.unwrap_or_default(), name.clone(), &mut skep_labels));
+    let tls = tls.transpose().map_err(|error| balancer_labels.error("", error))?;
+    let host_header = match (balancer_labels.optional("passhostheader", values::boolean)?, &host) {
         (Some(false), Some(url)) => HostHeader::Fixed(url.text.split('/').nth(2).unwrap_or_default().to_owned()),
         (Some(false), None) => HostHeader::Task,
         _ => HostHeader::Client,
     };
-    let sticky = sticky(service.map_or(&labels.prefix, |it| it.name), balancer.subtree("sticky"))?;
-    balancer.finish()?;
-    extra.finish()?;
+    let sticky_cookie = sticky(service.map_or(&labels.prefix, |it| it.name), balancer_labels.subtree("sticky"))?;
+    balancer_labels.finish()?;
+    skep_labels.finish()?;
     let service_id = service.map_or(FILE_PROVIDER, |it| it.id).to_owned();
     let target = Target { service_id, port: port?, protocol: scheme.protocol, tls };
-    Ok(Backend { target, host: name, sticky, host_header })
+    Ok(Backend { target, host: name, sticky: sticky_cookie, host_header })
 }
 
 #[derive(Default)]
@@ -82,14 +83,16 @@ pub(super) fn server_scheme(text: &str) -> Result<ServerScheme> {
 }
 
 /// Reads the load balancer's server URL. Its path is ignored, as in Traefik.
-fn server_url(balancer: &mut Labels) -> Result<Option<(ServerScheme, values::Url)>> {
-    if balancer.values.contains_key("servers[1].url") {
-        return Err(balancer.error("servers", error!("several servers are not supported: name one swarm service")));
+fn server_url(balancer_labels: &mut Labels) -> Result<Option<(ServerScheme, values::Url)>> {
+    if balancer_labels.values.contains_key("servers[1].url") {
+        return Err(
+            balancer_labels.error("servers", error!("several servers are not supported: name one swarm service"))
+        );
     }
-    balancer.ignore(&["servers[0].weight"]);
-    let server = if balancer.values.contains_key("server.url") { "server" } else { "servers[0]" };
-    balancer.accept_default(&format!("{server}.preservepath"), "false");
-    balancer.optional(&format!("{server}.url"), |text| {
+    balancer_labels.ignore(&["servers[0].weight"]);
+    let server = if balancer_labels.values.contains_key("server.url") { "server" } else { "servers[0]" };
+    balancer_labels.accept_default(&format!("{server}.preservepath"), "false");
+    balancer_labels.optional(&format!("{server}.url"), |text| {
         let (scheme, rest) = text.split_once("://").ok_or_else(|| error!("write http://SERVICE:PORT"))?;
         let scheme = server_scheme(scheme)?;
         let url = values::url(&format!("{}://{rest}", if scheme.has_tls { "https" } else { "http" }))?;
@@ -112,14 +115,14 @@ pub(super) fn task_tls(
     config: &TraefikConfig,
     transport: &str,
     host: Option<String>,
-    extra: &mut Labels,
+    skep_labels: &mut Labels,
 ) -> Result<TaskTls> {
     let transport = config.transports.get(transport).cloned().transpose()?.unwrap_or_default();
-    let ca_secret = extra.optional("ca", |name| {
+    let ca_secret = skep_labels.optional("ca", |name| {
         skep_common::names::check_blob_name(name).map_err(|error| error!("expected the name of a secret: {error}"))?;
         Ok(name.to_owned())
     })?;
-    let name = extra.optional("server-name", values::host_name)?.or(transport.server_name).or(host);
+    let name = skep_labels.optional("server-name", values::host_name)?.or(transport.server_name).or(host);
     let skip_verify = transport.skip_verify && ca_secret.is_none();
     if !skip_verify && (ca_secret.is_none() || name.is_none()) {
         bail!(
@@ -133,36 +136,40 @@ pub(super) fn task_tls(
 /// The port in a label, else the only one that the service publishes.
 pub(super) fn container_port(service: &ServiceInput<'_>, labels: &mut Labels, key: &str) -> Result<u16> {
     match service.published_targets.split_first() {
-        Some((port, others)) if !labels.values.contains_key(key) && others.iter().all(|other| other == port) => {
+        Some((port, other_ports))
+            if !labels.values.contains_key(key) && other_ports.iter().all(|other| other == port) =>
+        {
             Ok(*port)
         }
         _ => labels.required(key, values::port).map_err(|error| error!("{error}: set it to the container's port")),
     }
 }
 
-fn sticky(owner: &str, mut labels: Labels) -> Result<Option<StickyCookie>> {
+fn sticky(service_name: &str, mut labels: Labels) -> Result<Option<StickyCookie>> {
     if !labels.is_enabled()? || labels.optional("cookie", values::boolean)? == Some(false) {
         return Ok(None);
     }
     let parse_path = |text: &str| Ok(values::path(text)?.replace(';', "%3B"));
-    let same_site =
-        |text: &str| match ["None", "Lax", "Strict"].into_iter().find(|known| known.eq_ignore_ascii_case(text)) {
-            Some(value) => Ok(format!("SameSite={value}")),
-            None => bail!("{text:?} is not none, lax or strict"),
-        };
+    let same_site = |text: &str| match ["None", "Lax", "Strict"]
+        .into_iter()
+        .find(|same_site_value| same_site_value.eq_ignore_ascii_case(text))
+    {
+        Some(value) => Ok(format!("SameSite={value}")),
+        None => bail!("{text:?} is not none, lax or strict"),
+    };
     let name = labels.optional("cookie.name", values::cookie_name)?;
-    let mut attributes =
+    let mut cookie_attributes =
         vec![format!("Path={}", labels.optional("cookie.path", parse_path)?.as_deref().unwrap_or("/"))];
     let domain = labels.optional("cookie.domain", |text| values::host_name(text.trim_start_matches('.')))?;
-    attributes.extend(domain.map(|domain| format!("Domain={domain}")));
+    cookie_attributes.extend(domain.map(|domain| format!("Domain={domain}")));
     let max_age = labels.optional("cookie.maxage", values::number::<i64>)?.filter(|seconds| *seconds != 0);
-    attributes.extend(max_age.map(|seconds| format!("Max-Age={}", seconds.max(0))));
-    attributes.extend(labels.flag("cookie.httponly")?.then(|| "HttpOnly".to_owned()));
-    attributes.extend(labels.optional("cookie.samesite", same_site)?);
+    cookie_attributes.extend(max_age.map(|seconds| format!("Max-Age={}", seconds.max(0))));
+    cookie_attributes.extend(labels.flag("cookie.httponly")?.then(|| "HttpOnly".to_owned()));
+    cookie_attributes.extend(labels.optional("cookie.samesite", same_site)?);
     labels.not_needed(&["cookie.secure"], "the cookie is Secure exactly over HTTPS");
     labels.finish()?;
     Ok(Some(StickyCookie {
-        name: name.unwrap_or_else(|| values::default_cookie_name(owner)),
-        attributes: attributes.join("; "),
+        name: name.unwrap_or_else(|| values::default_cookie_name(service_name)),
+        attributes: cookie_attributes.join("; "),
     }))
 }

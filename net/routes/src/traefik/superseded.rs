@@ -4,7 +4,7 @@ use super::router::Router;
 use crate::error::Error;
 use crate::{HostMatch, Matcher, PathMatch};
 
-/// The frontends of a service that also has newer routers.
+/// The Traefik 1 frontends of a service that also has Traefik 2 or 3 routers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct SupersededFrontends {
     restricted: Vec<Matcher>,
@@ -15,30 +15,31 @@ pub(crate) struct SupersededFrontends {
 
 impl SupersededFrontends {
     pub(super) fn new(frontends: Vec<Router>, error: Error) -> Self {
-        let (mut restricted, mut unrestricted) = (Vec::new(), Vec::new());
+        let (mut restricted_matchers, mut unrestricted_matchers) = (Vec::new(), Vec::new());
         for frontend in frontends {
-            let target_group = if frontend.may_restrict() { &mut restricted } else { &mut unrestricted };
+            let target_group =
+                if frontend.may_restrict() { &mut restricted_matchers } else { &mut unrestricted_matchers };
             target_group.extend(frontend.matchers);
         }
-        // Without a rule, the restriction is for the whole service.
-        if restricted.is_empty() {
-            restricted.push(Matcher::default());
+        // Without a frontend rule, the access restriction applies to the whole service.
+        if restricted_matchers.is_empty() {
+            restricted_matchers.push(Matcher::default());
         }
-        Self { restricted, open: unrestricted, error }
+        Self { restricted: restricted_matchers, open: unrestricted_matchers, error }
     }
 
     /// Whether `router`, which has no access restriction, exposes a restricted Traefik 1 frontend that none of `restricted_routers`
     /// replaces in full.
     pub(crate) fn are_exposed_by(&self, router: &Matcher, restricted_routers: &[Matcher]) -> bool {
         self.restricted.iter().any(|frontend| {
-            let replaces = |other: &Matcher| {
+            let replaces_frontend = |other: &Matcher| {
                 (frontend.host == HostMatch::Any || [&frontend.host, &router.host, &HostMatch::Any].contains(&&other.host))
                     && contains(&other.path, &frontend.path)
             };
             let is_public_host = matches!((&frontend.host, &router.host), (HostMatch::Exact(a), HostMatch::Exact(b)) if a != b)
-                && self.open.iter().any(|open| open.host == router.host);
+                && self.open.iter().any(|unrestricted_matcher| unrestricted_matcher.host == router.host);
             let (a, b) = (prefix(&frontend.path), prefix(&router.path));
-            (a.starts_with(b) || b.starts_with(a)) && !is_public_host && !restricted_routers.iter().any(replaces)
+            (a.starts_with(b) || b.starts_with(a)) && !is_public_host && !restricted_routers.iter().any(replaces_frontend)
         })
     }
 }
@@ -50,7 +51,8 @@ fn prefix(path: &PathMatch) -> &str {
     }
 }
 
-fn contains(outer: &PathMatch, inner: &PathMatch) -> bool {
-    outer == inner
-        || (matches!(outer, PathMatch::Any | PathMatch::Prefix(_)) && prefix(inner).starts_with(prefix(outer)))
+fn contains(outer_path: &PathMatch, inner_path: &PathMatch) -> bool {
+    outer_path == inner_path
+        || (matches!(outer_path, PathMatch::Any | PathMatch::Prefix(_))
+            && prefix(inner_path).starts_with(prefix(outer_path)))
 }

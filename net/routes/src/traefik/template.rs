@@ -41,27 +41,27 @@ impl Action<'_> {
         self.rest.strip_prefix(token).map(|rest| self.rest = rest).is_some()
     }
 
-    fn pipeline(&mut self, end: &str, depth: usize) -> Result<String> {
-        let mut value = self.command(None, depth)?;
+    fn pipeline(&mut self, end_token: &str, nesting_depth: usize) -> Result<String> {
+        let mut value = self.command(None, nesting_depth)?;
         while self.accept("|") {
-            value = self.command(Some(value), depth)?;
+            value = self.command(Some(value), nesting_depth)?;
         }
-        if self.accept(end) { Ok(value) } else { Err(unsupported()) }
+        if self.accept(end_token) { Ok(value) } else { Err(unsupported()) }
     }
 
-    fn command(&mut self, piped: Option<String>, depth: usize) -> Result<String> {
+    fn command(&mut self, piped_value: Option<String>, nesting_depth: usize) -> Result<String> {
         let text = self.rest.trim_start();
-        let (function, rest) = text.split_at(text.bytes().take_while(u8::is_ascii_alphabetic).count());
+        let (function_name, rest) = text.split_at(text.bytes().take_while(u8::is_ascii_alphabetic).count());
         self.rest = rest;
-        let is_label = function == "index" && self.accept(".Labels");
+        let is_label_lookup = function_name == "index" && self.accept(".Labels");
         let mut arguments = Vec::new();
-        while let Some(argument) = self.operand(depth)? {
+        while let Some(argument) = self.operand(nesting_depth)? {
             arguments.push(argument);
         }
-        arguments.extend(piped);
-        let value = match (function, arguments.as_slice()) {
+        arguments.extend(piped_value);
+        let value = match (function_name, arguments.as_slice()) {
             ("", [text]) => text.clone(),
-            (_, [key]) if is_label => self.service.labels.get(key).cloned().unwrap_or_default(),
+            (_, [key]) if is_label_lookup => self.service.labels.get(key).cloned().unwrap_or_default(),
             ("normalize", [text]) => normalize(text),
             ("lower", [text]) => text.to_lowercase(),
             ("default", [default, text]) => if text.is_empty() { default } else { text }.clone(),
@@ -73,12 +73,12 @@ impl Action<'_> {
         check_length(&value).map(|()| value)
     }
 
-    fn operand(&mut self, depth: usize) -> Result<Option<String>> {
-        if depth > DEPTH_MAX {
+    fn operand(&mut self, nesting_depth: usize) -> Result<Option<String>> {
+        if nesting_depth > DEPTH_MAX {
             bail!("defaultRule is nested more than {DEPTH_MAX} deep: give the router a rule");
         }
         if self.accept("(") {
-            return self.pipeline(")", depth + 1).map(Some);
+            return self.pipeline(")", nesting_depth + 1).map(Some);
         }
         if self.accept(".Name") {
             return Ok(Some(normalize(self.service.name)));

@@ -47,7 +47,7 @@ pub(super) struct TlsOptions(BTreeMap<String, Option<Error>>);
 
 impl TlsOptions {
     pub(super) fn read(labels: Labels) -> Self {
-        Self(labels.children().into_iter().map(|(name, set)| (name, check_set(set).err())).collect())
+        Self(labels.children().into_iter().map(|(name, option_set)| (name, check_set(option_set).err())).collect())
     }
 
     /// Why the handshakes for the router's hosts may need something that the proxy cannot check. The default options always
@@ -70,19 +70,22 @@ impl TlsOptions {
 }
 
 /// Reports the TLS handshake parameters, which do not affect which clients are admitted.
-pub(super) fn report_parameters(set: &mut Labels) {
-    set.accept_default("minversion", "VersionTLS12");
-    set.accept_default("maxversion", "VersionTLS13");
-    set.accept_default("snistrict", "false");
-    set.no_effect(&["minversion", "maxversion", "ciphersuites", "curvepreferences", "alpnprotocols"], FIXED_PARAMETERS);
-    set.no_effect(&["preferserverciphersuites", "disablesessiontickets"], FIXED_PARAMETERS);
-    set.no_effect(&["snistrict"], "a client that names no known host gets the fallback certificate");
+pub(super) fn report_parameters(option_set: &mut Labels) {
+    option_set.accept_default("minversion", "VersionTLS12");
+    option_set.accept_default("maxversion", "VersionTLS13");
+    option_set.accept_default("snistrict", "false");
+    option_set.no_effect(
+        &["minversion", "maxversion", "ciphersuites", "curvepreferences", "alpnprotocols"],
+        FIXED_PARAMETERS,
+    );
+    option_set.no_effect(&["preferserverciphersuites", "disablesessiontickets"], FIXED_PARAMETERS);
+    option_set.no_effect(&["snistrict"], "a client that names no known host gets the fallback certificate");
 }
 
-fn check_set(mut set: Labels) -> Result<()> {
-    set.ignore(&[""]);
-    report_parameters(&mut set);
-    let mut client = set.subtree("clientauth");
+fn check_set(mut option_set: Labels) -> Result<()> {
+    option_set.ignore(&[""]);
+    report_parameters(&mut option_set);
+    let mut client = option_set.subtree("clientauth");
     match client.optional("clientauthtype", TEXT)?.as_deref() {
         Some("NoClientCert") => {}
         None if client.is_empty() => {}
@@ -93,5 +96,5 @@ fn check_set(mut set: Labels) -> Result<()> {
             return Err(client.error("", error));
         }
     }
-    set.finish()
+    option_set.finish()
 }

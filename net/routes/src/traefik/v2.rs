@@ -18,46 +18,53 @@ pub(super) struct Reader<'a> {
 }
 
 impl Reader<'_> {
-    /// Adds the middlewares and Traefik services to the declaration, and returns the routers. `extra` has the labels below `skep`.
-    pub(super) fn read(&self, labels: &mut Labels, mut extra: Labels, declaration: &mut Declaration) -> Vec<Router> {
+    /// Adds the middlewares and Traefik services to the declaration, and returns the routers. `skep_labels` has the labels below `skep`.
+    pub(super) fn read(
+        &self,
+        labels: &mut Labels,
+        mut skep_labels: Labels,
+        declaration: &mut Declaration,
+    ) -> Vec<Router> {
         for (name, labels) in labels.subtree("http.middlewares").children() {
             declaration.middlewares.insert(name, middlewares::definition(labels));
         }
         for (name, labels) in labels.subtree("http.services").children() {
-            let backend = backend(self.service, labels, extra.subtree(&format!("services.{name}")), self.config);
+            let backend = backend(self.service, labels, skep_labels.subtree(&format!("services.{name}")), self.config);
             declaration.backends.insert(name, backend);
         }
-        let mut sections = labels.subtree("http.routers").children();
-        if let Some(service) = self.service.filter(|_| sections.is_empty() && declaration.backends.len() == 1) {
+        let mut router_sections = labels.subtree("http.routers").children();
+        if let Some(service) = self.service.filter(|_| router_sections.is_empty() && declaration.backends.len() == 1) {
             let name = template::normalize(service.name).to_ascii_lowercase();
             if self.config.provider.default_rule.is_some() {
                 let section = labels.subtree(&format!("http.routers.{name}"));
-                sections.push((name, section));
+                router_sections.push((name, section));
             } else {
                 labels.note("http.routers", format!("skep adds no default router for the host {name}"));
             }
         }
         let mut routers = Vec::new();
-        let has_rule = sections.iter().any(|(_, labels)| labels.values.contains_key("rule"));
+        let has_rule = router_sections.iter().any(|(_, labels)| labels.values.contains_key("rule"));
         let expects_rules = has_rule && self.config.provider.default_rule.is_none();
-        for (name, labels) in sections {
+        for (name, labels) in router_sections {
             let is_missing_rule =
                 expects_rules && labels.values.contains_key("middlewares") && !labels.values.contains_key("rule");
             let error = error!("its router has no rule: check the spelling of the router's name, or add a rule");
             let error = is_missing_rule.then(|| labels.error("middlewares", error));
-            for mut router in self.router(&name, labels, extra.subtree(&format!("routers.{name}")), declaration) {
+            for mut router in self.router(&name, labels, skep_labels.subtree(&format!("routers.{name}")), declaration) {
                 router.errors.extend(error.clone());
                 routers.push(router);
             }
         }
-        for (_, unused) in ["routers", "services"].into_iter().flat_map(|key| extra.subtree(key).children()) {
-            unused.warn("", "the labels below traefik.http define nothing of this name");
+        for (_, unused_labels) in
+            ["routers", "services"].into_iter().flat_map(|key| skep_labels.subtree(key).children())
+        {
+            unused_labels.warn("", "the labels below traefik.http define nothing of this name");
         }
         routers
     }
 
-    /// The router, and possibly a second one that blocks hosts.
-    fn router(&self, name: &str, mut labels: Labels, extra: Labels, declaration: &Declaration) -> Vec<Router> {
+    /// Builds the router from its labels, and possibly a second router that blocks hosts which its rule matches ambiguously.
+    fn router(&self, name: &str, mut labels: Labels, skep_labels: Labels, declaration: &Declaration) -> Vec<Router> {
         let has_rule = labels.values.contains_key("rule");
         let default_rule_result = self.apply_default_rule(&mut labels);
         let rule = labels.values.get("rule").cloned().unwrap_or_default();
@@ -69,7 +76,7 @@ impl Reader<'_> {
                 Syntax::Regexes
             }
             Syntax::Unknown => rule_parser::detect_syntax(&rule),
-            known => known,
+            known_syntax => known_syntax,
         };
         let mut router = Router::new(name, &mut labels, |text| rule_parser::parse(text, syntax));
         router.check(default_rule_result);
@@ -82,7 +89,7 @@ impl Reader<'_> {
         labels.not_needed(&["observability"], "the access log and the metrics cover all routes");
         for result in [
             self.choose_backend(&mut router, &mut labels, declaration),
-            read_extra(&mut router, extra),
+            read_extra(&mut router, skep_labels),
             labels.finish(),
         ] {
             router.check(result);
@@ -96,8 +103,9 @@ impl Reader<'_> {
     /// Gives a router without a rule the provider's default rule, and returns whether it did. The default rule is unknown without the
     /// static configuration.
     fn apply_default_rule(&self, labels: &mut Labels) -> Result<bool> {
-        let is_needed = self.config.resolvers.is_some() && labels.values.get("rule").is_none_or(String::is_empty);
-        let Some(service) = self.service.filter(|_| is_needed) else { return Ok(false) };
+        let needs_default_rule =
+            self.config.resolvers.is_some() && labels.values.get("rule").is_none_or(String::is_empty);
+        let Some(service) = self.service.filter(|_| needs_default_rule) else { return Ok(false) };
         let rule = template::render(self.config.provider.default_rule.as_deref().unwrap_or(DEFAULT_RULE), service)?;
         labels.values.insert("rule".to_owned(), rule);
         Ok(true)
@@ -115,9 +123,11 @@ impl Reader<'_> {
         };
         // For a swarm service whose labels define no Traefik service, Traefik creates one that is named after the swarm service.
         let implicit_name = template::normalize(service.name).to_ascii_lowercase();
-        let is_implicit = |name: &String| name.trim_end_matches("@swarm") == implicit_name;
+        let is_implicit_service = |name: &String| name.trim_end_matches("@swarm") == implicit_name;
         match (named_backend, declaration.backends.len()) {
-            (Some(name), count) if count > 0 || !name.as_ref().is_some_and(is_implicit) => router.backend_name = name,
+            (Some(name), count) if count > 0 || !name.as_ref().is_some_and(is_implicit_service) => {
+                router.backend_name = name
+            }
             (_, 0) => {
                 let labels = labels.sibling(format!("traefik.http.services.{implicit_name}"));
                 router.backend = Some(backend(self.service, labels, Labels::default(), self.config)?);
@@ -130,24 +140,24 @@ impl Reader<'_> {
 }
 
 /// Reads `skep.routers.NAME`. Traefik would reject these options below its own prefix.
-fn read_extra(router: &mut Router, mut extra: Labels) -> Result<()> {
-    router.idle_timeout_seconds = extra.optional("idle-timeout", spec::seconds)?;
-    router.tls_source = extra.optional("tls", |text| {
-        let source = spec::tls_source(text)?;
+fn read_extra(router: &mut Router, mut skep_labels: Labels) -> Result<()> {
+    router.idle_timeout_seconds = skep_labels.optional("idle-timeout", spec::seconds)?;
+    router.tls_source = skep_labels.optional("tls", |text| {
+        let certificate_source = spec::tls_source(text)?;
         let supports_tls_source = |matcher: &Matcher| match &matcher.host {
-            HostMatch::Exact(name) => source != Tls::Acme || !values::is_address(name),
+            HostMatch::Exact(name) => certificate_source != Tls::Acme || !values::is_address(name),
             HostMatch::Wildcard(_) => true,
             HostMatch::Any | HostMatch::Regex(_) => false,
         };
-        if source == Tls::Off {
+        if certificate_source == Tls::Off {
             bail!("to serve only HTTP, give the router only that entrypoint");
         }
         if !router.matchers.iter().all(supports_tls_source) {
             bail!("the rule names no host for this certificate: use Host, or --proxy-fallback-cert");
         }
-        Ok(source)
+        Ok(certificate_source)
     })?;
-    extra.finish()
+    skep_labels.finish()
 }
 
 /// Blocks the hosts that a rule matches only in Traefik 3. Serving them could bypass another router's authentication, and leaving them to
@@ -159,12 +169,13 @@ fn block_ambiguous_hosts(router: &mut Router, rule: &str, labels: &Labels) -> Op
     );
     let mut matchers = rule_parser::parse(rule, Syntax::Regexes).ok()?.matchers;
     matchers.retain(|matcher| !router.matchers.contains(matcher));
-    let tests_host = |matcher: &Matcher| matcher.conditions.iter().any(|it| matches!(it.test, RequestTest::Host(_)));
+    let has_host_condition =
+        |matcher: &Matcher| matcher.conditions.iter().any(|it| matches!(it.test, RequestTest::Host(_)));
     // Inside a negation, the narrower interpretation of a host makes the router match more requests.
-    if matchers.iter().any(tests_host) {
+    if matchers.iter().any(has_host_condition) {
         router.fail(labels.error("rule", error.clone()));
     }
-    matchers.retain(|matcher| matches!(matcher.host, HostMatch::Regex(_)) || tests_host(matcher));
+    matchers.retain(|matcher| matches!(matcher.host, HostMatch::Regex(_)) || has_host_condition(matcher));
     (!matchers.is_empty()).then(|| {
         let mut blocking_router = Router { matchers, ..router.clone() };
         blocking_router.fail(labels.error("rule", error));

@@ -29,29 +29,29 @@ fn ip_strategy(mut options: Labels) -> Result<Option<IpStrategy>> {
     if depth > 0 {
         options.no_effect(&["excludedips"], "depth takes precedence, as in Traefik");
     }
-    let excluded = options.list("excludedips", values::network)?;
-    if !excluded.is_empty() {
+    let excluded_networks = options.list("excludedips", values::network)?;
+    if !excluded_networks.is_empty() {
         options.no_effect(&["ipv6subnet"], "it does not apply together with excludedips, as in Traefik");
     }
     let ipv6_subnet = options.optional("ipv6subnet", |text| match text.parse() {
-        Ok(bits @ 1..=128) => Ok(bits),
+        Ok(prefix_len @ 1..=128) => Ok(prefix_len),
         _ => bail!("{text:?} is not a prefix length from 1 to 128"),
     })?;
     options.finish()?;
-    Ok(Some(IpStrategy { depth, excluded, ipv6_subnet }))
+    Ok(Some(IpStrategy { depth, excluded: excluded_networks, ipv6_subnet }))
 }
 
 fn source(options: &mut Labels) -> Result<Option<RequestSource>> {
-    let criteria = [
+    let source_criteria = [
         ip_strategy(options.subtree("sourcecriterion.ipstrategy"))?.map(RequestSource::Address),
         options.optional("sourcecriterion.requestheadername", values::header_name)?.map(RequestSource::Header),
         options.flag("sourcecriterion.requesthost")?.then_some(RequestSource::Host),
     ];
-    if criteria.iter().flatten().count() > 1 {
+    if source_criteria.iter().flatten().count() > 1 {
         let error = error!("set only one of ipstrategy, requestheadername and requesthost");
         return Err(options.error("sourcecriterion", error));
     }
-    Ok(criteria.into_iter().flatten().next())
+    Ok(source_criteria.into_iter().flatten().next())
 }
 
 pub(super) fn rate_limit(options: &mut Labels) -> Result<Option<Middleware>> {
@@ -87,15 +87,15 @@ pub(super) fn buffering(options: &mut Labels) -> Result<Vec<Middleware>> {
         |key| options.optional(key, values::number::<u64>).map(|bytes| bytes.filter(|bytes| *bytes > 0));
     let (max_request_bytes, max_response_bytes) =
         (read_limit("maxrequestbodybytes")?, read_limit("maxresponsebodybytes")?);
-    let (is_too_large, mebibytes) = (|bytes| bytes > BUFFERED_BODY_BYTES as u64, BUFFERED_BODY_BYTES >> 20);
+    let (is_too_large, limit_mib) = (|bytes| bytes > BUFFERED_BODY_BYTES as u64, BUFFERED_BODY_BYTES >> 20);
     if max_request_bytes.is_none_or(is_too_large) {
         let message = format!(
-            "a request without Content-Length gets 413 above {mebibytes} MiB: remove the middleware to stream larger ones"
+            "a request without Content-Length gets 413 above {limit_mib} MiB: remove the middleware to stream larger ones"
         );
         options.warn("", message);
     }
     if max_response_bytes.is_some_and(is_too_large) {
-        let message = format!("a response without Content-Length is limited to {mebibytes} MiB");
+        let message = format!("a response without Content-Length is limited to {limit_mib} MiB");
         options.warn("maxresponsebodybytes", message);
     }
     let read_limit = max_request_bytes.map(Middleware::MaxBody);

@@ -7,15 +7,17 @@ use crate::{Compression, ErrorPages, Middleware, PageServer, values};
 
 pub(super) fn errors(options: &mut Labels) -> Result<Middleware> {
     let labels = options.subtree("statusrewrites");
-    let rewrites = labels.values.iter().map(|(from, to)| {
-        status_range(from).and_then(|range| Ok((range, status(to)?))).map_err(|error| labels.error(from, error))
+    let status_rewrites = labels.values.iter().map(|(from_status, to_status)| {
+        status_range(from_status)
+            .and_then(|range| Ok((range, status(to_status)?)))
+            .map_err(|error| labels.error(from_status, error))
     });
     let query = options.optional("query", values::url_text)?.unwrap_or_default();
-    // An empty list passes no header on.
+    // An empty `errorRequestHeaders` list forwards no request headers.
     let has_header_list = options.values.keys().any(|key| key.starts_with("errorrequestheaders"));
     Ok(Middleware::ErrorPages(ErrorPages {
         statuses: options.required("status", |text| list(text, status_range))?,
-        rewrites: rewrites.collect::<Result<_>>()?,
+        rewrites: status_rewrites.collect::<Result<_>>()?,
         server: PageServer::TraefikService(options.required("service", reference)?),
         target: None,
         path: format!("/{}", query.strip_prefix('/').unwrap_or(&query)),
@@ -26,8 +28,9 @@ pub(super) fn errors(options: &mut Labels) -> Result<Middleware> {
 pub(super) fn compress(options: &mut Labels) -> Result<Option<Middleware>> {
     let is_enabled = options.optional("", values::boolean)?.unwrap_or(true);
     let parse_name = |text: &str| Ok(text.split(';').next().unwrap_or_default().trim().to_ascii_lowercase());
-    let (encodings, default) = (options.list("encodings", parse_name)?, options.list("defaultencoding", parse_name)?);
-    for (key, names) in [("encodings", &encodings), ("defaultencoding", &default)] {
+    let (encodings, default_encoding) =
+        (options.list("encodings", parse_name)?, options.list("defaultencoding", parse_name)?);
+    for (key, names) in [("encodings", &encodings), ("defaultencoding", &default_encoding)] {
         if names.iter().any(|parse_name| parse_name != "gzip") {
             options.warn(key, "the proxy compresses only with gzip");
         }
@@ -38,7 +41,7 @@ pub(super) fn compress(options: &mut Labels) -> Result<Option<Middleware>> {
         min_bytes: options
             .or_default("minresponsebodybytes", |it, key| it.optional(key, values::number))
             .filter(|bytes| *bytes > 0),
-        by_default: default == ["gzip"],
+        by_default: default_encoding == ["gzip"],
     };
     let allows_gzip = encodings.is_empty() || encodings.iter().any(|parse_name| parse_name == "gzip");
     let middleware = if compression == Compression::default() {
