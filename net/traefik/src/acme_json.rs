@@ -14,11 +14,11 @@ const HOSTS_MAX: usize = 5000;
 pub struct StoredCertificate {
     /// The host names for which Traefik ordered the certificate, in lower case. They are printable, but may be invalid.
     pub hosts: BTreeSet<String>,
-    /// The chain, followed by the private key; `None` if one is missing or is not base64.
+    /// The certificate chain followed by its private key, in PEM format; `None` if either is missing or is not base64.
     pub pem: Option<Vec<u8>>,
 }
 
-/// The certificates of all resolvers. The error says why the file has none that can be read.
+/// Parses the certificates of all resolvers in Traefik's `acme.json`. The error says why the file has none that can be read.
 pub fn parse(file: &[u8]) -> Result<Vec<StoredCertificate>, String> {
     if file.len() > FILE_BYTES_MAX {
         return Err(format!("it is larger than {} MiB", FILE_BYTES_MAX >> 20));
@@ -26,10 +26,10 @@ pub fn parse(file: &[u8]) -> Result<Vec<StoredCertificate>, String> {
     let text = str::from_utf8(file).map_err(|_| "it is in UTF-16, Latin-1 or another encoding: save it as UTF-8")?;
     let root: Value = serde_json::from_str(text.trim_start_matches('\u{feff}'))
         .map_err(|error| format!("it is not valid JSON ({error}): copy Traefik's acme.json again"))?;
-    // Traefik 1 has one store, and later versions have one for each resolver.
+    // Traefik 1 has one certificate store, and later versions have one for each certificate resolver.
     let resolvers = root.as_object().into_iter().flat_map(|root| root.values());
-    let lists = [&root].into_iter().chain(resolvers).map(|store| field(store, &["Certificates", "Certs"]));
-    let certificates: Vec<_> = lists.filter_map(Value::as_array).flatten().map(read_entry).collect();
+    let certificate_lists = [&root].into_iter().chain(resolvers).map(|store| field(store, &["Certificates", "Certs"]));
+    let certificates: Vec<_> = certificate_lists.filter_map(Value::as_array).flatten().map(read_entry).collect();
     if let Some(index) = certificates.iter().position(|certificate| certificate.hosts.is_empty()) {
         return Err(format!("certificate {} has no domain: remove that entry", index + 1));
     }
@@ -43,17 +43,19 @@ pub fn parse(file: &[u8]) -> Result<Vec<StoredCertificate>, String> {
 fn read_entry(entry: &Value) -> StoredCertificate {
     let domain = field(entry, &["Domain", "Domains"]);
     let names = field(domain, &["SANs"]).as_array().into_iter().flatten().chain([field(domain, &["Main"])]);
-    let normalize = |name: &str| name.trim().trim_end_matches('.').to_lowercase().replace(char::is_control, "?");
-    // Early releases of Traefik 1 nest the chain and the key.
+    let normalize_domain = |name: &str| name.trim().trim_end_matches('.').to_lowercase().replace(char::is_control, "?");
+    // Early releases of Traefik 1 put the certificate chain and private key in a nested object.
     let pem_object = Some(field(entry, &["Certificate"])).filter(|nested| nested.is_object()).unwrap_or(entry);
-    let decode = |names: &[&str]| STANDARD.decode(field(pem_object, names).as_str()?).ok();
+    let decode_base64_field = |names: &[&str]| STANDARD.decode(field(pem_object, names).as_str()?).ok();
     StoredCertificate {
-        hosts: names.filter_map(Value::as_str).map(normalize).filter(|name| !name.is_empty()).collect(),
-        pem: decode(&["Certificate"]).zip(decode(&["Key", "PrivateKey"])).map(|(chain, key)| [chain, key].join(&b'\n')),
+        hosts: names.filter_map(Value::as_str).map(normalize_domain).filter(|name| !name.is_empty()).collect(),
+        pem: decode_base64_field(&["Certificate"])
+            .zip(decode_base64_field(&["Key", "PrivateKey"]))
+            .map(|(chain, key)| [chain, key].join(&b'\n')),
     }
 }
 
-/// Like Go's JSON decoder, this ignores case.
+/// Looks up a JSON field by any of `names`, ignoring case as Go's JSON decoder does.
 fn field<'a>(object: &'a Value, names: &[&str]) -> &'a Value {
     let mut fields = object.as_object().into_iter().flatten();
     let entry = fields.find(|(key, _)| names.iter().any(|name| key.eq_ignore_ascii_case(name)));

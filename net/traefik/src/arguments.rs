@@ -3,7 +3,7 @@
 use crate::flat::Options;
 use crate::version1;
 
-/// Whether a repeated flag adds to its value.
+/// Whether this Traefik option is a list, so that repeating its flag appends to the value.
 fn is_list(key: &str) -> bool {
     const ENDS: [&str; 6] = [".trustedips", ".middlewares", ".sans", ".resolvers", ".rootcas", ".cacertificates"];
     ENDS.iter().any(|suffix| key.ends_with(suffix))
@@ -18,9 +18,13 @@ pub(crate) fn is_traefik_program(path: &str) -> bool {
 pub(crate) fn parse_flags(command: &[String]) -> Result<Options, String> {
     // An unset variable leaves an empty argument, at which Traefik stops reading. Empty arguments at the end are harmless, because nothing
     // follows them.
-    let count = command.iter().rposition(|argument| !argument.is_empty()).map_or(0, |last| last + 1);
-    let mut remaining_args =
-        command.iter().take(count).skip_while(|it| is_traefik_program(it) || *it == "/entrypoint.sh").peekable();
+    let argument_count =
+        command.iter().rposition(|argument| !argument.is_empty()).map_or(0, |last_index| last_index + 1);
+    let mut remaining_args = command
+        .iter()
+        .take(argument_count)
+        .skip_while(|it| is_traefik_program(it) || *it == "/entrypoint.sh")
+        .peekable();
     let mut options = Options::new();
     while let Some(argument) = remaining_args.next() {
         let flag = argument.trim_start_matches('-');
@@ -28,7 +32,8 @@ pub(crate) fn parse_flags(command: &[String]) -> Result<Options, String> {
             return Err("its command is not a plain list of flags".to_owned());
         }
         // A boolean flag does not consume the next argument, so `--switch false` does not turn it off.
-        let is_value = |next: &&String| !next.starts_with('-') && !["true", "false"].contains(&next.as_str());
+        let is_value =
+            |next_arg: &&String| !next_arg.starts_with('-') && !["true", "false"].contains(&next_arg.as_str());
         let (key, value) =
             flag.split_once('=').unwrap_or_else(|| (flag, remaining_args.next_if(is_value).map_or("true", |it| it)));
         let key = key.to_ascii_lowercase();
@@ -47,7 +52,7 @@ pub(crate) fn parse_flags(command: &[String]) -> Result<Options, String> {
 pub(crate) fn parse_variables(environment: &[String]) -> Options {
     const SECTIONS: &str = "accesslog api certificatesresolvers core entrypoints experimental global hostresolver log metrics \
                             ocsp ping providers serverstransport spiffe tcpserverstransport tracing";
-    let parse = |variable: &String| {
+    let parse_variable = |variable: &String| {
         let (name, value) = variable.strip_prefix("TRAEFIK_")?.split_once('=')?;
         let mut key = String::new();
         for part in name.to_ascii_lowercase().split('_') {
@@ -59,5 +64,5 @@ pub(crate) fn parse_variables(environment: &[String]) -> Options {
         }
         Some((key, value.to_owned()))
     };
-    environment.iter().filter_map(parse).collect()
+    environment.iter().filter_map(parse_variable).collect()
 }

@@ -19,14 +19,14 @@ impl Configuration {
     /// A copy for display, without password hashes, the values of request headers, and URLs with a user or a query.
     #[must_use]
     pub fn redacted(&self) -> Self {
-        let mut copy = self.clone();
-        for (key, value) in &mut copy.dynamic_options {
+        let mut redacted_config = self.clone();
+        for (key, value) in &mut redacted_config.dynamic_options {
             let is_private_url = key.ends_with(".address") && value.contains(['@', '?']);
             if is_private_url || key.contains(".basicauth.users") || key.contains(".customrequestheaders.") {
                 "<hidden>".clone_into(value);
             }
         }
-        copy
+        redacted_config
     }
 }
 

@@ -15,41 +15,41 @@ pub(crate) fn is_dynamic_key(key: &str) -> bool {
     ["http", "tcp", "udp", "tls"].iter().any(|section| is_within(key, section))
 }
 
-/// Reads `paths` with `reader`, and the files that they name with `referenced`.
+/// Reads `paths` with `reader`, and the files that they name with `reference_reader`.
 pub(crate) fn read(
     paths: &[String],
     reader: Reader<'_>,
-    referenced: Reader<'_>,
+    reference_reader: Reader<'_>,
     environment: &[String],
     report: &mut Report,
 ) -> Options {
-    let mut merged = Merged::default();
-    let mut pending = Vec::from_iter(paths.iter().rev().cloned());
+    let mut merged_config = Merged::default();
+    let mut pending_paths = Vec::from_iter(paths.iter().rev().cloned());
     for _ in 0..PATHS_MAX {
-        let Some(path) = pending.pop() else { break };
+        let Some(path) = pending_paths.pop() else { break };
         let extension = flat::extension(&path);
-        let is_configuration = paths.contains(&path) || ["yml", "yaml", "toml"].contains(&extension.as_str());
-        let remedy = "name copies of all dynamic files with --traefik-dynamic";
+        let is_config_file = paths.contains(&path) || ["yml", "yaml", "toml"].contains(&extension.as_str());
+        let fix_hint = "name copies of all dynamic files with --traefik-dynamic";
         match reader(&path) {
             Ok(Entry::Directory(names)) => {
-                pending.extend(names.iter().rev().map(|name| format!("{}/{name}", path.trim_end_matches('/'))));
+                pending_paths.extend(names.iter().rev().map(|name| format!("{}/{name}", path.trim_end_matches('/'))));
             }
-            Ok(_) if !is_configuration => {}
+            Ok(_) if !is_config_file => {}
             // Any other path that cannot be read may be a directory.
-            Err(_) if !is_configuration && ["json", "pem", "key", "crt", "log"].contains(&extension.as_str()) => {}
+            Err(_) if !is_config_file && ["json", "pem", "key", "crt", "log"].contains(&extension.as_str()) => {}
             Ok(Entry::File(bytes)) => match parse(&path, &bytes, environment) {
-                Ok(options) => merged.add(&path, options, report),
+                Ok(options) => merged_config.add(&path, options, report),
                 Err(reason) => report.add_unread(&path, reason),
             },
-            Ok(Entry::Missing) => report.add_unread(&path, format!("{MISSING}; {remedy}")),
-            Err(reason) => report.add_unread(&path, format!("{reason}; {remedy}")),
+            Ok(Entry::Missing) => report.add_unread(&path, format!("{MISSING}; {fix_hint}")),
+            Err(reason) => report.add_unread(&path, format!("{reason}; {fix_hint}")),
         }
     }
-    if let Some(path) = pending.last() {
+    if let Some(path) = pending_paths.last() {
         report.add_unread(path, format!("there are more than {PATHS_MAX} files and directories: name fewer"));
     }
-    inline_users(&mut merged.options, referenced, report);
-    merged.options
+    inline_users(&mut merged_config.options, reference_reader, report);
+    merged_config.options
 }
 
 fn parse(path: &str, bytes: &[u8], environment: &[String]) -> Result<Options, String> {
@@ -64,7 +64,7 @@ struct Merged {
 }
 
 impl Merged {
-    /// Definitions of one name in two files are never mixed.
+    /// Adds the options of one file. If two files define the same router, middleware or service, their options are never combined.
     fn add(&mut self, path: &str, mut options: Options, report: &mut Report) {
         for section in ["routers", "middlewares", "services"] {
             if options.keys().any(|key| is_within(key, section)) {
@@ -102,7 +102,7 @@ impl Merged {
                 duplicate_names.insert(parts.join("."));
             }
         }
-        // Traefik's names are case-sensitive, so skep cannot be sure to choose the same definition.
+        // Traefik's names are case-sensitive, so if several files define a name, skep may not choose the same definition as Traefik.
         for (name, first_file) in self.origins.iter().filter(|(name, _)| duplicate_names.contains(*name)) {
             report.add_unread(path, format!("{name} is also defined in {first_file}: rename or remove one"));
         }
@@ -121,9 +121,9 @@ fn inline_users(options: &mut Options, reader: Reader<'_>, report: &mut Report) 
             if lines.iter().any(|line| line.contains(',') || line.matches(':').count() != 1) {
                 return Err("a line is not NAME:HASH".to_owned());
             }
-            let inline = options.get(&users_key).into_iter().flat_map(|list| list.split(',')).map(str::trim);
+            let inline_entries = options.get(&users_key).into_iter().flat_map(|list| list.split(',')).map(str::trim);
             // If a user is listed more than once, the last password applies.
-            let all_users = lines.into_iter().chain(inline).filter(|user| !user.is_empty());
+            let all_users = lines.into_iter().chain(inline_entries).filter(|user| !user.is_empty());
             let by_name = BTreeMap::from_iter(all_users.map(|user| (user.split(':').next(), user)));
             Ok(Vec::from_iter(by_name.into_values()).join(","))
         });

@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 
 use crate::service::{Mount, Service};
 
-/// What a path leads to.
+/// The result of reading a path: a file, a directory, or nothing.
 pub enum Entry {
-    /// A file's content. One byte more than [`crate::FILE_BYTES_MAX`] is enough.
+    /// A file's content. A reader may stop one byte after [`crate::FILE_BYTES_MAX`], which is enough to detect an oversized file.
     File(Vec<u8>),
     /// The names in a directory.
     Directory(BTreeSet<String>),
@@ -18,7 +18,7 @@ pub enum Entry {
 pub type Reader<'a> = &'a dyn Fn(&str) -> Result<Entry, String>;
 
 /// Reads a path in a service's container. A path that is not mounted counts as missing, although the image may have it.
-pub(crate) fn read_in_container(service: &Service, host: Reader<'_>, path: &str) -> Result<Entry, String> {
+pub(crate) fn read_in_container(service: &Service, host_reader: Reader<'_>, path: &str) -> Result<Entry, String> {
     let absolute_path = if path.starts_with('/') { path.to_owned() } else { format!("{}/{path}", service.directory) };
     let path = segments(&absolute_path);
     let mounts = || service.mounts.iter().map(|(target, mount)| (segments(target), mount));
@@ -27,11 +27,12 @@ pub(crate) fn read_in_container(service: &Service, host: Reader<'_>, path: &str)
         Some((target, Mount::Content(bytes))) if target == path => Entry::File(bytes.clone()),
         Some((_, Mount::Unreadable(reason))) => return Err(reason.clone()),
         Some((target, Mount::Host(source))) => {
-            let read = |path: &str| host(path).map_err(|reason| format!("it is mounted from {path}: {reason}"));
-            match read(source)? {
+            let read_from_host =
+                |path: &str| host_reader(path).map_err(|reason| format!("it is mounted from {path}: {reason}"));
+            match read_from_host(source)? {
                 Entry::Missing => return Err(format!("it is mounted from {source}, which is not on this machine")),
                 entry if target == path => entry,
-                _ => read(&format!("{}/{}", source.trim_end_matches('/'), path[target.len()..].join("/")))?,
+                _ => read_from_host(&format!("{}/{}", source.trim_end_matches('/'), path[target.len()..].join("/")))?,
             }
         }
         _ => Entry::Missing,

@@ -44,27 +44,30 @@ pub(crate) fn suggest(options: &Options, report: &mut Report) {
 }
 
 fn is_public(options: &Options, entrypoint: &str) -> bool {
-    let published = options.get(&format!("entrypoints.{entrypoint}.publishedport")).and_then(|port| port.parse().ok());
-    matches!(published.or(address_port(options, entrypoint)), Some(80 | 443))
+    let published_port =
+        options.get(&format!("entrypoints.{entrypoint}.publishedport")).and_then(|port| port.parse().ok());
+    matches!(published_port.or(address_port(options, entrypoint)), Some(80 | 443))
 }
 
 fn suggest_networks(options: &Options, section: &str, flag: &str, report: &mut Report) {
-    let mut lists = BTreeSet::new();
+    let mut network_lists = BTreeSet::new();
     for name in children(options, "entrypoints").iter().filter(|name| is_public(options, name)) {
-        let [insecure, trusted] = ["insecure", "trustedips"].map(|key| format!("entrypoints.{name}.{section}.{key}"));
-        if is_enabled(options, &insecure) {
+        let [insecure_key, trusted_ips_key] =
+            ["insecure", "trustedips"].map(|key| format!("entrypoints.{name}.{section}.{key}"));
+        if is_enabled(options, &insecure_key) {
             let message =
                 format!("skep does not trust every client: name the networks of your load balancers with {flag}");
-            report.add(Severity::Warning, &insecure, message);
+            report.add(Severity::Warning, &insecure_key, message);
         }
-        let networks = options.iter().filter(|(key, _)| is_within(key, &trusted)).flat_map(|(_, list)| list.split(','));
-        lists.insert(BTreeSet::from_iter(networks.map(str::trim).filter(|network| !network.is_empty())));
+        let networks =
+            options.iter().filter(|(key, _)| is_within(key, &trusted_ips_key)).flat_map(|(_, list)| list.split(','));
+        network_lists.insert(BTreeSet::from_iter(networks.map(str::trim).filter(|network| !network.is_empty())));
     }
-    if lists.len() > 1 {
+    if network_lists.len() > 1 {
         let message = format!("the entrypoints trust different networks, but {flag} applies to both HTTP and HTTPS");
         report.add(Severity::Warning, &format!("entrypoints.*.{section}.trustedips"), message);
     }
-    lists.into_iter().flatten().for_each(|network| report.add_flag(flag, network));
+    network_lists.into_iter().flatten().for_each(|network| report.add_flag(flag, network));
 }
 
 pub(crate) fn uses_dns_challenge(options: &Options) -> bool {
@@ -74,30 +77,30 @@ pub(crate) fn uses_dns_challenge(options: &Options) -> bool {
 
 fn suggest_acme(options: &Options, report: &mut Report) {
     // A swarm has one ACME account, so the account flags come from the first resolver; staging resolvers sort last.
-    let mut sections = Vec::new();
+    let mut acme_sections = Vec::new();
     for resolver in children(options, "certificatesresolvers").iter().map(|it| format!("certificatesresolvers.{it}")) {
         match format!("{resolver}.acme") {
-            section if is_enabled(options, &section) => sections.push(section),
+            section if is_enabled(options, &section) => acme_sections.push(section),
             _ => {
                 report.add(Severity::Warning, &resolver, "skep orders only by ACME: put these certificates in secrets")
             }
         }
     }
     let option_value = |section: &str, key: &str| options.get(&format!("{section}.{key}")).filter(|it| !it.is_empty());
-    sections.sort_by_key(|section| option_value(section, "caserver").is_some_and(|url| url.contains("staging")));
-    let Some(first_section) = sections.first() else { return };
+    acme_sections.sort_by_key(|section| option_value(section, "caserver").is_some_and(|url| url.contains("staging")));
+    let Some(first_section) = acme_sections.first() else { return };
     report.add_flag("--acme-email", option_value(first_section, "email").map_or("ADDRESS", |it| it));
     if let Some(url) = option_value(first_section, "caserver") {
         report.add_flag("--acme-directory", url);
     }
     let any_section_enables =
-        |key: &str| sections.iter().any(|section| is_enabled(options, &format!("{section}.{key}")));
+        |key: &str| acme_sections.iter().any(|section| is_enabled(options, &format!("{section}.{key}")));
     match (any_section_enables("httpchallenge"), any_section_enables("tlschallenge")) {
         (true, false) => report.add_flag("--acme-challenge", "http-01"),
         (false, true) => report.add_flag("--acme-challenge", "tls-alpn-01"),
         _ => {}
     }
-    for section in &sections {
+    for section in &acme_sections {
         if ["email", "caserver"].iter().any(|key| option_value(section, key) != option_value(first_section, key)) {
             report.add(
                 Severity::Warning,

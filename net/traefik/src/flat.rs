@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use yaml_serde::Value;
 
-/// Options by their key, which is in lower case.
+/// Traefik options by their dotted key, which is in lower case.
 pub type Options = BTreeMap<String, String>;
 
-/// The largest file, and the most that its keys and values may take once aliases are expanded.
+/// The size limit for a configuration file, and for its keys and values once YAML aliases are expanded.
 pub const FILE_BYTES_MAX: usize = 1 << 20;
 
 /// The text of a file, without a byte order mark.
@@ -59,8 +59,8 @@ impl Flattener {
             Value::Null => Ok(()),
             Value::Mapping(_) => self.add_mapping(key, value),
             Value::Sequence(items) => {
-                let plain = items.iter().map(|item| scalar(item).filter(|text| !text.contains(',')));
-                match plain.collect::<Option<Vec<_>>>() {
+                let scalar_items = items.iter().map(|item| scalar(item).filter(|text| !text.contains(',')));
+                match scalar_items.collect::<Option<Vec<_>>>() {
                     Some(items) => self.insert(key, items.join(",")),
                     None => (0..).zip(items).try_for_each(|(index, item)| self.add(&format!("{key}[{index}]"), item)),
                 }
@@ -70,7 +70,7 @@ impl Flattener {
     }
 
     fn add_mapping(&mut self, key: &str, mapping: &Value) -> Result<(), String> {
-        let (count, mut names) = (self.options.len(), BTreeSet::new());
+        let (initial_count, mut names) = (self.options.len(), BTreeSet::new());
         for (name, value) in merged_entries(mapping)? {
             let name = name.to_ascii_lowercase();
             let full_key = if key.is_empty() { name.clone() } else { format!("{key}.{name}") };
@@ -83,7 +83,7 @@ impl Flattener {
             }
             self.add(&full_key, value)?;
         }
-        if self.options.len() == count { self.insert(key, "true".to_owned()) } else { Ok(()) }
+        if self.options.len() == initial_count { self.insert(key, "true".to_owned()) } else { Ok(()) }
     }
 
     fn insert(&mut self, key: &str, value: String) -> Result<(), String> {
@@ -125,7 +125,7 @@ pub(crate) fn is_within(key: &str, section: &str) -> bool {
     key.strip_prefix(section).is_some_and(|rest| rest.is_empty() || rest.starts_with(['.', '[']))
 }
 
-/// Whether a switch or a section is present, and not turned off.
+/// Whether a boolean Traefik option or a configuration section is present, and not turned off.
 pub(crate) fn is_enabled(options: &Options, section: &str) -> bool {
     match options.get(section) {
         Some(value) => !["false", "f", "0"].contains(&value.to_ascii_lowercase().as_str()),

@@ -33,37 +33,37 @@ pub struct Sources<'a> {
     pub host: Reader<'a>,
 }
 
-/// Reads the configuration. A part for which there is no source stays as in `stored`.
+/// Reads Traefik's configuration. If the static or dynamic part has no source, it is taken from `stored_config`.
 pub(crate) fn load(
     services: &[Service],
     sources: &Sources<'_>,
-    stored: &Configuration,
+    stored_config: &Configuration,
     report: &mut Report,
 ) -> Configuration {
-    let traefik = find_traefik(services, sources, report);
-    let read_referenced = |path: &str| match traefik {
+    let traefik_service = find_traefik(services, sources, report);
+    let read_referenced = |path: &str| match traefik_service {
         Some(service) => read_in_container(service, sources.host, path),
         None => (sources.host)(path),
     };
-    let loaded_options = match (sources.static_file, traefik) {
+    let loaded_options = match (sources.static_file, traefik_service) {
         (Some(path), _) => Some(read_static_file(sources.named, path, report)),
         (None, Some(service)) => Some(read_service(service, &read_referenced, report)),
         (None, None) => None,
     };
-    let loaded_options = loaded_options.map(|options| complete(options, traefik));
+    let loaded_options = loaded_options.map(|options| complete(options, traefik_service));
     let provider_path = loaded_options.as_ref().and_then(|options| {
         let keys = ["providers.file.directory", "providers.file.filename"];
         keys.iter().find_map(|key| options.get(*key).filter(|path| !path.is_empty()))
     });
-    let environment = traefik.map(|service| service.environment.as_slice()).unwrap_or_default();
+    let environment = traefik_service.map(|service| service.environment.as_slice()).unwrap_or_default();
     let dynamic_options = match (sources.dynamic_paths, provider_path) {
         ([], Some(path)) => {
             dynamic::read(std::slice::from_ref(path), &read_referenced, &read_referenced, environment, report)
         }
-        ([], None) => use_stored(&stored.dynamic_options, "dynamic", report),
+        ([], None) => use_stored(&stored_config.dynamic_options, "dynamic", report),
         (paths, _) => dynamic::read(paths, sources.named, &read_referenced, environment, report),
     };
-    let static_options = loaded_options.unwrap_or_else(|| use_stored(&stored.static_options, "static", report));
+    let static_options = loaded_options.unwrap_or_else(|| use_stored(&stored_config.static_options, "static", report));
     if static_options.is_empty() && !report.is_incomplete {
         let message = format!(
             "none was found, so the redirects and middlewares of entrypoints are unknown: include Traefik's service, or \
@@ -91,11 +91,11 @@ fn use_stored(options: &Options, part: &str, report: &mut Report) -> Options {
 fn find_traefik<'a>(services: &'a [Service], sources: &Sources<'_>, report: &mut Report) -> Option<&'a Service> {
     let is_chosen = |service: &&Service| sources.service.map_or(service.is_traefik(), |name| service.name == name);
     match (&Vec::from_iter(services.iter().filter(is_chosen))[..], sources.service) {
-        ([only], _) => return Some(only),
+        ([only_match], _) => return Some(only_match),
         ([], None) => {}
         ([], Some(name)) => report.add_unread(name, "there is no such service: give its full name, as STACK_SERVICE"),
-        (several, _) => {
-            let names = Vec::from_iter(several.iter().map(|service| service.name.as_str())).join(", ");
+        (multiple_matches, _) => {
+            let names = Vec::from_iter(multiple_matches.iter().map(|service| service.name.as_str())).join(", ");
             report.add_unread(&names, "several services run Traefik: choose one with --traefik-service");
         }
     }
@@ -103,15 +103,15 @@ fn find_traefik<'a>(services: &'a [Service], sources: &Sources<'_>, report: &mut
 }
 
 fn read_static_file(reader: Reader<'_>, path: &str, report: &mut Report) -> Options {
-    let parsed = read_text(reader, path).and_then(|text| flat::parse(path, &text)).and_then(|mut options| {
+    let parsed_options = read_text(reader, path).and_then(|text| flat::parse(path, &text)).and_then(|mut options| {
         options.retain(|key, _| !dynamic::is_dynamic_key(key) && !key.starts_with("x-"));
         if options.is_empty() { Err("it has no static option".to_owned()) } else { Ok(options) }
     });
-    match &parsed {
+    match &parsed_options {
         Ok(_) => report.sources.push(path.to_owned()),
         Err(reason) => report.add_unread(path, format!("{reason}; {STATIC_REMEDY}")),
     }
-    parsed.unwrap_or_default()
+    parsed_options.unwrap_or_default()
 }
 
 /// Reads the static options of the service that runs Traefik. Traefik 2 and 3 use only the first source present, in the order file, flags,
@@ -152,30 +152,32 @@ fn read_service(service: &Service, container_reader: Reader<'_>, report: &mut Re
 /// The first of Traefik's default files that exists, or that may exist in a mount that cannot be read.
 fn find_default_file(service: &Service, container_reader: Reader<'_>) -> Option<String> {
     let env_value = |prefix: &str| service.environment.iter().rev().find_map(|it| it.strip_prefix(prefix));
-    let home = format!("{}/.config", env_value("HOME=").unwrap_or("/root"));
-    let directories = ["/etc/traefik", env_value("XDG_CONFIG_HOME=").unwrap_or_default(), &home, "."];
+    let home_config_dir = format!("{}/.config", env_value("HOME=").unwrap_or("/root"));
+    let directories = ["/etc/traefik", env_value("XDG_CONFIG_HOME=").unwrap_or_default(), &home_config_dir, "."];
     let paths = directories.map(|it| ["toml", "yaml", "yml"].map(|extension| format!("{it}/traefik.{extension}")));
     paths.into_iter().flatten().find(|path| !matches!(container_reader(path), Ok(Entry::Missing)))
 }
 
-/// Adds what only the service shows: Traefik's version, and the ports at which its entrypoints are published.
-fn complete(mut options: Options, traefik: Option<&Service>) -> Options {
+/// Adds the options that can only be derived from Traefik's swarm service: its version, and the ports at which its entrypoints are
+/// published.
+fn complete(mut options: Options, traefik_service: Option<&Service>) -> Options {
     if options.is_empty() {
         return options;
     }
-    let version = traefik.and_then(Service::traefik_version).or(version1::is_version1(&options).then_some("1"));
+    let version = traefik_service.and_then(Service::traefik_version).or(version1::is_version1(&options).then_some("1"));
     if version == Some("1") {
         options = version1::rename_acme(options);
     }
     options.retain(|key, _| !is_within(key, "skep"));
     options.extend(version.map(|version| ("skep.version".to_owned(), version.to_owned())));
     // Without any published port, Traefik is on the host's network or behind a tunnel.
-    let Some(service) = traefik.filter(|service| !service.ports.is_empty()) else { return options };
+    let Some(service) = traefik_service.filter(|service| !service.ports.is_empty()) else { return options };
     for name in flat::children(&options, "entrypoints") {
         let Some(port) = address_port(&options, &name) else { continue };
-        let published = service.ports.iter().filter(|(target, _)| *target == port).map(|(_, published)| *published);
-        let published = published.max_by_key(|port| [80, 443].contains(port)).unwrap_or(0);
-        options.entry(format!("entrypoints.{name}.publishedport")).or_insert_with(|| published.to_string());
+        let published_port =
+            service.ports.iter().filter(|(target, _)| *target == port).map(|(_, published_port)| *published_port);
+        let published_port = published_port.max_by_key(|port| [80, 443].contains(port)).unwrap_or(0);
+        options.entry(format!("entrypoints.{name}.publishedport")).or_insert_with(|| published_port.to_string());
     }
     options
 }

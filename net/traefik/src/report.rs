@@ -17,7 +17,7 @@ use crate::service::{Service, resolve};
 pub struct Report {
     /// The files, arguments and variables that were read.
     pub sources: Vec<String>,
-    /// A part of the configuration could not be read, so a protection may be missing.
+    /// Whether part of Traefik's configuration could not be read, so that a route may lack a protection such as authentication.
     #[serde(rename = "Incomplete")]
     pub is_incomplete: bool,
     /// All routes.
@@ -59,7 +59,7 @@ pub struct Finding {
 }
 
 impl Report {
-    /// Whether a router would not be served, or could lose a protection.
+    /// Whether a Traefik router would not be served, or could lose a protection such as authentication.
     pub fn has_errors(&self) -> bool {
         self.differences.iter().any(|finding| finding.severity == Severity::Refused)
     }
@@ -86,33 +86,34 @@ impl Report {
         }
     }
 
-    fn add_routes(&mut self, resolved: &Resolved, unroutable: &BTreeSet<&String>) {
-        for service in &resolved.services {
+    fn add_routes(&mut self, resolved_routes: &Resolved, unroutable_services: &BTreeSet<&String>) {
+        for service in &resolved_routes.services {
             self.routes.extend(service.routes.iter().map(|route| CheckedRoute {
                 name: route.matcher.to_string(),
                 service: service.service_name.clone(),
-                served: route.error.is_none() && route.target.iter().all(|it| !unroutable.contains(&it.service_id)),
+                served: route.error.is_none()
+                    && route.target.iter().all(|it| !unroutable_services.contains(&it.service_id)),
             }));
         }
-        for problem in &resolved.problems {
+        for problem in &resolved_routes.problems {
             self.routes.push(CheckedRoute {
                 name: problem.name.clone(),
                 service: problem.service_id.clone(),
                 served: false,
             });
         }
-        for difference in &resolved.differences {
+        for difference in &resolved_routes.differences {
             self.add_for(&difference.service_id, difference.severity, &difference.subject, &difference.message);
         }
     }
 
-    fn add_service(&mut self, service: &Service, resolved: &Resolved) {
-        let is_target = resolved.served_targets.contains(&service.name);
-        if is_target && service.is_unroutable {
+    fn add_service(&mut self, service: &Service, resolved_routes: &Resolved) {
+        let is_route_target = resolved_routes.served_targets.contains(&service.name);
+        if is_route_target && service.is_unroutable {
             let message =
                 "the proxy reaches neither jobs nor the networks host and none: use a service on another network";
             self.add_for(&service.name, Severity::Refused, "tasks", message);
-        } else if is_target && !service.is_on_ingress {
+        } else if is_route_target && !service.is_on_ingress {
             self.restarts.push(service.name.clone());
         }
         let defines_router_or_middleware =
@@ -123,10 +124,10 @@ impl Report {
             self.add_for(&service.name, Severity::Warning, "labels", message);
         }
         let is_misplaced = |key: &String| {
-            let lower = key.to_ascii_lowercase();
-            let is_routing =
-                lower.starts_with("traefik.") && (lower.contains(".routers.") || lower.contains(".frontend."));
-            is_routing && !service.labels.contains_key(key)
+            let lowercase_key = key.to_ascii_lowercase();
+            let is_routing_label = lowercase_key.starts_with("traefik.")
+                && (lowercase_key.contains(".routers.") || lowercase_key.contains(".frontend."));
+            is_routing_label && !service.labels.contains_key(key)
         };
         if service.container_labels.keys().any(is_misplaced) {
             let message = "the proxy does not read routers from them: move them to deploy.labels";
@@ -136,15 +137,15 @@ impl Report {
 }
 
 /// Reads Traefik's configuration, and resolves the services' routers with it, as if the report's flags were set.
-/// `stored` and `context` are the swarm's, or the defaults. Also returns the configuration to import.
+/// `stored_config` and `context` are the swarm's, or the defaults. Also returns the configuration to import.
 pub fn check(
     services: &[Service],
     sources: &Sources<'_>,
-    stored: &Configuration,
+    stored_config: &Configuration,
     mut context: Context,
 ) -> (Report, Configuration) {
     let mut report = Report::default();
-    let mut configuration = load(services, sources, stored, &mut report);
+    let mut configuration = load(services, sources, stored_config, &mut report);
     configuration.remove_unused_values();
     let Configuration { static_options, dynamic_options } = &configuration;
     flags::suggest(static_options, &mut report);
@@ -152,8 +153,8 @@ pub fn check(
         context.dns_domains.push(String::new());
     }
     context.traefik = Some(Arc::new(TraefikConfig::parse(static_options, dynamic_options)));
-    let resolved = resolve(services, &context);
-    report.add_routes(&resolved, &services.iter().filter(|it| it.is_unroutable).map(|it| &it.name).collect());
-    services.iter().for_each(|service| report.add_service(service, &resolved));
+    let resolved_routes = resolve(services, &context);
+    report.add_routes(&resolved_routes, &services.iter().filter(|it| it.is_unroutable).map(|it| &it.name).collect());
+    services.iter().for_each(|service| report.add_service(service, &resolved_routes));
     (report, configuration)
 }

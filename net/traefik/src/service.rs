@@ -44,20 +44,20 @@ pub enum Mount {
     Content(Vec<u8>),
     /// A bind mount of this host path.
     Host(String),
-    /// Something that cannot be read, for this reason.
+    /// A mount whose content cannot be read, with the reason.
     Unreadable(String),
 }
 
 impl Service {
     /// Whether the service runs Traefik, judging by its image, its program or its options.
     pub fn is_traefik(&self) -> bool {
-        let is_option = |text: &String| {
+        let is_provider_option = |text: &String| {
             let text = text.to_ascii_lowercase();
-            ["--providers.docker", "--providers.swarm"].iter().any(|start| text.starts_with(start))
+            ["--providers.docker", "--providers.swarm"].iter().any(|prefix| text.starts_with(prefix))
         };
         self.image_name().0 == "traefik"
             || self.command.first().is_some_and(|program| is_traefik_program(program))
-            || self.command.iter().any(is_option)
+            || self.command.iter().any(is_provider_option)
     }
 
     /// The last part of the image's repository, and its tag.
@@ -69,8 +69,8 @@ impl Service {
     /// Traefik's major version, if the tag of the official image gives it.
     pub(crate) fn traefik_version(&self) -> Option<&str> {
         let name = self.image.trim_start_matches("docker.io/").trim_start_matches("library/");
-        let major = name.strip_prefix("traefik:")?.trim_start_matches('v').split(['.', '-', '@']).next();
-        major.filter(|major| ["1", "2", "3"].contains(major))
+        let major_version = name.strip_prefix("traefik:")?.trim_start_matches('v').split(['.', '-', '@']).next();
+        major_version.filter(|major_version| ["1", "2", "3"].contains(major_version))
     }
 
     fn declare(&self, context: &Context) -> Declaration {

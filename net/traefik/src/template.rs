@@ -13,7 +13,7 @@ pub(crate) fn render(text: &str, environment: &[String]) -> Result<String, Strin
         };
         let is_comment = rest.trim_start().starts_with('#');
         while let Some((literal, action)) = rest.split_once("{{") {
-            let Some((name, after)) = parse_action(action) else {
+            let Some((name, after_action)) = parse_action(action) else {
                 // In a comment line, only a template block can affect other lines.
                 if is_comment && !action.contains("end") {
                     break;
@@ -33,7 +33,7 @@ pub(crate) fn render(text: &str, environment: &[String]) -> Result<String, Strin
             if output.len() > FILE_BYTES_MAX {
                 return Err("it is larger than 1 MiB with its variables filled in".to_owned());
             }
-            rest = after;
+            rest = after_action;
         }
         output.push_str(rest);
     }
@@ -42,10 +42,10 @@ pub(crate) fn render(text: &str, environment: &[String]) -> Result<String, Strin
 
 /// Parses an `env "NAME"` template action. Returns the variable's name and the text after the action.
 fn parse_action(action: &str) -> Option<(&str, &str)> {
-    let (action, after) = action.split_once("}}")?;
+    let (action, after_action) = action.split_once("}}")?;
     let argument = action.trim().strip_prefix("env")?.strip_prefix([' ', '\t'])?.trim_start();
     let name = ['"', '`'].into_iter().find_map(|quote| argument.strip_prefix(quote)?.strip_suffix(quote))?;
-    name.chars().all(|it| it.is_ascii_alphanumeric() || "_-.".contains(it)).then_some((name, after))
+    name.chars().all(|it| it.is_ascii_alphanumeric() || "_-.".contains(it)).then_some((name, after_action))
 }
 
 #[cfg(test)]

@@ -158,7 +158,7 @@ fn traefik_check_finds_middlewares_and_users_files_through_mounts() {
 }
 
 #[test]
-fn traefik_check_keeps_imported_options_that_have_no_new_source() {
+fn traefik_check_keeps_imported_options_unless_a_new_config_file_replaces_them() {
     let (_, stored) = run(&[with_directory(&[("/d/a.yml", "http: {middlewares: {old: {compress: {}}}}")])]);
     assert!(check(&[], &SOURCES, &stored, Default::default()).1 == stored);
     let paths = split("/host");
@@ -226,7 +226,7 @@ fn traefik_check_derives_flags_from_entrypoints_and_production_resolver() {
 }
 
 #[test]
-fn traefik_1_keeps_its_redirect_and_never_loses_an_entrypoints_password() {
+fn traefik_v1_check_keeps_entrypoint_redirects_and_rejects_entrypoint_basic_auth() {
     let mut edge = traefik("--docker.swarmMode", &[("/traefik.toml", "defaultEntryPoints = ['http', 'https']")]);
     let entrypoints = ["Name:http Address::80 Redirect.EntryPoint:https", "Name:https Address::443 TLS"];
     edge.command.extend(entrypoints.map(|text| format!("--entryPoints={text}")));

@@ -18,9 +18,9 @@ pub(crate) fn is_version1(options: &Options) -> bool {
     ["docker", "defaultentrypoints", "acme"].iter().any(|section| is_enabled(options, section))
 }
 
-/// Makes the section `acme` a resolver, as in later versions.
+/// Renames Traefik 1's `acme` section to a certificate resolver named `default`, as later versions configure it.
 pub(crate) fn rename_acme(options: Options) -> Options {
-    let rename =
+    let rename_key =
         |key: String| if is_within(&key, "acme") { format!("certificatesresolvers.default.{key}") } else { key };
-    options.into_iter().map(|(key, value)| (rename(key), value)).collect()
+    options.into_iter().map(|(key, value)| (rename_key(key), value)).collect()
 }
