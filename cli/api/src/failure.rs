@@ -28,7 +28,7 @@ impl Failure {
         Self::new(StatusCode::BAD_REQUEST, message)
     }
 
-    /// The message alone, for when the status has already been sent.
+    /// The error message without the HTTP status, for responses whose status has already been sent.
     pub(crate) fn message(&self) -> &str {
         &self.message
     }

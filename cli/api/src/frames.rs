@@ -24,7 +24,7 @@ pub(crate) enum Channel {
 pub(crate) enum Framing {
     /// Unframed: a terminal has a single output stream.
     Raw,
-    /// Each chunk has a header.
+    /// Each chunk of output has a header with its stream and length.
     Multiplexed,
 }
 
@@ -33,7 +33,7 @@ impl Framing {
         if terminal { Self::Raw } else { Self::Multiplexed }
     }
 
-    /// The stream's content type. Before API 1.42, both framings had the same one.
+    /// The stream's content type. Before API 1.42, raw and multiplexed streams had the same content type.
     pub(crate) fn content_type(self, version: Version) -> &'static str {
         match self {
             Self::Multiplexed if version >= Version(42) => "application/vnd.docker.multiplexed-stream",

@@ -46,17 +46,17 @@ pub(crate) struct Hijack {
 pub(crate) struct ConnectionClaim(mpsc::Sender<(ClientReader, ClientWriter, Option<OwnedFd>)>);
 
 impl ConnectionClaim {
-    /// Hands the connection over to the hijacking handler, with any bytes already read past the request. For a Unix socket, `local` is a
+    /// Hands the connection over to the hijacking handler, with any bytes already read past the request. For a Unix socket, `unix_fd` is a
     /// duplicate of its descriptor.
     pub(crate) fn transfer_connection(
         &self,
-        buffered: Bytes,
-        local: Option<OwnedFd>,
+        buffered_input: Bytes,
+        unix_fd: Option<OwnedFd>,
         connection: impl AsyncRead + AsyncWrite + Send + 'static,
     ) {
         let (reader, writer) = tokio::io::split(connection);
         // If the receiver is gone, the connection is closed.
-        self.0.try_send((Box::new(Cursor::new(buffered).chain(reader)), Box::new(writer), local)).ok();
+        self.0.try_send((Box::new(Cursor::new(buffered_input).chain(reader)), Box::new(writer), unix_fd)).ok();
     }
 }
 
@@ -70,35 +70,35 @@ impl Hijack {
         Ok((Self { upgrade_requested }, T::from_request(request, &()).await?))
     }
 
-    /// Responds and hijacks the connection. `session` receives the client's input and returns the output stream; the
+    /// Responds and hijacks the connection. `start_session` receives the client's input and returns the output stream; the
     /// connection closes when that stream ends. If the client disconnects, the stream is dropped, which ends the
     /// session.
     #[allow(clippy::disallowed_methods, reason = "it ends with its connection, for which the server waits")]
     pub(crate) fn respond_and_run_session<S>(
         self,
         content_type: &'static str,
-        session: impl FnOnce(ClientReader) -> S + Send + 'static,
+        start_session: impl FnOnce(ClientReader) -> S + Send + 'static,
     ) -> Response
     where
         S: Stream<Item = io::Result<Bytes>> + Send + 'static,
     {
-        let head = self.response_head(content_type);
-        let (claim, mut connection_rx) = mpsc::channel(1);
+        let response_head = self.response_head(content_type);
+        let (connection_tx, mut connection_rx) = mpsc::channel(1);
         tokio::spawn(async move {
             let Some((reader, mut writer, unix_fd)) = connection_rx.recv().await else {
                 return tracing::debug!("client disconnected before the connection was hijacked");
             };
-            let chunks = Box::pin(session(reader));
-            let connected = async {
-                send_response_head(&head, &mut writer, unix_fd).await?;
-                write_output(chunks, writer, LIVENESS_PROBE_INTERVAL).await
+            let output_chunks = Box::pin(start_session(reader));
+            let send_response_future = async {
+                send_response_head(&response_head, &mut writer, unix_fd).await?;
+                write_output(output_chunks, writer, LIVENESS_PROBE_INTERVAL).await
             };
-            if let Err(error) = connected.await {
+            if let Err(error) = send_response_future.await {
                 tracing::debug!(%error, "hijacked connection closed");
             }
         });
         let mut response = Response::new(Body::empty());
-        response.extensions_mut().insert(ConnectionClaim(claim));
+        response.extensions_mut().insert(ConnectionClaim(connection_tx));
         response
     }
 
@@ -115,10 +115,14 @@ impl Hijack {
 
 /// Sends the response headers and, on a Unix socket, waits until the client has read them. docker-py discards data that
 /// arrives with the headers, which may be the process's entire output.
-async fn send_response_head(head: &str, writer: &mut ClientWriter, local: Option<OwnedFd>) -> io::Result<()> {
-    let socket = local.and_then(|socket| UnixStream::from_std(socket.into()).ok());
+async fn send_response_head(
+    response_head: &str,
+    writer: &mut ClientWriter,
+    unix_fd: Option<OwnedFd>,
+) -> io::Result<()> {
+    let socket = unix_fd.and_then(|socket| UnixStream::from_std(socket.into()).ok());
     wait_for_write_event(socket.as_ref()).await;
-    writer.write_all(head.as_bytes()).await?;
+    writer.write_all(response_head.as_bytes()).await?;
     writer.flush().await?;
     wait_for_write_event(socket.as_ref()).await;
     Ok(())
@@ -172,7 +176,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn hijacked_output_survives_half_close_and_detects_idle_disconnect() {
+    async fn hijacked_connection_sends_output_after_half_close_and_fails_after_disconnect() {
         let probe_interval = Duration::from_millis(1);
         let (server, mut client) = UnixStream::pair().unwrap();
         client.shutdown().await.unwrap();

@@ -64,7 +64,7 @@ async fn dispatch_distribution(State(node): State<Node>, Path(address): Path<Str
     }
 }
 
-/// Splits a path into the image name, if any, and the action.
+/// Splits a URL path into the image name, if any, and the trailing action, such as `json` or `push`.
 fn split_name_and_action(address: &str) -> (Option<&str>, &str) {
     address.rsplit_once('/').map_or((None, address), |(name, action)| (Some(name), action))
 }
@@ -76,11 +76,11 @@ impl<S: Send + Sync> FromRequestParts<S> for ImageName {
     type Rejection = Failure;
 
     async fn from_request_parts(request: &mut Parts, state: &S) -> Result<Self> {
-        let address = Path::<String>::from_request_parts(request, state).await;
-        let Path(address) = address.map_err(|rejection| Failure::bad_request(rejection.body_text()))?;
-        // A DELETE path has no action segment.
-        let name = split_name_and_action(&address).0.filter(|_| request.method != Method::DELETE).map(str::to_owned);
-        Ok(Self(name.unwrap_or(address)))
+        let url_path = Path::<String>::from_request_parts(request, state).await;
+        let Path(url_path) = url_path.map_err(|rejection| Failure::bad_request(rejection.body_text()))?;
+        // The path of a DELETE request is only the image name, without a trailing action such as `/json`.
+        let name = split_name_and_action(&url_path).0.filter(|_| request.method != Method::DELETE).map(str::to_owned);
+        Ok(Self(name.unwrap_or(url_path)))
     }
 }
 
@@ -100,13 +100,13 @@ struct CreateParams {
 async fn pull_or_import_image(
     State(node): State<Node>,
     Query(params): Query<CreateParams>,
-    all: QueryPairs,
+    query_pairs: QueryPairs,
     headers: HeaderMap,
     body: Body,
 ) -> Result<Response> {
     match (params.from_image.is_empty(), params.from_src.is_empty()) {
         (false, _) => registry::pull_image(node, &params, &headers).await,
-        (true, false) => archives::import_image(node, &params, all.of("changes"), body).await,
+        (true, false) => archives::import_image(node, &params, query_pairs.of("changes"), body).await,
         (true, true) => Err(Failure::bad_request("either fromImage or fromSrc must be specified")),
     }
 }

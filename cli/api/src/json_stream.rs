@@ -22,19 +22,24 @@ impl JsonStreamFormat {
 
     /// The preferred format that the `Accept` header names explicitly. Wildcards select none.
     pub(crate) fn from_accept_header(headers: &HeaderMap) -> Option<Self> {
-        let accepted = headers.get_all(header::ACCEPT).iter().filter_map(|value| value.to_str().ok());
-        let mut best: Option<(Self, f32)> = None;
-        for media_range in accepted.flat_map(|value| value.split(',')) {
+        let accept_values = headers.get_all(header::ACCEPT).iter().filter_map(|value| value.to_str().ok());
+        let mut best_match: Option<(Self, f32)> = None;
+        for media_range in accept_values.flat_map(|value| value.split(',')) {
             let mut parts = media_range.split(';').map(str::trim);
             let name = parts.next().unwrap_or_default();
-            let mut supported = [Self::LINES, Self::DELIMITED, Self::SEQUENCE].into_iter();
-            let Some(kind) = supported.find(|kind| kind.0.eq_ignore_ascii_case(name)) else { continue };
-            let weight = parts.find_map(|part| part.strip_prefix("q=")).map_or(1.0, |text| text.parse().unwrap_or(0.0));
-            if weight > best.map_or(0.0, |(_, weight)| weight) {
-                best = Some((kind, weight));
+            let mut supported_formats = [Self::LINES, Self::DELIMITED, Self::SEQUENCE].into_iter();
+            let Some(stream_format) =
+                supported_formats.find(|stream_format| stream_format.0.eq_ignore_ascii_case(name))
+            else {
+                continue;
+            };
+            let quality_value =
+                parts.find_map(|part| part.strip_prefix("q=")).map_or(1.0, |text| text.parse().unwrap_or(0.0));
+            if quality_value > best_match.map_or(0.0, |(_, quality_value)| quality_value) {
+                best_match = Some((stream_format, quality_value));
             }
         }
-        best.map(|(kind, _)| kind)
+        best_match.map(|(stream_format, _)| stream_format)
     }
 
     pub(crate) fn content_type(self) -> HeaderValue {

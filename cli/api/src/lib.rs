@@ -8,8 +8,7 @@
 //! `response`; streaming is in `transfer`, `json_stream`, `frames` and `hijack`.
 //!
 //! Invariants:
-//! - **Nothing is done here that the engine could do**: a handler parses a request, calls the engine, and writes the
-//!   response.
+//! - **Handlers contain no logic that belongs in the engine**: a handler parses a request, calls the engine, and writes the response.
 //! - An unsupported option is rejected by name, never ignored.
 //! - A client that is slow, disconnects or never finishes a request uses bounded memory and leaks nothing.
 //! - The API gives access only to files that the command line can also access.

@@ -32,16 +32,16 @@ async fn list_networks(
     version: Version,
     FiltersParam(filters): FiltersParam,
 ) -> Result<Json<Vec<Network>>> {
-    let listed = node.engine.list_networks(&ListNetworks { filters }).await?;
-    if let Some(error) = &listed.missing {
+    let listed_networks = node.engine.list_networks(&ListNetworks { filters }).await?;
+    if let Some(error) = &listed_networks.missing {
         tracing::warn!(%error, "cannot list swarm networks; listing local networks only");
     }
-    let mut networks = listed.networks;
+    let mut networks = listed_networks.networks;
     if version < Version(28) {
         for network in &mut networks {
             // If the network has been removed since it was listed, return its list entry unchanged.
-            if let Ok(inspected) = node.engine.inspect_network(&network.id).await {
-                *network = inspected;
+            if let Ok(inspected_network) = node.engine.inspect_network(&network.id).await {
+                *network = inspected_network;
             }
         }
     }
@@ -114,11 +114,11 @@ async fn remove_network(State(node): State<Node>, Path(id): Path<String>) -> Res
 }
 
 async fn prune_networks(State(node): State<Node>, FiltersParam(filters): FiltersParam) -> Result<Json<Value>> {
-    let pruned = node.engine.prune_networks(&PruneNetworks { filters }).await?;
-    if let Some(error) = &pruned.missing {
+    let prune_report = node.engine.prune_networks(&PruneNetworks { filters }).await?;
+    if let Some(error) = &prune_report.missing {
         tracing::warn!(%error, "cannot prune swarm networks");
     }
-    Ok(Json(json!({ "NetworksDeleted": pruned.networks_deleted })))
+    Ok(Json(json!({ "NetworksDeleted": prune_report.networks_deleted })))
 }
 
 /// Docker returns 403, not 409, for a conflict with a network's endpoints.

@@ -53,9 +53,9 @@ impl<S: Send + Sync, T: DeserializeOwned> FromRequestParts<S> for Query<T> {
 pub(crate) struct QueryPairs(Vec<(String, String)>);
 
 impl QueryPairs {
-    /// The values of one parameter.
+    /// All values of the query parameter `name`.
     pub(crate) fn of(&self, name: &str) -> Vec<String> {
-        self.0.iter().filter(|(other, _)| other == name).map(|(_, value)| value.clone()).collect()
+        self.0.iter().filter(|(param_name, _)| param_name == name).map(|(_, value)| value.clone()).collect()
     }
 }
 
@@ -87,8 +87,8 @@ impl<S: Send + Sync> FromRequestParts<S> for FiltersParam {
     type Rejection = Failure;
 
     async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self> {
-        let pairs = QueryPairs::from_request_parts(parts, state).await?;
-        parse_filters(pairs.of("filters").first().map(String::as_str)).map(Self)
+        let query_pairs = QueryPairs::from_request_parts(parts, state).await?;
+        parse_filters(query_pairs.of("filters").first().map(String::as_str)).map(Self)
     }
 }
 
@@ -99,8 +99,8 @@ impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for Body<T> {
     type Rejection = Failure;
 
     async fn from_request(request: Request, state: &S) -> Result<Self> {
-        let address = request.uri().clone();
-        parse_json_body(&read_json_body(request, state).await?, &address).map(Self)
+        let request_uri = request.uri().clone();
+        parse_json_body(&read_json_body(request, state).await?, &request_uri).map(Self)
     }
 }
 
@@ -111,10 +111,10 @@ impl<S: Send + Sync, T: DeserializeOwned + Default> FromRequest<S> for OptionalB
     type Rejection = Failure;
 
     async fn from_request(request: Request, state: &S) -> Result<Self> {
-        let address = request.uri().clone();
+        let request_uri = request.uri().clone();
         match read_json_body(request, state).await?.trim_ascii() {
             b"" | b"null" => Ok(Self(T::default())),
-            text => parse_json_body(text, &address).map(Self),
+            text => parse_json_body(text, &request_uri).map(Self),
         }
     }
 }
@@ -140,8 +140,9 @@ async fn read_body<S: Send + Sync>(request: Request, state: &S) -> Result<Bytes>
 
 /// Reads a body that has to be JSON. Unlike Docker, this accepts a missing `Content-Type` and the default one of `curl -d`.
 async fn read_json_body<S: Send + Sync>(request: Request, state: &S) -> Result<Bytes> {
-    let header = request.headers().get(axum::http::header::CONTENT_TYPE);
-    let declared_type = header.map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned()).unwrap_or_default();
+    let content_type_header = request.headers().get(axum::http::header::CONTENT_TYPE);
+    let declared_type =
+        content_type_header.map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned()).unwrap_or_default();
     let body = read_body(request, state).await?;
     let media_type = declared_type.split(';').next().unwrap_or_default().trim().to_ascii_lowercase();
     if body.is_empty() || matches!(&*media_type, "" | "application/json" | "application/x-www-form-urlencoded") {
@@ -176,12 +177,13 @@ fn parse_json_body<T: DeserializeOwned>(text: &[u8], uri: &Uri) -> Result<T> {
 /// Removes fields that are not part of the request: dockerode copies all its options, including its own, into both the
 /// query and the body. Query parameters start with a lowercase letter, which body fields rarely do.
 fn remove_query_fields(fields: &mut Map<String, Value>, uri: &Uri) {
-    let parameters = axum::extract::Query::<Vec<(String, String)>>::try_from_uri(uri);
-    let parameters = parameters.map(|parameters| parameters.0).unwrap_or_default();
-    let is_parameter = |name: &str| {
-        name.starts_with(|first: char| first.is_ascii_lowercase()) && parameters.iter().any(|(other, _)| other == name)
+    let query_params = axum::extract::Query::<Vec<(String, String)>>::try_from_uri(uri);
+    let query_params = query_params.map(|query_params| query_params.0).unwrap_or_default();
+    let is_query_param = |name: &str| {
+        name.starts_with(|first: char| first.is_ascii_lowercase())
+            && query_params.iter().any(|(param_name, _)| param_name == name)
     };
-    fields.retain(|name, _| !is_parameter(name) && !DOCKERODE_OPTIONS.contains(&name.as_str()));
+    fields.retain(|name, _| !is_query_param(name) && !DOCKERODE_OPTIONS.contains(&name.as_str()));
 }
 
 #[cfg(test)]

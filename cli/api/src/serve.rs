@@ -80,7 +80,7 @@ pub enum TcpClients {
     Certified(TlsFiles),
     /// Any client, which then has full control of the host.
     Everybody,
-    /// Any client; the routes authenticate it. Uses TLS if there is a server certificate.
+    /// Any client may connect, and the HTTP handlers authenticate it. Uses TLS if there is a server certificate.
     Asked(Option<Identity>),
 }
 
@@ -133,11 +133,11 @@ pub enum ServeError {
 pub async fn serve(
     node: Node,
     listening: Vec<Listening>,
-    terms: &ServeOptions,
+    options: &ServeOptions,
     stop: impl Future<Output = ()>,
 ) -> Result<(), ServeError> {
     let run_root = node.engine.roots().run_root.clone();
-    run_server(crate::build_api_router(node), HttpDialect::Dockers, listening, terms, &run_root, stop).await
+    run_server(crate::build_api_router(node), HttpDialect::Dockers, listening, options, &run_root, stop).await
 }
 
 /// Serves `router` as plain HTTP, without Docker's API versioning. `run_root` is skep's runtime state directory.
@@ -147,24 +147,24 @@ pub async fn serve(
 pub async fn serve_pages(
     router: Router,
     listening: Vec<Listening>,
-    terms: &ServeOptions,
+    options: &ServeOptions,
     run_root: &Path,
-    stop: impl Future<Output = ()>,
+    shutdown_signal: impl Future<Output = ()>,
 ) -> Result<(), ServeError> {
-    run_server(router, HttpDialect::Plain, listening, terms, run_root, stop).await
+    run_server(router, HttpDialect::Plain, listening, options, run_root, shutdown_signal).await
 }
 
 async fn run_server(
     router: Router,
     dialect: HttpDialect,
-    listening: Vec<Listening>,
+    listen_spec: Vec<Listening>,
     options: &ServeOptions,
     run_root: &Path,
-    stop: impl Future<Output = ()>,
+    shutdown_signal: impl Future<Output = ()>,
 ) -> Result<(), ServeError> {
     let mut listeners = Vec::new();
-    for listening in listening {
-        let socket = ListeningSocket::open(listening, options, run_root).await?;
+    for listen_spec in listen_spec {
+        let socket = ListeningSocket::open(listen_spec, options, run_root).await?;
         listeners.push(LimitedListener { socket, permits: Arc::new(Semaphore::new(CONNECTIONS_MAX)) });
     }
     let server = Server {
@@ -175,18 +175,18 @@ async fn run_server(
         conversations: TaskTracker::new(),
     };
     let mut activity = server.present.subscribe();
-    let mut stop = pin!(stop);
+    let mut shutdown_signal = pin!(shutdown_signal);
     loop {
-        let (closing, mut accept_tasks) = (CancellationToken::new(), JoinSet::new());
+        let (stop_accepting, mut accept_tasks) = (CancellationToken::new(), JoinSet::new());
         for listener in listeners {
-            accept_tasks.spawn(server.clone().accept_connections(listener, closing.clone()));
+            accept_tasks.spawn(server.clone().accept_connections(listener, stop_accepting.clone()));
         }
         // Cancel safe: both futures only wait.
         let stop_requested = tokio::select! {
-            () = &mut stop => true,
+            () = &mut shutdown_signal => true,
             () = wait_until_idle(server.present.subscribe(), options.idle) => false,
         };
-        closing.cancel();
+        stop_accepting.cancel();
         listeners = accept_tasks.join_all().await;
         // After an idle timeout, check the activity again, because a client may have connected just before accepting stopped.
         if stop_requested || *activity.borrow() == ActivityCounts::default() {
@@ -216,7 +216,7 @@ struct LimitedListener {
     permits: Arc<Semaphore>,
 }
 
-/// Which HTTP conventions apply.
+/// Whether the server follows the Docker API's conventions or serves plain HTTP.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum HttpDialect {
     /// Paths may start with an API version, and responses carry Docker's headers.
@@ -236,13 +236,13 @@ struct Server {
 }
 
 impl Server {
-    /// Accepts connections until `closing` is cancelled.
-    async fn accept_connections(self, listener: LimitedListener, closing: CancellationToken) -> LimitedListener {
+    /// Accepts connections until `stop_accepting` is cancelled.
+    async fn accept_connections(self, listener: LimitedListener, stop_accepting: CancellationToken) -> LimitedListener {
         // Cancel safe: a connection leaves the backlog only when `accept_with_permit` returns it.
-        while let Some(accept_result) = closing.run_until_cancelled(self.accept_with_permit(&listener)).await {
+        while let Some(accept_result) = stop_accepting.run_until_cancelled(self.accept_with_permit(&listener)).await {
             match accept_result {
-                Ok((accepted, permit)) => {
-                    drop(self.conversations.spawn(self.clone().handshake_and_serve(accepted, permit)))
+                Ok((accepted_connection, permit)) => {
+                    drop(self.conversations.spawn(self.clone().handshake_and_serve(accepted_connection, permit)))
                 }
                 Err(error) => {
                     tracing::warn!(%error, "cannot accept a connection");
@@ -267,8 +267,8 @@ impl Server {
                 Arc::clone(&listener.permits).acquire_owned().await.map_err(io::Error::other)?
             }
         };
-        let accepted = listener.socket.accept().await?;
-        Ok((accepted, ConnectionPermit::new(permit, &self.present)))
+        let accepted_connection = listener.socket.accept().await?;
+        Ok((accepted_connection, ConnectionPermit::new(permit, &self.present)))
     }
 
     async fn handshake_and_serve(self, accepted: AcceptedConnection, permit: ConnectionPermit) {
@@ -279,15 +279,15 @@ impl Server {
     }
 
     async fn serve_http(self, connection: Connection) {
-        let (router, dialect, activity) = (self.router, self.dialect, self.present);
+        let (router, http_dialect, activity_tx) = (self.router, self.dialect, self.present);
         let service = service_fn(move |request| {
-            PRESENT.scope(activity.clone(), handle_request(router.clone(), dialect, request))
+            PRESENT.scope(activity_tx.clone(), handle_request(router.clone(), http_dialect, request))
         });
-        let mut http = http1::Builder::new();
-        http.timer(TokioTimer::new()).header_read_timeout(HEADER_READ_TIMEOUT).max_buf_size(BUFFER_BYTES_MAX);
+        let mut http_builder = http1::Builder::new();
+        http_builder.timer(TokioTimer::new()).header_read_timeout(HEADER_READ_TIMEOUT).max_buf_size(BUFFER_BYTES_MAX);
         // Scripts match header names in Docker's capitalization.
-        http.title_case_headers(true);
-        let mut http_connection = http.serve_connection(TokioIo::new(connection), service).with_upgrades();
+        http_builder.title_case_headers(true);
+        let mut http_connection = http_builder.serve_connection(TokioIo::new(connection), service).with_upgrades();
         // Cancel safe: the connection future is polled again below.
         let result = match self.stopping.run_until_cancelled(&mut http_connection).await {
             Some(result) => result,
@@ -297,11 +297,11 @@ impl Server {
             }
         };
         let Err(error) = result else { return };
-        let claim = error.source().and_then(|source| source.downcast_ref::<ConnectionClaim>());
-        match (claim, http_connection.into_parts()) {
-            (Some(claim), Some(parts)) => {
+        let hijack_claim = error.source().and_then(|source| source.downcast_ref::<ConnectionClaim>());
+        match (hijack_claim, http_connection.into_parts()) {
+            (Some(hijack_claim), Some(parts)) => {
                 let connection = parts.io.into_inner();
-                claim.transfer_connection(parts.read_buf, connection.duplicate_unix_socket_fd(), connection);
+                hijack_claim.transfer_connection(parts.read_buf, connection.duplicate_unix_socket_fd(), connection);
             }
             _ => tracing::debug!(%error, "a connection broke"),
         }
@@ -325,8 +325,8 @@ async fn handle_request(
         Ok(request) => router.oneshot(request).await.unwrap_or_else(|never| match never {}),
         Err(failure) => failure.into_response(),
     };
-    if let Some(claim) = response.extensions_mut().remove::<ConnectionClaim>() {
-        return Err(claim);
+    if let Some(hijack_claim) = response.extensions_mut().remove::<ConnectionClaim>() {
+        return Err(hijack_claim);
     }
     let headers = response.headers_mut();
     for (name, value) in [("docker-experimental", "false"), ("ostype", "linux")] {

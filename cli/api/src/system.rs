@@ -72,11 +72,11 @@ async fn get_daemon_info(State(node): State<Node>, version: Version) -> Result<J
 
 fn info_json_for_api_version(mut info: Info, version: Version) -> Value {
     if version < Version(25) {
-        let name = |option: &String| {
-            let name = option.split(',').next().unwrap_or_default();
-            name.trim_start_matches("name=").to_owned()
+        let option_name = |option: &String| {
+            let option_name = option.split(',').next().unwrap_or_default();
+            option_name.trim_start_matches("name=").to_owned()
         };
-        info.security_options = info.security_options.iter().map(name).collect();
+        info.security_options = info.security_options.iter().map(option_name).collect();
     }
     if version >= Version(49) {
         for commit in [&mut info.containerd_commit, &mut info.runc_commit, &mut info.init_commit].into_iter().flatten()

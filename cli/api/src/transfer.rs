@@ -24,7 +24,7 @@ use tokio_util::io::{StreamReader, SyncIoBridge};
 
 use crate::failure::{Failure, Result};
 
-/// Maximum size of one chunk.
+/// Maximum size of one chunk of a streamed response body.
 const CHUNK_SIZE: usize = 64 << 10;
 /// Number of chunks queued for the client.
 const CHUNK_QUEUE_LEN: usize = 4;
@@ -69,18 +69,18 @@ impl ActivityGuard {
     }
 
     fn increment_activity_count(select_counter: fn(&mut ActivityCounts) -> &mut usize) -> Self {
-        let counts = PRESENT.try_with(watch::Sender::clone).ok();
-        if let Some(counts) = &counts {
-            counts.send_modify(|counts| *select_counter(counts) += 1);
+        let activity_counts = PRESENT.try_with(watch::Sender::clone).ok();
+        if let Some(activity_counts) = &activity_counts {
+            activity_counts.send_modify(|activity_counts| *select_counter(activity_counts) += 1);
         }
-        Self { present: counts, count: select_counter }
+        Self { present: activity_counts, count: select_counter }
     }
 }
 
 impl Drop for ActivityGuard {
     fn drop(&mut self) {
-        if let Some(counts) = &self.present {
-            counts.send_modify(|counts| *(self.count)(counts) -= 1);
+        if let Some(activity_counts) = &self.present {
+            activity_counts.send_modify(|activity_counts| *(self.count)(activity_counts) -= 1);
         }
     }
 }
@@ -89,9 +89,9 @@ impl Drop for ActivityGuard {
 pub(crate) async fn run_for_request<T: Send + 'static, E: Into<Failure> + Send + 'static>(
     work: impl FnOnce() -> std::result::Result<T, E> + Send + 'static,
 ) -> Result<T> {
-    let activity = ActivityGuard::for_request();
+    let activity_guard = ActivityGuard::for_request();
     let result = run_blocking(move || {
-        let _activity = activity;
+        let _activity_guard = activity_guard;
         work()
     });
     result.await.map_err(|_| Failure::from(skep_engine::ErrorKind::Internal))?.map_err(Into::into)
@@ -114,7 +114,7 @@ async fn stream_response_with_timeout<E: Into<Failure> + Send + 'static>(
     let permit = ARCHIVE_PERMITS.acquire().await.ok();
     let (sender, mut chunks) = mpsc::channel(CHUNK_QUEUE_LEN);
     let output = ChunkWriter { sender, stall_timeout, runtime: Handle::current() };
-    let worker = spawn_blocking(move || {
+    let writer_task = spawn_blocking(move || {
         let _permit = permit;
         let mut writer = io::BufWriter::with_capacity(CHUNK_SIZE, output);
         let work_result = work(&mut writer).map_err(Into::into);
@@ -122,12 +122,12 @@ async fn stream_response_with_timeout<E: Into<Failure> + Send + 'static>(
         work_result.and_then(|()| flush_result.map_err(|error| Failure::bad_request(error.to_string())))
     });
     let Some(first_chunk) = chunks.recv().await else {
-        // The work wrote nothing; return its error, if any.
-        worker.await.unwrap_or_else(|_| Err(skep_engine::ErrorKind::Internal.into()))?;
+        // The blocking task wrote nothing; return its error, if any.
+        writer_task.await.unwrap_or_else(|_| Err(skep_engine::ErrorKind::Internal.into()))?;
         return Ok(response_with_type(content_type, Body::empty()));
     };
     // A stalled client must also get an error if it resumes, or it would take the partial body as complete.
-    let trailing_error = stream::once(worker).filter_map(|join_result| {
+    let trailing_error = stream::once(writer_task).filter_map(|join_result| {
         let stream_error = match join_result {
             Ok(Ok(())) => None,
             Ok(Err(failure)) => Some(io::Error::other(failure.message().to_owned())),
@@ -170,10 +170,10 @@ impl Write for ChunkWriter {
 pub(crate) fn send_blocking<T>(
     runtime: &Handle,
     sender: &mpsc::Sender<T>,
-    piece: T,
+    item: T,
     stall_timeout: Duration,
 ) -> io::Result<()> {
-    runtime.block_on(sender.send_timeout(piece, stall_timeout)).map_err(|error| match error {
+    runtime.block_on(sender.send_timeout(item, stall_timeout)).map_err(|error| match error {
         SendTimeoutError::Timeout(_) => io::Error::new(io::ErrorKind::TimedOut, "the client has stopped reading"),
         SendTimeoutError::Closed(_) => io::ErrorKind::BrokenPipe.into(),
     })
@@ -185,7 +185,7 @@ pub(crate) async fn read_body_blocking<T: Send + 'static, E: Into<Failure> + Sen
     work: impl FnOnce(&mut (dyn Read + Send)) -> std::result::Result<T, E> + Send + 'static,
 ) -> Result<T> {
     let mut bytes = Box::pin(with_stall_timeout(body.into_data_stream(), STALL_TIMEOUT).peekable());
-    // Take a permit only once the client has sent data.
+    // Take an archive transfer permit only once the client has sent data.
     bytes.as_mut().peek().await;
     let permit = ARCHIVE_PERMITS.acquire().await.ok();
     let mut reader = SyncIoBridge::new(StreamReader::new(bytes));
@@ -213,11 +213,11 @@ fn with_stall_timeout(bytes: BodyDataStream, stall_timeout: Duration) -> impl St
 /// Streams progress as one JSON object per line, as Docker does for pull, push and build. An error becomes the last
 /// line, since the status has already been sent.
 pub(crate) fn stream_progress_response<T: Serialize>(
-    steps: impl futures::Stream<Item = Result<T>> + Send + 'static,
+    progress_events: impl futures::Stream<Item = Result<T>> + Send + 'static,
 ) -> Response {
-    let lines = steps.map(|step| {
-        let line = match step {
-            Ok(step) => serde_json::to_vec(&step),
+    let lines = progress_events.map(|progress_event| {
+        let line = match progress_event {
+            Ok(progress_event) => serde_json::to_vec(&progress_event),
             Err(failure) => {
                 let message = failure.message();
                 serde_json::to_vec(&json!({ "errorDetail": { "message": message }, "error": message }))
@@ -236,11 +236,11 @@ pub(crate) fn stream_progress_response<T: Serialize>(
 /// # Errors
 /// The first item is an error.
 pub(crate) async fn propagate_first_stream_error<T: Send + 'static>(
-    steps: impl futures::Stream<Item = Result<T>> + Send + 'static,
+    progress_events: impl futures::Stream<Item = Result<T>> + Send + 'static,
 ) -> Result<impl futures::Stream<Item = Result<T>> + Send + 'static> {
-    let mut steps = Box::pin(steps);
-    let first = pin!(steps.next()).await.transpose()?;
-    Ok(futures::stream::iter(first.map(Ok)).chain(steps))
+    let mut progress_events = Box::pin(progress_events);
+    let first_event = pin!(progress_events.next()).await.transpose()?;
+    Ok(futures::stream::iter(first_event.map(Ok)).chain(progress_events))
 }
 
 #[cfg(test)]
@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn archive_error_fails_request_before_first_byte_and_aborts_body_after() {
+    async fn archive_download_error_fails_the_request_or_aborts_an_already_started_body() {
         let refused =
             stream_blocking_response("application/x-tar", |_: &mut (dyn Write + Send)| Err(Failure::bad_request("no")))
                 .await;
@@ -280,7 +280,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn blocking_work_counts_as_activity_after_client_disconnects() {
+    async fn api_server_is_not_idle_while_blocking_work_outlives_its_client() {
         let present = watch::Sender::new(ActivityCounts::default());
         let (end, ended) = std::sync::mpsc::channel::<()>();
         let work = run_for_request(move || ended.recv().map_err(|error| Failure::bad_request(error.to_string())));

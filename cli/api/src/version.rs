@@ -15,10 +15,10 @@ use crate::failure::{Failure, Result};
 pub(crate) struct Version(pub(crate) u16);
 
 impl Version {
-    /// The oldest supported version, as in Docker 25; older clients request exactly this one.
+    /// The oldest supported API version, the same as in Docker 25. Older clients request exactly this version.
     pub(crate) const OLDEST: Self = Self(24);
 
-    /// The newest supported version, as in Docker 29.
+    /// The newest supported API version, the same as in Docker 29.
     pub(crate) const NEWEST: Self = Self(55);
 }
 
@@ -32,8 +32,8 @@ impl FromStr for Version {
     type Err = Failure;
 
     fn from_str(text: &str) -> Result<Self> {
-        let minor = text.strip_prefix("1.").and_then(|minor| minor.parse().ok());
-        minor.map(Self).ok_or_else(|| Failure::bad_request(format!("invalid API version {text:?}")))
+        let minor_version = text.strip_prefix("1.").and_then(|minor_version| minor_version.parse().ok());
+        minor_version.map(Self).ok_or_else(|| Failure::bad_request(format!("invalid API version {text:?}")))
     }
 }
 
@@ -54,23 +54,25 @@ pub(crate) fn strip_version_prefix(mut request: Request) -> Result<Request> {
     let Some((version_text, unversioned_path)) = path.strip_prefix("/v").and_then(|path| path.split_once('/')) else {
         return Ok(request);
     };
-    if !version_text.starts_with(|first: char| first.is_ascii_digit()) {
+    if !version_text.starts_with(|first_char: char| first_char.is_ascii_digit()) {
         return Ok(request);
     }
     let version: Version = version_text.parse()?;
-    let (oldest, newest) = (Version::OLDEST, Version::NEWEST);
+    let (oldest_version, newest_version) = (Version::OLDEST, Version::NEWEST);
     let bad_request = |message: String| Err(Failure::new(StatusCode::BAD_REQUEST, message));
-    if version < oldest {
+    if version < oldest_version {
         return bad_request(format!(
-            "client version {version} is too old. Minimum supported API version is {oldest}, please upgrade your client to a newer version"
+            "client version {version} is too old. Minimum supported API version is {oldest_version}, please upgrade your client to a newer version"
         ));
     }
-    if version > newest {
-        return bad_request(format!("client version {version} is too new. Maximum supported API version is {newest}"));
+    if version > newest_version {
+        return bad_request(format!(
+            "client version {version} is too new. Maximum supported API version is {newest_version}"
+        ));
     }
-    let query = request.uri().query().map(|query| format!("?{query}")).unwrap_or_default();
+    let query_suffix = request.uri().query().map(|query_suffix| format!("?{query_suffix}")).unwrap_or_default();
     let address: PathAndQuery =
-        format!("/{unversioned_path}{query}").parse().map_err(|_| Failure::bad_request("invalid address"))?;
+        format!("/{unversioned_path}{query_suffix}").parse().map_err(|_| Failure::bad_request("invalid address"))?;
     *request.uri_mut() = Uri::from(address);
     request.extensions_mut().insert(version);
     Ok(request)

@@ -48,11 +48,11 @@ pub(super) async fn attach_to_container(
     request: Request,
 ) -> Result<Response> {
     let (hijack, IgnoredBody) = Hijack::read_request(request).await?;
-    let prepared = PreparedAttach::new(&node, &id, &params).await?;
-    let framing = Framing::for_terminal(prepared.has_terminal);
-    let on_stdin_eof = prepared.silence;
-    let run_session = move |reader| prepared.into_output_stream(reader, on_stdin_eof, framing);
-    Ok(hijack.respond_and_run_session(framing.content_type(version), run_session))
+    let prepared_attach = PreparedAttach::new(&node, &id, &params).await?;
+    let output_framing = Framing::for_terminal(prepared_attach.has_terminal);
+    let on_stdin_eof = prepared_attach.silence;
+    let run_session = move |reader| prepared_attach.into_output_stream(reader, on_stdin_eof, output_framing);
+    Ok(hijack.respond_and_run_session(output_framing.content_type(version), run_session))
 }
 
 /// `GET /containers/ID/attach/ws`: stdout and stderr in one stream, in the order the process writes them.
@@ -65,19 +65,19 @@ pub(super) async fn attach_websocket(
 ) -> Result<Response> {
     // Before API 1.42, a client could not select streams.
     let all_streams = Flag(version < Version(42));
-    let selected_or_all = |flag: Flag| Flag(flag.0 || all_streams.0);
+    let resolve_stream_flag = |flag: Flag| Flag(flag.0 || all_streams.0);
     let params = AttachParams {
-        stdin: selected_or_all(params.stdin),
-        stdout: selected_or_all(params.stdout),
-        stderr: selected_or_all(params.stderr),
+        stdin: resolve_stream_flag(params.stdin),
+        stdout: resolve_stream_flag(params.stdout),
+        stderr: resolve_stream_flag(params.stderr),
         ..params
     };
-    let prepared = PreparedAttach::new(&node, &id, &params).await?;
-    Ok(upgrade.on_upgrade(move |socket| serve_websocket(socket, prepared, version)))
+    let prepared_attach = PreparedAttach::new(&node, &id, &params).await?;
+    Ok(upgrade.on_upgrade(move |socket| serve_websocket(socket, prepared_attach, version)))
 }
 
-async fn serve_websocket(socket: WebSocket, prepared: PreparedAttach, version: Version) {
-    let (mut sink, messages) = socket.split();
+async fn serve_websocket(socket: WebSocket, prepared_attach: PreparedAttach, version: Version) {
+    let (mut websocket_sink, messages) = socket.split();
     let client_input = messages.filter_map(|message| {
         future::ready(match message {
             Ok(Message::Binary(bytes)) => Some(Ok(bytes)),
@@ -88,20 +88,20 @@ async fn serve_websocket(socket: WebSocket, prepared: PreparedAttach, version: V
     });
     let client_input = Box::new(StreamReader::new(Box::pin(client_input)));
     // Closing the websocket detaches the client.
-    let mut chunks = prepared.into_output_stream(client_input, StdinEofAction::Leaves, Framing::Raw);
+    let mut output_chunks = prepared_attach.into_output_stream(client_input, StdinEofAction::Leaves, Framing::Raw);
     let mut partial_char = Vec::new();
     loop {
         // Cancel safe: a chunk is either received whole or stays in the stream.
-        let message = match timeout(LIVENESS_PROBE_INTERVAL, chunks.next()).await {
+        let message = match timeout(LIVENESS_PROBE_INTERVAL, output_chunks.next()).await {
             Ok(Some(Ok(chunk))) => to_websocket_message(chunk, &mut partial_char, version),
             Ok(_) => break,
             Err(_) => Message::Ping(Bytes::new()),
         };
-        if sink.send(message).await.is_err() {
+        if websocket_sink.send(message).await.is_err() {
             return;
         }
     }
-    sink.close().await.ok();
+    websocket_sink.close().await.ok();
 }
 
 /// Wraps output in a websocket message: binary, or text before API 1.28. For text, `utf8_buffer` holds a UTF-8 character split across
@@ -122,9 +122,9 @@ fn to_websocket_message(output: Bytes, utf8_buffer: &mut Vec<u8>, version: Versi
 struct PreparedAttach {
     has_terminal: bool,
     silence: StdinEofAction,
-    /// Logged output so far.
+    /// The container's log entries from before the attach request.
     logged: logs::Entries,
-    /// Live output from now on.
+    /// The attachment that delivers the container's live output.
     attachment: Option<Attachment>,
     keys: Option<Vec<u8>>,
 }
@@ -134,13 +134,13 @@ impl PreparedAttach {
         let keys = parse_detach_keys(&params.detach_keys)?;
         // A client that only reads the logs is not attached to stdin.
         let stdin = params.stdin.0 && params.stream.0;
-        let streams = Attach { stdin, stdout: params.stdout.0, stderr: params.stderr.0 };
-        let attachment = node.engine.attach_ahead(id, streams).await?;
+        let selected_streams = Attach { stdin, stdout: params.stdout.0, stderr: params.stderr.0 };
+        let attachment = node.engine.attach_ahead(id, selected_streams).await?;
         let log_entries = match params.logs.0 {
             true => {
-                let until = Some(Timestamp::now());
-                let (stdout, stderr) = (streams.stdout, streams.stderr);
-                let options = LogOptions { until, stdout, stderr, ..LogOptions::default() };
+                let logs_until = Some(Timestamp::now());
+                let (stdout, stderr) = (selected_streams.stdout, selected_streams.stderr);
+                let options = LogOptions { until: logs_until, stdout, stderr, ..LogOptions::default() };
                 node.engine.logs(id, options).await?.boxed()
             }
             false => stream::empty().boxed(),
@@ -178,7 +178,7 @@ fn stream_attached_output(
     forwarder: StdinForwarder,
     framing: Framing,
 ) -> impl Stream<Item = io::Result<Bytes>> + Send {
-    let started = async move {
+    let output_stream_future = async move {
         let session = match attachment.await_session().await {
             Ok(session) => session,
             Err(error) => return stream::iter([Err(to_io_error(&error))]).left_stream(),
@@ -189,10 +189,10 @@ fn stream_attached_output(
                 input.send(Input::Leave).await.ok();
             }
         };
-        let frames = session.outputs().filter_map(move |output| future::ready(frame_output(output, framing)));
-        frames.take_until(wait_for_detach).right_stream()
+        let output_frames = session.outputs().filter_map(move |output| future::ready(frame_output(output, framing)));
+        output_frames.take_until(wait_for_detach).right_stream()
     };
-    stream::once(started).flatten()
+    stream::once(output_stream_future).flatten()
 }
 
 #[cfg(test)]
@@ -200,7 +200,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn attach_websocket_sends_text_before_api_1_28_and_binary_since() {
+    fn attach_websocket_switches_from_text_to_binary_messages_at_api_1_28() {
         let messages = |version| {
             let mut rest = Vec::new();
             [&b"a\xc3"[..], b"\xa4\xff", b"b"]

@@ -34,8 +34,8 @@ pub(super) async fn create_container(
     if body == CreateRequest::default() {
         return Err(Failure::bad_request("config cannot be empty in order to create a container"));
     }
-    let non_empty = |text: String| (!text.is_empty()).then_some(text);
-    let (name, platform) = (non_empty(params.name), non_empty(params.platform));
+    let none_if_empty = |text: String| (!text.is_empty()).then_some(text);
+    let (name, platform) = (none_if_empty(params.name), none_if_empty(params.platform));
     let mut request = CreateContainer { name, platform, body, ..CreateContainer::default() };
     let warnings = compat::upgrade_create_request(&mut request, version)?;
     let engine = node.engine.clone();
@@ -45,17 +45,20 @@ pub(super) async fn create_container(
         engine.has_image(&request.body.config.image, &platform, PullPolicy::Never)?;
         Ok::<_, Error>(request)
     });
-    let mut created = node.engine.create_container(request.await?).await.map_err(|error| match error.kind() {
-        // Docker's client treats any 404 as a missing image, and pulls it.
-        ErrorKind::NotFound => Failure::from(error).with_status(StatusCode::BAD_REQUEST),
-        _ => error.into(),
-    })?;
-    created.warnings.extend(warnings);
+    let mut created_container =
+        node.engine.create_container(request.await?).await.map_err(|error| match error.kind() {
+            // Docker's client treats any 404 as a missing image, and pulls it.
+            ErrorKind::NotFound => Failure::from(error).with_status(StatusCode::BAD_REQUEST),
+            _ => error.into(),
+        })?;
+    created_container.warnings.extend(warnings);
     // SELinux warnings are returned here because the response to a start request has no body. Errors are ignored: the creation has
     // succeeded even if the container is already gone.
-    let (engine, id) = (node.engine.clone(), created.id.clone());
-    created.warnings.extend(run_for_request(move || engine.expected_selinux_denials(&id)).await.unwrap_or_default());
-    Ok((StatusCode::CREATED, Json(created)))
+    let (engine, id) = (node.engine.clone(), created_container.id.clone());
+    created_container
+        .warnings
+        .extend(run_for_request(move || engine.expected_selinux_denials(&id)).await.unwrap_or_default());
+    Ok((StatusCode::CREATED, Json(created_container)))
 }
 
 /// `POST /containers/ID/update`
@@ -126,8 +129,8 @@ pub(super) async fn prune_containers(
     State(node): State<Node>,
     FiltersParam(filters): FiltersParam,
 ) -> Result<Json<Value>> {
-    let pruned = run_for_request(move || node.engine.prune_containers(&PruneContainers { filters })).await?;
+    let prune_report = run_for_request(move || node.engine.prune_containers(&PruneContainers { filters })).await?;
     // Go encodes a nil slice as `null`.
-    let deleted = (!pruned.containers_deleted.is_empty()).then_some(pruned.containers_deleted);
-    Ok(Json(json!({ "ContainersDeleted": deleted, "SpaceReclaimed": pruned.space_reclaimed })))
+    let deleted_ids = (!prune_report.containers_deleted.is_empty()).then_some(prune_report.containers_deleted);
+    Ok(Json(json!({ "ContainersDeleted": deleted_ids, "SpaceReclaimed": prune_report.space_reclaimed })))
 }

@@ -31,7 +31,7 @@ use crate::version::Version;
 /// `POST /containers/ID/exec`
 pub(super) async fn create_exec(
     State(node): State<Node>,
-    Extension(execs): Extension<Execs>,
+    Extension(exec_registry): Extension<Execs>,
     Path(id): Path<String>,
     Body(request): Body<ExecRequest>,
 ) -> Result<(StatusCode, Json<Value>)> {
@@ -41,57 +41,60 @@ pub(super) async fn create_exec(
         Ok::<_, Error>((request, container, options))
     })
     .await?;
-    Ok((StatusCode::CREATED, Json(json!({ "Id": execs.register_exec(container, request, options)? }))))
+    Ok((StatusCode::CREATED, Json(json!({ "Id": exec_registry.register_exec(container, request, options)? }))))
 }
 
 /// `POST /exec/ID/start`. Unless the exec is detached, the connection is hijacked first, so a process that cannot run or was already
 /// started is reported over the hijacked connection.
 pub(super) async fn start_exec(
     State(node): State<Node>,
-    Extension(execs): Extension<Execs>,
+    Extension(exec_registry): Extension<Execs>,
     version: Version,
     Path(id): Path<String>,
     request: Request,
 ) -> Result<Response> {
     let (hijack, OptionalBody(start_request)) = Hijack::read_request::<OptionalBody<StartRequest>>(request).await?;
-    let exec = execs.find_exec(&id)?;
+    let exec = exec_registry.find_exec(&id)?;
     let (engine, container) = (node.engine.clone(), exec.container.clone());
     run_for_request(move || engine.check_ready_for_exec(&container)).await?;
     // Create the guard in the request's task, because it needs the task-local activity counter.
-    let activity = ActivityGuard::for_exec();
+    let activity_guard = ActivityGuard::for_exec();
     let size = start_request.console_size.filter(|_| start_request.tty).map(|[rows, columns]| (rows, columns));
     if start_request.detach {
-        return match execs.start_exec(node.engine, exec, size, activity)?.input.await {
+        return match exec_registry.start_exec(node.engine, exec, size, activity_guard)?.input.await {
             Ok(Err(error)) => Err(error.into()),
             Ok(Ok(_)) | Err(_) => Ok(StatusCode::OK.into_response()),
         };
     }
-    let framing = Framing::for_terminal(start_request.tty);
+    let output_framing = Framing::for_terminal(start_request.tty);
     let run_session = move |reader| {
-        let started = execs.start_exec(node.engine, Arc::clone(&exec), size, activity);
-        stream_exec_output(started, &exec.request, reader, framing)
+        let started_exec = exec_registry.start_exec(node.engine, Arc::clone(&exec), size, activity_guard);
+        stream_exec_output(started_exec, &exec.request, reader, output_framing)
     };
-    Ok(hijack.respond_and_run_session(framing.content_type(version), run_session))
+    Ok(hijack.respond_and_run_session(output_framing.content_type(version), run_session))
 }
 
 /// Streams the process's output until it exits or the client detaches, or the error if it did not start.
 fn stream_exec_output(
-    started: Result<StartedExec>,
+    started_exec: Result<StartedExec>,
     request: &ExecRequest,
     reader: ClientReader,
     framing: Framing,
 ) -> impl Stream<Item = io::Result<Bytes>> + Send + use<> {
     let (stdout, stderr) = (request.attach_stdout, request.attach_stderr);
-    // The keys were validated when the exec instance was created.
-    let keys = parse_detach_keys(&request.detach_keys).unwrap_or_default();
-    let keys = request.tty.then(|| DetachKeys::new(keys.as_deref()));
-    let forwarder =
-        StdinForwarder { typed: reader, keys, silence: StdinEofAction::from_flags(request.attach_stdin, !request.tty) };
+    // The detach keys were validated when the exec instance was created.
+    let detach_keys = parse_detach_keys(&request.detach_keys).unwrap_or_default();
+    let detach_keys = request.tty.then(|| DetachKeys::new(detach_keys.as_deref()));
+    let stdin_forwarder = StdinForwarder {
+        typed: reader,
+        keys: detach_keys,
+        silence: StdinEofAction::from_flags(request.attach_stdin, !request.tty),
+    };
     let error_frame =
         move |message: &str| Ok(framing.encode_frame(Channel::Stdout, format!("{message}\r\n").as_bytes()));
     let session = async move {
-        let StartedExec { input, outputs } = match started {
-            Ok(started) => started,
+        let StartedExec { input, outputs } = match started_exec {
+            Ok(started_exec) => started_exec,
             Err(failure) => return stream::iter([error_frame(failure.message())]).left_stream(),
         };
         let input = match input.await {
@@ -105,10 +108,12 @@ fn stream_exec_output(
                 .left_stream();
             }
         };
-        let wait_for_detach = async move { forwarder.forward_until_detach(&input).await };
+        let wait_for_detach = async move { stdin_forwarder.forward_until_detach(&input).await };
         let frames = ReceiverStream::new(outputs).filter_map(move |output| {
-            let is_attached = if matches!(output, Output::Stderr(_)) { stderr } else { stdout };
-            future::ready(Some(output).filter(|_| is_attached).and_then(|output| frame_output(Ok(output), framing)))
+            let is_stream_attached = if matches!(output, Output::Stderr(_)) { stderr } else { stdout };
+            future::ready(
+                Some(output).filter(|_| is_stream_attached).and_then(|output| frame_output(Ok(output), framing)),
+            )
         });
         frames.take_until(wait_for_detach).right_stream()
     };
@@ -118,12 +123,12 @@ fn stream_exec_output(
 /// `POST /exec/ID/resize`
 pub(super) async fn resize_exec_terminal(
     State(node): State<Node>,
-    Extension(execs): Extension<Execs>,
+    Extension(exec_registry): Extension<Execs>,
     Path(id): Path<String>,
     Query(size): Query<ResizeParams>,
 ) -> Result<StatusCode> {
     let (rows, columns) = size.parse_terminal_size()?;
-    let exec = execs.find_exec(&id)?;
+    let exec = exec_registry.find_exec(&id)?;
     let container = exec.container.clone();
     run_for_request(move || node.engine.check_ready_for_exec(&container)).await?;
     exec.resize_terminal(rows, columns).await;
@@ -132,8 +137,8 @@ pub(super) async fn resize_exec_terminal(
 
 /// `GET /exec/ID/json`
 pub(super) async fn inspect_exec(
-    Extension(execs): Extension<Execs>,
+    Extension(exec_registry): Extension<Execs>,
     Path(id): Path<String>,
 ) -> Result<Json<ExecInspect>> {
-    Ok(Json(execs.find_exec(&id)?.to_inspect_response()))
+    Ok(Json(exec_registry.find_exec(&id)?.to_inspect_response()))
 }

@@ -37,7 +37,7 @@ pub(super) struct Execs(Arc<Shared>);
 struct Shared {
     instances: Mutex<VecDeque<Arc<Exec>>>,
     minders: TaskTracker,
-    /// The task that keeps the server up after the most recent exit.
+    /// The timer task that delays the server's idle shutdown after the most recent exec process exited.
     lingering: Mutex<Option<AbortHandle>>,
 }
 
@@ -90,18 +90,24 @@ impl Execs {
     ) -> Result<String> {
         let id = random_id();
         let options = ExecOptions { id: Some(id.clone()), ..options };
-        let mut instances = lock(&self.0.instances);
-        if instances.len() >= MAX_EXECS {
-            let oldest_idle_index = instances.iter().position(|exec| !exec.is_running());
-            let too_many_error = || {
+        let mut exec_instances = lock(&self.0.instances);
+        if exec_instances.len() >= MAX_EXECS {
+            let oldest_idle_index = exec_instances.iter().position(|exec| !exec.is_running());
+            let exec_limit_error = || {
                 Failure::new(
                     StatusCode::SERVICE_UNAVAILABLE,
                     "too many exec processes are running; stop some and try again",
                 )
             };
-            instances.remove(oldest_idle_index.ok_or_else(too_many_error)?);
+            exec_instances.remove(oldest_idle_index.ok_or_else(exec_limit_error)?);
         }
-        instances.push_back(Arc::new(Exec { id: id.clone(), request, container, options, state: Mutex::default() }));
+        exec_instances.push_back(Arc::new(Exec {
+            id: id.clone(),
+            request,
+            container,
+            options,
+            state: Mutex::default(),
+        }));
         Ok(id)
     }
 
@@ -110,15 +116,15 @@ impl Execs {
     /// # Errors
     /// The instance does not exist, or has been dropped.
     pub(super) fn find_exec(&self, id: &str) -> Result<Arc<Exec>> {
-        let found = lock(&self.0.instances).iter().find(|exec| exec.id == id).cloned();
-        found.ok_or_else(|| Failure::new(StatusCode::NOT_FOUND, format!("No such exec instance: {id}")))
+        let matching_exec = lock(&self.0.instances).iter().find(|exec| exec.id == id).cloned();
+        matching_exec.ok_or_else(|| Failure::new(StatusCode::NOT_FOUND, format!("No such exec instance: {id}")))
     }
 
     /// The IDs of a container's exec instances that have not exited.
     pub(super) fn active_ids_for_container(&self, id: &str) -> Option<Vec<String>> {
-        let instances = lock(&self.0.instances);
-        let active = instances.iter().filter(|exec| exec.container == id && exec.exit_code().is_none());
-        let ids: Vec<String> = active.map(|exec| exec.id.clone()).collect();
+        let exec_instances = lock(&self.0.instances);
+        let active_execs = exec_instances.iter().filter(|exec| exec.container == id && exec.exit_code().is_none());
+        let ids: Vec<String> = active_execs.map(|exec| exec.id.clone()).collect();
         (!ids.is_empty()).then_some(ids)
     }
 
@@ -131,17 +137,17 @@ impl Execs {
         engine: Engine,
         exec: Arc<Exec>,
         size: Option<(u16, u16)>,
-        activity: ActivityGuard,
+        activity_guard: ActivityGuard,
     ) -> Result<StartedExec> {
         let options = exec.mark_starting(size)?;
         let (started_tx, input) = oneshot::channel();
-        let (output_tx, outputs) = mpsc::channel(OUTPUT_QUEUE_LEN);
-        let execs = self.clone();
+        let (output_tx, output_rx) = mpsc::channel(OUTPUT_QUEUE_LEN);
+        let exec_registry = self.clone();
         drop(self.0.minders.spawn(async move {
             supervise_exec(engine, exec, options, started_tx, output_tx).await;
-            execs.delay_idle_shutdown(activity);
+            exec_registry.delay_idle_shutdown(activity_guard);
         }));
-        Ok(StartedExec { input, outputs })
+        Ok(StartedExec { input, outputs: output_rx })
     }
 
     /// Keeps the server up for a while after an exec exits, replacing the timer of the previous one.
@@ -158,7 +164,7 @@ impl Execs {
 }
 
 impl Exec {
-    /// Marks the instance as starting and returns its options. Fails if it was already started.
+    /// Marks the exec instance as starting and returns its options. Fails if it was already started.
     fn mark_starting(&self, size: Option<(u16, u16)>) -> Result<ExecOptions> {
         let mut state = lock(&self.state);
         let conflict_error =
@@ -193,7 +199,7 @@ impl Exec {
                 ExecStage::Asked | ExecStage::Starting | ExecStage::Ended(_) => return,
             }
         };
-        // The size is irrelevant if the process has exited meanwhile.
+        // A failed send is ignored: the terminal size is irrelevant if the process has exited meanwhile.
         input.send(Input::Window { rows, columns }).await.ok();
     }
 

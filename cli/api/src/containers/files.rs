@@ -17,7 +17,7 @@ use crate::failure::{Failure, Result};
 use crate::query::{Flag, Query};
 use crate::transfer::{read_body_blocking, run_for_request, stream_blocking_response};
 
-/// The response header that describes the file at the path.
+/// The response header that carries the metadata of the requested path in the container.
 const PATH_STAT: &str = "x-docker-container-path-stat";
 
 /// Query parameters of the `archive` endpoints.
@@ -79,11 +79,13 @@ pub(super) async fn put_archive(
     Query(params): Query<ArchiveParams>,
     body: Body,
 ) -> Result<StatusCode> {
-    let owner = if params.copy_uid_gid.0 { Owner::User } else { Owner::OfArchive };
-    let replaces = !params.keeps_kinds.0;
+    let file_owner = if params.copy_uid_gid.0 { Owner::User } else { Owner::OfArchive };
+    let allow_type_change = !params.keeps_kinds.0;
     let path = params.into_required_path()?;
-    read_body_blocking(body, move |archive| node.engine.copy_into_container(&id, &path, owner, replaces, archive))
-        .await?;
+    read_body_blocking(body, move |archive| {
+        node.engine.copy_into_container(&id, &path, file_owner, allow_type_change, archive)
+    })
+    .await?;
     Ok(StatusCode::OK)
 }
 
@@ -102,8 +104,8 @@ pub(super) async fn list_filesystem_changes(State(node): State<Node>, Path(id): 
             Ok(serde_json::to_writer(&mut *writer, &change)?)
         })?;
         // Go encodes a nil slice as `null`.
-        let end = if separator == "[" { "null" } else { "]" };
-        writer.write_all(end.as_bytes()).map_err(Error::Pipe)
+        let json_suffix = if separator == "[" { "null" } else { "]" };
+        writer.write_all(json_suffix.as_bytes()).map_err(Error::Pipe)
     })
     .await
 }

@@ -69,9 +69,9 @@ pub(super) async fn list_containers(
     };
     let body = run_for_request(move || {
         let containers = node.engine.list_containers(&request)?;
-        let image_ids = || containers.iter().map(|container| container.image_id.as_str());
-        let manifests = load_manifest_descriptors(&node.engine, image_ids(), version)?;
-        let manifests: Vec<Option<Descriptor>> = image_ids().map(|image| manifests.get(image).cloned()).collect();
+        let iter_image_ids = || containers.iter().map(|container| container.image_id.as_str());
+        let manifests = load_manifest_descriptors(&node.engine, iter_image_ids(), version)?;
+        let manifests: Vec<Option<Descriptor>> = iter_image_ids().map(|image| manifests.get(image).cloned()).collect();
         let summaries = containers.into_iter().zip(manifests).map(|(container, image_manifest_descriptor)| Summary {
             health: health_for_api_version(container.health, version),
             image_manifest_descriptor,
@@ -79,18 +79,18 @@ pub(super) async fn list_containers(
         });
         let summaries: Vec<Summary> = summaries.collect();
         // Serialize on this thread and into one buffer: the response is large when there are many containers.
-        let mut text = Vec::with_capacity(SUMMARY_BYTES * (summaries.len() + 1));
-        serde_json::to_writer(&mut text, &summaries)
+        let mut json_bytes = Vec::with_capacity(SUMMARY_BYTES * (summaries.len() + 1));
+        serde_json::to_writer(&mut json_bytes, &summaries)
             .map_err(|error| Error::new(ErrorKind::Internal, error.to_string()))?;
-        Ok::<_, Error>(text)
+        Ok::<_, Error>(json_bytes)
     });
     Ok(([(header::CONTENT_TYPE, "application/json")], body.await?).into_response())
 }
 
-/// The health field of a list entry in this API version.
+/// The health field of a container list entry, adapted to the client's API version.
 fn health_for_api_version(health: Option<SummaryHealth>, version: Version) -> Option<SummaryHealth> {
-    let no_healthcheck = || SummaryHealth { status: "none".to_owned(), failing_streak: 0 };
-    (version >= Version(52)).then(|| health.unwrap_or_else(no_healthcheck))
+    let default_health = || SummaryHealth { status: "none".to_owned(), failing_streak: 0 };
+    (version >= Version(52)).then(|| health.unwrap_or_else(default_health))
 }
 
 fn add_manifest_descriptor(container: &mut Value, manifest: Option<&Descriptor>) {
@@ -119,19 +119,19 @@ pub(super) async fn inspect_link(
 /// `GET /containers/ID/json`
 pub(super) async fn inspect_container(
     State(node): State<Node>,
-    Extension(execs): Extension<Execs>,
+    Extension(exec_registry): Extension<Execs>,
     version: Version,
     Path(id): Path<String>,
     Query(params): Query<InspectParams>,
 ) -> Result<Json<Value>> {
-    let inspected = run_for_request(move || {
+    let inspect_result = run_for_request(move || {
         let container = node.engine.inspect_container(&id, params.size.0)?;
         let manifest =
             load_manifest_descriptors(&node.engine, [container.image.as_str()], version)?.into_values().next();
         Ok::<_, Error>((container, manifest))
     });
-    let (container, manifest) = inspected.await?;
-    let container = Container { exec_ids: execs.active_ids_for_container(&container.id), ..container };
+    let (container, manifest) = inspect_result.await?;
+    let container = Container { exec_ids: exec_registry.active_ids_for_container(&container.id), ..container };
     Ok(Json(inspect_json_for_api_version(container, manifest.as_ref(), version)))
 }
 

@@ -131,9 +131,10 @@ impl ResizeParams {
     /// Parses the size as rows and columns. Docker accepts 32-bit values, but a terminal's dimensions have only 16 bits.
     pub(super) fn parse_terminal_size(&self) -> Result<(u16, u16)> {
         let parse_dimension = |name: &str, text: &str| {
-            let invalid_error = |reason| Failure::bad_request(format!("invalid resize {name} {text:?}: {reason}"));
-            let parse_dimension: i128 = text.parse().map_err(|_| invalid_error("invalid syntax"))?;
-            let parse_dimension = u32::try_from(parse_dimension).map_err(|_| invalid_error("value out of range"))?;
+            let invalid_size_error = |reason| Failure::bad_request(format!("invalid resize {name} {text:?}: {reason}"));
+            let parse_dimension: i128 = text.parse().map_err(|_| invalid_size_error("invalid syntax"))?;
+            let parse_dimension =
+                u32::try_from(parse_dimension).map_err(|_| invalid_size_error("value out of range"))?;
             Ok::<_, Failure>(u16::try_from(parse_dimension).unwrap_or(u16::MAX))
         };
         Ok((parse_dimension("height", &self.h)?, parse_dimension("width", &self.w)?))
@@ -165,14 +166,14 @@ pub(super) async fn wait_for_container(
     Path(id): Path<String>,
     Query(params): Query<WaitParams>,
 ) -> Result<Response> {
-    let until = match params.condition.as_str() {
+    let wait_condition = match params.condition.as_str() {
         _ if version < Version(30) => WaitCondition::NotRunning,
         "" | "not-running" => WaitCondition::NotRunning,
         "next-exit" => WaitCondition::NextExit,
         "removed" => WaitCondition::Removed,
         other => return Err(Failure::bad_request(format!("invalid condition: {other:?}"))),
     };
-    let wait_result = node.engine.wait(&id, until).await?;
+    let wait_result = node.engine.wait(&id, wait_condition).await?;
     let body = wait_result.map(|wait_result| {
         let response = match wait_result {
             Ok(exit_code) => json!({ "StatusCode": exit_code }),

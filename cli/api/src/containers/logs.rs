@@ -46,13 +46,13 @@ impl LogsParams {
         if !self.stdout.0 && !self.stderr.0 {
             return Err(Failure::bad_request("Bad parameters: you must choose at least one stream"));
         }
-        // Some clients send 0 to mean no limit.
+        // Some clients send 0 as `since` or `until` to mean no time limit.
         let parse_time = |text: &str| (!matches!(text, "" | "0")).then(|| parse_time_arg(text, now)).transpose();
         Ok(LogOptions {
             follow: self.follow.0,
             since: parse_time(&self.since)?,
             until: parse_time(&self.until)?.filter(|until| until.as_second() != skep_engine::docker::NEVER_SECONDS),
-            // As in Docker, a non-numeric value means all lines.
+            // As in Docker, a non-numeric `tail` value means all log lines.
             tail: self.tail.parse().ok(),
             stdout: self.stdout.0,
             stderr: self.stderr.0,
@@ -70,21 +70,22 @@ impl LogsParams {
     }
 
     fn entry_to_json(&self, entry: &LogEntry) -> Value {
-        let mut object = json!({
+        let mut entry_json = json!({
             "Line": String::from_utf8_lossy(&entry.line),
             "Source": entry.stream.as_str(),
             "Timestamp": rfc3339(Some(entry.time)),
         });
         if self.details.0 {
-            object["Attrs"] = entry.details.iter().map(|(key, value)| json!({ "Key": key, "Value": value })).collect();
+            entry_json["Attrs"] =
+                entry.details.iter().map(|(key, value)| json!({ "Key": key, "Value": value })).collect();
         }
-        object
+        entry_json
     }
 
     fn format_line(&self, entry: &LogEntry) -> Vec<u8> {
         let time = if self.timestamps.0 { format!("{} ", rfc3339(Some(entry.time))) } else { String::new() };
-        let details = if self.details.0 { prefix(&escaped(&entry.details)) } else { String::new() };
-        [time.as_bytes(), details.as_bytes(), &entry.line].concat()
+        let details_prefix = if self.details.0 { prefix(&escaped(&entry.details)) } else { String::new() };
+        [time.as_bytes(), details_prefix.as_bytes(), &entry.line].concat()
     }
 }
 
@@ -97,23 +98,25 @@ pub(super) async fn stream_container_logs(
 ) -> Result<Response> {
     let options = params.to_log_options(Timestamp::now())?;
     let json_format = params.negotiate_json_format(&headers, version)?;
-    let framing = Framing::for_terminal(node.engine.has_terminal(&id).await?);
+    let output_framing = Framing::for_terminal(node.engine.has_terminal(&id).await?);
     let entries = node.engine.logs(&id, options).await?;
-    let chunks = entries.map(move |entry| {
+    let log_chunks = entries.map(move |entry| {
         Ok::<_, Infallible>(match (entry, json_format) {
             (Ok(entry), Some(json_format)) => json_format.encode_record(&params.entry_to_json(&entry)),
             (Err(error), Some(json_format)) => json_format.encode_record(&json!({ "Error": chain_of(&error) })),
-            (Ok(entry), None) => framing.encode_frame(to_frame_channel(entry.stream), &params.format_line(&entry)),
+            (Ok(entry), None) => {
+                output_framing.encode_frame(to_frame_channel(entry.stream), &params.format_line(&entry))
+            }
             (Err(error), None) => {
                 let message = format!("Error grabbing logs: {}\n", chain_of(&error));
-                framing.encode_frame(Channel::Failure, message.as_bytes())
+                output_framing.encode_frame(Channel::Failure, message.as_bytes())
             }
         })
     });
-    let framed_content_type = HeaderValue::from_static(framing.content_type(version));
+    let framed_content_type = HeaderValue::from_static(output_framing.content_type(version));
     let content_type =
         [(header::CONTENT_TYPE, json_format.map_or(framed_content_type, JsonStreamFormat::content_type))];
-    Ok((content_type, Body::from_stream(chunks)).into_response())
+    Ok((content_type, Body::from_stream(log_chunks)).into_response())
 }
 
 pub(super) fn to_frame_channel(stream: LogStream) -> Channel {

@@ -21,9 +21,12 @@ const STDIN_BUFFER_SIZE: usize = 8 << 10;
 ///
 /// # Errors
 /// The key sequence is invalid.
-pub(super) fn parse_detach_keys(names: &str) -> Result<Option<Vec<u8>>> {
-    let invalid_keys_error = |_| Failure::bad_request(format!("Invalid detach keys ({names}) provided"));
-    (!names.is_empty()).then(|| skep_engine::streams::parse_detach_keys(names)).transpose().map_err(invalid_keys_error)
+pub(super) fn parse_detach_keys(key_names: &str) -> Result<Option<Vec<u8>>> {
+    let invalid_keys_error = |_| Failure::bad_request(format!("Invalid detach keys ({key_names}) provided"));
+    (!key_names.is_empty())
+        .then(|| skep_engine::streams::parse_detach_keys(key_names))
+        .transpose()
+        .map_err(invalid_keys_error)
 }
 
 /// What to do when the client's input reaches EOF.
@@ -59,17 +62,17 @@ impl StdinForwarder {
     /// Forwards input until the client detaches. Returns whether it used the detach keys.
     pub(super) async fn forward_until_detach(mut self, input: &SessionInput) -> bool {
         let mut buffer = vec![0; STDIN_BUFFER_SIZE];
-        let is_cut_off = loop {
-            let count = match self.typed.read(&mut buffer).await {
+        let read_failed = loop {
+            let bytes_read = match self.typed.read(&mut buffer).await {
                 Ok(0) => break false,
                 // Keep reading, only to detect a disconnect.
                 Ok(_) if self.silence == StdinEofAction::Nothing => continue,
-                Ok(count) => count,
+                Ok(bytes_read) => bytes_read,
                 Err(_) => break true,
             };
             let (bytes, should_detach) = match &mut self.keys {
-                Some(keys) => keys.scan_input(&buffer[..count]),
-                None => (buffer[..count].to_vec(), false),
+                Some(keys) => keys.scan_input(&buffer[..bytes_read]),
+                None => (buffer[..bytes_read].to_vec(), false),
             };
             if input.send(Input::Stdin(&bytes)).await.is_err() {
                 // The process has exited, but its remaining output must still be sent.
@@ -82,7 +85,7 @@ impl StdinForwarder {
         if self.silence == StdinEofAction::EndsInput {
             input.send(Input::EndOfStdin).await.ok();
         }
-        if is_cut_off || self.silence == StdinEofAction::Leaves {
+        if read_failed || self.silence == StdinEofAction::Leaves {
             return false;
         }
         pending().await

@@ -41,9 +41,9 @@ pub(super) async fn stream_container_stats(
     if is_streaming && params.one_shot.0 {
         return Err(Failure::bad_request("cannot have stream=true and one-shot=true"));
     }
-    let samples = node.engine.stats(&id, SAMPLE_INTERVAL).await?;
-    // The stream ends when the container does.
-    let stats_stream = samples.scan(None, |previous_stats: &mut Option<Stats>, sample| {
+    let usage_samples = node.engine.stats(&id, SAMPLE_INTERVAL).await?;
+    // The stats stream ends when the container exits.
+    let stats_stream = usage_samples.scan(None, |previous_stats: &mut Option<Stats>, sample| {
         let stats = sample.ok().map(|sample| to_docker_stats(sample, previous_stats.as_ref()));
         previous_stats.clone_from(&stats);
         future::ready(stats)
@@ -57,12 +57,12 @@ pub(super) async fn stream_container_stats(
     let body = match is_streaming {
         true => Body::from_stream(stats_stream.map(move |stats| Ok::<_, Infallible>(stats_json_line(stats, version)))),
         false => {
-            let mut last = stats_stream.next().await.unwrap_or_default();
+            let mut latest_stats = stats_stream.next().await.unwrap_or_default();
             // For a container that is not running, a second sample adds nothing.
-            if parse_json_time(&last.read).is_some() {
-                last = stats_stream.next().await.unwrap_or(last);
+            if parse_json_time(&latest_stats.read).is_some() {
+                latest_stats = stats_stream.next().await.unwrap_or(latest_stats);
             }
-            Body::from(stats_json_line(last, version))
+            Body::from(stats_json_line(latest_stats, version))
         }
     };
     Ok(([(header::CONTENT_TYPE, "application/json")], body).into_response())

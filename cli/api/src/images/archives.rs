@@ -22,14 +22,14 @@ use crate::transfer;
 pub(super) async fn save_image(
     State(node): State<Node>,
     ImageName(name): ImageName,
-    all: QueryPairs,
+    query_pairs: QueryPairs,
 ) -> Result<Response> {
-    stream_image_archive(node, vec![name], &all).await
+    stream_image_archive(node, vec![name], &query_pairs).await
 }
 
 /// `GET /images/get`
-pub(super) async fn save_named_images(State(node): State<Node>, all: QueryPairs) -> Result<Response> {
-    stream_image_archive(node, all.of("names"), &all).await
+pub(super) async fn save_named_images(State(node): State<Node>, query_pairs: QueryPairs) -> Result<Response> {
+    stream_image_archive(node, query_pairs.of("names"), &query_pairs).await
 }
 
 async fn stream_image_archive(node: Node, names: Vec<String>, params: &QueryPairs) -> Result<Response> {
@@ -47,12 +47,12 @@ pub(super) struct LoadParams {
 pub(super) async fn load_images(
     State(node): State<Node>,
     Query(params): Query<LoadParams>,
-    all: QueryPairs,
+    query_pairs: QueryPairs,
     body: Body,
 ) -> Result<Response> {
-    let request = LoadImages { platform: parse_single_platform(&all.of("platform"))?, names: None };
+    let request = LoadImages { platform: parse_single_platform(&query_pairs.of("platform"))?, names: None };
     let is_quiet = params.quiet.is_none_or(|quiet| quiet.0);
-    let lines = streams::progress(move |reporter| async move {
+    let progress_lines = streams::progress(move |reporter| async move {
         let load_reporter = Arc::clone(&reporter);
         let load_future = transfer::read_body_blocking(body, move |archive| {
             let progress: &dyn Progress = if is_quiet { &NoProgress } else { &*load_reporter };
@@ -65,8 +65,8 @@ pub(super) async fn load_images(
     });
     // In quiet mode, Docker sends the HTTP status only after the images are loaded. Clients rely on that.
     match is_quiet {
-        true => Ok(transfer::stream_progress_response(stream::iter(lines.collect::<Vec<_>>().await))),
-        false => Ok(transfer::stream_progress_response(lines)),
+        true => Ok(transfer::stream_progress_response(stream::iter(progress_lines.collect::<Vec<_>>().await))),
+        false => Ok(transfer::stream_progress_response(progress_lines)),
     }
 }
 
@@ -74,13 +74,13 @@ pub(super) async fn load_images(
 pub(super) async fn import_image(
     node: Node,
     params: &CreateParams,
-    changes: Vec<String>,
+    config_changes: Vec<String>,
     body: Body,
 ) -> Result<Response> {
     let request = ImportImage {
         reference: parse_repo_and_tag(&params.repo, &params.tag)?,
         message: params.message.clone(),
-        changes,
+        changes: config_changes,
         platform: PlatformChoice::read(params.platform.as_deref())?,
     };
     if params.from_src == "-" {
@@ -95,10 +95,10 @@ pub(super) async fn import_image(
         return Err(Failure::bad_request(format!("fromSrc={:?} is neither a URL nor \"-\"", params.from_src)));
     }
     let settings = RegistrySettings::for_environment(&node.environment);
-    let lines = streams::progress(move |reporter| async move {
+    let progress_lines = streams::progress(move |reporter| async move {
         let id = node.engine.import_image_from(&url, &request, &settings, reporter.clone()).await?;
         reporter.report(Line::status(id));
         Ok::<(), Failure>(())
     });
-    Ok(transfer::stream_progress_response(transfer::propagate_first_stream_error(lines).await?))
+    Ok(transfer::stream_progress_response(transfer::propagate_first_stream_error(progress_lines).await?))
 }

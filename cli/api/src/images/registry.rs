@@ -24,7 +24,7 @@ pub(crate) async fn registry_options(node: &Node, headers: &HeaderMap) -> Result
     let environment = node.environment.clone();
     let options = run_for_request(move || PullOptions::for_environment(&environment).map_err(Error::from)).await?;
     let header = headers.get("x-registry-auth").and_then(|value| value.to_str().ok()).unwrap_or_default();
-    // Some clients send an invalid header; Docker treats that as no credentials.
+    // Some clients send an invalid `X-Registry-Auth` header; Docker treats that as no credentials.
     let registry_credentials = Credentials::from_registry_auth_header(header).unwrap_or_default();
     Ok(PullOptions { registry_credentials, credential_files: CredentialFiles::default(), ..options })
 }
@@ -35,31 +35,31 @@ pub(super) async fn pull_image(node: Node, params: &CreateParams, headers: &Head
     let platform = PlatformChoice::read(params.platform.as_deref())?;
     let mut options = registry_options(&node, headers).await?;
     platform.apply(&mut options);
-    let lines = streams::progress(move |reporter| async move {
-        let references = match all_tags {
+    let progress_lines = streams::progress(move |reporter| async move {
+        let image_references = match all_tags {
             true => node.engine.remote_tags(&reference, &options).await?,
             false => vec![reference.clone()],
         };
         let mut up_to_date = true;
-        for reference in &references {
+        for reference in &image_references {
             let (version, text) = words::pull_started_message(reference);
             reporter.announce(Line { id: Some(version), ..Line::status(text) });
-            let pulled = match node.engine.pull_image(reference, &options, &*reporter).await {
+            let pull_result = match node.engine.pull_image(reference, &options, &*reporter).await {
                 Err(error) if all_tags && error.is_no_image() => {
                     reporter.report(Line::status(words::SKIPPED));
                     continue;
                 }
-                pulled => pulled?,
+                pull_result => pull_result?,
             };
-            reporter.report(Line::status(format!("Digest: {}", pulled.digest)));
-            up_to_date &= pulled.up_to_date;
+            reporter.report(Line::status(format!("Digest: {}", pull_result.digest)));
+            up_to_date &= pull_result.up_to_date;
         }
         let name = if all_tags { reference.familiar_name() } else { reference.familiar_reference() };
         reporter.report(Line::status(words::pull_finished_message(&name, up_to_date)));
         Ok::<(), Failure>(())
     });
     // An error before the pull starts is returned as an HTTP status.
-    Ok(transfer::stream_progress_response(transfer::propagate_first_stream_error(lines).await?))
+    Ok(transfer::stream_progress_response(transfer::propagate_first_stream_error(progress_lines).await?))
 }
 
 /// Returns the reference to pull, and whether it means all tags of the repository. The tag may be a digest.
@@ -94,25 +94,25 @@ pub(super) async fn push_image(
     }
     let platform = PlatformChoice::read(parse_platform_json(params.platform.as_deref())?.as_deref())?;
     let options = registry_options(&node, &headers).await?;
-    let lines = streams::progress(move |reporter| async move {
+    let progress_lines = streams::progress(move |reporter| async move {
         reporter.report(Line::status(words::push_started_message(&reference)));
-        let references = match all_tags {
+        let image_references = match all_tags {
             true => {
                 let engine = node.engine.clone();
                 run_for_request(move || engine.local_tags(&reference)).await?
             }
             false => vec![reference],
         };
-        for reference in &references {
-            let pushed = node.engine.push_image(reference, &platform, &options, &*reporter).await?;
+        for reference in &image_references {
+            let pushed_image = node.engine.push_image(reference, &platform, &options, &*reporter).await?;
             let tag = reference.tag().unwrap_or_default();
-            reporter.report(Line::status(words::push_finished_message(tag, &pushed)));
-            let aux = json!({ "Tag": tag, "Digest": pushed.digest, "Size": pushed.size });
-            reporter.report(Line { progress_detail: Some(Detail::default()), aux: Some(aux), ..Line::default() });
+            reporter.report(Line::status(words::push_finished_message(tag, &pushed_image)));
+            let aux_json = json!({ "Tag": tag, "Digest": pushed_image.digest, "Size": pushed_image.size });
+            reporter.report(Line { progress_detail: Some(Detail::default()), aux: Some(aux_json), ..Line::default() });
         }
         Ok::<(), Failure>(())
     });
-    Ok(transfer::stream_progress_response(lines))
+    Ok(transfer::stream_progress_response(progress_lines))
 }
 
 #[derive(Default, Deserialize)]
@@ -137,13 +137,13 @@ pub(super) async fn search_images(
     Ok(Json(results.into_iter().map(search_result_to_json).collect()))
 }
 
-fn search_result_to_json(found: SearchResult) -> Value {
+fn search_result_to_json(search_result: SearchResult) -> Value {
     json!({
-        "star_count": found.star_count,
-        "is_official": found.is_official,
-        "name": found.name,
-        "is_automated": found.is_automated,
-        "description": found.description.unwrap_or_default(),
+        "star_count": search_result.star_count,
+        "is_official": search_result.is_official,
+        "name": search_result.name,
+        "is_automated": search_result.is_automated,
+        "description": search_result.description.unwrap_or_default(),
     })
 }
 

@@ -88,8 +88,8 @@ pub(crate) fn load_manifest_descriptors<'a>(
 
 /// Builds the image's `Identity`: the registry repositories that are known to contain it.
 fn build_image_identity_json<'a>(digests: impl Iterator<Item = &'a String>) -> Option<Value> {
-    let names = digests.filter_map(|digest| digest.parse().ok()).map(|name: Reference| name.name());
-    let repositories: BTreeSet<String> = names.collect();
+    let repository_names = digests.filter_map(|digest| digest.parse().ok()).map(|name: Reference| name.name());
+    let repositories: BTreeSet<String> = repository_names.collect();
     let pull_sources: Vec<Value> = repositories.iter().map(|name| json!({ "Repository": name })).collect();
     (!pull_sources.is_empty()).then(|| json!({ "Pull": pull_sources }))
 }
@@ -126,7 +126,7 @@ pub(super) async fn inspect_image(
         return Err(Failure::bad_request(message));
     }
     let platform = PlatformChoice::read(platform.as_deref())?;
-    let inspected = run_for_request(move || {
+    let inspect_result = run_for_request(move || {
         let mut image = node.engine.inspect_image(&name, &platform)?;
         if params.manifests.0 {
             image.manifests = Some(node.engine.image_manifests(&name)?);
@@ -134,7 +134,7 @@ pub(super) async fn inspect_image(
         image.descriptor = load_manifest_descriptors(&node.engine, [image.id.as_str()], version)?.into_values().next();
         Ok::<_, Error>(image)
     });
-    Ok(Json(inspect_json_for_api_version(inspected.await?, version)))
+    Ok(Json(inspect_json_for_api_version(inspect_result.await?, version)))
 }
 
 fn inspect_json_for_api_version(mut image: Image, version: Version) -> Value {
@@ -203,13 +203,14 @@ pub(super) async fn tag_image(
     ImageName(name): ImageName,
     Query(params): Query<TagParams>,
 ) -> Result<StatusCode> {
-    let target = parse_repo_and_tag(&params.repo, &params.tag)?;
-    let target = target.ok_or_else(|| Failure::bad_request("repo is required: it is the new name of the image"))?;
-    if target.familiar_name() == "sha256" {
+    let target_reference = parse_repo_and_tag(&params.repo, &params.tag)?;
+    let target_reference =
+        target_reference.ok_or_else(|| Failure::bad_request("repo is required: it is the new name of the image"))?;
+    if target_reference.familiar_name() == "sha256" {
         let message = "refusing to create an ambiguous tag using digest algorithm as name";
         return Err(Failure::bad_request(message));
     }
-    run_for_request(move || node.engine.tag_image(&name, &target)).await?;
+    run_for_request(move || node.engine.tag_image(&name, &target_reference)).await?;
     Ok(StatusCode::CREATED)
 }
 
@@ -224,17 +225,17 @@ pub(super) async fn remove_image(
     State(node): State<Node>,
     ImageName(name): ImageName,
     Query(params): Query<RemoveParams>,
-    all: QueryPairs,
+    query_pairs: QueryPairs,
 ) -> Result<Json<Vec<Deleted>>> {
-    let platform = PlatformChoice::read(parse_single_platform(&all.of("platforms"))?.as_deref())?;
+    let platform = PlatformChoice::read(parse_single_platform(&query_pairs.of("platforms"))?.as_deref())?;
     run_for_request(move || node.engine.remove_image(&name, params.force.0, &platform)).await.map(Json)
 }
 
 /// `POST /images/prune`
 pub(super) async fn prune_images(State(node): State<Node>, FiltersParam(filters): FiltersParam) -> Result<Json<Value>> {
-    let pruned = run_for_request(move || node.engine.prune_images(&PruneImages { filters })).await?;
-    let deleted = Some(pruned.images_deleted).filter(|deleted| !deleted.is_empty());
-    Ok(Json(json!({ "ImagesDeleted": deleted, "SpaceReclaimed": pruned.space_reclaimed })))
+    let prune_report = run_for_request(move || node.engine.prune_images(&PruneImages { filters })).await?;
+    let deleted_images = Some(prune_report.images_deleted).filter(|deleted_images| !deleted_images.is_empty());
+    Ok(Json(json!({ "ImagesDeleted": deleted_images, "SpaceReclaimed": prune_report.space_reclaimed })))
 }
 
 /// `POST /build/prune`. Removes the whole build cache, with or without the `all` parameter.
@@ -243,14 +244,14 @@ pub(super) async fn prune_build_cache(
     FiltersParam(filters): FiltersParam,
     query_pairs: QueryPairs,
 ) -> Result<Json<Value>> {
-    let is_set = |limit: &str| query_pairs.of(limit).iter().any(|bytes| !matches!(bytes.as_str(), "" | "0"));
-    if let Some(limit) = BUILD_LIMITS.into_iter().find(|limit| is_set(limit)) {
+    let is_limit_set = |limit: &str| query_pairs.of(limit).iter().any(|bytes| !matches!(bytes.as_str(), "" | "0"));
+    if let Some(limit) = BUILD_LIMITS.into_iter().find(|limit| is_limit_set(limit)) {
         let message = format!("{limit} is not supported: the build cache can only be pruned as a whole");
         return Err(Error::new(ErrorKind::NotSupported, message).into());
     }
     let reclaimed_bytes = run_for_request(move || node.engine.prune_builds(&filters)).await?;
-    let deleted = (reclaimed_bytes > 0).then_some(["buildah"]);
-    Ok(Json(json!({ "CachesDeleted": deleted, "SpaceReclaimed": reclaimed_bytes })))
+    let deleted_caches = (reclaimed_bytes > 0).then_some(["buildah"]);
+    Ok(Json(json!({ "CachesDeleted": deleted_caches, "SpaceReclaimed": reclaimed_bytes })))
 }
 
 #[derive(Default, Deserialize)]
@@ -268,7 +269,7 @@ pub(super) struct CommitParams {
 pub(super) async fn commit_container(
     State(node): State<Node>,
     Query(params): Query<CommitParams>,
-    all: QueryPairs,
+    query_pairs: QueryPairs,
     OptionalBody(config): OptionalBody<Config>,
 ) -> Result<(StatusCode, Json<Value>)> {
     let request = CommitContainer {
@@ -277,7 +278,7 @@ pub(super) async fn commit_container(
         author: params.author,
         comment: params.comment,
         config,
-        changes: all.of("changes"),
+        changes: query_pairs.of("changes"),
         no_pause: params.pause.is_some_and(|pause| !pause.0),
     };
     let id = run_for_request(move || node.engine.commit_container(&request)).await?;
@@ -291,7 +292,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn image_list_none_tags_and_virtual_size_depend_on_api_version() {
+    fn image_list_placeholder_tags_and_virtual_size_depend_on_api_version() {
         let shaped = |version| {
             let mut image = Summary { repo_tags: Some(Vec::new()), virtual_size: Some(1), ..Summary::default() };
             adapt_summary_to_version(&mut image, Version(version));

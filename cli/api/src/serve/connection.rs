@@ -31,9 +31,9 @@ pub(super) struct ConnectionPermit {
 }
 
 impl ConnectionPermit {
-    pub(super) fn new(slot: OwnedSemaphorePermit, activity: &watch::Sender<ActivityCounts>) -> Self {
+    pub(super) fn new(semaphore_permit: OwnedSemaphorePermit, activity: &watch::Sender<ActivityCounts>) -> Self {
         activity.send_modify(|activity| activity.active += 1);
-        Self { present: activity.clone(), _slot: slot }
+        Self { present: activity.clone(), _slot: semaphore_permit }
     }
 }
 
@@ -46,7 +46,7 @@ impl Drop for ConnectionPermit {
 /// A connection. Its final owner, for example after an upgrade, releases the permit by dropping it.
 pub(super) struct Connection {
     stream: Box<dyn Stream>,
-    /// `None` once the connection is dropped.
+    /// The permit that counts against the connection limit. `None` once the connection is dropped.
     permit: Option<ConnectionPermit>,
 }
 

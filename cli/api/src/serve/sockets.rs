@@ -158,8 +158,8 @@ fn enable_keepalive(stream: &TcpStream) -> io::Result<()> {
     sockopt::set_tcp_keepidle(stream, KEEPALIVE_IDLE)?;
     sockopt::set_tcp_keepintvl(stream, KEEPALIVE_INTERVAL)?;
     sockopt::set_tcp_keepcnt(stream, KEEPALIVE_PROBES)?;
-    let milliseconds = u32::try_from(TCP_USER_TIMEOUT.as_millis()).unwrap_or(u32::MAX);
-    Ok(sockopt::set_tcp_user_timeout(stream, milliseconds)?)
+    let timeout_ms = u32::try_from(TCP_USER_TIMEOUT.as_millis()).unwrap_or(u32::MAX);
+    Ok(sockopt::set_tcp_user_timeout(stream, timeout_ms)?)
 }
 
 /// A Unix socket's file, removed on drop unless another socket has replaced it.
@@ -192,7 +192,7 @@ fn device_and_inode(path: &Path) -> io::Result<(u64, u64)> {
 /// Binds a Unix socket, replacing a stale one.
 async fn bind_unix_socket(
     path: &Path,
-    terms: &ServeOptions,
+    options: &ServeOptions,
     run_root: &Path,
 ) -> io::Result<(UnixListener, SocketFile)> {
     let path = &std::path::absolute(path)?;
@@ -209,8 +209,8 @@ async fn bind_unix_socket(
     socket.bind(path)?;
     let name = SocketFile::from_path(path)?;
     // Setting the group and mode after `bind` is not a race, because no client can connect before `listen`.
-    chown(path, None, terms.group)?;
-    fs::set_permissions(path, Permissions::from_mode(terms.mode))?;
+    chown(path, None, options.group)?;
+    fs::set_permissions(path, Permissions::from_mode(options.mode))?;
     Ok((socket.listen(LISTEN_BACKLOG)?, name))
 }
 

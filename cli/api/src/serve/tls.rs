@@ -26,16 +26,17 @@ pub struct TlsFiles {
 
 impl TlsFiles {
     pub(super) fn build_tls_acceptor(&self) -> Result<TlsAcceptor, ServeError> {
-        let provider = Arc::new(ring::default_provider());
-        let mut authorities = RootCertStore::empty();
+        let crypto_provider = Arc::new(ring::default_provider());
+        let mut client_ca_store = RootCertStore::empty();
         for certificate in load_certificates(&self.authorities)? {
-            authorities.add(certificate).map_err(certificate_error(&self.authorities))?;
+            client_ca_store.add(certificate).map_err(certificate_error(&self.authorities))?;
         }
-        let client_verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(authorities), Arc::clone(&provider))
-            .build()
-            .map_err(certificate_error(&self.authorities))?;
+        let client_verifier =
+            WebPkiClientVerifier::builder_with_provider(Arc::new(client_ca_store), Arc::clone(&crypto_provider))
+                .build()
+                .map_err(certificate_error(&self.authorities))?;
         let key = PrivateKeyDer::from_pem_file(&self.key).map_err(certificate_error(&self.key))?;
-        let server = ServerConfig::builder_with_provider(provider)
+        let server = ServerConfig::builder_with_provider(crypto_provider)
             .with_safe_default_protocol_versions()
             .map_err(certificate_error(&self.certificate))?
             .with_client_cert_verifier(client_verifier)
@@ -48,7 +49,7 @@ impl TlsFiles {
 /// A server certificate and key in PEM, for TLS without client certificates.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Identity {
-    /// The source path, for error messages.
+    /// The path that the certificate came from, for error messages.
     pub origin: PathBuf,
     /// The server's certificate, followed by any intermediate certificates.
     pub certificate: Vec<u8>,
@@ -64,13 +65,13 @@ impl fmt::Debug for Identity {
 
 impl Identity {
     pub(super) fn build_tls_acceptor(&self) -> Result<TlsAcceptor, ServeError> {
-        let chain = CertificateDer::pem_slice_iter(&self.certificate).collect::<Result<Vec<_>, _>>();
+        let certificate_chain = CertificateDer::pem_slice_iter(&self.certificate).collect::<Result<Vec<_>, _>>();
         let key = PrivateKeyDer::from_pem_slice(&self.key).map_err(certificate_error(&self.origin))?;
         let server = ServerConfig::builder_with_provider(Arc::new(ring::default_provider()))
             .with_safe_default_protocol_versions()
             .map_err(certificate_error(&self.origin))?
             .with_no_client_auth()
-            .with_single_cert(chain.map_err(certificate_error(&self.origin))?, key)
+            .with_single_cert(certificate_chain.map_err(certificate_error(&self.origin))?, key)
             .map_err(certificate_error(&self.origin))?;
         Ok(http1_acceptor(server))
     }

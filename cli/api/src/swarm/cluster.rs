@@ -99,13 +99,13 @@ async fn update_swarm(
     Query(params): Query<UpdateParams>,
     Body(spec): Body<SwarmSpec>,
 ) -> Result<()> {
-    let rotations = Rotations {
+    let requested_rotations = Rotations {
         worker_token: params.rotate_worker_token.0,
         manager_token: params.rotate_manager_token.0,
         unlock_key: params.rotate_manager_unlock_key.0,
     };
     let version = params.version.parse_object_version("swarm")?;
-    Ok(node.engine.swarm().await?.replace_spec(version, &spec, rotations).await?)
+    Ok(node.engine.swarm().await?.replace_spec(version, &spec, requested_rotations).await?)
 }
 
 async fn get_unlock_key(State(node): State<Node>) -> Result<Json<Value>> {

@@ -67,8 +67,8 @@ pub(super) async fn stream_service_logs(
     let logs_request = params.to_read_logs_request()?;
     let swarm = node.engine.swarm().await?;
     let service = swarm.service(&id).await?;
-    let framing = framing_for_task(&service.spec.task_template);
-    stream_merged_logs(swarm, &service.id, &logs_request, framing, version, &params).await
+    let output_framing = framing_for_task(&service.spec.task_template);
+    stream_merged_logs(swarm, &service.id, &logs_request, output_framing, version, &params).await
 }
 
 pub(super) async fn stream_task_logs(
@@ -80,8 +80,8 @@ pub(super) async fn stream_task_logs(
     let logs_request = params.to_read_logs_request()?;
     let swarm = node.engine.swarm().await?;
     let task = swarm.task(&id).await?;
-    let framing = framing_for_task(&task.spec);
-    stream_merged_logs(swarm, &task.id, &logs_request, framing, version, &params).await
+    let output_framing = framing_for_task(&task.spec);
+    stream_merged_logs(swarm, &task.id, &logs_request, output_framing, version, &params).await
 }
 
 fn framing_for_task(task: &TaskSpec) -> Framing {
@@ -97,9 +97,9 @@ async fn stream_merged_logs(
     params: &LogsParams,
 ) -> Result<Response> {
     let lines = swarm.service_logs(id, read).await?;
-    let details = params.details.0.then(BTreeMap::new);
-    let formatter = LogFormatter { swarm, framing, timestamps: params.timestamps.0, details };
-    let frames = stream::unfold((lines, formatter), async |(mut lines, mut formatter)| {
+    let prefix_cache = params.details.0.then(BTreeMap::new);
+    let formatter = LogFormatter { swarm, framing, timestamps: params.timestamps.0, details: prefix_cache };
+    let log_frames = stream::unfold((lines, formatter), async |(mut lines, mut formatter)| {
         loop {
             let entry = lines.next().await?;
             if let Some(frame) = formatter.encode_log_frame(entry).await {
@@ -108,7 +108,7 @@ async fn stream_merged_logs(
         }
     });
     let content_type = [(header::CONTENT_TYPE, HeaderValue::from_static(framing.content_type(version)))];
-    Ok((content_type, Body::from_stream(frames)).into_response())
+    Ok((content_type, Body::from_stream(log_frames)).into_response())
 }
 
 /// Formats log lines the way Docker's clients parse them.
@@ -128,10 +128,10 @@ impl LogFormatter {
                     LogStream::Stdout => Channel::Stdout,
                     LogStream::Stderr => Channel::Stderr,
                 };
-                let details = self.details_prefix(&line).await;
-                Some(self.framing.encode_frame(channel, &format_line(&line, self.timestamps, &details)))
+                let line_prefix = self.details_prefix(&line).await;
+                Some(self.framing.encode_frame(channel, &format_line(&line, self.timestamps, &line_prefix)))
             }
-            // The log protocol has no way to send a notice.
+            // Docker's log protocol cannot tell the client that logs are incomplete, so the server only logs a warning.
             Ok(ServiceLog::Notice(notice)) => {
                 tracing::warn!(notice, "incomplete logs");
                 None
@@ -144,21 +144,21 @@ impl LogFormatter {
     }
 
     async fn details_prefix(&mut self, line: &ServiceLogLine) -> String {
-        let Some(cache) = &mut self.details else { return String::new() };
-        if let Some(details) = cache.get(&line.task_id) {
+        let Some(prefix_cache) = &mut self.details else { return String::new() };
+        if let Some(details) = prefix_cache.get(&line.task_id) {
             return details.clone();
         }
         // If the task has been removed, the lookup fails and the details contain only the node, service and task IDs.
         let mut details = self.swarm.log_details(&line.task_id).await.unwrap_or_default();
         let ids = [("node", &line.node_id), ("service", &line.service_id), ("task", &line.task_id)];
         details.extend(ids.map(|(kind, id)| (format!("com.docker.swarm.{kind}.id"), id.clone())));
-        cache.entry(line.task_id.clone()).or_insert(prefix(&escaped(&details))).clone()
+        prefix_cache.entry(line.task_id.clone()).or_insert(prefix(&escaped(&details))).clone()
     }
 }
 
-fn format_line(line: &ServiceLogLine, timestamps: bool, details: &str) -> Vec<u8> {
-    let time = if timestamps { format!("{} ", rfc3339(line.time)) } else { String::new() };
-    [time.as_bytes(), details.as_bytes(), &line.line].concat()
+fn format_line(line: &ServiceLogLine, with_timestamps: bool, details: &str) -> Vec<u8> {
+    let timestamp_prefix = if with_timestamps { format!("{} ", rfc3339(line.time)) } else { String::new() };
+    [timestamp_prefix.as_bytes(), details.as_bytes(), &line.line].concat()
 }
 
 #[cfg(test)]

@@ -28,15 +28,17 @@ pub(crate) fn routes() -> Router<Node> {
         .merge(secrets::routes())
 }
 
-/// The object version that the client read.
+/// The `version` query parameter of an update: the version of the swarm object that the client last read.
 #[derive(Debug, Default, Deserialize)]
 #[serde(transparent)]
 struct ObjectVersionParam(String);
 
 impl ObjectVersionParam {
-    fn parse_object_version(&self, kind: &str) -> Result<u64> {
-        let Self(text) = self;
-        text.parse().map_err(|_| Failure::bad_request(format!("invalid {kind} version '{text}'")))
+    fn parse_object_version(&self, object_kind: &str) -> Result<u64> {
+        let Self(version_text) = self;
+        version_text
+            .parse()
+            .map_err(|_| Failure::bad_request(format!("invalid {object_kind} version '{version_text}'")))
     }
 }
 

@@ -19,12 +19,12 @@ pub(super) fn routes() -> Router<Node> {
     routes_for_kind(BlobKind::Secret, "/secrets").merge(routes_for_kind(BlobKind::Config, "/configs"))
 }
 
-fn routes_for_kind(kind: BlobKind, all: &str) -> Router<Node> {
+fn routes_for_kind(kind: BlobKind, base_path: &str) -> Router<Node> {
     Router::new()
-        .route(all, get(list_secrets_or_configs))
-        .route(&format!("{all}/create"), post(create_secret_or_config))
-        .route(&format!("{all}/{{id}}"), get(inspect_secret_or_config).delete(remove_secret_or_config))
-        .route(&format!("{all}/{{id}}/update"), post(update_blob))
+        .route(base_path, get(list_secrets_or_configs))
+        .route(&format!("{base_path}/create"), post(create_secret_or_config))
+        .route(&format!("{base_path}/{{id}}"), get(inspect_secret_or_config).delete(remove_secret_or_config))
+        .route(&format!("{base_path}/{{id}}/update"), post(update_blob))
         .route_layer(Extension(kind))
 }
 

@@ -89,8 +89,9 @@ async fn inspect_service(
     {
         // Omit empty limits or reservations, which Terraform would plan to remove at every run. This matters for a service whose original
         // request form was not recorded.
-        for amounts in [&mut resources.limits, &mut resources.reservations] {
-            *amounts = amounts.take().filter(|amounts| *amounts != Amounts::default());
+        for resource_amounts in [&mut resources.limits, &mut resources.reservations] {
+            *resource_amounts =
+                resource_amounts.take().filter(|resource_amounts| *resource_amounts != Amounts::default());
         }
     }
     omit_first_content_version(&mut service);
@@ -103,12 +104,12 @@ async fn create_service(
     headers: HeaderMap,
     Body(mut spec): Body<ServiceSpec>,
 ) -> Result<(StatusCode, Json<CreateResponse>)> {
-    let registries = registry_options(&node, &headers).await?;
+    let pull_options = registry_options(&node, &headers).await?;
     let swarm = node.engine.swarm().await?;
     replace_builtin_network_ids(&node, &mut spec).await;
-    let created =
-        swarm.create_service_as_written(&spec, &registries, digest_pinning_options(version, &registries)).await?;
-    Ok((StatusCode::CREATED, Json(created)))
+    let created_service =
+        swarm.create_service_as_written(&spec, &pull_options, digest_pinning_options(version, &pull_options)).await?;
+    Ok((StatusCode::CREATED, Json(created_service)))
 }
 
 /// Ansible refers to `host` by its local network ID, which the swarm does not know.
@@ -123,11 +124,11 @@ async fn replace_builtin_network_ids(node: &Node, spec: &mut ServiceSpec) {
     }
 }
 
-/// Since API 1.30 the client resolves the image, so the reference is used as given.
-fn digest_pinning_options(version: Version, registries: &PullOptions) -> Pinning {
+/// Since API 1.30 the client resolves the image digest, so the server uses the image reference unchanged.
+fn digest_pinning_options(version: Version, pull_options: &PullOptions) -> Pinning {
     Pinning {
         as_named: version >= Version(30),
-        with_auth: registries.registry_credentials.is_some(),
+        with_auth: pull_options.registry_credentials.is_some(),
         ..Pinning::default()
     }
 }
@@ -162,7 +163,7 @@ impl UpdateParams {
 
 async fn update_service(
     State(node): State<Node>,
-    api: Version,
+    api_version: Version,
     Path(id): Path<String>,
     Query(params): Query<UpdateParams>,
     headers: HeaderMap,
@@ -172,21 +173,21 @@ async fn update_service(
         (params.version.parse_object_version("service")?, params.uses_previous_registry_auth()?);
     let is_rollback = params.is_rollback()?;
     let swarm = node.engine.swarm().await?;
-    let changed = if is_rollback {
+    let update_result = if is_rollback {
         swarm.roll_back_service_with_warnings(&id, version).await?
     } else {
-        let registries = registry_options(&node, &headers).await?;
-        let pinning = Pinning { with_previous_auth, ..digest_pinning_options(api, &registries) };
+        let pull_options = registry_options(&node, &headers).await?;
+        let digest_pinning = Pinning { with_previous_auth, ..digest_pinning_options(api_version, &pull_options) };
         replace_builtin_network_ids(&node, &mut spec).await;
-        if api < compat::ALL_FIELDS_SINCE
+        if api_version < compat::ALL_FIELDS_SINCE
             && let Some(container) = &mut spec.task_template.container_spec
         {
             let current_container_spec = swarm.service(&id).await?.spec.task_template.container_spec;
-            compat::preserve_newer_fields(api, container, current_container_spec.unwrap_or_default());
+            compat::preserve_newer_fields(api_version, container, current_container_spec.unwrap_or_default());
         }
-        swarm.update_service(&id, version, &spec, &registries, pinning).await?
+        swarm.update_service(&id, version, &spec, &pull_options, digest_pinning).await?
     };
-    let warnings = Some(changed.warnings).filter(|warnings| !warnings.is_empty());
+    let warnings = Some(update_result.warnings).filter(|warnings| !warnings.is_empty());
     Ok(Json(json!({ "Warnings": warnings })))
 }
 

@@ -51,20 +51,20 @@ pub(super) async fn handle_build_request(
     let header = headers.get("x-registry-config").map(HeaderValue::as_bytes).unwrap_or_default();
     request.logins = Some(registry_config_to_auth_file(header));
     request.runtime = Some(node.program.path.clone());
-    let (output, input) = io::pipe().map_err(Error::Pipe)?;
-    let (client, client_guard) = io::pipe().map_err(Error::Pipe)?;
-    let (sender, lines) = mpsc::channel(OUTPUT_QUEUE_LEN);
+    let (output_reader, output_writer) = io::pipe().map_err(Error::Pipe)?;
+    let (client_alive_pipe, client_guard) = io::pipe().map_err(Error::Pipe)?;
+    let (sender, progress_lines) = mpsc::channel(OUTPUT_QUEUE_LEN);
     let (result_sender, build_request) = (sender.clone(), request.clone());
     let build_future = async move {
-        // Closed when this future is dropped, that is, when the client disconnects.
+        // This pipe end is closed when the build future is dropped, that is, when the client disconnects.
         let _client_guard = client_guard;
         let build_result = transfer::read_body_blocking(body, move |archive| {
-            // Spawn only now, so that a request waiting for a permit holds no thread.
-            let forwarder = spawn_blocking(move || forward_build_output(output, &sender));
-            let build_result = run_buildah_build(&node.engine, &request, archive, (input, client));
+            // Spawn the output forwarder only now, so that a request waiting for an archive transfer permit holds no thread.
+            let output_forwarder = spawn_blocking(move || forward_build_output(output_reader, &sender));
+            let build_result = run_buildah_build(&node.engine, &request, archive, (output_writer, client_alive_pipe));
             // All build output is sent before the result.
-            match (build_result, Handle::current().block_on(forwarder)) {
-                (Err(error), Ok(Some(step))) => Err(Error::new(error.kind(), step)),
+            match (build_result, Handle::current().block_on(output_forwarder)) {
+                (Err(error), Ok(Some(step_error))) => Err(Error::new(error.kind(), step_error)),
                 (build_result, _) => build_result,
             }
         });
@@ -77,9 +77,11 @@ pub(super) async fn handle_build_request(
         }
     };
     // Polling the output stream also drives the build.
-    let lines =
-        stream::select(ReceiverStream::new(lines), stream::once(build_future).filter_map(|()| future::ready(None)));
-    Ok(transfer::stream_progress_response(transfer::propagate_first_stream_error(lines).await?))
+    let progress_lines = stream::select(
+        ReceiverStream::new(progress_lines),
+        stream::once(build_future).filter_map(|()| future::ready(None)),
+    );
+    Ok(transfer::stream_progress_response(transfer::propagate_first_stream_error(progress_lines).await?))
 }
 
 /// Runs the build, writing its output to `output_pipe`. EOF on the `client` pipe cancels the build.
@@ -120,16 +122,16 @@ fn parse_failed_step_error(line: &str) -> Option<String> {
     Some(format!("The command '/bin/sh -c {command}' returned a non-zero code: {code}"))
 }
 
-/// The final lines that clients parse.
+/// The final output lines of a successful build, from which clients parse the image ID.
 fn format_build_success_lines(request: &BuildImage, id: &ImageId) -> Vec<Line> {
     if request.quiet {
         return vec![Line::stream(format!("{id}\n"))];
     }
     let short_id: String = id.0.hex().chars().take(12).collect();
-    let aux = Line { aux: Some(json!({ "ID": id.to_string() })), ..Line::default() };
+    let image_id_line = Line { aux: Some(json!({ "ID": id.to_string() })), ..Line::default() };
     let tag_lines =
         request.tags.iter().map(|tag| Line::stream(format!("Successfully tagged {}\n", tag.familiar_reference())));
-    [aux, Line::stream(format!("Successfully built {short_id}\n"))].into_iter().chain(tag_lines).collect()
+    [image_id_line, Line::stream(format!("Successfully built {short_id}\n"))].into_iter().chain(tag_lines).collect()
 }
 
 /// A ulimit as Docker's client sends it.
@@ -143,20 +145,20 @@ struct Ulimit {
 
 /// Parses the query parameters into a build request.
 fn parse_build_request(params: &QueryPairs) -> Result<BuildImage> {
-    let first_value = |name: &str| params.of(name).into_iter().next().unwrap_or_default();
-    let is_set = |name: &str| Flag::of(&first_value(name)).0;
-    if first_value("version") == "2" {
+    let get_param = |name: &str| params.of(name).into_iter().next().unwrap_or_default();
+    let is_flag_set = |name: &str| Flag::of(&get_param(name)).0;
+    if get_param("version") == "2" {
         return Err(Error::new(ErrorKind::NotSupported, NO_BUILDKIT).into());
     }
-    for (name, alternative) in
+    for (name, workaround) in
         [("outputs", "save the image afterwards"), ("cgroupparent", "limit the build by its other parameters")]
     {
-        if !matches!(first_value(name).as_str(), "" | "null" | "[]") {
-            let message = format!("{name} is not supported by builds with buildah: {alternative}");
+        if !matches!(get_param(name).as_str(), "" | "null" | "[]") {
+            let message = format!("{name} is not supported by builds with buildah: {workaround}");
             return Err(Error::new(ErrorKind::NotSupported, message).into());
         }
     }
-    let context = first_value("remote");
+    let context = get_param("remote");
     if !context.is_empty() && !REMOTE_CONTEXT_PREFIXES.iter().any(|prefix| context.starts_with(prefix)) {
         return Err(Failure::bad_request(format!(
             "remote={context} is not a URL; upload a local context as a tar archive"
@@ -168,10 +170,10 @@ fn parse_build_request(params: &QueryPairs) -> Result<BuildImage> {
         context,
         options: to_build_flags(params)?,
         tags: tags.collect::<Result<_>>()?,
-        pull: is_set("pull"),
-        no_cache: is_set("nocache"),
-        squash: is_set("squash"),
-        quiet: is_set("q"),
+        pull: is_flag_set("pull"),
+        no_cache: is_flag_set("nocache"),
+        squash: is_flag_set("squash"),
+        quiet: is_flag_set("q"),
         logins: None,
         runtime: None,
     })
@@ -184,8 +186,8 @@ fn to_build_flags(params: &QueryPairs) -> Result<Vec<(String, String)>> {
         options.extend(params.of(name).into_iter().map(|value| (option, value)));
     }
     // A build argument has no value if it is unset in the client's environment.
-    let arguments: BTreeMap<String, Option<String>> = parse_json_param(params, "buildargs")?;
-    let assignments = arguments.into_iter().filter_map(|(name, value)| Some(format!("{name}={}", value?)));
+    let build_args: BTreeMap<String, Option<String>> = parse_json_param(params, "buildargs")?;
+    let assignments = build_args.into_iter().filter_map(|(name, value)| Some(format!("{name}={}", value?)));
     options.extend(assignments.map(|argument| ("build-arg", argument)));
     let labels: BTreeMap<String, String> = parse_json_param(params, "labels")?;
     options.extend(labels.into_iter().map(|(name, value)| ("label", format!("{name}={value}"))));
@@ -221,10 +223,10 @@ fn to_build_flags(params: &QueryPairs) -> Result<Vec<(String, String)>> {
 /// Parses a JSON query parameter. Missing or empty yields the default.
 fn parse_json_param<T: DeserializeOwned + Default>(params: &QueryPairs, name: &str) -> Result<T> {
     let text = params.of(name).into_iter().next().filter(|text| !text.is_empty());
-    let parsed =
+    let parsed_param =
         text.map(|text| serde_json::from_str(&text).and_then(|value| T::deserialize(Lenient(value)))).transpose();
-    let parsed = parsed.map_err(|error| Failure::bad_request(format!("error reading {name}: {error}")))?;
-    Ok(parsed.unwrap_or_default())
+    let parsed_param = parsed_param.map_err(|error| Failure::bad_request(format!("error reading {name}: {error}")))?;
+    Ok(parsed_param.unwrap_or_default())
 }
 
 /// A client's login for a registry.

@@ -21,31 +21,31 @@ pub(super) async fn get_disk_usage(
     params: QueryPairs,
 ) -> Result<Json<Value>> {
     let type_names = params.of("type");
-    let kinds = match type_names.is_empty() || version < Version(42) {
+    let object_kinds = match type_names.is_empty() || version < Version(42) {
         true => Kind::ALL.to_vec(),
         false => type_names.iter().map(|name| Kind::of_word(name)).collect::<Result<_, Error>>()?,
     };
-    let kinds_to_measure = kinds.clone();
-    let mut usage = run_for_request(move || node.engine.disk_usage(&kinds_to_measure)).await?;
-    usage.images.iter_mut().for_each(|image| adapt_summary_to_version(image, version));
+    let kinds_to_measure = object_kinds.clone();
+    let mut disk_usage = run_for_request(move || node.engine.disk_usage(&kinds_to_measure)).await?;
+    disk_usage.images.iter_mut().for_each(|image| adapt_summary_to_version(image, version));
     let is_verbose = params.of("verbose").first().is_some_and(|text| Flag::of(text).0);
-    Ok(Json(usage_json_for_api_version(&usage, &kinds, version, is_verbose)))
+    Ok(Json(usage_json_for_api_version(&disk_usage, &object_kinds, version, is_verbose)))
 }
 
 /// Since API 1.52 the response has totals, which include the items if `verbose` is set. Otherwise the items stay in
 /// their legacy fields.
-fn usage_json_for_api_version(usage: &DiskUsage, kinds: &[Kind], version: Version, is_verbose: bool) -> Value {
-    let mut legacy_fields = legacy_usage_fields(usage, kinds);
+fn usage_json_for_api_version(usage: &DiskUsage, object_kinds: &[Kind], version: Version, is_verbose: bool) -> Value {
+    let mut legacy_fields = legacy_usage_fields(usage, object_kinds);
     if version < Version(52) {
         return legacy_fields;
     }
     let mut response = Map::new();
-    for kind in Kind::ALL.into_iter().filter(|kind| kinds.contains(kind)) {
-        let mut totals = to_json_value(&kind.totals(usage));
-        if is_verbose && legacy_fields[kind.field()].as_array().is_some_and(|items| !items.is_empty()) {
-            totals["Items"] = legacy_fields[kind.field()].take();
+    for object_kind in Kind::ALL.into_iter().filter(|object_kind| object_kinds.contains(object_kind)) {
+        let mut totals_json = to_json_value(&object_kind.totals(usage));
+        if is_verbose && legacy_fields[object_kind.field()].as_array().is_some_and(|items| !items.is_empty()) {
+            totals_json["Items"] = legacy_fields[object_kind.field()].take();
         }
-        response.insert(totals_field_name(kind).to_owned(), totals);
+        response.insert(totals_field_name(object_kind).to_owned(), totals_json);
     }
     if let Value::Object(legacy_fields) = legacy_fields
         && !is_verbose
@@ -64,11 +64,11 @@ fn totals_field_name(kind: Kind) -> &'static str {
     }
 }
 
-/// Kinds that were not requested are `null`, as opposed to empty.
-fn legacy_usage_fields(usage: &DiskUsage, kinds: &[Kind]) -> Value {
+/// Object types (images, volumes and so on) that the client did not request are `null` instead of an empty list.
+fn legacy_usage_fields(usage: &DiskUsage, object_kinds: &[Kind]) -> Value {
     let mut fields = to_json_value(usage);
-    for kind in Kind::ALL.into_iter().filter(|kind| !kinds.contains(kind)) {
-        fields[kind.field()] = Value::Null;
+    for object_kind in Kind::ALL.into_iter().filter(|object_kind| !object_kinds.contains(object_kind)) {
+        fields[object_kind.field()] = Value::Null;
     }
     fields
 }
