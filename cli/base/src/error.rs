@@ -62,7 +62,7 @@ pub enum Error {
     /// The swarm rejected the request.
     #[error(transparent)]
     Swarm(#[from] skep_cluster::Error),
-    /// This node's agent ended.
+    /// This node's swarm agent stopped with an error.
     #[error(transparent)]
     Node(#[from] skep_cluster::node::NodeError),
     /// Receiving the kernel's notifications about containers failed.
@@ -77,7 +77,7 @@ pub enum Error {
     /// An operation on one of the engine's files failed.
     #[error("cannot {action} {path}")]
     File {
-        /// The attempted action.
+        /// The file operation that was attempted.
         action: &'static str,
         /// The path of the file that the action failed on.
         path: PathBuf,
@@ -133,7 +133,7 @@ impl Error {
         Self::new(ErrorKind::Conflict, message)
     }
 
-    /// The caller may not do this.
+    /// Creates an error for an operation that the caller is not permitted to perform.
     pub fn forbidden(message: impl Into<String>) -> Self {
         Self::new(ErrorKind::Forbidden, message)
     }

@@ -7,14 +7,14 @@ use crate::blocking::run_blocking;
 use crate::error::{Error, Result};
 use crate::streams::AsyncSession;
 
-/// Runs hooks in order. Used for local containers and for swarm tasks.
+/// Runs `post_start` or `pre_stop` hooks in order. Used for local containers and for swarm tasks.
 ///
 /// # Errors
 /// A hook cannot be run, or fails.
 pub fn exec_lifecycle_hooks<'a>(
     runtime: &'a Runtime,
     container: &'a str,
-    phase: &'a str,
+    hook_phase: &'a str,
     hooks: Vec<ExecOptions>,
 ) -> BoxFuture<'a, Result<()>> {
     Box::pin(async move {
@@ -26,7 +26,7 @@ pub fn exec_lifecycle_hooks<'a>(
                 if let Output::Ended(code) = output
                     && code != 0
                 {
-                    return Err(Error::conflict(format!("{phase} hook {command:?} exited ({code})")));
+                    return Err(Error::conflict(format!("{hook_phase} hook {command:?} exited ({code})")));
                 }
             }
         }

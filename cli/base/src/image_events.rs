@@ -18,9 +18,9 @@ pub fn pull_and_log_event<'a>(
     progress: &'a dyn Progress,
 ) -> BoxFuture<'a, Result<Pulled, PullError>> {
     Box::pin(async move {
-        let pulled = skep_image::pull(runtime.images(), reference, options, progress).await?;
-        let (runtime, reference, id) = (runtime.clone(), reference.clone(), pulled.id);
-        let logged = run_blocking(move || {
+        let pulled_image = skep_image::pull(runtime.images(), reference, options, progress).await?;
+        let (runtime, reference, id) = (runtime.clone(), reference.clone(), pulled_image.id);
+        let log_result = run_blocking(move || {
             let labels = runtime.images().image(&id)?.config.labels;
             runtime.journal().record_image_event(
                 "pull",
@@ -35,18 +35,18 @@ pub fn pull_and_log_event<'a>(
             Ok(())
         });
         // Ignore errors, because the image may have been removed since it was pulled.
-        logged.await.ok();
-        Ok(pulled)
+        log_result.await.ok();
+        Ok(pulled_image)
     })
 }
 
-/// Writes `untag` and `delete` events for the `known` images to the journal.
-pub fn log_removal_events(runtime: &Runtime, known: &[Image], removed: &[Removed]) {
+/// Writes `untag` and `delete` events to the journal for the removed images that are in `known_images`.
+pub fn log_removal_events(runtime: &Runtime, known_images: &[Image], removed: &[Removed]) {
     for removed in removed {
         let (action, image) = match removed {
-            Removed::Untagged(name) => ("untag", known.iter().find(|image| has_reference(image, name))),
+            Removed::Untagged(name) => ("untag", known_images.iter().find(|image| has_reference(image, name))),
             // Layers are deleted too, but produce no events.
-            Removed::Deleted(id) => ("delete", known.iter().find(|image| image.id.to_string() == *id)),
+            Removed::Deleted(id) => ("delete", known_images.iter().find(|image| image.id.to_string() == *id)),
         };
         if let Some(image) = image {
             let id = image.id.to_string();

@@ -17,17 +17,18 @@ pub const SYSCTLS_OPTION: &str = "com.docker.network.endpoint.sysctls";
 pub fn parse_interface_options(
     mut options: BTreeMap<String, String>,
 ) -> Result<(Option<String>, BTreeMap<String, String>)> {
-    let interface = options.remove(INTERFACE_OPTION).filter(|name| !name.is_empty());
+    let interface_name = options.remove(INTERFACE_OPTION).filter(|name| !name.is_empty());
     let sysctls = options.remove(SYSCTLS_OPTION).filter(|text| !text.is_empty());
-    Ok((interface, sysctls.as_deref().map_or_else(|| Ok(BTreeMap::new()), parse_interface_sysctls)?))
+    Ok((interface_name, sysctls.as_deref().map_or_else(|| Ok(BTreeMap::new()), parse_interface_sysctls)?))
 }
 
 fn parse_interface_sysctls(text: &str) -> Result<BTreeMap<String, String>> {
     let parse_setting = |setting: &str| {
         let (name, value) = setting.split_once('=')?;
         let name_segments: Vec<&str> = name.split('.').collect();
-        let is_known = matches!(name_segments[..], ["net", "ipv4" | "ipv6" | "mpls", _, "IFNAME" | "ifname", _]);
-        is_known.then(|| (name.replace(".ifname.", ".IFNAME."), value.to_owned()))
+        let is_interface_sysctl =
+            matches!(name_segments[..], ["net", "ipv4" | "ipv6" | "mpls", _, "IFNAME" | "ifname", _]);
+        is_interface_sysctl.then(|| (name.replace(".ifname.", ".IFNAME."), value.to_owned()))
     };
     let invalid_setting_error = |setting: &str| {
         Error::bad_argument(format!(

@@ -43,8 +43,8 @@ impl FromStr for Kind {
 
     /// Parses a mount type. Case is ignored, as in Docker's client.
     fn from_str(name: &str) -> Result<Self, String> {
-        let mut kinds = [Self::Bind, Self::Volume, Self::Image, Self::Tmpfs].into_iter();
-        let matching_kind = kinds.find(|kind| kind.name().eq_ignore_ascii_case(name));
+        let mut mount_kinds = [Self::Bind, Self::Volume, Self::Image, Self::Tmpfs].into_iter();
+        let matching_kind = mount_kinds.find(|kind| kind.name().eq_ignore_ascii_case(name));
         matching_kind.ok_or_else(|| format!("invalid mount config for type \"{name}\": mount type unknown: \"{name}\""))
     }
 }
@@ -115,8 +115,10 @@ impl MountSpec {
 pub fn validate_mount(mount: &MountSpec) -> Result<(), String> {
     let invalid_mount_error =
         |reason: &str| Err(format!("invalid mount config for type \"{}\": {reason}", mount.kind.name()));
-    let missing_option_error = |mode: &str, required_option: &str| {
-        Err(format!("option 'bind-recursive={mode}' requires '{required_option}' to be specified in conjunction"))
+    let missing_option_error = |recursive_mode: &str, required_option: &str| {
+        Err(format!(
+            "option 'bind-recursive={recursive_mode}' requires '{required_option}' to be specified in conjunction"
+        ))
     };
     if !mount.target.starts_with('/') && !mount.target.starts_with("{{") {
         return invalid_mount_error(&format!("invalid mount path: '{}' mount path must be absolute", mount.target));
@@ -161,14 +163,14 @@ pub fn validate_volume_driver(name: &str) -> Result<(), String> {
 
 /// Converts the mount to its form in a service specification.
 pub fn to_proto_mount_spec(mount: &MountSpec) -> ApiMount {
-    let kind = match mount.kind {
+    let mount_type = match mount.kind {
         Kind::Bind => MountType::Bind,
         Kind::Volume => MountType::Volume,
         Kind::Tmpfs => MountType::Tmpfs,
         Kind::Image => MountType::Image,
     };
     ApiMount {
-        r#type: kind.into(),
+        r#type: mount_type.into(),
         source: mount.source.clone(),
         target: mount.target.clone(),
         read_only: mount.read_only,
@@ -216,7 +218,7 @@ pub fn from_proto_mount(mount: &ApiMount) -> MountSpec {
 /// # Errors
 /// The mount needs a feature that skep's volumes lack; the message uses the user's terms.
 pub fn to_runtime_mount(spec: &MountSpec) -> Result<RuntimeMount, String> {
-    let kind = match spec.kind {
+    let mount_type = match spec.kind {
         Kind::Bind => RuntimeMountType::Bind {
             source: PathBuf::from(&spec.source),
             create_source: spec.create_source,
@@ -248,7 +250,7 @@ pub fn to_runtime_mount(spec: &MountSpec) -> Result<RuntimeMount, String> {
             RuntimeMountType::Tmpfs { options: tmpfs_options.join(",") }
         }
     };
-    Ok(RuntimeMount { kind, target: normalised(&spec.target), read_only: spec.read_only })
+    Ok(RuntimeMount { kind: mount_type, target: normalised(&spec.target), read_only: spec.read_only })
 }
 
 /// Converts a runtime mount to a `MountSpec`, for inspecting a container.

@@ -36,8 +36,9 @@ pub fn from_container_labels(labels: &BTreeMap<String, String>, source: &str) ->
 
 /// Removes the labels that only the mounts selected by `is_removed` use.
 pub fn remove_labels(container: &mut ContainerSpec, is_removed: impl Fn(&Mount) -> bool) {
-    let binds = container.mounts.iter().filter(|mount| mount.r#type() == MountType::Bind);
-    let (removed, remaining): (Vec<&Mount>, Vec<&Mount>) = binds.partition(|mount| is_removed(mount));
+    let bind_mounts = container.mounts.iter().filter(|mount| mount.r#type() == MountType::Bind);
+    let (removed_mounts, remaining_mounts): (Vec<&Mount>, Vec<&Mount>) =
+        bind_mounts.partition(|mount| is_removed(mount));
     let uses_label = |mounts: &[&Mount], key: &str| mounts.iter().any(|mount| label_key(&mount.source) == key);
-    container.labels.retain(|key, _| !uses_label(&removed, key) || uses_label(&remaining, key));
+    container.labels.retain(|key, _| !uses_label(&removed_mounts, key) || uses_label(&remaining_mounts, key));
 }

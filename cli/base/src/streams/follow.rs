@@ -11,17 +11,17 @@ use crate::error::Result;
 
 /// Maximum number of entries per batch. Entries are batched because each read runs on a blocking thread.
 pub(super) const BATCH: usize = 256;
-/// The byte limit of a batch, which stays in memory until the client reads it.
+/// The byte limit of one batch of log or journal entries, which stays in memory until the client reads it.
 const BATCH_BYTES: usize = 128 << 10;
 
 /// Streams the reader's entries, oldest first. The stream holds no thread while it waits for new entries.
 pub(super) fn stream_reader_entries<R: Follow<Entry: Send> + Send + 'static>(
     reader: R,
 ) -> impl Stream<Item = Result<R::Entry>> + Send + use<R> {
-    let changes = reader.changes().and_then(|fd| fd.try_clone_to_owned().ok());
+    let inotify_fd = reader.changes().and_then(|fd| fd.try_clone_to_owned().ok());
     // An inotify(7) instance can be read like a pipe.
-    let changes = changes.and_then(|fd| Receiver::from_owned_fd_unchecked(fd).ok());
-    let follower = Follower { reader: Some(Box::new(reader)), changes, ready: VecDeque::new() };
+    let inotify_fd = inotify_fd.and_then(|fd| Receiver::from_owned_fd_unchecked(fd).ok());
+    let follower = Follower { reader: Some(Box::new(reader)), changes: inotify_fd, ready: VecDeque::new() };
     stream::try_unfold(follower, async |mut follower| Ok(follower.next_entry().await?.map(|entry| (entry, follower))))
 }
 
@@ -57,13 +57,13 @@ impl<R: Follow<Entry: Send> + Send + 'static> Follower<R> {
     }
 }
 
-async fn wait_for_change(changes: Option<&Receiver>) {
-    let Some(changes) = changes else { return std::future::pending().await };
-    while changes.readable().await.is_ok() {
+async fn wait_for_change(inotify_fd: Option<&Receiver>) {
+    let Some(inotify_fd) = inotify_fd else { return std::future::pending().await };
+    while inotify_fd.readable().await.is_ok() {
         // The buffer is declared after the await, so that it is not stored in every waiting future.
         let mut events = [0; 4096];
         // If no inotify event is available, the previous read already consumed it, so keep waiting.
-        if changes.try_read(&mut events).is_ok() {
+        if inotify_fd.try_read(&mut events).is_ok() {
             return;
         }
     }

@@ -34,7 +34,7 @@ pub struct SessionInput {
 struct Shared {
     socket: UnixStream,
     peer: Peer,
-    /// Queued messages; the first may be partly sent.
+    /// Input messages queued for the process; the first may be partly sent.
     waiting: Mutex<Vec<u8>>,
 }
 
@@ -110,7 +110,7 @@ impl SessionInput {
     /// Sends input to the process, waiting under backpressure. If cancelled, the input is sent entirely or not at all.
     ///
     /// # Errors
-    /// The program has ended.
+    /// The process in the container has exited.
     pub async fn send(&self, input: Input<'_>) -> Result<()> {
         self.flush_pending_input(PENDING_INPUT_MAX).await?;
         input.encode(&mut self.shared.waiting.lock().unwrap_or_else(PoisonError::into_inner));
@@ -143,8 +143,8 @@ impl SessionInput {
             match written {
                 Ok(_) => {}
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                    let writable = self.shared.socket.writable().await;
-                    writable.map_err(|error| system_error("write to a session", error))?;
+                    let writable_result = self.shared.socket.writable().await;
+                    writable_result.map_err(|error| system_error("write to a session", error))?;
                 }
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(error) => return Err(system_error("write to a session", error)),
@@ -157,19 +157,19 @@ impl SessionInput {
 ///
 /// # Errors
 /// The container was removed instead, or could not be started.
-pub async fn await_session(state: Ahead) -> Result<AsyncSession> {
-    let pending = match state {
+pub async fn await_session(attach_state: Ahead) -> Result<AsyncSession> {
+    let pending_session = match attach_state {
         Ahead::Running(session) => return AsyncSession::new(session),
-        Ahead::Awaited(pending) => pending,
+        Ahead::Awaited(pending_session) => pending_session,
     };
     let wait_error = |source| Error::from(skep_runtime::Error::System { call: "wait for a container's start", source });
-    let listener = UnixListener::from_std(pending.listener()?).map_err(wait_error)?;
+    let listener = UnixListener::from_std(pending_session.listener()?).map_err(wait_error)?;
     let (socket, _) = listener.accept().await.map_err(wait_error)?;
-    AsyncSession::new(pending.session(socket.into_std().map_err(wait_error)?)?)
+    AsyncSession::new(pending_session.session(socket.into_std().map_err(wait_error)?)?)
 }
 
-fn system_error(call: &'static str, source: io::Error) -> Error {
-    skep_runtime::Error::System { call, source }.into()
+fn system_error(operation: &'static str, source: io::Error) -> Error {
+    skep_runtime::Error::System { call: operation, source }.into()
 }
 
 #[cfg(test)]

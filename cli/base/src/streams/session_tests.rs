@@ -72,7 +72,7 @@ async fn session_reassembles_fragmented_shim_frames() {
 }
 
 #[tokio::test]
-async fn session_next_future_holds_no_read_buffer() {
+async fn attach_session_read_future_does_not_contain_the_read_buffer() {
     let container = Container::running();
     let (mut session, _shim) = attached(&container).await;
     assert!(size_of_val(&session.next()) < READ_SIZE / 8);
@@ -103,7 +103,7 @@ async fn remote_session_shuts_down_socket_on_eof_without_exit_frame() {
 }
 
 #[tokio::test]
-async fn session_next_is_cancel_safe() {
+async fn attach_session_loses_no_output_when_a_read_is_cancelled() {
     let container = Container::running();
     let (mut session, mut shim) = attached(&container).await;
     let message = frame(b'1', b"hello");
@@ -171,7 +171,7 @@ async fn cancelled_session_send_never_writes_partial_frame() {
 }
 
 #[tokio::test]
-async fn dropped_session_closes_with_its_last_input_handle() {
+async fn attach_session_socket_stays_open_until_the_last_input_handle_is_dropped() {
     let container = Container::running();
     let (session, mut shim) = attached(&container).await;
     let (input, another) = (session.input(), session.input());

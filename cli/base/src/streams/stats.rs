@@ -9,18 +9,22 @@ use tokio::time::{MissedTickBehavior, interval};
 use crate::blocking::blocking_read;
 use crate::error::Result;
 
-/// Yields a sample now and after every `period`; ends with an error once the container is removed.
-pub fn stats(runtime: Runtime, id: String, period: Duration) -> impl Stream<Item = Result<StatsSample>> + Send + use<> {
-    let mut ticks = interval(period);
+/// Yields a resource usage sample now and after every `sample_interval`; ends with an error once the container is removed.
+pub fn stats(
+    runtime: Runtime,
+    id: String,
+    sample_interval: Duration,
+) -> impl Stream<Item = Result<StatsSample>> + Send + use<> {
+    let mut ticker = interval(sample_interval);
     // A late sample delays the following ones: two back-to-back samples would be meaningless.
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    stream::try_unfold((ticks, runtime, id), async |(mut ticks, runtime, id)| {
-        ticks.tick().await;
+    ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    stream::try_unfold((ticker, runtime, id), async |(mut ticker, runtime, id)| {
+        ticker.tick().await;
         let sample = {
             let (runtime, id) = (runtime.clone(), id.clone());
             blocking_read(move || Ok(runtime.stats(&id)?)).await?
         };
-        Ok(Some((sample, (ticks, runtime, id))))
+        Ok(Some((sample, (ticker, runtime, id))))
     })
 }
 

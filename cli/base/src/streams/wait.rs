@@ -13,7 +13,7 @@ pub enum WaitCondition {
     /// The container is not running.
     #[default]
     NotRunning,
-    /// The current run exits, or the next one if the container is not running.
+    /// The container's current run exits, or its next run if the container is not running.
     NextExit,
     /// The container has been removed.
     Removed,
@@ -26,12 +26,12 @@ pub enum WaitCondition {
 pub async fn wait(
     runtime: Runtime,
     container: String,
-    until: WaitCondition,
+    condition: WaitCondition,
 ) -> Result<impl Future<Output = Result<i32>> + Send + use<>> {
-    let mut observed = match observe_container_state(&runtime, container.clone(), until).await {
+    let mut wait_state = match observe_container_state(&runtime, container.clone(), condition).await {
         // The container may already have been removed on exit, because clients call wait only after reading its last output. Look up its
         // exit code in the event journal.
-        Err(error) if error.kind() == ErrorKind::NotFound && until != WaitCondition::NextExit => {
+        Err(error) if error.kind() == ErrorKind::NotFound && condition != WaitCondition::NextExit => {
             let (journal, id) = (runtime.journal(), container);
             run_blocking(move || {
                 let exit_code = journal.late_exit_code(&id).ok_or(error)?;
@@ -39,20 +39,20 @@ pub async fn wait(
             })
             .await?
         }
-        observed => observed?,
+        wait_state => wait_state?,
     };
     Ok(async move {
         loop {
-            let exit_code = match observed.next_exit.take() {
-                Some(next_exit) => await_exit_code(&runtime, &observed, next_exit).await?,
-                None => observed.exit_code,
+            let exit_code = match wait_state.next_exit.take() {
+                Some(next_exit) => await_exit_code(&runtime, &wait_state, next_exit).await?,
+                None => wait_state.exit_code,
             };
-            if until != WaitCondition::Removed {
+            if condition != WaitCondition::Removed {
                 return Ok(exit_code);
             }
-            observed = match observe_container_state(&runtime, observed.id, until).await {
+            wait_state = match observe_container_state(&runtime, wait_state.id, condition).await {
                 Err(error) if error.kind() == ErrorKind::NotFound => return Ok(exit_code),
-                observed => WaitState { exit_code, ..observed? },
+                wait_state => WaitState { exit_code, ..wait_state? },
             };
         }
     })
@@ -61,33 +61,35 @@ pub async fn wait(
 /// The observed state of a container.
 struct WaitState {
     id: String,
-    /// The exit code of its last run.
+    /// The exit code of the container's last run.
     exit_code: i32,
-    /// A handle to the exit of the current or next run, if that is awaited.
+    /// A handle to the exit of the container's current or next run, if the caller waits for that exit.
     next_exit: Option<Ahead>,
 }
 
-async fn observe_container_state(runtime: &Runtime, container: String, until: WaitCondition) -> Result<WaitState> {
+async fn observe_container_state(runtime: &Runtime, container: String, condition: WaitCondition) -> Result<WaitState> {
     let runtime = runtime.clone();
-    run_blocking(move || observe_container_state_blocking(&runtime, &container, until)).await
+    run_blocking(move || observe_container_state_blocking(&runtime, &container, condition)).await
 }
 
-fn observe_container_state_blocking(runtime: &Runtime, container: &str, until: WaitCondition) -> Result<WaitState> {
+fn observe_container_state_blocking(runtime: &Runtime, container: &str, condition: WaitCondition) -> Result<WaitState> {
     let (record, state) = runtime.record(container)?;
     let finished_state = |exit_code| WaitState { id: record.id.clone(), exit_code, next_exit: None };
-    if until == WaitCondition::NotRunning && !state.status.is_active() {
+    if condition == WaitCondition::NotRunning && !state.status.is_active() {
         return Ok(finished_state(state.exit_code));
     }
     match runtime.wait_for_next_exit(&record.id) {
         // The container has exited since its state was read.
-        Ok(Ahead::Awaited(_)) if until == WaitCondition::NotRunning => Ok(finished_state(runtime.wait(&record.id)?)),
+        Ok(Ahead::Awaited(_)) if condition == WaitCondition::NotRunning => {
+            Ok(finished_state(runtime.wait(&record.id)?))
+        }
         Err(skep_runtime::Error::NotRunning(_)) => Ok(finished_state(runtime.wait(&record.id)?)),
         next_exit => Ok(WaitState { next_exit: Some(next_exit?), ..finished_state(state.exit_code) }),
     }
 }
 
 /// Waits for the run that `next_exit` refers to; returns its exit code.
-async fn await_exit_code(runtime: &Runtime, observed: &WaitState, next_exit: Ahead) -> Result<i32> {
+async fn await_exit_code(runtime: &Runtime, wait_state: &WaitState, next_exit: Ahead) -> Result<i32> {
     let mut session = await_session(next_exit).await?;
     loop {
         match session.next().await {
@@ -95,9 +97,9 @@ async fn await_exit_code(runtime: &Runtime, observed: &WaitState, next_exit: Ahe
             Ok(Some(_)) => {}
             // The container never ran: it could not be started, or was removed.
             Ok(None) | Err(Error::Runtime(skep_runtime::Error::Refused(_))) => {
-                let (runtime, id) = (runtime.clone(), observed.id.clone());
+                let (runtime, id) = (runtime.clone(), wait_state.id.clone());
                 let recorded_exit_code = run_blocking(move || Ok(runtime.record(&id)?.1.exit_code)).await;
-                return Ok(recorded_exit_code.unwrap_or(observed.exit_code));
+                return Ok(recorded_exit_code.unwrap_or(wait_state.exit_code));
             }
             Err(error) => return Err(error),
         }
@@ -143,7 +145,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn wait_on_stopped_container_blocks_for_next_exit_but_not_not_running() {
+    async fn wait_on_a_stopped_container_blocks_if_the_condition_is_next_exit() {
         let container = Container::running();
         container.end(3);
         assert_eq!(waited(&container, WaitCondition::NotRunning).await.now_or_never().unwrap().unwrap(), 3);
@@ -167,7 +169,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn wait_just_after_removal_returns_last_exit_code_except_for_next_exit() {
+    async fn wait_on_a_just_removed_container_returns_its_exit_code_unless_awaiting_next_exit() {
         let container = Container::running();
         container.remove();
         let ended = BTreeMap::from([("exitCode".to_owned(), "3".to_owned())]);
