@@ -11,7 +11,7 @@ pub const HOST_VARIABLE: &str = "SKEP_HOST";
 /// The flags that may precede the command and take a value.
 const FLAGS_WITH_VALUE: [&str; 5] = ["-l", "--log-level", "--root", "--run-root", "--cgroup-parent"];
 
-/// A command line that is meant for a manager.
+/// A command line that is to be run on a remote swarm manager.
 #[derive(Debug)]
 pub struct Invocation {
     hosts: OsString,
@@ -23,7 +23,7 @@ pub struct Invocation {
 impl Invocation {
     /// Reads the arguments after the program's name, and the value of [`HOST_VARIABLE`]. `None` if neither names a host.
     #[must_use]
-    pub fn detect(arguments: &[OsString], variable: Option<OsString>) -> Option<Self> {
+    pub fn detect(arguments: &[OsString], host_env_value: Option<OsString>) -> Option<Self> {
         let (mut host_flag_values, mut forwarded_args) = (Vec::new(), Vec::new());
         let mut remaining_args = arguments.iter().peekable();
         while let Some(argument) = remaining_args.next_if(|argument| argument.as_encoded_bytes().starts_with(b"-")) {
@@ -41,7 +41,7 @@ impl Invocation {
         let hosts = if has_host_flag {
             host_flag_values.join(",".as_ref())
         } else {
-            variable.filter(|hosts| !hosts.is_empty())?
+            host_env_value.filter(|hosts| !hosts.is_empty())?
         };
         forwarded_args.extend(remaining_args.cloned());
         Some(Self { hosts, arguments: forwarded_args, command_index, has_host_flag })
@@ -60,11 +60,11 @@ impl Invocation {
     }
 
     pub(crate) fn destinations(&self) -> Result<Vec<Destination>> {
-        let source = if self.has_host_flag { "--host" } else { HOST_VARIABLE };
-        let parse = |text: &str| {
-            parse_ssh_destination(text.trim()).map_err(|error| anyhow!("invalid {source} {text:?}: {error}"))
+        let setting_name = if self.has_host_flag { "--host" } else { HOST_VARIABLE };
+        let parse_destination = |text: &str| {
+            parse_ssh_destination(text.trim()).map_err(|error| anyhow!("invalid {setting_name} {text:?}: {error}"))
         };
-        self.hosts.to_string_lossy().split(',').map(parse).collect()
+        self.hosts.to_string_lossy().split(',').map(parse_destination).collect()
     }
 
     pub(crate) fn arguments(&self) -> Result<Vec<String>> {

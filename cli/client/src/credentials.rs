@@ -59,7 +59,9 @@ pub(crate) fn find(registry: &str, repository: &str) -> Result<Option<Login>> {
 /// The registry of an image reference.
 pub(crate) fn registry_of(image: &str) -> &str {
     match image.split_once('/') {
-        Some((first, _)) if first.contains(['.', ':']) || first == "localhost" => normalize_key(first),
+        Some((first_component, _)) if first_component.contains(['.', ':']) || first_component == "localhost" => {
+            normalize_key(first_component)
+        }
         _ => DOCKER_HUB,
     }
 }
@@ -79,8 +81,8 @@ fn find_in_file(text: &str, registry: &str, repository: &str) -> Result<Option<L
     }
     // Report only the line number, because the parser's message may quote a password.
     let file: AuthFile = serde_json::from_str(text).map_err(|error| anyhow!("line {} is invalid", error.line()))?;
-    let helper = file.cred_helpers.into_iter().flatten().find(|(key, _)| normalize_key(key) == registry);
-    if let Some(name) = helper.map(|(_, name)| name).or(file.creds_store).filter(|name| !name.is_empty())
+    let credential_helper = file.cred_helpers.into_iter().flatten().find(|(key, _)| normalize_key(key) == registry);
+    if let Some(name) = credential_helper.map(|(_, name)| name).or(file.creds_store).filter(|name| !name.is_empty())
         && let Some(login) = run_helper(&name, registry).with_context(|| format!("docker-credential-{name} failed"))?
     {
         return Ok(Some(login));
@@ -113,15 +115,15 @@ fn normalize_key(key: &str) -> &str {
     if matches!(key, "index.docker.io" | "registry-1.docker.io") { DOCKER_HUB } else { key }
 }
 
-fn run_helper(name: &str, registry: &str) -> Result<Option<Login>> {
-    ensure!(skep_common::names::is_object_name(name), "the name is invalid");
+fn run_helper(helper_name: &str, registry: &str) -> Result<Option<Login>> {
+    ensure!(skep_common::names::is_object_name(helper_name), "the name is invalid");
     let server = if registry == DOCKER_HUB { "https://index.docker.io/v1/" } else { registry };
-    let mut command = Command::new(format!("docker-credential-{name}"));
-    let mut helper = command.arg("get").stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
+    let mut command = Command::new(format!("docker-credential-{helper_name}"));
+    let mut helper_process = command.arg("get").stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
     // Ignore write errors, because a credential helper need not read its input.
-    helper.stdin.take().context("no pipe")?.write_all(server.as_bytes()).ok();
-    let status = wait_or_kill(&mut helper, HELPER_TIMEOUT)?.context("it does not answer")?;
-    let output = std::io::read_to_string(helper.stdout.take().context("no pipe")?)?;
+    helper_process.stdin.take().context("no pipe")?.write_all(server.as_bytes()).ok();
+    let status = wait_or_kill(&mut helper_process, HELPER_TIMEOUT)?.context("it does not answer")?;
+    let output = std::io::read_to_string(helper_process.stdout.take().context("no pipe")?)?;
     if output.trim() == "credentials not found in native keychain" {
         return Ok(None);
     }

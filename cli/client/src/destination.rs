@@ -3,7 +3,7 @@
 /// Where `ssh` connects to.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Destination {
-    /// The account, unless the ssh configuration chooses it.
+    /// The SSH user name; `None` leaves the choice to the ssh configuration.
     pub user: Option<String>,
     /// A name, an alias of the user's ssh configuration, or an address without brackets.
     pub host: String,
@@ -18,21 +18,22 @@ pub struct Destination {
 /// The text is not a valid `ssh://[USER@]HOST[:PORT]`.
 pub fn parse_ssh_destination(text: &str) -> Result<Destination, String> {
     let syntax_error = || "expected ssh://[USER@]HOST[:PORT]".to_owned();
-    let rest = text.strip_prefix("ssh://").ok_or_else(syntax_error)?.trim_end_matches('/');
-    let (user, address) = rest.rsplit_once('@').map_or((None, rest), |(user, address)| (Some(user), address));
+    let authority = text.strip_prefix("ssh://").ok_or_else(syntax_error)?.trim_end_matches('/');
+    let (user, address) = authority.rsplit_once('@').map_or((None, authority), |(user, address)| (Some(user), address));
     let (host, port) = match address.strip_prefix('[') {
-        Some(bracketed) => match bracketed.split_once(']').ok_or_else(syntax_error)? {
+        Some(after_bracket) => match after_bracket.split_once(']').ok_or_else(syntax_error)? {
             (host, "") => (host, None),
             (host, port) => (host, Some(port.strip_prefix(':').ok_or_else(syntax_error)?)),
         },
         None => address.split_once(':').map_or((address, None), |(host, port)| (host, Some(port))),
     };
-    let is_plain = |name: &str, extra_chars: &str| {
-        let is_allowed =
-            |letter: char| letter.is_ascii_alphanumeric() || "._-".contains(letter) || extra_chars.contains(letter);
+    let has_valid_chars = |name: &str, extra_chars: &str| {
+        let is_allowed = |character: char| {
+            character.is_ascii_alphanumeric() || "._-".contains(character) || extra_chars.contains(character)
+        };
         !name.is_empty() && !name.starts_with('-') && name.chars().all(is_allowed)
     };
-    if !is_plain(host, ":%") || user.is_some_and(|user| !is_plain(user, "@")) {
+    if !has_valid_chars(host, ":%") || user.is_some_and(|user| !has_valid_chars(user, "@")) {
         return Err(syntax_error());
     }
     let port = port.map(|port| port.parse().ok().filter(|port| *port != 0).ok_or_else(syntax_error)).transpose()?;
@@ -44,7 +45,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ssh_destination_parses_and_rejects_disguised_options() {
+    fn ssh_url_parser_accepts_valid_hosts_and_rejects_option_injection() {
         let of = |user: Option<&str>, host: &str, port| {
             Ok(Destination { user: user.map(Into::into), host: host.into(), port })
         };

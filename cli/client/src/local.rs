@@ -37,13 +37,13 @@ pub(crate) struct Local {
 impl Local {
     pub(crate) fn new(
         arguments: Vec<String>,
-        skep: Option<Vec<OsString>>,
+        skep_command: Option<Vec<OsString>>,
         stdin: Stream,
         events: Sender<Event>,
     ) -> Self {
         Self {
             command_line: CommandLine(arguments),
-            skep,
+            skep: skep_command,
             stdin,
             events,
             project: OnceLock::new(),
@@ -60,9 +60,9 @@ impl Local {
     /// Serves each stream on a thread, until the connection ends.
     pub(crate) fn serve_requests(self: Arc<Self>, connection: &Connection) {
         while let Ok(stream) = connection.accept() {
-            let local = Arc::clone(&self);
+            let client_state = Arc::clone(&self);
             // Ignore errors, because the remote command reports a broken stream.
-            thread::spawn(move || local.serve(stream).ok());
+            thread::spawn(move || client_state.serve(stream).ok());
         }
     }
 
@@ -137,9 +137,9 @@ impl Local {
     }
 
     fn load_project(&self, files: &StackFiles, name: &str) -> Result<Bundle> {
-        let (loaded, bundle) = locate_project(files, Some(name))?.load_bundle()?;
-        ensure!(self.project.set(loaded.project).is_ok(), "the project was already loaded");
-        Ok(bundle)
+        let (loaded_project, project_bundle) = locate_project(files, Some(name))?.load_bundle()?;
+        ensure!(self.project.set(loaded_project.project).is_ok(), "the project was already loaded");
+        Ok(project_bundle)
     }
 
     /// Finds this machine's credentials for a registry. If a stack file was loaded, credentials are returned only for the registries of its
@@ -164,10 +164,10 @@ impl Local {
         let socket = loop {
             match listener.accept() {
                 Err(error) if error.kind() == ErrorKind::ConnectionAborted => {}
-                accepted => break accepted?.0,
+                accept_result => break accept_result?.0,
             }
         };
-        // This fails on macOS if the peer has already left.
+        // Setting `TCP_NODELAY` fails on macOS if the peer has already disconnected.
         socket.set_nodelay(true).ok();
         Ok(socket)
     }
@@ -175,9 +175,10 @@ impl Local {
     fn serve_images(&self, stream: Stream) -> Result<()> {
         let _working = lock(&self.image_work);
         let pushed_image = self.command_line.pushed_image().map(images::Source::Image);
-        let source = self.project.get().map(images::Source::Project).or(pushed_image).context("no project was loaded");
-        let source = answer_with(&stream, source, |_| ())?;
-        images::serve(stream, source, self.skep.as_deref())
+        let image_source =
+            self.project.get().map(images::Source::Project).or(pushed_image).context("no project was loaded");
+        let image_source = answer_with(&stream, image_source, |_| ())?;
+        images::serve(stream, image_source, self.skep.as_deref())
     }
 }
 
@@ -185,28 +186,38 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-fn answer(stream: &Stream, outcome: Result<impl Serialize>) -> Result<()> {
+fn answer(stream: &Stream, request_result: Result<impl Serialize>) -> Result<()> {
     let send_result =
-        message::send(stream.clone(), &outcome.map_err(|error| skep_common::error::chain_of(error.as_ref())));
+        message::send(stream.clone(), &request_result.map_err(|error| skep_common::error::chain_of(error.as_ref())));
     // An oversized response fails before any of it is written, so the error can be sent instead.
     Ok(send_result.or_else(|error| message::send(stream.clone(), &Err::<(), _>(error.to_string())))?)
 }
 
-/// Responds with the error or with a summary of the value, and returns `outcome` to the caller.
-fn answer_with<T, S: Serialize>(stream: &Stream, outcome: Result<T>, summary: impl FnOnce(&T) -> S) -> Result<T> {
-    answer(stream, outcome.as_ref().map(summary).map_err(|error| anyhow!("{error:#}")))?;
-    outcome
+/// Responds with the error or with a summary of the value, and returns `request_result` to the caller.
+fn answer_with<T, S: Serialize>(
+    stream: &Stream,
+    request_result: Result<T>,
+    summarize: impl FnOnce(&T) -> S,
+) -> Result<T> {
+    answer(stream, request_result.as_ref().map(summarize).map_err(|error| anyhow!("{error:#}")))?;
+    request_result
 }
 
-fn locate_project(flags: &StackFiles, name: Option<&str>) -> Result<LocalProject> {
-    let variables =
+fn locate_project(stack_files: &StackFiles, name: Option<&str>) -> Result<LocalProject> {
+    let env_vars =
         std::env::vars_os().filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()));
-    Ok(LocalProject::for_stack(name, &flags.files, &flags.env_files, &flags.profiles, variables.collect())?)
+    Ok(LocalProject::for_stack(
+        name,
+        &stack_files.files,
+        &stack_files.env_files,
+        &stack_files.profiles,
+        env_vars.collect(),
+    )?)
 }
 
-fn render_config(flags: &StackFiles, is_raw: bool) -> Result<String> {
-    let mut project = locate_project(flags, None)?;
-    project.is_raw = is_raw;
+fn render_config(stack_files: &StackFiles, skip_interpolation: bool) -> Result<String> {
+    let mut project = locate_project(stack_files, None)?;
+    project.is_raw = skip_interpolation;
     let config = project.load_config(Config::for_stack)?;
     config.warnings().iter().for_each(|warning| crate::warn(&warning.to_string()));
     Ok(config.to_yaml()?)

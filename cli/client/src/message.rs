@@ -15,15 +15,15 @@ pub const PROTOCOL: u32 = 1;
 pub const GREETING: &str = "skep-remote-protocol ";
 /// The size limit of a message, and of a file.
 pub const BYTES_MAX: usize = 64 << 20;
-/// The client's variables that affect how output looks.
+/// The client's environment variables that affect how output is displayed.
 pub const DISPLAY_VARIABLES: [&str; 3] = ["NO_COLOR", "TERM", "TZ"];
 
 /// A message that the client sends on the control stream.
 #[derive(Serialize, Deserialize)]
 pub enum Control {
-    /// Is this host a working manager? The answer is a `Result<(), String>`.
+    /// Asks whether the host is a working swarm manager. The response is a `Result<(), String>`.
     Probe,
-    /// Runs the command. The answer is its exit code.
+    /// Runs the command on the manager. The response is its exit code.
     Start(Start),
     /// The terminal's new rows and columns.
     Resize(u16, u16),
@@ -46,7 +46,7 @@ pub struct Start {
     pub merges_output: bool,
 }
 
-/// The first message on a stream that the command opens. The answer is a `Result<T, String>`.
+/// The first message on a stream that the remote command opens to the client. The response is a `Result<T, String>`.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Request {
     /// Start forwarding stdin.
@@ -71,11 +71,11 @@ pub enum Request {
     },
     /// Requests the Compose project of the named stack, as a bundle.
     Project(StackFiles, String),
-    /// The output of `stack config`, without interpolation if the flag is set.
+    /// Requests the output of `stack config`. If the boolean is true, variables are not interpolated.
     StackConfig(StackFiles, bool),
     /// The [`Login`] for a registry and a repository, if there is one.
     Credentials(String, String),
-    /// Listen on an address. The answer is the bound address.
+    /// Asks the client to listen on an address. The response is the bound address.
     Listen(SocketAddr),
     /// Wait for a connection to a bound address. The stream then carries that connection.
     Accept(SocketAddr),

@@ -40,8 +40,8 @@ impl CommandLine {
             .map(String::as_str)
     }
 
-    fn has(&self, word: &str) -> bool {
-        self.0.iter().any(|argument| argument == word)
+    fn has(&self, expected_arg: &str) -> bool {
+        self.0.iter().any(|argument| argument == expected_arg)
     }
 
     fn is_set(&self, flag: &str) -> bool {
@@ -50,13 +50,13 @@ impl CommandLine {
     }
 
     /// The values of `--long VALUE`, `--long=VALUE`, `-s VALUE` and `-sVALUE`. Other short flags may precede the letter.
-    fn values<'a>(&'a self, long: &'a [&str], short: Option<char>) -> impl Iterator<Item = &'a str> {
+    fn values<'a>(&'a self, long_flags: &'a [&str], short_flag: Option<char>) -> impl Iterator<Item = &'a str> {
         self.0.iter().enumerate().filter_map(move |(index, argument)| {
             let inline_value = if argument.starts_with("--") {
                 let (name, inline_value) = argument.split_at(argument.find('=').unwrap_or(argument.len()));
-                long.contains(&name).then_some(inline_value)?
+                long_flags.contains(&name).then_some(inline_value)?
             } else {
-                argument.strip_prefix('-')?.split_once(short?)?.1
+                argument.strip_prefix('-')?.split_once(short_flag?)?.1
             };
             match inline_value {
                 "" => self.0.get(index + 1).map(String::as_str),
@@ -66,11 +66,12 @@ impl CommandLine {
     }
 
     fn names_input_file(&self, path: &str) -> bool {
-        let is_payload = (self.has("secret") || self.has("config")) && (self.has("create") || self.has("update"));
+        let takes_payload_file =
+            (self.has("secret") || self.has("config")) && (self.has("create") || self.has("update"));
         let options = self.values(&["--security-opt", "--security-opt-add", "--security-opt-rm"], None);
-        let profiles = options.filter_map(|option| option.strip_prefix("seccomp")?.get(1..));
+        let seccomp_profiles = options.filter_map(|option| option.strip_prefix("seccomp")?.get(1..));
         let files = self.values(&["--env-file", "--apply", "--acme-ca", "--traefik-static", "--traefik-dynamic"], None);
-        is_payload && self.has(path) || files.chain(profiles).any(|value| value == path)
+        takes_payload_file && self.has(path) || files.chain(seccomp_profiles).any(|value| value == path)
     }
 
     fn names_all(&self, StackFiles { files, env_files, profiles }: &StackFiles) -> bool {
@@ -84,8 +85,8 @@ impl CommandLine {
 
 /// The local address of `[[ADDRESS:]LOCAL:]PORT`.
 fn listens_on(argument: &str) -> Option<SocketAddr> {
-    let local = argument.rsplit_once(':').map_or(argument, |(local, _)| local);
-    let (address, port) = local.rsplit_once(':').unwrap_or(("127.0.0.1", local));
+    let local_address = argument.rsplit_once(':').map_or(argument, |(local_address, _)| local_address);
+    let (address, port) = local_address.rsplit_once(':').unwrap_or(("127.0.0.1", local_address));
     let port = if port.is_empty() { 0 } else { port.parse().ok()? };
     Some(SocketAddr::new(address.trim_matches(['[', ']']).parse().ok()?, port))
 }

@@ -26,10 +26,10 @@ const LOGIN_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// An event that another thread reports to the main thread.
 pub(crate) enum Event {
-    /// The outcome of the login with this index.
+    /// The result of the SSH login to the host with this index.
     Connected(usize, Result<Option<Link>>),
     Signal(i32),
-    /// Enter or leave raw mode, and answer on the stream.
+    /// Switch the terminal into or out of raw mode, and send the response on the stream.
     RawTerminal(bool, Stream),
     OutputEnded(io::Result<()>),
     Exited(io::Result<i32>),
@@ -55,11 +55,11 @@ struct Session {
 }
 
 /// Runs the command on the first host that is a working manager, and returns its exit code. A command that has started is never
-/// repeated on another host. `skep` is the command that runs the full skep program here, if there is one.
+/// repeated on another host. `skep_command` is the command that runs the full skep program here, if there is one.
 ///
 /// # Errors
 /// No host can run the command, the connection is lost, or the command's input or output fails.
-pub fn run(invocation: &Invocation, skep: Option<Vec<OsString>>) -> Result<i32> {
+pub fn run(invocation: &Invocation, skep_command: Option<Vec<OsString>>) -> Result<i32> {
     let (hosts, arguments) = (invocation.destinations()?, invocation.arguments()?);
     let (sender, events) = mpsc::channel();
     let session = Session { sender: sender.clone(), events };
@@ -68,14 +68,19 @@ pub fn run(invocation: &Invocation, skep: Option<Vec<OsString>>) -> Result<i32> 
     for (index, destination) in hosts.iter().enumerate() {
         match session.log_in(destination, index, index + 1 < hosts.len()) {
             Ok(Login::Interrupted(signal)) => return Ok(128 + signal),
-            Ok(Login::Ready(ssh, link)) => {
-                let connection = link.connection.clone();
-                let local = Arc::new(Local::new(arguments, skep, link.stdio[0].clone(), session.sender.clone()));
-                let outcome = session.run_command(link, &local, &destination.host);
+            Ok(Login::Ready(ssh, manager_link)) => {
+                let connection = manager_link.connection.clone();
+                let client_state = Arc::new(Local::new(
+                    arguments,
+                    skep_command,
+                    manager_link.stdio[0].clone(),
+                    session.sender.clone(),
+                ));
+                let command_result = session.run_command(manager_link, &client_state, &destination.host);
                 connection.close("the command has ended");
-                local.wait_for_cleanup();
+                client_state.wait_for_cleanup();
                 ssh.wait();
-                return outcome;
+                return command_result;
             }
             Err(error) if hosts.len() == 1 => bail!("cannot use {}: {error:#}", destination.host),
             Err(error) => crate::warn(&format!("cannot use {}: {error:#}", destination.host)),
@@ -98,9 +103,9 @@ impl Session {
         self.spawn(move || Event::Connected(index, connect()));
         loop {
             match self.events.recv_timeout(LOGIN_TIMEOUT).ok().context("the login took more than two minutes")? {
-                Event::Connected(attempt, link) if attempt == index => {
-                    let link = link?.ok_or_else(|| ssh.explain_exit())?;
-                    return Ok(Login::Ready(ssh, link));
+                Event::Connected(host_index, manager_link) if host_index == index => {
+                    let manager_link = manager_link?.ok_or_else(|| ssh.explain_exit())?;
+                    return Ok(Login::Ready(ssh, manager_link));
                 }
                 Event::Signal(signal) if signal != SIGWINCH => return Ok(Login::Interrupted(signal)),
                 _ => {}
@@ -108,40 +113,40 @@ impl Session {
         }
     }
 
-    fn run_command(&self, link: Link, local: &Arc<Local>, host: &str) -> Result<i32> {
-        let Link { connection, mut control, stdio: [_, stdout, stderr] } = link;
-        let start = Control::Start(terminal::describe(local.arguments().to_vec()));
-        message::send(&mut control, &start).map_err(|error| connection_lost(host, &error))?;
+    fn run_command(&self, manager_link: Link, client_state: &Arc<Local>, host: &str) -> Result<i32> {
+        let Link { connection, control: mut control_stream, stdio: [_, stdout, stderr] } = manager_link;
+        let start_message = Control::Start(terminal::describe(client_state.arguments().to_vec()));
+        message::send(&mut control_stream, &start_message).map_err(|error| connection_lost(host, &error))?;
         self.spawn(move || forward_output(stdout, io::stdout()));
         self.spawn(move || forward_output(stderr, io::stderr()));
-        let exit_stream = control.clone();
+        let exit_stream = control_stream.clone();
         self.spawn(move || Event::Exited(message::receive(exit_stream)));
-        let (request_connection, local) = (connection.clone(), Arc::clone(local));
-        thread::spawn(move || local.serve_requests(&request_connection));
-        self.wait_for_exit(&connection, &mut control, host)
+        let (request_connection, client_state) = (connection.clone(), Arc::clone(client_state));
+        thread::spawn(move || client_state.serve_requests(&request_connection));
+        self.wait_for_exit(&connection, &mut control_stream, host)
     }
 
-    fn wait_for_exit(&self, connection: &Connection, control: &mut Stream, host: &str) -> Result<i32> {
-        let (mut code, mut open_outputs, mut raw_mode) = (None, 2, None);
+    fn wait_for_exit(&self, connection: &Connection, control_stream: &mut Stream, host: &str) -> Result<i32> {
+        let (mut exit_code, mut open_outputs, mut raw_mode) = (None, 2, None);
         let connection_lost_error = |error: io::Error| connection_lost(host, &error);
         loop {
             match self.events.recv()? {
-                Event::Signal(signal) if signal != SIGWINCH && (code.is_some() || connection.is_stalled()) => {
+                Event::Signal(signal) if signal != SIGWINCH && (exit_code.is_some() || connection.is_stalled()) => {
                     return Ok(128 + signal);
                 }
-                Event::Signal(signal) => forward_signal(control, signal),
+                Event::Signal(signal) => forward_signal(control_stream, signal),
                 Event::RawTerminal(is_raw, stream) => {
                     drop(raw_mode.take());
                     raw_mode = is_raw.then(RawMode::enter).transpose().context("cannot set up the terminal")?;
                     message::send(stream, &Ok::<(), String>(())).ok();
                 }
                 Event::OutputEnded(outcome) => outcome.map(|()| open_outputs -= 1).map_err(connection_lost_error)?,
-                Event::Exited(outcome) => code = Some(outcome.map_err(connection_lost_error)?),
+                Event::Exited(outcome) => exit_code = Some(outcome.map_err(connection_lost_error)?),
                 Event::Failed(error) => return Err(error),
                 Event::Connected(..) => {}
             }
-            if let (Some(code), 0) = (code, open_outputs) {
-                return Ok(code);
+            if let (Some(exit_code), 0) = (exit_code, open_outputs) {
+                return Ok(exit_code);
             }
         }
     }
@@ -149,21 +154,21 @@ impl Session {
 
 impl Link {
     fn accept(connection: Connection, should_probe: bool) -> Result<Self> {
-        let mut control = connection.accept()?;
+        let mut control_stream = connection.accept()?;
         let stdio = [connection.accept()?, connection.accept()?, connection.accept()?];
         if should_probe {
-            message::send(&mut control, &Control::Probe)?;
-            message::receive::<Result<(), String>>(&mut control)?.map_err(anyhow::Error::msg)?;
+            message::send(&mut control_stream, &Control::Probe)?;
+            message::receive::<Result<(), String>>(&mut control_stream)?.map_err(anyhow::Error::msg)?;
         }
-        Ok(Self { connection, control, stdio })
+        Ok(Self { connection, control: control_stream, stdio })
     }
 }
 
-fn forward_signal(control: &mut Stream, signal: i32) {
+fn forward_signal(control_stream: &mut Stream, signal: i32) {
     let (rows, columns) = terminal::size();
     let name = FORWARDED.iter().find(|(number, _)| *number == signal).map(|(_, name)| (*name).to_owned());
     // The thread that reads this stream reports a lost connection.
-    message::send(control, &name.map_or(Control::Resize(rows, columns), Control::Signal)).ok();
+    message::send(control_stream, &name.map_or(Control::Resize(rows, columns), Control::Signal)).ok();
 }
 
 fn forward_output(mut stream: Stream, output: impl AsFd) -> Event {
@@ -171,7 +176,7 @@ fn forward_output(mut stream: Stream, output: impl AsFd) -> Event {
         // Closing the stream passes the broken pipe on to the remote command.
         Err(error) if error.kind() == ErrorKind::BrokenPipe => Event::OutputEnded(Ok(())),
         Err(error) if error.raw_os_error().is_some() => Event::Failed(anyhow!("cannot write the output: {error}")),
-        outcome => Event::OutputEnded(outcome),
+        copy_result => Event::OutputEnded(copy_result),
     }
 }
 

@@ -93,9 +93,9 @@ impl Drop for Ssh {
 }
 
 /// Copies ssh's stderr to ours, except for the usage error of an old release. Returns whether it saw that error.
-fn forward_errors(mut errors: impl BufRead) -> bool {
+fn forward_errors(mut ssh_stderr: impl BufRead) -> bool {
     let (mut line, mut is_old_release) = (Vec::new(), false);
-    while errors.by_ref().take(4096).read_until(b'\n', &mut line).is_ok_and(|count| count > 0) {
+    while ssh_stderr.by_ref().take(4096).read_until(b'\n', &mut line).is_ok_and(|count| count > 0) {
         is_old_release |= String::from_utf8_lossy(&line).contains(UNKNOWN_COMMAND);
         if !is_old_release {
             io::stderr().write_all(&line).ok();
@@ -105,7 +105,7 @@ fn forward_errors(mut errors: impl BufRead) -> bool {
     is_old_release
 }
 
-/// Skips what login scripts print. Returns whether a greeting came.
+/// Skips the output of login scripts. Returns whether the greeting line of `skep remote` arrived.
 fn read_greeting(input: impl BufRead) -> Result<bool> {
     let mut input = input.take(NOISE_BYTES_MAX);
     for line in input.by_ref().split(b'\n') {

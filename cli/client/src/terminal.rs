@@ -15,13 +15,13 @@ pub(crate) fn describe(arguments: Vec<String>) -> Start {
         Some((name.to_owned(), value))
     };
     let device_and_inode = |fd: BorrowedFd<'_>| rustix::fs::fstat(fd).ok().map(|stat| (stat.st_dev, stat.st_ino));
-    let stdout = device_and_inode(io::stdout().as_fd()).filter(|(_, inode)| *inode != 0);
+    let stdout_identity = device_and_inode(io::stdout().as_fd()).filter(|(_, inode)| *inode != 0);
     Start {
         arguments,
         variables: DISPLAY_VARIABLES.into_iter().filter_map(read_variable).collect(),
         terminals: [io::stdin().is_terminal(), io::stdout().is_terminal(), io::stderr().is_terminal()],
         size: size(),
-        merges_output: stdout.is_some() && stdout == device_and_inode(io::stderr().as_fd()),
+        merges_output: stdout_identity.is_some() && stdout_identity == device_and_inode(io::stderr().as_fd()),
     }
 }
 
@@ -59,10 +59,10 @@ impl Drop for RawMode {
 /// An unbuffered standard stream that blocks, even if another program has set `O_NONBLOCK` on it.
 pub(crate) struct Blocking<F>(pub F);
 
-/// Retries `call` while it would block. It sleeps between attempts, because poll(2) does not work on terminals on macOS.
-fn retry(mut call: impl FnMut() -> rustix::io::Result<usize>) -> io::Result<usize> {
+/// Retries `syscall` while it would block. It sleeps between attempts, because poll(2) does not work on terminals on macOS.
+fn retry(mut syscall: impl FnMut() -> rustix::io::Result<usize>) -> io::Result<usize> {
     loop {
-        match call() {
+        match syscall() {
             Err(Errno::AGAIN) => std::thread::sleep(std::time::Duration::from_millis(5)),
             result => return Ok(result?),
         }

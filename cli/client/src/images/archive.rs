@@ -21,7 +21,7 @@ use crate::message;
 pub const DOCUMENT_BYTES_MAX: u64 = 8 << 20;
 const FILES_MAX: usize = 10_000;
 const BUFFER_BYTES: usize = 256 << 10;
-/// The fastest level that does not enlarge incompressible data.
+/// The fastest gzip level that does not enlarge incompressible data.
 const GZIP_LEVEL: u32 = 2;
 
 /// An entry of `manifest.json`.
@@ -32,25 +32,25 @@ struct ManifestEntry {
     layers: Option<Vec<String>>,
 }
 
-/// Sends the `missing` layers of the image that consists of `diff_ids`, and returns its configuration.
+/// Sends the `missing_layers` of the image that consists of `diff_ids`, and returns the image's configuration.
 pub(super) fn send_layers(
     stream: &mut impl Write,
     archive: impl Read,
     diff_ids: &[String],
-    mut missing: BTreeSet<String>,
+    mut missing_layers: BTreeSet<String>,
 ) -> Result<Vec<u8>> {
     let mut spool = Spool::create()?;
     let mut archive = tar::Archive::new(BufReader::with_capacity(BUFFER_BYTES, archive));
     for entry in archive.entries()? {
         let entry = entry?;
-        // A link stands for a repeated layer, which is sent once.
+        // A link in the archive stands for a repeated layer, which is sent only once.
         if !entry.header().entry_type().is_file() {
             continue;
         }
         let name = entry.path()?.to_string_lossy().into_owned();
         let digest = name.strip_prefix("blobs/").map(|digest| digest.replacen('/', ":", 1));
         match digest.filter(|digest| diff_ids.contains(digest)) {
-            Some(diff_id) if missing.remove(&diff_id) => send_layer(stream, &diff_id, entry)?,
+            Some(diff_id) if missing_layers.remove(&diff_id) => send_layer(stream, &diff_id, entry)?,
             Some(_) => {}
             None => spool.add(name, entry)?,
         }
@@ -59,11 +59,11 @@ pub(super) fn send_layers(
     io::copy(&mut archive.into_inner(), &mut io::sink())?;
     let (config, layers) = spool.find_image(diff_ids)?;
     for (diff_id, name) in diff_ids.iter().zip(&layers) {
-        if spool.files.contains_key(name) && missing.remove(diff_id) {
+        if spool.files.contains_key(name) && missing_layers.remove(diff_id) {
             send_layer(stream, diff_id, spool.open(name)?)?;
         }
     }
-    match missing.first() {
+    match missing_layers.first() {
         Some(diff_id) => bail!("the exported archive lacks layer {diff_id}"),
         None => Ok(config),
     }
@@ -81,7 +81,7 @@ fn send_layer(stream: &mut impl Write, diff_id: &str, mut layer: impl Read) -> i
     }
 }
 
-/// The files of an archive that are not identified yet.
+/// Temporary storage for the files of an image archive that are not identified yet.
 struct Spool {
     file: File,
     /// Each file's offset and size in the temporary file, by its name in the archive.
@@ -125,8 +125,8 @@ impl Spool {
         let manifest = self.read_document("manifest.json")?;
         for entry in serde_json::from_slice::<Vec<ManifestEntry>>(&manifest).context("manifest.json is malformed")? {
             let config = self.read_document(&entry.config)?;
-            let document: Value = serde_json::from_slice(&config).context("the configuration is malformed")?;
-            if document["rootfs"]["diff_ids"].as_array().into_iter().flatten().eq(diff_ids) {
+            let config_json: Value = serde_json::from_slice(&config).context("the configuration is malformed")?;
+            if config_json["rootfs"]["diff_ids"].as_array().into_iter().flatten().eq(diff_ids) {
                 return Ok((config, entry.layers.unwrap_or_default()));
             }
         }
@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn image_transfer_rejects_incomplete_archive_or_foreign_layer() {
+    fn image_transfer_rejects_an_archive_without_the_manifest_or_a_requested_layer() {
         let archive = archive([("1/layer.tar", b""), ("blobs/sha256/x", b"top"), ("3/layer.tar", b"")]);
         for diff_id in ["sha256:a", "sha256:x"] {
             assert!(sent_layers(&archive, diff_id).unwrap_err().to_string().contains("lacks layer"));

@@ -10,10 +10,10 @@ use serde_json::Value;
 use super::plan::PlannedBuild;
 use super::program::Program;
 
-/// The variable that selects the builder.
+/// The environment variable that selects the image builder: `skep` or `docker`.
 const BUILDER_VARIABLE: &str = "SKEP_BUILDER";
 
-/// A program with an image store.
+/// A program that builds and stores images: skep or Docker.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Builder<'a> {
     /// skep's binary and its global flags.
@@ -37,33 +37,36 @@ fn is_installed(program: &str) -> bool {
 }
 
 impl<'a> Builder<'a> {
-    /// The builders that may be used, best first.
-    fn candidates(skep: Option<&'a [OsString]>) -> Result<Vec<Self>> {
-        let skep = skep.and_then(<[OsString]>::split_first).map(|(binary, flags)| Self::Skep(binary, flags));
-        match (env::var(BUILDER_VARIABLE).unwrap_or_default().as_str(), skep) {
-            ("skep", Some(skep)) => Ok(vec![skep]),
+    /// The image builders that may be used, in order of preference.
+    fn candidates(skep_command: Option<&'a [OsString]>) -> Result<Vec<Self>> {
+        let skep_command =
+            skep_command.and_then(<[OsString]>::split_first).map(|(binary, flags)| Self::Skep(binary, flags));
+        match (env::var(BUILDER_VARIABLE).unwrap_or_default().as_str(), skep_command) {
+            ("skep", Some(skep_command)) => Ok(vec![skep_command]),
             ("skep", None) => bail!("the client-only build of skep has no image store: unset {BUILDER_VARIABLE}"),
             ("docker", _) | ("", None) => {
                 ensure!(is_installed("docker"), "images are built and read with docker, which is not on the PATH");
                 Ok(vec![Self::Docker])
             }
-            ("", Some(skep)) => Ok([skep].into_iter().chain(is_installed("docker").then_some(Self::Docker)).collect()),
-            (other, _) => bail!("invalid {BUILDER_VARIABLE} {other:?}: must be skep or docker"),
+            ("", Some(skep_command)) => {
+                Ok([skep_command].into_iter().chain(is_installed("docker").then_some(Self::Docker)).collect())
+            }
+            (invalid_name, _) => bail!("invalid {BUILDER_VARIABLE} {invalid_name:?}: must be skep or docker"),
         }
     }
 
     /// Chooses the builder: skep if buildah or BuildKit is available to it, otherwise Docker.
-    pub(super) fn for_builds(skep: Option<&'a [OsString]>) -> Result<Self> {
-        let candidates = Self::candidates(skep)?;
+    pub(super) fn for_builds(skep_command: Option<&'a [OsString]>) -> Result<Self> {
+        let builders = Self::candidates(skep_command)?;
         let skep_can_build = is_installed("buildah") || env::var_os("BUILDKIT_HOST").is_some_and(|it| !it.is_empty());
-        let builder = if skep_can_build { candidates.first() } else { candidates.last() };
+        let builder = if skep_can_build { builders.first() } else { builders.last() };
         builder.copied().context("there is no builder: install buildah or Docker")
     }
 
     /// Finds an image in skep's store, or else in Docker's.
-    pub(super) fn find_image(skep: Option<&'a [OsString]>, name: &str) -> Result<(Self, LocalImage)> {
+    pub(super) fn find_image(skep_command: Option<&'a [OsString]>, name: &str) -> Result<(Self, LocalImage)> {
         let mut failures = Vec::new();
-        for builder in Self::candidates(skep)? {
+        for builder in Self::candidates(skep_command)? {
             match builder.inspect(name) {
                 Ok(image) => return Ok((builder, image)),
                 Err(error) => failures.push(format!("{error:#}")),
@@ -93,7 +96,7 @@ impl<'a> Builder<'a> {
 
     /// Whether `build` runs buildx, which may not add the image to the local store without `--load`.
     fn uses_buildx(self) -> bool {
-        let mentions_load_flag = |help: &[u8]| String::from_utf8_lossy(help).contains("--load ");
+        let mentions_load_flag = |help_output: &[u8]| String::from_utf8_lossy(help_output).contains("--load ");
         matches!(self, Self::Docker)
             && self.command(&["build", "--help"]).output().is_ok_and(|it| mentions_load_flag(&it.stdout))
     }
@@ -128,11 +131,11 @@ impl<'a> Builder<'a> {
         parse_inspection(&output.stdout).with_context(|| format!("`{program} image inspect` describes no image"))
     }
 
-    /// Starts to export an image. skep does not read the `omitted` layers; Docker cannot leave any out.
-    pub(super) fn export<'b>(self, id: &str, omitted: impl Iterator<Item = &'b String>) -> Result<Program> {
+    /// Starts to export an image. skep does not read the `omitted_layers`; Docker cannot leave any layer out.
+    pub(super) fn export<'b>(self, id: &str, omitted_layers: impl Iterator<Item = &'b String>) -> Result<Program> {
         let mut command = self.command(&["image", "save"]);
         if let Self::Skep(..) = self {
-            command.args(omitted.map(|diff_id| format!("--omit-layer={diff_id}")));
+            command.args(omitted_layers.map(|diff_id| format!("--omit-layer={diff_id}")));
         }
         Program::start(command.arg(id).stdout(Stdio::piped()), format!("{} save", self.name()))
     }

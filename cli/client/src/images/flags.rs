@@ -12,7 +12,7 @@ pub fn build_context_path(project: &Project, build: &model::Build) -> String {
 }
 
 /// Rejects build options that `skep build` has no flags for.
-fn validate_build(project: &Project, key: &str, build: &model::Build, platform: Option<&String>) -> Result<()> {
+fn validate_build(project: &Project, service_key: &str, build: &model::Build, platform: Option<&String>) -> Result<()> {
     let is_set = |text: &Option<String>| text.as_deref().is_some_and(|text| text != "false");
     let has_both = build.dockerfile_inline.is_some() && build.dockerfile.is_some();
     let is_platform_unlisted =
@@ -31,15 +31,16 @@ fn validate_build(project: &Project, key: &str, build: &model::Build, platform: 
         ("sbom", is_set(&build.sbom), "attestations are not supported: remove this key"),
     ];
     match unsupported_options.iter().find(|(_, is_set, _)| *is_set) {
-        Some((field, _, reason)) => Err(anyhow!(project.key_error(&["services", key, "build", field], reason))),
+        Some((field, _, reason)) => Err(anyhow!(project.key_error(&["services", service_key, "build", field], reason))),
         None => Ok(()),
     }
 }
 
 /// Formats a build secret as the value of `--secret`.
-fn secret_flag_value(project: &Project, key: &str, secret: &model::FileMount) -> Result<String> {
+fn secret_flag_value(project: &Project, service_key: &str, secret: &model::FileMount) -> Result<String> {
     let id = secret.target.as_deref().unwrap_or(&secret.source);
-    let secret_error = |reason: String| anyhow!(project.key_error(&["services", key, "build", "secrets"], reason));
+    let secret_error =
+        |reason: String| anyhow!(project.key_error(&["services", service_key, "build", "secrets"], reason));
     match project.secrets.get(&secret.source) {
         Some(model::Blob { file: Some(file), .. }) => Ok(format!("id={id},src={file}")),
         // Variables from `.env` are not in this process's environment.
@@ -60,25 +61,28 @@ fn secret_flag_value(project: &Project, key: &str, secret: &model::FileMount) ->
 /// A key of the `build` section has no equivalent flag.
 pub fn build_flags(
     project: &Project,
-    key: &str,
+    service_key: &str,
     build: &model::Build,
     platform: Option<&String>,
 ) -> Result<Vec<String>> {
-    validate_build(project, key, build, platform)?;
-    let secrets = build.secrets.iter().map(|secret| secret_flag_value(project, key, secret)).collect::<Result<_>>()?;
+    validate_build(project, service_key, build, platform)?;
+    let secrets =
+        build.secrets.iter().map(|secret| secret_flag_value(project, service_key, secret)).collect::<Result<_>>()?;
     let mut flags = Vec::new();
     let mut push_flag = |flag: &str, values: Vec<String>| {
         flags.extend(values.into_iter().map(|value| format!("--{flag}={value}")));
     };
-    let pairs = |pairs: &model::Texts| pairs.iter().map(|(name, value)| format!("{name}={value}")).collect();
+    let key_value_pairs = |key_value_pairs: &model::Texts| {
+        key_value_pairs.iter().map(|(name, value)| format!("{name}={value}")).collect()
+    };
     let bool_values = |flag: Option<bool>| if flag == Some(true) { vec!["true".to_owned()] } else { Vec::new() };
     push_flag("tag", build.tags.clone());
     push_flag(
         "build-arg",
         build.args.iter().filter_map(|(name, value)| Some(format!("{name}={}", value.as_ref()?))).collect(),
     );
-    push_flag("build-context", pairs(&build.additional_contexts));
-    push_flag("label", pairs(&build.labels));
+    push_flag("build-context", key_value_pairs(&build.additional_contexts));
+    push_flag("label", key_value_pairs(&build.labels));
     push_flag("add-host", build.extra_hosts.iter().map(|host| host.replacen('=', ":", 1)).collect());
     push_flag("cache-from", build.cache_from.clone());
     push_flag("cache-to", build.cache_to.clone());

@@ -36,18 +36,18 @@ pub enum Source<'a> {
     Image(&'a str),
 }
 
-/// Runs the client's side of an image transfer. `skep` is the binary and its global flags if this process is the full skep binary.
+/// Runs the client's side of an image transfer. `skep_command` is the binary and its global flags if this process is the full skep binary.
 ///
 /// # Errors
 /// The stream broke. Other failures are sent to the manager, which reports them.
-pub fn serve(mut stream: impl Read + Write, source: Source<'_>, skep: Option<&[OsString]>) -> Result<()> {
+pub fn serve(mut stream: impl Read + Write, image_source: Source<'_>, skep_command: Option<&[OsString]>) -> Result<()> {
     let request: Request = message::receive(&mut stream)?;
-    let outcome = match source {
-        Source::Project(project) => send_project_images(&mut stream, project, &request, skep),
-        Source::Image(name) => send_named_image(&mut stream, name, skep),
+    let send_result = match image_source {
+        Source::Project(project) => send_project_images(&mut stream, project, &request, skep_command),
+        Source::Image(name) => send_named_image(&mut stream, name, skep_command),
     };
     let final_message =
-        outcome.map_or_else(|error| ClientMessage::Failed(format!("{error:#}")), |()| ClientMessage::Done);
+        send_result.map_or_else(|error| ClientMessage::Failed(format!("{error:#}")), |()| ClientMessage::Done);
     Ok(message::send(&mut stream, &final_message)?)
 }
 
@@ -56,10 +56,10 @@ fn send_project_images(
     stream: &mut (impl Read + Write),
     project: &Project,
     request: &Request,
-    skep: Option<&[OsString]>,
+    skep_command: Option<&[OsString]>,
 ) -> Result<()> {
     let builds = plan::plan_builds(project, &request.platforms)?;
-    let builder = Builder::for_builds(skep)?;
+    let builder = Builder::for_builds(skep_command)?;
     let images = builds.iter().map(|build| build_image(builder, build, request.quiet)).collect::<Result<Vec<_>>>()?;
     builds.into_iter().zip(images).try_for_each(|(build, image)| send_image(stream, builder, &image, build.names))
 }
@@ -75,12 +75,12 @@ fn build_image(builder: Builder<'_>, build: &PlannedBuild<'_>, quiet: bool) -> R
     Ok(image)
 }
 
-fn send_named_image(stream: &mut (impl Read + Write), name: &str, skep: Option<&[OsString]>) -> Result<()> {
+fn send_named_image(stream: &mut (impl Read + Write), name: &str, skep_command: Option<&[OsString]>) -> Result<()> {
     ensure!(!name.starts_with("sha256:"), "cannot push an image by its ID: tag it first");
     // A name with a tag cannot be mistaken for an image ID prefix.
-    let has_tag = name.rsplit('/').next().is_some_and(|last| last.contains(':'));
+    let has_tag = name.rsplit('/').next().is_some_and(|last_component| last_component.contains(':'));
     let name = if has_tag { name.to_owned() } else { format!("{name}:latest") };
-    let (builder, image) = Builder::find_image(skep, &name)?;
+    let (builder, image) = Builder::find_image(skep_command, &name)?;
     send_image(stream, builder, &image, [(name, Vec::new())].into())
 }
 
@@ -91,22 +91,23 @@ fn send_image(
     names: BTreeMap<String, Vec<String>>,
 ) -> Result<()> {
     let name = names.keys().next().cloned().unwrap_or_default();
-    let offer = Offer {
+    let image_offer = Offer {
         id: image.expected_config.as_ref().unwrap_or(&image.id).clone(),
         names,
         platform: image.platform.clone(),
         diff_ids: image.diff_ids.clone(),
         builder: builder.name().to_owned(),
     };
-    message::send(&mut *stream, &ClientMessage::Offer(offer))?;
-    let Missing::Layers(missing) = message::receive(&mut *stream)? else { return Ok(()) };
-    let mut export = builder.export(&image.id, image.diff_ids.iter().filter(|layer| !missing.contains(*layer)))?;
-    let config = archive::send_layers(stream, export.take_output()?, &image.diff_ids, missing)
+    message::send(&mut *stream, &ClientMessage::Offer(image_offer))?;
+    let Missing::Layers(missing_layers) = message::receive(&mut *stream)? else { return Ok(()) };
+    let mut export_process =
+        builder.export(&image.id, image.diff_ids.iter().filter(|layer| !missing_layers.contains(*layer)))?;
+    let config = archive::send_layers(stream, export_process.take_output()?, &image.diff_ids, missing_layers)
         .with_context(|| format!("cannot export {name} from {}", builder.name()))?;
-    export.finish()?;
+    export_process.finish()?;
     let digest = Sha256::digest(&config).iter().fold("sha256:".to_owned(), |text, byte| format!("{text}{byte:02x}"));
     ensure!(
-        image.expected_config.as_ref().is_none_or(|expected| *expected == digest),
+        image.expected_config.as_ref().is_none_or(|expected_digest| *expected_digest == digest),
         "{name} is no longer the image that was built: another build has moved the tag, so deploy again"
     );
     message::send(&mut *stream, &ClientMessage::Config)?;

@@ -8,7 +8,7 @@ use skep_compose::model::{Build, Service};
 
 use super::flags::{build_context_path, build_flags};
 
-/// One run of the builder.
+/// One planned invocation of the image builder.
 #[derive(Debug)]
 pub(super) struct PlannedBuild<'a> {
     /// The image's names, each with the keys of the Compose services that use that name.
@@ -27,7 +27,7 @@ pub fn normalize_platform(platform: &str) -> String {
     format!("{os}/{}", skep_common::to_go_architecture(rest.split('/').next().unwrap_or_default()))
 }
 
-/// Checks that one of the `nodes` platforms runs images for `platform`.
+/// Checks that one of the node platforms in `nodes` can run images built for `platform`.
 ///
 /// # Errors
 /// No node's platform can run such images.
@@ -45,7 +45,10 @@ fn join(platforms: &BTreeSet<String>) -> String {
 }
 
 /// The builds of a project, dependencies first. Services with equal `build` sections share one.
-pub(super) fn plan_builds<'a>(project: &'a Project, nodes: &BTreeSet<String>) -> Result<Vec<PlannedBuild<'a>>> {
+pub(super) fn plan_builds<'a>(
+    project: &'a Project,
+    node_platforms: &BTreeSet<String>,
+) -> Result<Vec<PlannedBuild<'a>>> {
     let mut builds: Vec<PlannedBuild<'a>> = Vec::new();
     for key in project.services_in_dependency_order() {
         let Some(service @ Service { build: Some(build), .. }) = project.services.get(key) else { continue };
@@ -54,21 +57,26 @@ pub(super) fn plan_builds<'a>(project: &'a Project, nodes: &BTreeSet<String>) ->
         if name.contains('@') {
             return Err(build_error(format!("a build cannot produce {name}: remove the digest from the image's name")));
         }
-        let platform = choose_platform(service, build, nodes).map_err(|error| build_error(error.to_string()))?;
+        let platform =
+            choose_platform(service, build, node_platforms).map_err(|error| build_error(error.to_string()))?;
         let flags = build_flags(project, key, build, Some(platform))?;
         let (context, inline_dockerfile) = (build_context_path(project, build), build.dockerfile_inline.as_deref());
-        let is_same_build = |other: &PlannedBuild<'_>| {
-            other.flags == flags && other.context == context && other.inline_dockerfile == inline_dockerfile
+        let is_same_build = |other_build: &PlannedBuild<'_>| {
+            other_build.flags == flags
+                && other_build.context == context
+                && other_build.inline_dockerfile == inline_dockerfile
         };
-        if let Some(other) =
-            builds.iter().filter(|other| !is_same_build(other)).find_map(|other| other.names.get(&name))
+        if let Some(other_build) = builds
+            .iter()
+            .filter(|other_build| !is_same_build(other_build))
+            .find_map(|other_build| other_build.names.get(&name))
         {
             return Err(build_error(format!(
                 "{name} is built differently for {}: use two image names",
-                other.join(", ")
+                other_build.join(", ")
             )));
         }
-        match builds.iter_mut().find(|other| is_same_build(other)) {
+        match builds.iter_mut().find(|other_build| is_same_build(other_build)) {
             Some(same_build) => same_build.names.entry(name).or_default().push(key.to_owned()),
             None => {
                 let names = [(name, vec![key.to_owned()])].into();
@@ -80,19 +88,30 @@ pub(super) fn plan_builds<'a>(project: &'a Project, nodes: &BTreeSet<String>) ->
 }
 
 /// The service's platform, or else the only one that both the nodes and `build.platforms` have.
-fn choose_platform<'a>(service: &'a Service, build: &'a Build, nodes: &'a BTreeSet<String>) -> Result<&'a String> {
+fn choose_platform<'a>(
+    service: &'a Service,
+    build: &'a Build,
+    node_platforms: &'a BTreeSet<String>,
+) -> Result<&'a String> {
     if let Some(platform) = service.platform.as_ref().filter(|platform| !platform.is_empty()) {
-        return require_node_platform(platform, nodes).map(|()| platform);
+        return require_node_platform(platform, node_platforms).map(|()| platform);
     }
-    let candidates: Vec<&String> = match build.platforms.as_slice() {
-        [] => nodes.iter().collect(),
-        listed => listed.iter().filter(|platform| nodes.contains(&normalize_platform(platform))).collect(),
+    let candidate_platforms: Vec<&String> = match build.platforms.as_slice() {
+        [] => node_platforms.iter().collect(),
+        listed_platforms => {
+            listed_platforms.iter().filter(|platform| node_platforms.contains(&normalize_platform(platform))).collect()
+        }
     };
-    let nodes = join(nodes);
-    match candidates.as_slice() {
+    let node_platforms = join(node_platforms);
+    match candidate_platforms.as_slice() {
         [platform] => Ok(platform),
-        [] => Err(anyhow!("platforms lists {}, but the swarm's nodes are {nodes}", build.platforms.join(" and "))),
-        _ => Err(anyhow!("the swarm's nodes are {nodes}, and one image is built: list one platform under platforms")),
+        [] => Err(anyhow!(
+            "platforms lists {}, but the swarm's nodes are {node_platforms}",
+            build.platforms.join(" and ")
+        )),
+        _ => Err(anyhow!(
+            "the swarm's nodes are {node_platforms}, and one image is built: list one platform under platforms"
+        )),
     }
 }
 

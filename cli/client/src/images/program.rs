@@ -27,9 +27,9 @@ fn state() -> MutexGuard<'static, State> {
 pub fn stop_programs() {
     state().is_stopped = true;
     // The subprocesses end first, so that the builder sees a failed build and removes its containers and files.
-    let subprocesses = descendants(&state().running);
-    terminate(&subprocesses);
-    for _ in (0..CLEANUP_POLLS).take_while(|_| !subprocesses.is_empty() && !state().running.is_empty()) {
+    let subprocess_pids = descendants(&state().running);
+    terminate(&subprocess_pids);
+    for _ in (0..CLEANUP_POLLS).take_while(|_| !subprocess_pids.is_empty() && !state().running.is_empty()) {
         std::thread::sleep(POLL_INTERVAL);
     }
     let state = state();
@@ -43,10 +43,10 @@ fn terminate(pids: &[Pid]) {
     }
 }
 
-/// The descendant processes of `roots`; empty if `ps` cannot be run. A separate process group is not used instead, because it would cut a
+/// The descendant processes of `root_pids`; empty if `ps` cannot be run. A separate process group is not used instead, because it would cut a
 /// builder off from the terminal.
-fn descendants(roots: &[Pid]) -> Vec<Pid> {
-    if roots.is_empty() {
+fn descendants(root_pids: &[Pid]) -> Vec<Pid> {
+    if root_pids.is_empty() {
         return Vec::new();
     }
     let Ok(ps_output) = Command::new("ps").args(["-A", "-o", "pid=", "-o", "ppid="]).output() else {
@@ -58,7 +58,8 @@ fn descendants(roots: &[Pid]) -> Vec<Pid> {
     };
     let mut rows: Vec<(Pid, Pid)> = String::from_utf8_lossy(&ps_output.stdout).lines().filter_map(parse_row).collect();
     let mut descendant_pids = Vec::new();
-    while let Some(row) = rows.iter().position(|(_, parent)| roots.contains(parent) || descendant_pids.contains(parent))
+    while let Some(row) =
+        rows.iter().position(|(_, parent_pid)| root_pids.contains(parent_pid) || descendant_pids.contains(parent_pid))
     {
         descendant_pids.push(rows.swap_remove(row).0);
     }
@@ -72,7 +73,7 @@ pub(super) struct Program {
 }
 
 impl Program {
-    /// `name` describes the command in errors.
+    /// Starts the command as a child process. `name` describes the command in errors.
     pub(super) fn start(command: &mut Command, name: String) -> Result<Self> {
         let mut state = state();
         ensure!(!state.is_stopped, "the connection has ended");

@@ -23,7 +23,7 @@ const END: u32 = 0;
 /// Sent instead of a chunk length when the sender cannot read the content. The reason follows.
 const ABORT: u32 = u32::MAX;
 
-/// The manager's opening message.
+/// The manager's first message in an image transfer.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Request {
     /// The platforms of the swarm's nodes, as [`super::normalize_platform`] returns them.
@@ -32,22 +32,22 @@ pub struct Request {
     pub quiet: bool,
 }
 
-/// A message of the client.
+/// A message from the client to the manager during an image transfer.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum ClientMessage {
     /// Begins the transfer of an image.
     Offer(Offer),
-    /// The layer with this diff ID follows as content.
+    /// Announces the layer with this diff ID; the layer's bytes follow this message.
     Layer(String),
-    /// The image's configuration follows as content, and completes the image.
+    /// Announces the image's configuration, whose bytes follow this message and complete the image.
     Config,
     /// All images were sent.
     Done,
-    /// The client gives up for this reason.
+    /// The client aborts the image transfer with this error message.
     Failed(String),
 }
 
-/// An image that the client has.
+/// A local image that the client offers to send to the manager.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Offer {
     /// The builder's ID of the image. In Docker's containerd store, this is not the digest of the configuration.
@@ -58,11 +58,11 @@ pub struct Offer {
     pub platform: String,
     /// The image's layers, bottom first.
     pub diff_ids: Vec<String>,
-    /// The program whose store has the image.
+    /// The name of the builder (skep or Docker) whose image store has the image.
     pub builder: String,
 }
 
-/// The manager's answer to an offer.
+/// The manager's response to an offered image: the parts that it lacks.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Missing {
     /// The manager has the image.
@@ -100,7 +100,7 @@ pub struct ContentReader<R> {
 }
 
 impl<R: Read> ContentReader<R> {
-    /// Reads from `stream`, and not past the content.
+    /// Creates a reader that reads one chunked payload from `stream`, and nothing beyond it.
     pub fn new(stream: R) -> Self {
         Self { stream, remaining: Some(0), received: 0 }
     }
@@ -123,15 +123,15 @@ impl<R: Read> ContentReader<R> {
 
 impl<R: Read> Read for ContentReader<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        if self.remaining.take_if(|remaining| *remaining == 0).is_some() {
+        if self.remaining.take_if(|remaining_bytes| *remaining_bytes == 0).is_some() {
             self.remaining = self.read_chunk_length()?;
         }
-        let Some(remaining) = self.remaining.filter(|_| !buffer.is_empty()) else { return Ok(0) };
-        let count = self.stream.by_ref().take(remaining).read(buffer)?;
+        let Some(remaining_bytes) = self.remaining.filter(|_| !buffer.is_empty()) else { return Ok(0) };
+        let count = self.stream.by_ref().take(remaining_bytes).read(buffer)?;
         if count == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
-        self.remaining = Some(remaining - count as u64);
+        self.remaining = Some(remaining_bytes - count as u64);
         self.received += count as u64;
         Ok(count)
     }

@@ -59,9 +59,9 @@ struct State {
 #[derive(Default)]
 struct StreamState {
     received: VecDeque<u8>,
-    /// Bytes that were read, and not yet credited to the peer.
+    /// Bytes that were read, and not yet returned to the peer as flow control credit.
     consumed: usize,
-    /// Bytes that were sent, and not yet credited by the peer.
+    /// Bytes that were sent, and for which the peer has not yet returned flow control credit.
     in_flight: usize,
     peer_finished: bool,
     peer_closed: bool,
@@ -69,10 +69,10 @@ struct StreamState {
 }
 
 impl State {
-    fn send(&self, kind: u8, id: u32, number: usize, data: &[u8]) {
-        if let Some(outgoing) = &self.outgoing {
+    fn send(&self, frame_type: u8, stream_id: u32, number: usize, data: &[u8]) {
+        if let Some(frame_sender) = &self.outgoing {
             // Ignore the error: if the writer thread has exited, it has also closed the connection.
-            outgoing.send(encode_frame(kind, id, number, data)).ok();
+            frame_sender.send(encode_frame(frame_type, stream_id, number, data)).ok();
         }
     }
 
@@ -88,8 +88,8 @@ impl State {
     }
 }
 
-fn encode_frame(kind: u8, id: u32, number: usize, data: &[u8]) -> Vec<u8> {
-    [&[kind][..], &id.to_be_bytes(), &(number as u32).to_be_bytes(), data].concat()
+fn encode_frame(frame_type: u8, stream_id: u32, number: usize, data: &[u8]) -> Vec<u8> {
+    [&[frame_type][..], &stream_id.to_be_bytes(), &(number as u32).to_be_bytes(), data].concat()
 }
 
 impl Connection {
@@ -101,14 +101,14 @@ impl Connection {
     fn with_heartbeat(
         input: impl Read + Send + 'static,
         output: impl Write + Send + 'static,
-        period: Duration,
+        heartbeat_interval: Duration,
     ) -> Self {
-        let (outgoing, frames) = mpsc::channel();
-        let state = Mutex::new(State { outgoing: Some(outgoing), ..State::default() });
+        let (frame_sender, frame_receiver) = mpsc::channel();
+        let state = Mutex::new(State { outgoing: Some(frame_sender), ..State::default() });
         let connection = Self(Arc::new(Shared { state, changed: Condvar::new() }));
         connection.spawn(move |connection| connection.read_frames(input));
-        connection.spawn(move |_| write_frames(&frames, output, period));
-        connection.spawn(move |connection| connection.watch_heartbeats(period));
+        connection.spawn(move |_| write_frames(&frame_receiver, output, heartbeat_interval));
+        connection.spawn(move |connection| connection.watch_heartbeats(heartbeat_interval));
         connection
     }
 
@@ -167,14 +167,17 @@ impl Connection {
         self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn watch_heartbeats(&self, period: Duration) -> io::Result<()> {
+    fn watch_heartbeats(&self, heartbeat_interval: Duration) -> io::Result<()> {
         loop {
-            thread::sleep(period);
+            thread::sleep(heartbeat_interval);
             let mut state = self.lock();
             state.check_open()?;
             state.missed_heartbeats += 1;
             if state.missed_heartbeats > MISSED_HEARTBEATS_MAX {
-                return Err(io::Error::other(format!("no answer for {:?}", period * MISSED_HEARTBEATS_MAX)));
+                return Err(io::Error::other(format!(
+                    "no answer for {:?}",
+                    heartbeat_interval * MISSED_HEARTBEATS_MAX
+                )));
             }
         }
     }
@@ -185,26 +188,26 @@ impl Connection {
             let mut header = [0; 9];
             input.read_exact(&mut header)?;
             let read_u32 = |offset: usize| u32::from_be_bytes(std::array::from_fn(|index| header[offset + index]));
-            let (kind, id, number) = (header[0], read_u32(1), read_u32(5) as usize);
-            let data = buffer.get_mut(..if kind == DATA { number } else { 0 }).ok_or_else(invalid_frame)?;
+            let (frame_type, stream_id, number) = (header[0], read_u32(1), read_u32(5) as usize);
+            let data = buffer.get_mut(..if frame_type == DATA { number } else { 0 }).ok_or_else(invalid_frame)?;
             input.read_exact(data)?;
-            self.apply_frame(kind, id, number, data)?;
+            self.apply_frame(frame_type, stream_id, number, data)?;
         }
     }
 
-    fn apply_frame(&self, kind: u8, id: u32, number: usize, data: &[u8]) -> io::Result<()> {
+    fn apply_frame(&self, frame_type: u8, stream_id: u32, number: usize, data: &[u8]) -> io::Result<()> {
         let mut state = self.lock();
         state.missed_heartbeats = 0;
-        if kind > CLOSE || kind == OPEN && state.add_stream()? != id {
+        if frame_type > CLOSE || frame_type == OPEN && state.add_stream()? != stream_id {
             return Err(invalid_frame());
         }
-        if kind == OPEN {
-            state.unaccepted.push_back(id);
+        if frame_type == OPEN {
+            state.unaccepted.push_back(stream_id);
             self.0.changed.notify_all();
         }
         // Frames may still arrive for a stream that this end has closed.
-        let Some(stream) = state.streams.get_mut(&id) else { return Ok(()) };
-        match kind {
+        let Some(stream) = state.streams.get_mut(&stream_id) else { return Ok(()) };
+        match frame_type {
             DATA if stream.received.len() + data.len() > WINDOW => return Err(invalid_frame()),
             DATA => stream.received.extend(data),
             CREDIT => stream.in_flight = stream.in_flight.checked_sub(number).ok_or_else(invalid_frame)?,
@@ -217,9 +220,9 @@ impl Connection {
     }
 }
 
-fn write_frames(frames: &Receiver<Vec<u8>>, mut output: impl Write, period: Duration) -> io::Result<()> {
+fn write_frames(frames: &Receiver<Vec<u8>>, mut output: impl Write, heartbeat_interval: Duration) -> io::Result<()> {
     loop {
-        match frames.recv_timeout(period) {
+        match frames.recv_timeout(heartbeat_interval) {
             Ok(frame) => output.write_all(&frame)?,
             Err(RecvTimeoutError::Timeout) => output.write_all(&encode_frame(PING, 0, 0, &[]))?,
             Err(RecvTimeoutError::Disconnected) => return Ok(()),

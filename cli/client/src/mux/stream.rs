@@ -43,8 +43,8 @@ impl Read for Stream {
                 let count = stream.received.read(buffer)?;
                 stream.consumed += count;
                 if stream.consumed >= WINDOW / 4 {
-                    let credit = std::mem::take(&mut stream.consumed);
-                    state.send(CREDIT, self.0.id, credit, &[]);
+                    let credit_bytes = std::mem::take(&mut stream.consumed);
+                    state.send(CREDIT, self.0.id, credit_bytes, &[]);
                 }
                 return Ok(count);
             }
@@ -81,9 +81,9 @@ impl Write for Stream {
 /// Like [`io::copy`], in pieces of a frame's size.
 ///
 /// # Errors
-/// Reading from `from` or writing to `to` fails.
-pub fn copy(from: impl Read, mut to: impl Write) -> io::Result<()> {
-    io::copy(&mut io::BufReader::with_capacity(FRAME_BYTES_MAX, from), &mut to).map(drop)
+/// Reading from `reader` or writing to `writer` fails.
+pub fn copy(reader: impl Read, mut writer: impl Write) -> io::Result<()> {
+    io::copy(&mut io::BufReader::with_capacity(FRAME_BYTES_MAX, reader), &mut writer).map(drop)
 }
 
 /// Copies between a stream and a socket, until both directions have ended.
