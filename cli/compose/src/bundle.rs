@@ -51,26 +51,27 @@ impl fmt::Debug for Bundle {
 }
 
 impl Bundle {
-    /// Packs a project as it was loaded. `read` reads the file of a secret or config.
+    /// Packs a loaded Compose project for transfer to another host. `read_file` reads the file of a secret or config.
     ///
     /// # Errors
     /// The content of a secret or config is missing or too large.
-    pub fn new(loaded: &Loaded, read: &dyn Fn(&Path) -> io::Result<Vec<u8>>) -> Result<Self> {
-        let (project, mut file_names) = (&loaded.project, FileNames::default());
+    pub fn new(loaded_project: &Loaded, read_file: &dyn Fn(&Path) -> io::Result<Vec<u8>>) -> Result<Self> {
+        let (project, mut file_names) = (&loaded_project.project, FileNames::default());
         let services = project.services.iter().map(|(key, service)| {
             (key.clone(), ResolvedService { environment: service.environment.clone(), labels: service.labels.clone() })
         });
-        let pack_warning =
-            |it: &Warning| (it.place.as_ref().map(|location| file_names.position(location)), it.message.clone());
+        let pack_warning = |warning: &Warning| {
+            (warning.place.as_ref().map(|location| file_names.position(location)), warning.message.clone())
+        };
         Ok(Self {
             name: project.name.clone(),
             usual_name: project.usual_name.clone(),
             directory: project.directory.display().to_string(),
             files: project.files.iter().map(|file| file.display().to_string()).collect(),
-            warnings: loaded.warnings.iter().map(pack_warning).collect(),
+            warnings: loaded_project.warnings.iter().map(pack_warning).collect(),
             document: file_names.pack(&project.tree),
             services: services.collect(),
-            contents: read_contents(project, read)?,
+            contents: read_contents(project, read_file)?,
             file_names,
         })
     }
@@ -78,7 +79,7 @@ impl Bundle {
     /// Returns the project and the sender's warnings. Neither unpacking nor deploying the project reads a file or an environment variable.
     ///
     /// # Errors
-    /// The bundle is damaged, or the project is not valid for this version.
+    /// The packed Compose project is damaged, or is not valid for this version of skep.
     pub fn unpack(self) -> Result<Loaded> {
         let request = Request {
             files: self.files.iter().map(PathBuf::from).collect(),
@@ -100,8 +101,8 @@ impl Bundle {
             service_files: ServiceFiles::Resolved(&self.services),
         };
         let mut project = Project::new(self.file_names.unpack(self.document)?, context, &mut Vec::new())?;
-        let decode = |(key, text): (String, String)| Ok((key, STANDARD.decode(text).map_err(|_| damaged())?));
-        project.bundled_contents = Some(self.contents.into_iter().map(decode).collect::<Result<_>>()?);
+        let decode_entry = |(key, text): (String, String)| Ok((key, STANDARD.decode(text).map_err(|_| damaged())?));
+        project.bundled_contents = Some(self.contents.into_iter().map(decode_entry).collect::<Result<_>>()?);
         let warnings = self.warnings.into_iter().map(|(position, message)| {
             Ok(Warning { place: position.map(|position| self.file_names.place(position)).transpose()?, message })
         });
@@ -120,29 +121,32 @@ fn damaged() -> Error {
     Error::new("the project that the client sent is damaged")
 }
 
-fn read_contents(project: &Project, read: &dyn Fn(&Path) -> io::Result<Vec<u8>>) -> Result<BTreeMap<String, String>> {
+fn read_contents(
+    project: &Project,
+    read_file: &dyn Fn(&Path) -> io::Result<Vec<u8>>,
+) -> Result<BTreeMap<String, String>> {
     let (mut contents, mut total_bytes) = (BTreeMap::new(), 0);
-    for (kind, resources) in [("secrets", &project.secrets), ("configs", &project.configs)] {
+    for (section, resources) in [("secrets", &project.secrets), ("configs", &project.configs)] {
         for (key, resource) in resources {
-            let bytes = match project.secret_or_config_source(kind, key, resource)? {
+            let bytes = match project.secret_or_config_source(section, key, resource)? {
                 Source::External => continue,
                 Source::Text(text) => text.into_bytes(),
-                Source::File(path) => {
-                    read(&path).map_err(|error| project.key_error(&[kind, key], file_open_error(&path, &error)))?
-                }
+                Source::File(path) => read_file(&path)
+                    .map_err(|error| project.key_error(&[section, key], file_open_error(&path, &error)))?,
             };
             total_bytes += bytes.len();
             if total_bytes > BYTES_MAX {
                 let message = format!("the secrets and configs are larger than {} MiB together", BYTES_MAX >> 20);
-                return Err(project.key_error(&[kind, key], message));
+                return Err(project.key_error(&[section, key], message));
             }
-            contents.insert(format!("{kind}.{key}"), STANDARD.encode(bytes));
+            contents.insert(format!("{section}.{key}"), STANDARD.encode(bytes));
         }
     }
     Ok(contents)
 }
 
-/// Refuses bind mounts that are relative to a directory of the sender. Warns of those that may come from `$PWD` or `$HOME`.
+/// Rejects bind mounts whose source is relative to a directory on the client that sent the project. Warns about sources that may come from
+/// `$PWD` or `$HOME`.
 pub(crate) fn check_bind_sources(Loaded { project, warnings }: &mut Loaded) -> Result<()> {
     let env_directories = ["HOME", "PWD"].iter().filter_map(|name| project.environment.get(*name)).map(Path::new);
     let sender_directories: Vec<&Path> =
@@ -166,19 +170,19 @@ pub(crate) fn check_bind_sources(Loaded { project, warnings }: &mut Loaded) -> R
 
 /// The host paths that the enabled services mount, each with its key path.
 fn bind_sources(project: &Project) -> Vec<(String, &Node)> {
-    let mut sources = Vec::new();
+    let mut host_paths = Vec::new();
     for key in project.services.keys() {
         let mounts = project.service_source(key).and_then(|service| service.get("volumes")?.as_list());
         for mount in mounts.unwrap_or_default() {
             if mount.text_at_key("type") == "bind" {
-                sources.extend(mount.get("source").map(|source| (format!("services.{key}.volumes"), source)));
+                host_paths.extend(mount.get("source").map(|source| (format!("services.{key}.volumes"), source)));
             } else {
                 let path = ["volumes", mount.text_at_key("source"), "driver_opts", "device"];
-                sources.extend(project.tree.at_key_path(&path).map(|device| (path.join("."), device)));
+                host_paths.extend(project.tree.at_key_path(&path).map(|device| (path.join("."), device)));
             }
         }
     }
-    sources
+    host_paths
 }
 
 /// An index into [`FileNames`], and a line.
@@ -193,7 +197,7 @@ enum PackedNode {
     Map(Position, Vec<(Position, String, PackedNode)>),
 }
 
-/// The files that positions refer to.
+/// The names of the Compose files that source positions refer to by index.
 #[derive(Clone, Default, Serialize, Deserialize)]
 struct FileNames(Vec<Arc<str>>);
 
@@ -217,8 +221,9 @@ impl FileNames {
             Value::Text(text) => PackedNode::Text(position, text.clone()),
             Value::List(items) => PackedNode::List(position, items.iter().map(|item| self.pack(item)).collect()),
             Value::Map(map) => {
-                let pack = |entry: &Entry| (self.position(&entry.position), entry.key.clone(), self.pack(&entry.value));
-                PackedNode::Map(position, map.0.iter().map(pack).collect())
+                let pack_entry =
+                    |entry: &Entry| (self.position(&entry.position), entry.key.clone(), self.pack(&entry.value));
+                PackedNode::Map(position, map.0.iter().map(pack_entry).collect())
             }
         }
     }

@@ -67,7 +67,7 @@ pub(crate) fn normalize_document(document: &mut Node) -> Result<()> {
     extensions::spelling::normalize_keys(document)?;
     let Some(root) = document.as_map_mut() else { return Err(document.type_error("a mapping")) };
     for entry in &mut root.0 {
-        let change: Normalizer = match entry.key.as_str() {
+        let normalizer: Normalizer = match entry.key.as_str() {
             "services" => normalize_service,
             "networks" | "volumes" | "secrets" | "configs" => normalize_resource,
             _ => continue,
@@ -75,7 +75,7 @@ pub(crate) fn normalize_document(document: &mut Node) -> Result<()> {
         let key = entry.key.clone();
         entry
             .value
-            .transform_keeping_merge_mark(|node| normalize_values(node, change))
+            .transform_keeping_merge_mark(|node| normalize_values(node, normalizer))
             .map_err(|error| error.prepend_path_key(&key))?;
     }
     Ok(())
@@ -84,12 +84,12 @@ pub(crate) fn normalize_document(document: &mut Node) -> Result<()> {
 impl Node {
     /// Replaces the node with the result of `transform`, keeping its merge mark.
     fn transform_keeping_merge_mark(&mut self, transform: impl FnOnce(Node) -> Result<Node>) -> Result<()> {
-        let mark = self.mark;
-        if mark == MergeMark::Reset {
+        let merge_mark = self.mark;
+        if merge_mark == MergeMark::Reset {
             return Ok(());
         }
         *self = transform(std::mem::take(self))?;
-        self.mark = mark;
+        self.mark = merge_mark;
         Ok(())
     }
 }
@@ -114,22 +114,22 @@ fn normalize_values(mut node: Node, normalize: Normalizer) -> Result<Node> {
 
 fn normalize_items(node: Node, normalize: impl Fn(Node) -> Result<Node>) -> Result<Node> {
     let node = to_list(node)?;
-    let Node { value: Value::List(items), position, mark, origin } = node else {
+    let Node { value: Value::List(items), position, mark: merge_mark, origin } = node else {
         return Err(node.type_error("a list"));
     };
     let items = items.into_iter().map(normalize).collect::<Result<_>>()?;
-    Ok(Node { value: Value::List(items), position, mark, origin })
+    Ok(Node { value: Value::List(items), position, mark: merge_mark, origin })
 }
 
 fn normalize_fields(mut node: Node, normalizers: &[(&str, Normalizer)]) -> Result<Node> {
     let Some(map) = node.as_map_mut() else {
         return if node.value == Value::Null { Ok(node) } else { Err(node.type_error("a mapping")) };
     };
-    for (key, change) in normalizers {
+    for (key, normalizer) in normalizers {
         if let Some(value) = map.get_mut(key) {
             let position = value.position.clone();
             value
-                .transform_keeping_merge_mark(change)
+                .transform_keeping_merge_mark(normalizer)
                 .map_err(|error| error.with_default_position(&position).prepend_path_key(key))?;
         }
     }
@@ -177,7 +177,8 @@ fn normalize_route(node: Node) -> Result<Node> {
     )
 }
 
-/// A single backup stays a mapping until the files are merged, so that an override can change one of its keys.
+/// A volume's single `backup` entry stays a mapping until the Compose files are merged, so that an override file can change one of its
+/// keys.
 fn normalize_volume_extensions(node: Node) -> Result<Node> {
     let normalize_backups: Normalizer = |node| match node.as_list() {
         Some(_) => normalize_items(node, normalize_backup),
@@ -187,7 +188,7 @@ fn normalize_volume_extensions(node: Node) -> Result<Node> {
 }
 
 fn normalize_backup(node: Node) -> Result<Node> {
-    // A string is a shell command.
+    // A backup hook written as a string is a shell command.
     let normalize_hook: Normalizer = |node| match node.as_text() {
         Some(text) => {
             let args = ["/bin/sh", "-c", text].map(|arg| Node::text(&node.position, arg));
@@ -198,26 +199,29 @@ fn normalize_backup(node: Node) -> Result<Node> {
     normalize_fields(node, &[("pre_hook", normalize_hook), ("post_hook", normalize_hook)])
 }
 
-/// Turns each single backup of a merged project into a list.
+/// In a merged project, wraps each volume's `backup` that is a single mapping in a list.
 pub(crate) fn wrap_single_backups(project: &mut Node) {
-    let volumes = project.as_map_mut().and_then(|top| top.get_mut("volumes")?.as_map_mut());
+    let volumes = project.as_map_mut().and_then(|root_map| root_map.get_mut("volumes")?.as_map_mut());
     for volume in volumes.into_iter().flat_map(|volumes| &mut volumes.0) {
-        let backup =
-            volume.value.as_map_mut().and_then(|it| it.get_mut(extensions::KEY)?.as_map_mut()?.get_mut("backup"));
+        let backup = volume
+            .value
+            .as_map_mut()
+            .and_then(|volume_map| volume_map.get_mut(extensions::KEY)?.as_map_mut()?.get_mut("backup"));
         if let Some(backup) = backup.filter(|backup| backup.as_map().is_some()) {
             backup.value = Value::List(vec![backup.clone()]);
         }
     }
 }
 
-/// Handles the legacy form of `external`, a mapping that holds the name.
+/// Handles the legacy form of `external_node`, a mapping that holds the name.
 fn normalize_resource(node: Node) -> Result<Node> {
     let mut node = normalize_fields(node, RESOURCE_NORMALIZERS)?;
     if let Some(map) = node.as_map_mut()
-        && let Some(external) = map.get("external").filter(|external| external.as_map().is_some()).cloned()
+        && let Some(external_node) =
+            map.get("external").filter(|external_node| external_node.as_map().is_some()).cloned()
     {
-        map.set("external", Node::text(&external.position, "true"));
-        if let Some(name) = external.get("name") {
+        map.set("external", Node::text(&external_node.position, "true"));
+        if let Some(name) = external_node.get("name") {
             map.set("name", name.clone());
         }
     }
@@ -274,7 +278,7 @@ fn normalize_command(node: Node) -> Result<Node> {
 }
 
 fn normalize_health_check(node: Node) -> Result<Node> {
-    // A string is a shell command.
+    // A health check `test` written as a string is a shell command.
     let normalize_test: Normalizer = |node| match node.as_text() {
         Some(text) => {
             let args = ["CMD-SHELL", text].map(|arg| Node::text(&node.position, arg));
@@ -376,8 +380,8 @@ fn normalize_extra_hosts(node: Node) -> Result<Node> {
     let mut lines = Vec::new();
     let host_entry = |position: &Place, name: &str, address: &str| {
         // IPv6 addresses may be in brackets.
-        let unbracketed = address.strip_prefix('[').and_then(|address| address.strip_suffix(']'));
-        Node::text(position, format!("{name}={}", unbracketed.unwrap_or(address)))
+        let bare_address = address.strip_prefix('[').and_then(|address| address.strip_suffix(']'));
+        Node::text(position, format!("{name}={}", bare_address.unwrap_or(address)))
     };
     match &node.value {
         Value::Map(map) => {

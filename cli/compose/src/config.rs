@@ -38,7 +38,9 @@ impl Config {
         let document = &mut config.document;
         set_name(document, Some(&context.name));
         for section in RESOURCES {
-            for (key, resource) in entries(document, section).filter(|(_, it)| it.is_object() || it.is_null()) {
+            for (key, resource) in
+                entries(document, section).filter(|(_, definition)| definition.is_object() || definition.is_null())
+            {
                 if resource["name"].is_null() && (resource["external"].is_null() || resource["external"] == false) {
                     resource["name"] = json!(format!("{}_{key}", context.name));
                 }
@@ -58,7 +60,7 @@ impl Config {
     /// Same errors as [`load`](crate::load()).
     pub fn for_stack(request: &Request<'_>) -> Result<Self> {
         let name_selects_file = Cell::new(false);
-        let read = |path: &Path| {
+        let read_file = |path: &Path| {
             name_selects_file.set(name_selects_file.get() || path.to_string_lossy().contains(STACK_PLACEHOLDER));
             (request.read)(path)
         };
@@ -71,11 +73,11 @@ impl Config {
             profiles: request.profiles.clone(),
             services: request.services.clone(),
             is_raw: request.is_raw,
-            read: &read,
+            read: &read_file,
         };
-        let loaded = Self::load(&tracking_request, Some(STACK_PLACEHOLDER));
+        let load_result = Self::load(&tracking_request, Some(STACK_PLACEHOLDER));
         let assumes_name = name_selects_file.get()
-            || loaded.as_ref().is_err_and(|error| error.to_string().contains(STACK_PLACEHOLDER));
+            || load_result.as_ref().is_err_and(|error| error.to_string().contains(STACK_PLACEHOLDER));
         let hint = format!("set {PROJECT_NAME} to the stack's name");
         let (mut config, context) = if assumes_name {
             let mut environment = request.environment.clone();
@@ -86,7 +88,7 @@ impl Config {
             )
             .map_err(|error| error.map_message(|message| format!("{message} (if the name is wrong, {hint})")))?
         } else {
-            loaded?
+            load_result?
         };
         if let Some(position) = context.include_dependent_values.first() {
             return Err(Error::at(position, LOST_VARIABLE));
@@ -122,7 +124,9 @@ impl Config {
             }
         }
         for section in RESOURCES {
-            entries(document, section).filter(|(_, it)| it.is_null()).for_each(|(_, it)| *it = json!({}));
+            entries(document, section)
+                .filter(|(_, definition)| definition.is_null())
+                .for_each(|(_, definition)| *definition = json!({}));
         }
         restore_stack_variable(document)?;
         warnings.iter_mut().for_each(|warning| warning.message = with_stack_variable(&warning.message));
@@ -143,7 +147,7 @@ impl Config {
         Ok((Self { document, warnings: without_repetitions(warnings), project }, context))
     }
 
-    /// The project, for further validation; `None` without interpolation.
+    /// The parsed Compose project, for further validation; `None` if variable interpolation was turned off.
     pub fn project(&self) -> Option<&Project> {
         self.project.as_ref()
     }
@@ -176,9 +180,9 @@ fn remove(parent: &mut Value, key: &str) -> Option<Value> {
 }
 
 /// Filters the mapping at `key`, and removes it if nothing is left.
-fn retain(parent: &mut Value, key: &str, keep: impl FnMut(&String, &mut Value) -> bool) {
+fn retain(parent: &mut Value, key: &str, should_keep: impl FnMut(&String, &mut Value) -> bool) {
     let Some(fields) = parent.get_mut(key).and_then(Value::as_object_mut) else { return };
-    fields.retain(keep);
+    fields.retain(should_keep);
     if fields.is_empty() {
         remove(parent, key);
     }
@@ -190,8 +194,8 @@ fn escaped(text: &str) -> Value {
 
 fn set_name(document: &mut Value, name: Option<&String>) {
     remove(document, "name");
-    if let Some((top, name)) = document.as_object_mut().zip(name) {
-        top.shift_insert(0, "name".to_owned(), escaped(name));
+    if let Some((root_map, name)) = document.as_object_mut().zip(name) {
+        root_map.shift_insert(0, "name".to_owned(), escaped(name));
     }
 }
 
@@ -236,10 +240,13 @@ fn pin_environment(project: &Project, document: &mut Value, warnings: &mut Vec<W
 /// service is not deployed.
 fn add_referenced_inactive_services(project: &Project, document: &mut Value) -> Result<()> {
     for (key, service) in &project.inactive {
-        let mut affinities =
-            project.services.values().flat_map(|it| it.extensions.affinity.iter().chain(&it.extensions.anti_affinity));
+        let mut affinities = project.services.values().flat_map(|active_service| {
+            active_service.extensions.affinity.iter().chain(&active_service.extensions.anti_affinity)
+        });
         let mut volumes = service.volumes.iter().filter_map(|mount| project.volumes.get(mount.source.as_ref()?));
-        if affinities.any(|it| it.service == *key) || volumes.any(|it| !it.extensions.backup.is_empty()) {
+        if affinities.any(|active_service| active_service.service == *key)
+            || volumes.any(|active_service| !active_service.extensions.backup.is_empty())
+        {
             let mut service_json = output::entry_to_json(service, project.service_source(key))?;
             output::escape_dollars(&mut service_json);
             document["services"][key] = service_json;
@@ -253,20 +260,20 @@ fn inline_literal_files(service: &mut Value, context: &LoadContext<'_>) -> Resul
     let is_literal = |path: &String| {
         !path.contains('$') && (context.request.read)(Path::new(path)).is_ok_and(|text| !text.contains('$'))
     };
-    for (source, target) in [("env_file", "environment"), ("label_file", "labels")] {
-        // This fails if the key is absent, or if a variable stands for a boolean.
-        let Ok(mut files) = serde_json::from_value::<Service>(json!({source: service[source]})) else { continue };
-        if service[target].is_array()
+    for (file_key, inline_key) in [("env_file", "environment"), ("label_file", "labels")] {
+        // Deserialization fails if the `env_file` or `label_file` key is absent, or if a variable stands for a boolean.
+        let Ok(mut files) = serde_json::from_value::<Service>(json!({file_key: service[file_key]})) else { continue };
+        if service[inline_key].is_array()
             || !files.env_file.iter().map(|file| &file.path).chain(&files.label_file).all(is_literal)
         {
             continue;
         }
         project::resolve_service_variables(&mut files, &context.environment, context.request, &mut Vec::new())?;
-        let mut merged = json!(files)[target].take();
-        output::escape_dollars(&mut merged);
-        entries(service, target).for_each(|(name, value)| merged[name] = value.take());
-        service[target] = merged;
-        remove(service, source);
+        let mut merged_values = json!(files)[inline_key].take();
+        output::escape_dollars(&mut merged_values);
+        entries(service, inline_key).for_each(|(name, value)| merged_values[name] = value.take());
+        service[inline_key] = merged_values;
+        remove(service, file_key);
     }
     Ok(())
 }

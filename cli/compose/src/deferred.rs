@@ -19,27 +19,29 @@ pub(crate) fn starts_with_variable(text: &str) -> bool {
 }
 
 /// Wraps short syntax that contains variables, so that it is not expanded. `path` is the key path of `node`, with `-` for a list item.
-pub(crate) fn wrap_short_syntax(node: &mut Node, path: &[&str], base: &PathBase) {
+pub(crate) fn wrap_short_syntax(node: &mut Node, path: &[&str], path_base: &PathBase) {
     if matches!(path, [key] if key.starts_with("x-")) {
         return;
     }
-    let wrap = |text: &str| Node::string_map(&node.position, [(MARK, text)]).value;
+    let wrap_unexpanded = |text: &str| Node::string_map(&node.position, [(MARK, text)]).value;
     match &mut node.value {
         Value::Map(map) => map
             .0
             .iter_mut()
-            .for_each(|entry| wrap_short_syntax(&mut entry.value, &[path, &[&entry.key]].concat(), base)),
-        Value::List(items) => items.iter_mut().for_each(|item| wrap_short_syntax(item, &[path, &["-"]].concat(), base)),
+            .for_each(|entry| wrap_short_syntax(&mut entry.value, &[path, &[&entry.key]].concat(), path_base)),
+        Value::List(items) => {
+            items.iter_mut().for_each(|item| wrap_short_syntax(item, &[path, &["-"]].concat(), path_base))
+        }
         Value::Text(text) if text.contains('$') => {
             let name = text.split('=').next().unwrap_or_default();
             node.value = match path {
                 ["services", _, "volumes", "-"] if text.starts_with(['.', '~']) => {
                     let (first_component, rest) = text.split_at(text.find(['/', ':']).unwrap_or(text.len()));
-                    wrap(&format!("{}{rest}", base.resolve(first_component)))
+                    wrap_unexpanded(&format!("{}{rest}", path_base.resolve(first_component)))
                 }
                 ["services", _, "volumes" | "ports" | "devices", "-"]
                 | ["services", _, "command" | "entrypoint"]
-                | ["services", _, "post_start" | "pre_stop", "-", "command"] => wrap(text),
+                | ["services", _, "post_start" | "pre_stop", "-", "command"] => wrap_unexpanded(text),
                 [.., "extra_hosts", "-"] => Value::Text(format!("{MARK}={text}")),
                 // These lists become mappings, whose keys are never interpolated.
                 [
@@ -81,14 +83,14 @@ pub(crate) fn short_syntax(node: &Node) -> Option<&str> {
     node.get(MARK).and_then(Node::as_text).or_else(|| node.as_text()?.strip_prefix(MARK)?.strip_prefix('='))
 }
 
-/// Validates everything that has no variable, and returns the document.
+/// Validates the values in `tree` that contain no variable, and converts the tree to JSON.
 pub(crate) fn to_document(tree: &Node) -> Result<Json> {
-    let mut sample = tree.clone();
-    replace_variables(&mut sample, "");
-    to_json(tree, &json!(read::deserialize_from_node::<Model>(&sample)?))
+    let mut placeholder_tree = tree.clone();
+    replace_variables(&mut placeholder_tree, "");
+    to_json(tree, &json!(read::deserialize_from_node::<Model>(&placeholder_tree)?))
 }
 
-/// Puts a value that is valid for `key` wherever there is a variable.
+/// Replaces each value that contains a variable with a placeholder that is valid for its `key`.
 fn replace_variables(node: &mut Node, key: &str) {
     if short_syntax(node).is_some() || key.starts_with(MARK) {
         node.value = Value::Null;
@@ -103,22 +105,23 @@ fn replace_variables(node: &mut Node, key: &str) {
     }
 }
 
-/// Converts `node` to JSON. `typed` is the corresponding part of the typed model, which distinguishes numbers and booleans from strings.
-fn to_json(node: &Node, typed: &Json) -> Result<Json> {
+/// Converts `node` to JSON. `typed_json` is the corresponding part of the typed model, which distinguishes numbers and booleans from strings.
+fn to_json(node: &Node, typed_json: &Json) -> Result<Json> {
     if let Some(text) = short_syntax(node) {
         return Ok(json!(text));
     }
     Ok(match &node.value {
         Value::Null => Json::Null,
         Value::Text(text) if text.contains('$') => json!(text),
-        // An extension field.
-        Value::Text(_) if typed.is_null() => read::deserialize_from_node(node)?,
-        Value::Text(_) => typed.clone(),
+        // The typed model has no value here, so this is an extension field.
+        Value::Text(_) if typed_json.is_null() => read::deserialize_from_node(node)?,
+        Value::Text(_) => typed_json.clone(),
         Value::List(items) => {
-            items.iter().enumerate().map(|(index, item)| to_json(item, &typed[index])).collect::<Result<_>>()?
+            items.iter().enumerate().map(|(index, item)| to_json(item, &typed_json[index])).collect::<Result<_>>()?
         }
         Value::Map(map) => {
-            let fields = map.0.iter().map(|entry| Ok((entry.key.clone(), to_json(&entry.value, &typed[&entry.key])?)));
+            let fields =
+                map.0.iter().map(|entry| Ok((entry.key.clone(), to_json(&entry.value, &typed_json[&entry.key])?)));
             let fields: Map<_, _> = fields.collect::<Result<_>>()?;
             if !fields.keys().any(|key| key.starts_with(MARK)) {
                 return Ok(Json::Object(fields));

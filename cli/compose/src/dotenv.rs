@@ -12,33 +12,33 @@ const INVALID_LINE: &str = "the line is not in NAME=VALUE format";
 /// The text without its byte order mark. A file with CR line endings is refused, because it would be read as one variable.
 fn content<'a>(file: &str, text: &'a str) -> Result<&'a str> {
     if !text.contains('\n') && text.trim_end().contains('\r') {
-        let start = Place { file: Arc::from(file), line: 1 };
-        return Err(Error::at(&start, "the file has CR line endings: save it with LF or CRLF"));
+        let first_line = Place { file: Arc::from(file), line: 1 };
+        return Err(Error::at(&first_line, "the file has CR line endings: save it with LF or CRLF"));
     }
     Ok(text.strip_prefix('\u{feff}').unwrap_or(text))
 }
 
-/// Adds the variables of a file to `found`, which holds those of earlier files. Values may refer to `environment`, or else to `found`.
+/// Adds the variables of a file to `file_variables`, which holds those of earlier files. Values may refer to `environment`, or else to `file_variables`.
 /// A name alone has the value that it has in `environment`.
 ///
 /// # Errors
-/// A line is not a variable.
+/// A line is not a variable definition.
 pub(crate) fn parse_env_file(
     file: &str,
     text: &str,
     environment: &Environment,
-    found: &mut Environment,
+    file_variables: &mut Environment,
     warnings: &mut Vec<Warning>,
 ) -> Result<()> {
-    let mut variables = found.clone();
-    variables.extend(environment.clone());
+    let mut visible_variables = file_variables.clone();
+    visible_variables.extend(environment.clone());
     let text = content(file, text)?;
     let (mut position, mut size) = (Place { file: Arc::from(file), line: 1 }, TreeSize::default());
-    let (mut rest, mut previous) = (text, text);
+    let (mut rest, mut previous_statement) = (text, text);
     while let Some(statement) = skip_to_next_statement(&mut rest) {
-        position.line += previous[..previous.len() - statement.len()].matches('\n').count();
-        previous = statement;
-        let mut interpolation = Interpolation::with_redacted_errors(&variables);
+        position.line += previous_statement[..previous_statement.len() - statement.len()].matches('\n').count();
+        previous_statement = statement;
+        let mut interpolation = Interpolation::with_redacted_errors(&visible_variables);
         let (name, value) = parse_variable_assignment(statement, &mut rest, &mut interpolation)
             .map_err(|reason| Error::at(&position, reason))?;
         // The warning omits the variable's name, because text after a `$` may be part of a password.
@@ -53,9 +53,9 @@ pub(crate) fn parse_env_file(
             text::reject_undecodable_text(&value).map_err(|reason| Error::at(&position, reason))?;
             size.add_within_limits(TreeSize { values: 1, bytes: value.len(), depth: 0 }, &position)?;
             if !environment.contains_key(&name) {
-                variables.insert(name.clone(), value.clone());
+                visible_variables.insert(name.clone(), value.clone());
             }
-            found.insert(name, value);
+            file_variables.insert(name, value);
         }
     }
     Ok(())
@@ -102,24 +102,24 @@ fn parse_variable_assignment<'a>(
 ) -> Result<(String, Option<String>), String> {
     let (line, remaining_input) = statement.split_once('\n').unwrap_or((statement, ""));
     let line = line.trim_end_matches('\r');
-    let end = line.find(['=', ':']).unwrap_or(line.len());
-    let name = line[..end].trim();
+    let name_end = line.find(['=', ':']).unwrap_or(line.len());
+    let name = line[..name_end].trim();
     let name = name.strip_prefix("export ").map_or(name, str::trim_start);
     text::reject_undecodable_text(name)?;
     let is_name_char = |character: char| character.is_alphanumeric() || "_.-[]".contains(character);
     if name.is_empty() || !name.chars().all(is_name_char) {
         return Err(INVALID_LINE.to_owned());
     }
-    if end == line.len() {
+    if name_end == line.len() {
         *rest = remaining_input;
         return Ok((name.to_owned(), None));
     }
-    let value = statement[end + 1..].trim_start_matches([' ', '\t']);
+    let value = statement[name_end + 1..].trim_start_matches([' ', '\t']);
     let (value, remaining_input) = match value.chars().next() {
         Some(quote @ ('"' | '\'')) => {
             let (quoted_text, remaining_input) = split_at_closing_quote(&value[1..], quote)
                 .ok_or_else(|| format!("the value of {name} has a quote that is not closed"))?;
-            if remaining_input.starts_with(|next: char| !next.is_whitespace() && next != '#') {
+            if remaining_input.starts_with(|next_char: char| !next_char.is_whitespace() && next_char != '#') {
                 return Err(format!(
                     "the value of {name} goes on after its closing quote: write \\{quote} for a quote within it"
                 ));
@@ -159,13 +159,13 @@ fn split_at_closing_quote(text: &str, quote: char) -> Option<(String, &str)> {
 }
 
 fn unescape(text: &str) -> String {
-    let mut out = String::new();
+    let mut unescaped_text = String::new();
     let mut characters = text.chars();
     while let Some(character) = characters.next() {
         match (character, characters.clone().next()) {
-            ('\\', Some(next @ ('n' | 'r' | 't' | '\\' | '$'))) => {
+            ('\\', Some(escaped_char @ ('n' | 'r' | 't' | '\\' | '$'))) => {
                 characters.next();
-                out.push_str(match next {
+                unescaped_text.push_str(match escaped_char {
                     'n' => "\n",
                     'r' => "\r",
                     't' => "\t",
@@ -173,10 +173,10 @@ fn unescape(text: &str) -> String {
                     _ => "\\",
                 });
             }
-            _ => out.push(character),
+            _ => unescaped_text.push(character),
         }
     }
-    out
+    unescaped_text
 }
 
 #[cfg(test)]

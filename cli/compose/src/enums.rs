@@ -28,8 +28,8 @@ const ENUMS: &[(&str, &[&str])] = &[
 /// Rejects unknown values. Valid ones are normalized to their letter case in [`ENUMS`], which the converters expect.
 pub(crate) fn normalize_enum_values(project: &mut Node) -> Result<()> {
     for service in project.entries_mut("services") {
-        for (path, allowed) in ENUMS {
-            normalize_at_path(&mut service.value, path, allowed).map_err(|error| {
+        for (path, allowed_values) in ENUMS {
+            normalize_at_path(&mut service.value, path, allowed_values).map_err(|error| {
                 error.prepend_path_key(path).prepend_path_key(&service.key).prepend_path_key("services")
             })?;
         }
@@ -37,14 +37,16 @@ pub(crate) fn normalize_enum_values(project: &mut Node) -> Result<()> {
     Ok(())
 }
 
-fn normalize_at_path(node: &mut Node, path: &str, allowed: &[&str]) -> Result<()> {
+fn normalize_at_path(node: &mut Node, path: &str, allowed_values: &[&str]) -> Result<()> {
     let (key, remaining_path) = path.split_once('.').unwrap_or((path, ""));
     match &mut node.value {
-        Value::List(items) => items.iter_mut().try_for_each(|item| normalize_at_path(item, path, allowed)),
-        Value::Map(map) => map.get_mut(key).map_or(Ok(()), |child| normalize_at_path(child, remaining_path, allowed)),
-        Value::Text(text) if path.is_empty() && !text.is_empty() && !allowed.contains(&text.as_str()) => {
-            if !allowed.iter().any(|value| value.eq_ignore_ascii_case(text)) {
-                return Err(Error::at(&node.position, format!("{text:?} is not one of {}", allowed.join(", "))));
+        Value::List(items) => items.iter_mut().try_for_each(|item| normalize_at_path(item, path, allowed_values)),
+        Value::Map(map) => {
+            map.get_mut(key).map_or(Ok(()), |child| normalize_at_path(child, remaining_path, allowed_values))
+        }
+        Value::Text(text) if path.is_empty() && !text.is_empty() && !allowed_values.contains(&text.as_str()) => {
+            if !allowed_values.iter().any(|value| value.eq_ignore_ascii_case(text)) {
+                return Err(Error::at(&node.position, format!("{text:?} is not one of {}", allowed_values.join(", "))));
             }
             text.make_ascii_lowercase();
             Ok(())

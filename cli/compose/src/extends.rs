@@ -9,7 +9,8 @@ use crate::node::Node;
 use crate::paths::PathBase;
 use crate::{Environment, merge};
 
-/// The services of each file that was needed, by name. A resolved service replaces its definition.
+/// The services of each file that `extends` has needed so far, by service name. Once resolved, a service replaces its original definition
+/// here.
 type ServicesByFile = BTreeMap<PathBuf, BTreeMap<String, Node>>;
 
 fn services_in_document(document: &Node) -> impl Iterator<Item = (String, Node)> {
@@ -18,11 +19,11 @@ fn services_in_document(document: &Node) -> impl Iterator<Item = (String, Node)>
 }
 
 impl Loader<'_> {
-    /// Merges each service of `document` over the one that it extends, which may be an `included` one.
+    /// Merges each service of `document` over the service that it extends, which may come from `included_resources`.
     pub(crate) fn apply_service_extends(
         &mut self,
         document: &mut Node,
-        included: &Node,
+        included_resources: &Node,
         path: &Path,
         base: &PathBase,
         environment: &Environment,
@@ -37,7 +38,7 @@ impl Loader<'_> {
         }
         let mut files = ServicesByFile::from([(
             path.to_owned(),
-            services_in_document(included).chain(services_in_document(document)).collect(),
+            services_in_document(included_resources).chain(services_in_document(document)).collect(),
         )]);
         let Some(services) = document.as_map_mut().and_then(|root| root.get_mut("services")?.as_map_mut()) else {
             return Ok(());
@@ -52,51 +53,55 @@ impl Loader<'_> {
     fn resolve_extends_chain(
         &mut self,
         files: &mut ServicesByFile,
-        start: (PathBuf, String),
+        start_service: (PathBuf, String),
         base: &PathBase,
         environment: &Environment,
     ) -> Result<Node> {
-        let (mut current, mut base) = (start, self.path_base_for_directory(&base.directory));
-        let (mut chain, mut seen) = (Vec::new(), BTreeSet::new());
+        let (mut current_service, mut base) = (start_service, self.path_base_for_directory(&base.directory));
+        let (mut extends_chain, mut visited_services) = (Vec::new(), BTreeSet::new());
         // Follow `extends` until a service that extends no other.
-        let mut resolved = loop {
-            let mut service =
-                files.get(&current.0).and_then(|services| services.get(&current.1)).cloned().unwrap_or_default();
+        let mut resolved_service = loop {
+            let mut service = files
+                .get(&current_service.0)
+                .and_then(|services| services.get(&current_service.1))
+                .cloned()
+                .unwrap_or_default();
             let Some(extends) = service.as_map_mut().and_then(|service| service.remove("extends")) else {
                 break service;
             };
-            let name = &current.1;
-            if !seen.insert(current.clone()) {
+            let name = &current_service.1;
+            if !visited_services.insert(current_service.clone()) {
                 return Err(Error::at(
                     &extends.position,
                     format!("Circular reference: service {name:?} extends itself"),
                 ));
             }
-            let (parent_name, mut file) = (extends.text_at_key("service").to_owned(), current.0.clone());
+            let (parent_name, mut file) = (extends.text_at_key("service").to_owned(), current_service.0.clone());
             if !extends.text_at_key("file").is_empty() {
                 file = base.to_absolute_path(extends.text_at_key("file"));
                 base = self.path_base_for_directory(file.parent().unwrap_or(&base.directory));
             }
             if !files.contains_key(&file) {
                 let mut documents = self.load_documents(&file, &base, environment)?.into_iter();
-                let merged = documents
-                    .try_fold(Node::default(), |merged, document| merge::merge_with_override(merged, document, &[]))?;
-                files.insert(file.clone(), services_in_document(&merged).collect());
+                let merged_document = documents.try_fold(Node::default(), |merged_document, document| {
+                    merge::merge_with_override(merged_document, document, &[])
+                })?;
+                files.insert(file.clone(), services_in_document(&merged_document).collect());
             }
             if !files.get(&file).is_some_and(|services| services.contains_key(&parent_name)) {
                 let message =
                     format!("cannot extend service {name:?}: service {parent_name:?} not found in {}", file.display());
                 return Err(Error::at(&extends.position, message));
             }
-            chain.push((std::mem::replace(&mut current, (file, parent_name)), service));
+            extends_chain.push((std::mem::replace(&mut current_service, (file, parent_name)), service));
         };
-        for ((file, name), service) in chain.into_iter().rev() {
+        for ((file, name), service) in extends_chain.into_iter().rev() {
             // `!reset` in the extended service applies to its own files only.
-            merge::finalize_merged_tree(&mut resolved, &["services", &name]);
-            self.copied.add_within_limits(resolved.tree_size(), &service.position)?;
-            resolved = merge::merge_with_override(resolved, service, &["services", &name])?;
-            files.entry(file).or_default().insert(name, resolved.clone());
+            merge::finalize_merged_tree(&mut resolved_service, &["services", &name]);
+            self.copied.add_within_limits(resolved_service.tree_size(), &service.position)?;
+            resolved_service = merge::merge_with_override(resolved_service, service, &["services", &name])?;
+            files.entry(file).or_default().insert(name, resolved_service.clone());
         }
-        Ok(resolved)
+        Ok(resolved_service)
     }
 }

@@ -23,7 +23,7 @@ pub(crate) struct Includes {
 }
 
 impl Loader<'_> {
-    /// Removes `include` from `document`, and returns the resources of all included projects.
+    /// Removes `include_node` from `document`, and returns the resources of all included projects.
     pub(crate) fn extract_and_load_includes(
         &mut self,
         document: &mut Node,
@@ -31,18 +31,24 @@ impl Loader<'_> {
         environment: &Environment,
     ) -> Result<Node> {
         let mut all_resources = Node::new(&document.position, Value::Map(Map::default()));
-        let Some(include) = document.as_map_mut().and_then(|root| root.remove("include")) else {
+        let Some(include_node) = document.as_map_mut().and_then(|root| root.remove("include")) else {
             return Ok(all_resources);
         };
-        for include_item in include.as_list().ok_or_else(|| include.type_error("a list").prepend_path_key("include"))? {
-            let mut included = self.load_included_project(include_item, base, environment)?;
-            remove_identical_resources(&mut included, &all_resources);
-            if let Some((section, entry, earlier)) = resources_defined_in_both(&included, &all_resources).next() {
-                let message =
-                    format!("conflicts with what is included from {}: define it in one of them only", earlier.position);
+        for include_item in
+            include_node.as_list().ok_or_else(|| include_node.type_error("a list").prepend_path_key("include"))?
+        {
+            let mut included_project = self.load_included_project(include_item, base, environment)?;
+            remove_identical_resources(&mut included_project, &all_resources);
+            if let Some((section, entry, earlier_definition)) =
+                resources_defined_in_both(&included_project, &all_resources).next()
+            {
+                let message = format!(
+                    "conflicts with what is included from {}: define it in one of them only",
+                    earlier_definition.position
+                );
                 return Err(Error::at(&entry.position, message).prepend_path_key(&entry.key).prepend_path_key(section));
             }
-            all_resources = merge::merge_with_override(all_resources, included, &[])?;
+            all_resources = merge::merge_with_override(all_resources, included_project, &[])?;
         }
         Ok(all_resources)
     }
@@ -61,12 +67,16 @@ impl Loader<'_> {
         let first_file =
             files.first().ok_or_else(|| Error::at(&include_item.position, "include: a path is missing"))?;
         let include_stack = &self.includes.open;
-        if let Some(start) = include_stack.iter().position(|other| *other == files) {
+        if let Some(cycle_start) = include_stack.iter().position(|open_files| *open_files == files) {
             let format_files = |files: &Vec<PathBuf>| {
                 files.iter().map(|file| file.display().to_string()).collect::<Vec<_>>().join(" + ")
             };
-            let chain: Vec<String> = include_stack[start..].iter().chain([&files]).map(format_files).collect();
-            return Err(Error::at(&include_item.position, format!("include cycle detected: {}", chain.join(" -> "))));
+            let include_cycle: Vec<String> =
+                include_stack[cycle_start..].iter().chain([&files]).map(format_files).collect();
+            return Err(Error::at(
+                &include_item.position,
+                format!("include cycle detected: {}", include_cycle.join(" -> ")),
+            ));
         }
         if include_stack.len() >= DEPTH_MAX {
             return Err(Error::at(&include_item.position, format!("includes are nested more than {DEPTH_MAX} deep")));
@@ -84,43 +94,47 @@ impl Loader<'_> {
             &mut self.warnings,
         )
         .map_err(|error| error.with_default_position(&include_item.position))?;
-        let key = (files, included_base.directory.clone(), environment);
-        let included = match self.includes.loaded.get(&key) {
-            Some(included) => included.clone(),
+        let cache_key = (files, included_base.directory.clone(), environment);
+        let included_project = match self.includes.loaded.get(&cache_key) {
+            Some(included_project) => included_project.clone(),
             None => {
-                self.includes.open.push(key.0.clone());
-                let mut included = self.load_and_merge_files(&key.0, &included_base, &key.2)?;
+                self.includes.open.push(cache_key.0.clone());
+                let mut included_project = self.load_and_merge_files(&cache_key.0, &included_base, &cache_key.2)?;
                 self.includes.open.pop();
-                included_base.set_default_build_contexts(&mut included);
-                self.resolve_included_variables(&mut included, &key.2);
-                if let Some(root) = included.as_map_mut() {
+                included_base.set_default_build_contexts(&mut included_project);
+                self.resolve_included_variables(&mut included_project, &cache_key.2);
+                if let Some(root) = included_project.as_map_mut() {
                     // Keep a misplaced `x-skep`, so that validation rejects it.
                     root.0
                         .retain(|entry| RESOURCES.contains(&entry.key.as_str()) || entry.key == crate::extensions::KEY);
                 }
-                self.includes.loaded.insert(key, included.clone());
-                included
+                self.includes.loaded.insert(cache_key, included_project.clone());
+                included_project
             }
         };
-        self.copied.add_within_limits(included.tree_size(), &include_item.position)?;
-        Ok(included)
+        self.copied.add_within_limits(included_project.tree_size(), &include_item.position)?;
+        Ok(included_project)
     }
 
     /// Resolves the variables that an included project refers to by name, and that only its env files set.
-    fn resolve_included_variables(&self, included: &mut Node, environment: &Environment) {
-        let lookup = |name: &str| environment.get(name).filter(|_| !self.project_environment.contains_key(name));
-        let variables = included.entries_mut("services").iter_mut().flat_map(|it| it.value.entries_mut("environment"));
+    fn resolve_included_variables(&self, included_project: &mut Node, environment: &Environment) {
+        let lookup_variable =
+            |name: &str| environment.get(name).filter(|_| !self.project_environment.contains_key(name));
+        let variables =
+            included_project.entries_mut("services").iter_mut().flat_map(|it| it.value.entries_mut("environment"));
         for variable in variables.filter(|variable| variable.value.value == Value::Null) {
-            if let Some(text) = lookup(&variable.key) {
+            if let Some(text) = lookup_variable(&variable.key) {
                 variable.value.value =
                     Value::Text(if self.request.is_raw { text.replace('$', "$$") } else { text.clone() });
             }
         }
-        for kind in ["secrets", "configs"] {
-            for name in
-                included.entries_mut(kind).iter_mut().filter_map(|it| it.value.as_map_mut()?.get_mut("environment"))
+        for section in ["secrets", "configs"] {
+            for name in included_project
+                .entries_mut(section)
+                .iter_mut()
+                .filter_map(|it| it.value.as_map_mut()?.get_mut("environment"))
             {
-                if let Some(text) = name.as_text().and_then(lookup) {
+                if let Some(text) = name.as_text().and_then(lookup_variable) {
                     name.origin = Origin::IncludeVariable(text.as_str().into());
                 }
             }
@@ -129,28 +143,28 @@ impl Loader<'_> {
 }
 
 /// Merges a document over what it includes, as an override file would be.
-pub(crate) fn merge_over_included(mut included: Node, document: Node) -> Result<Node> {
-    remove_identical_resources(&mut included, &document);
-    merge::merge_with_override(included, document, &[])
+pub(crate) fn merge_over_included(mut included_resources: Node, document: Node) -> Result<Node> {
+    remove_identical_resources(&mut included_resources, &document);
+    merge::merge_with_override(included_resources, document, &[])
 }
 
-/// The resources that both `included` and `other` define. Each item has the section name and the entries from `included` and `other`.
+/// The resources that both `included_project` and `other_project` define. Each item has the section name and the entries from `included_project` and `other_project`.
 fn resources_defined_in_both<'a>(
-    included: &'a Node,
-    other: &'a Node,
+    included_project: &'a Node,
+    other_project: &'a Node,
 ) -> impl Iterator<Item = (&'a str, &'a Entry, &'a Entry)> {
     RESOURCES.into_iter().flat_map(move |section| {
         let (included_map, other_map) =
-            (included.get(section).and_then(Node::as_map), other.get(section).and_then(Node::as_map));
+            (included_project.get(section).and_then(Node::as_map), other_project.get(section).and_then(Node::as_map));
         let entries = included_map.into_iter().flat_map(|map| &map.0);
         entries.filter_map(move |entry| Some((section, entry, other_map?.entry(&entry.key)?)))
     })
 }
 
-/// Removes the resources that `other` defines in the same way: merging would repeat the items of their lists.
-fn remove_identical_resources(included: &mut Node, other: &Node) {
-    for section in included.as_map_mut().into_iter().flat_map(|root| &mut root.0) {
-        if let (Some(entries), Some(other_section)) = (section.value.as_map_mut(), other.get(&section.key)) {
+/// Removes the included resources that `other_project` defines identically, because merging would repeat the items of their lists.
+fn remove_identical_resources(included_project: &mut Node, other_project: &Node) {
+    for section in included_project.as_map_mut().into_iter().flat_map(|root| &mut root.0) {
+        if let (Some(entries), Some(other_section)) = (section.value.as_map_mut(), other_project.get(&section.key)) {
             entries.0.retain(|entry| other_section.get(&entry.key) != Some(&entry.value));
         }
     }

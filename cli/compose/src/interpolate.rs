@@ -75,31 +75,31 @@ impl<'a> Interpolation<'a> {
     fn interpolate_at_depth(&mut self, text: &str, depth: usize) -> Result<String, String> {
         let redact_input = self.is_discreet;
         let invalid_syntax_error = || {
-            let quoted = if redact_input { String::new() } else { format!(": {text:?}") };
-            format!("invalid interpolation format{quoted}. You may need to escape any $ with another $")
+            let quoted_input = if redact_input { String::new() } else { format!(": {text:?}") };
+            format!("invalid interpolation format{quoted_input}. You may need to escape any $ with another $")
         };
         if depth > DEPTH_MAX {
             return Err(invalid_syntax_error());
         }
         let (mut out, mut rest) = (String::new(), text);
-        while let Some((before, after)) = rest.split_once('$') {
-            let length = out.len();
-            out.push_str(before);
-            if let Some(after) = after.strip_prefix('$') {
+        while let Some((literal_text, remaining_text)) = rest.split_once('$') {
+            let previous_len = out.len();
+            out.push_str(literal_text);
+            if let Some(remaining_text) = remaining_text.strip_prefix('$') {
                 out.push('$');
-                rest = after;
-            } else if let Some(inner) = after.strip_prefix('{') {
-                let end = find_closing_brace(inner).ok_or_else(invalid_syntax_error)?;
-                let (inner, after) = inner.split_at(end);
-                out.push_str(&self.expand_braced_variable(inner, depth)?.ok_or_else(invalid_syntax_error)?);
-                rest = after.strip_prefix('}').unwrap_or(after);
+                rest = remaining_text;
+            } else if let Some(expression) = remaining_text.strip_prefix('{') {
+                let closing_brace = find_closing_brace(expression).ok_or_else(invalid_syntax_error)?;
+                let (expression, remaining_text) = expression.split_at(closing_brace);
+                out.push_str(&self.expand_braced_variable(expression, depth)?.ok_or_else(invalid_syntax_error)?);
+                rest = remaining_text.strip_prefix('}').unwrap_or(remaining_text);
             } else {
-                let (name, after) = after.split_at(variable_name_length(after));
+                let (name, remaining_text) = remaining_text.split_at(variable_name_length(remaining_text));
                 // Before any other character, `$` is literal: `$(date)`, `^word$`.
                 out.push_str(&if name.is_empty() { "$".to_owned() } else { self.lookup_variable(name) });
-                rest = after;
+                rest = remaining_text;
             }
-            self.expanded += out.len() - length;
+            self.expanded += out.len() - previous_len;
             if self.expanded > BYTES_MAX {
                 return Err(format!("variables expand to more than {} MiB", BYTES_MAX >> 20));
             }
@@ -109,17 +109,17 @@ impl<'a> Interpolation<'a> {
     }
 
     /// Expands the contents of `${…}`: a name and an optional operator. `None` if the syntax is invalid.
-    fn expand_braced_variable(&mut self, inner: &str, depth: usize) -> Result<Option<String>, String> {
-        let (name, rest) = inner.split_at(variable_name_length(inner));
+    fn expand_braced_variable(&mut self, expression: &str, depth: usize) -> Result<Option<String>, String> {
+        let (name, after_name) = expression.split_at(variable_name_length(expression));
         if name.is_empty() {
             return Ok(None);
         }
-        if rest.is_empty() {
+        if after_name.is_empty() {
             return Ok(Some(self.lookup_variable(name)));
         }
-        let (treats_empty_as_unset, operation) = match rest.strip_prefix(':') {
+        let (treats_empty_as_unset, operation) = match after_name.strip_prefix(':') {
             Some(operation) => (true, operation),
-            None => (false, rest),
+            None => (false, after_name),
         };
         let value = self.environment.get(name).filter(|value| !treats_empty_as_unset || !value.is_empty()).cloned();
         let mut characters = operation.chars();
@@ -155,7 +155,7 @@ fn unset_variable_warning(position: &Place, name: &str) -> Warning {
 
 /// The length of the variable name at the start of a string.
 fn variable_name_length(text: &str) -> usize {
-    if text.starts_with(|first: char| first.is_ascii_digit()) {
+    if text.starts_with(|first_char: char| first_char.is_ascii_digit()) {
         return 0;
     }
     text.find(|character: char| !character.is_ascii_alphanumeric() && character != '_').unwrap_or(text.len())

@@ -100,12 +100,12 @@ pub(crate) fn load_tree<'a>(
         copied: TreeSize::default(),
     };
     let mut environment = request.environment.clone();
-    let base = loader.path_base_for_directory(&request.directory);
+    let path_base = loader.path_base_for_directory(&request.directory);
     read_env_files(&mut environment, &request.directory, &request.env_files, request.read, &mut loader.warnings)?;
     let name = name.map_or_else(|| loader.resolve_project_name(&environment), |name| Ok(name.to_owned()))?;
     let usual_name = environment.insert(PROJECT_NAME.to_owned(), name.clone());
     loader.project_environment = environment.clone();
-    let mut tree = loader.load_and_merge_files(&request.files, &base, &environment)?;
+    let mut tree = loader.load_and_merge_files(&request.files, &path_base, &environment)?;
     merge::finalize_merged_tree(&mut tree, &[]);
     canonical::wrap_single_backups(&mut tree);
     loader.remove_obsolete_keys(&mut tree);
@@ -141,7 +141,7 @@ pub(crate) fn file_open_error(path: &Path, failure: &io::Error) -> Error {
     Error::new(format!("open {}: {reason}", path.display()))
 }
 
-/// Adds variables from the `env_files` env files, or else from `.env` in `directory`. Existing variables take precedence.
+/// Adds variables from the files in `env_files`, or else from `.env` in `directory`. Existing variables take precedence.
 ///
 /// # Errors
 /// A named file cannot be read or has an invalid line.
@@ -230,19 +230,23 @@ impl Loader<'_> {
         base: &PathBase,
         environment: &Environment,
     ) -> Result<Node> {
-        let mut merged = None;
+        let mut merged_tree = None;
         for path in files {
             for mut document in self.load_documents(path, base, environment)? {
-                let included = self.extract_and_load_includes(&mut document, base, environment)?;
-                self.apply_service_extends(&mut document, &included, path, base, environment)?;
-                let earlier = merged.unwrap_or_else(|| Node::new(&crate::Place::default(), Value::Map(Map::default())));
-                merged =
-                    Some(merge::merge_with_override(earlier, include::merge_over_included(included, document)?, &[])?);
+                let included_resources = self.extract_and_load_includes(&mut document, base, environment)?;
+                self.apply_service_extends(&mut document, &included_resources, path, base, environment)?;
+                let earlier_tree =
+                    merged_tree.unwrap_or_else(|| Node::new(&crate::Place::default(), Value::Map(Map::default())));
+                merged_tree = Some(merge::merge_with_override(
+                    earlier_tree,
+                    include::merge_over_included(included_resources, document)?,
+                    &[],
+                )?);
             }
         }
         // An override file may hold nothing but comments.
         let first_file = files.first().map(|path| path.display().to_string()).unwrap_or_default();
-        merged.ok_or_else(|| Error::new(format!("{first_file}: empty compose file")))
+        merged_tree.ok_or_else(|| Error::new(format!("{first_file}: empty compose file")))
     }
 
     /// The documents of a file, interpolated and in the long syntax.

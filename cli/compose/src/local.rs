@@ -74,12 +74,12 @@ impl LocalProject {
     }
 
     fn load_with(&self, load: fn(&Request<'_>) -> Result<Loaded>) -> Result<Loaded> {
-        let mut loaded = self.with_request(load)?;
+        let mut loaded_project = self.with_request(load)?;
         // Store absolute paths, because `compose ls` may run in another directory.
-        for file in loaded.project.files.iter_mut().filter(|file| file.as_path() != Path::new(STDIN)) {
+        for file in loaded_project.project.files.iter_mut().filter(|file| file.as_path() != Path::new(STDIN)) {
             *file = absolute(file)?;
         }
-        Ok(loaded)
+        Ok(loaded_project)
     }
 
     /// Loads the project without reading `env_file` and `label_file`, for a command that creates no container.
@@ -103,10 +103,10 @@ impl LocalProject {
     /// # Errors
     /// Same errors as [`Self::load`] and [`Bundle::new`], or a bind mount has a relative source.
     pub fn load_bundle(&self) -> Result<(Loaded, Bundle)> {
-        let mut loaded = self.load()?;
-        crate::bundle::check_bind_sources(&mut loaded)?;
-        let bundle = Bundle::new(&loaded, &read_bytes)?;
-        Ok((loaded, bundle))
+        let mut loaded_project = self.load()?;
+        crate::bundle::check_bind_sources(&mut loaded_project)?;
+        let stack_bundle = Bundle::new(&loaded_project, &read_bytes)?;
+        Ok((loaded_project, stack_bundle))
     }
 
     /// Adds the variables of the env files to [`Self::environment`].
@@ -136,12 +136,13 @@ impl LocalProject {
 
     fn with_request<T>(&self, load: fn(&Request<'_>) -> Result<T>) -> Result<T> {
         // The standard input can be read only once.
-        let input = match self.files.iter().any(|file| file == Path::new(STDIN)) {
+        let stdin_bytes = match self.files.iter().any(|file| file == Path::new(STDIN)) {
             true => read_bounded(io::stdin())
                 .map_err(|error| Error::new(format!("cannot read the standard input: {error}")))?,
             false => Vec::new(),
         };
-        let read = |path: &Path| if path == Path::new(STDIN) { Ok(decode(&input)) } else { read_text(path) };
+        let read_file_or_stdin =
+            |path: &Path| if path == Path::new(STDIN) { Ok(decode(&stdin_bytes)) } else { read_text(path) };
         load(&Request {
             files: self.files.clone(),
             directory: self.project_directory()?,
@@ -151,7 +152,7 @@ impl LocalProject {
             profiles: self.profiles.clone(),
             services: self.services.clone(),
             is_raw: self.is_raw,
-            read: &read,
+            read: &read_file_or_stdin,
         })
     }
 }

@@ -71,8 +71,8 @@ impl Error {
         self
     }
 
-    pub(crate) fn map_message(self, change: impl Fn(&str) -> String) -> Self {
-        Self { message: change(&self.message), ..self }
+    pub(crate) fn map_message(self, rewrite_message: impl Fn(&str) -> String) -> Self {
+        Self { message: rewrite_message(&self.message), ..self }
     }
 
     /// Prepends `key` to the error's key path.

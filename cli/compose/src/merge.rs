@@ -21,12 +21,12 @@ pub(crate) fn merge_with_override(base: Node, overlay: Node, path: &[&str]) -> R
     if overlay.value == Value::Null {
         return Ok(base);
     }
-    let (position, mark) = (overlay.position, base.mark);
+    let (position, merge_mark) = (overlay.position, base.mark);
     let value = match (base.value, overlay.value) {
         (Value::Null, overlay) => overlay,
         (Value::Map(base), Value::Map(overlay)) if log_drivers_differ(path, &base, &overlay) => Value::Map(overlay),
         (Value::Map(base), Value::Map(overlay)) => Value::Map(merge_maps(base, overlay, path)?),
-        // A list of backups and a hook are replaced as a whole.
+        // In an override file, a volume's list of backup policies or a backup hook replaces the earlier one instead of extending it.
         (_, overlay) if matches!(path, ["volumes", _, extensions::KEY, "backup", ..]) => overlay,
         (Value::List(mut base), Value::List(overlay)) => {
             // Routes are replaced here, not through `dedup_key_for_path`. Duplicates within one list must be an error, because the dropped
@@ -43,20 +43,20 @@ pub(crate) fn merge_with_override(base: Node, overlay: Node, path: &[&str]) -> R
         }
         (Value::Text(_), Value::Text(overlay)) => Value::Text(overlay),
         (base, overlay) => {
-            let type_name = |value| Node::new(&position, value).describe_value_type();
+            let describe_type = |value| Node::new(&position, value).describe_value_type();
             let message =
-                format!("cannot override {}: {} with {}", path.join("."), type_name(base), type_name(overlay));
+                format!("cannot override {}: {} with {}", path.join("."), describe_type(base), describe_type(overlay));
             return Err(Error::at(&position, message));
         }
     };
-    Ok(Node { value, position, mark, origin: overlay.origin })
+    Ok(Node { value, position, mark: merge_mark, origin: overlay.origin })
 }
 
 fn merge_maps(mut base: Map, overlay: Map, path: &[&str]) -> Result<Map> {
-    let indexes: BTreeMap<String, usize> =
+    let index_by_key: BTreeMap<String, usize> =
         base.0.iter().zip(0..).map(|(entry, index)| (entry.key.clone(), index)).collect();
     for entry in overlay.0 {
-        let Some(&index) = indexes.get(&entry.key) else {
+        let Some(&index) = index_by_key.get(&entry.key) else {
             base.0.push(entry);
             continue;
         };
@@ -82,8 +82,8 @@ fn is_replaced_instead_of_merged(path: &[&str]) -> bool {
 
 /// Whether the two mappings name different log drivers, whose options must not be merged.
 fn log_drivers_differ(path: &[&str], base: &Map, overlay: &Map) -> bool {
-    let drivers = (base.get("driver"), overlay.get("driver"));
-    matches!(path, ["services", _, "logging"]) && matches!(drivers, (Some(base), Some(overlay)) if base != overlay)
+    let log_drivers = (base.get("driver"), overlay.get("driver"));
+    matches!(path, ["services", _, "logging"]) && matches!(log_drivers, (Some(base), Some(overlay)) if base != overlay)
 }
 
 /// Finishes a merge: applies and clears the merge marks, and keeps the later of two list items with the same key.
@@ -115,17 +115,17 @@ type DedupKeyFn = fn(&Node) -> String;
 
 /// A later item replaces an earlier one with the same key, at the earlier position.
 fn dedup_by_key(items: Vec<Node>, dedup_key: DedupKeyFn) -> Vec<Node> {
-    let (mut unique, mut indexes) = (Vec::<Node>::new(), BTreeMap::new());
+    let (mut unique_items, mut index_by_key) = (Vec::<Node>::new(), BTreeMap::new());
     for item in items {
-        match indexes.get(&dedup_key(&item)) {
-            Some(index) => unique[*index] = item,
+        match index_by_key.get(&dedup_key(&item)) {
+            Some(index) => unique_items[*index] = item,
             None => {
-                indexes.insert(dedup_key(&item), unique.len());
-                unique.push(item);
+                index_by_key.insert(dedup_key(&item), unique_items.len());
+                unique_items.push(item);
             }
         }
     }
-    unique
+    unique_items
 }
 
 /// The function that identifies items of the list at `path`, if they must be unique.
@@ -162,10 +162,10 @@ fn file_target_path(directory: &str, item: &Node) -> String {
 }
 
 fn port_dedup_key(item: &Node) -> String {
-    let field_or = |key: &str, fallback: &str| match item.text_at_key(key) {
+    let field_or_default = |key: &str, fallback: &str| match item.text_at_key(key) {
         "" => fallback.to_owned(),
         text => text.to_owned(),
     };
-    let (host, published) = (field_or("host_ip", "0.0.0.0"), item.text_at_key("published"));
-    format!("{host}:{published}:{}/{}", item.text_at_key("target"), field_or("protocol", "tcp"))
+    let (host_ip, published_port) = (field_or_default("host_ip", "0.0.0.0"), item.text_at_key("published"));
+    format!("{host_ip}:{published_port}:{}/{}", item.text_at_key("target"), field_or_default("protocol", "tcp"))
 }

@@ -9,7 +9,7 @@ use serde_json::Value;
 use crate::extensions::{FileExtensions, PortExtensions, ServiceExtensions, VolumeExtensions};
 use crate::values::{Bytes, Cpus, FileMode, Microseconds, Nanoseconds};
 
-/// Strings by name.
+/// A map from names to string values.
 pub type Texts = BTreeMap<String, String>;
 /// Variables by name; one without a value is unset.
 pub type Variables = BTreeMap<String, Option<String>>;
@@ -209,7 +209,7 @@ impl Default for Dependency {
     }
 }
 
-/// The state that a dependency must reach first.
+/// The state that a dependency must reach before the dependent service starts.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Condition {
     #[default]

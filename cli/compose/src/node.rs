@@ -2,7 +2,7 @@
 
 use crate::location::{Error, Place};
 
-/// A value and its children.
+/// A YAML value with its children and its source position.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Node {
     pub(crate) value: Value,
@@ -22,7 +22,7 @@ pub(crate) enum Origin {
     IncludeVariable(Box<str>),
 }
 
-/// How a value is merged with an earlier one.
+/// How a YAML value is merged with the value from an earlier Compose file.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) enum MergeMark {
     /// The value is merged normally.
@@ -34,7 +34,7 @@ pub(crate) enum MergeMark {
     Override,
 }
 
-/// The size of a tree.
+/// The size of a YAML document tree.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct TreeSize {
     pub(crate) values: usize,
@@ -50,8 +50,8 @@ pub(crate) const BYTES_MAX: usize = 64 << 20;
 
 impl TreeSize {
     /// Adds to a running total, and fails if it exceeds the size limits.
-    pub(crate) fn add_within_limits(&mut self, added: TreeSize, position: &Place) -> Result<(), Error> {
-        (self.values, self.bytes) = (self.values + added.values, self.bytes + added.bytes);
+    pub(crate) fn add_within_limits(&mut self, added_size: TreeSize, position: &Place) -> Result<(), Error> {
+        (self.values, self.bytes) = (self.values + added_size.values, self.bytes + added_size.bytes);
         if self.values > VALUES_MAX {
             return Err(Error::at(
                 position,
@@ -131,7 +131,7 @@ impl Map {
     /// Sets a value, replacing any existing one.
     pub(crate) fn set(&mut self, key: &str, value: Node) {
         match self.get_mut(key) {
-            Some(existing) => *existing = value,
+            Some(existing_value) => *existing_value = value,
             None => self.0.push(Entry { key: key.to_owned(), position: value.position.clone(), value, mapping_id: 0 }),
         }
     }
@@ -218,10 +218,14 @@ impl Node {
 
     /// The size of this node and all its descendants.
     pub(crate) fn tree_size(&self) -> TreeSize {
-        let add_child = |sum: TreeSize, (key, child): (&str, &Node)| {
+        let add_child = |total_size: TreeSize, (key, child): (&str, &Node)| {
             let child = child.tree_size();
-            let depth = sum.depth.max(child.depth + 1);
-            TreeSize { values: sum.values + child.values, bytes: sum.bytes + key.len() + child.bytes, depth }
+            let depth = total_size.depth.max(child.depth + 1);
+            TreeSize {
+                values: total_size.values + child.values,
+                bytes: total_size.bytes + key.len() + child.bytes,
+                depth,
+            }
         };
         let node_size = TreeSize { values: 1, bytes: self.as_text().map_or(0, str::len), depth: 0 };
         match &self.value {

@@ -16,34 +16,34 @@ enum VisitState {
 pub(crate) fn topological_sort<'a>(
     dependencies: &BTreeMap<&'a str, Vec<&'a str>>,
 ) -> Result<Vec<&'a str>, Vec<&'a str>> {
-    let (mut states, mut sorted) = (BTreeMap::new(), Vec::new());
+    let (mut visit_states, mut sorted_names) = (BTreeMap::new(), Vec::new());
     for &name in dependencies.keys() {
-        visit_dependencies_first(name, dependencies, &mut states, &mut Vec::new(), &mut sorted)?;
+        visit_dependencies_first(name, dependencies, &mut visit_states, &mut Vec::new(), &mut sorted_names)?;
     }
-    Ok(sorted)
+    Ok(sorted_names)
 }
 
 fn visit_dependencies_first<'a>(
     name: &'a str,
     dependencies: &BTreeMap<&'a str, Vec<&'a str>>,
-    states: &mut BTreeMap<&'a str, VisitState>,
+    visit_states: &mut BTreeMap<&'a str, VisitState>,
     stack: &mut Vec<&'a str>,
-    sorted: &mut Vec<&'a str>,
+    sorted_names: &mut Vec<&'a str>,
 ) -> Result<(), Vec<&'a str>> {
     stack.push(name);
-    match states.get(name) {
+    match visit_states.get(name) {
         Some(VisitState::Done) => {}
         Some(VisitState::Open) => {
-            let cycle_start = stack.iter().position(|other| *other == name).unwrap_or(0);
+            let cycle_start = stack.iter().position(|ancestor| *ancestor == name).unwrap_or(0);
             return Err(stack.split_off(cycle_start));
         }
         None => {
-            states.insert(name, VisitState::Open);
+            visit_states.insert(name, VisitState::Open);
             for &dependency in dependencies.get(name).into_iter().flatten() {
-                visit_dependencies_first(dependency, dependencies, states, stack, sorted)?;
+                visit_dependencies_first(dependency, dependencies, visit_states, stack, sorted_names)?;
             }
-            states.insert(name, VisitState::Done);
-            sorted.push(name);
+            visit_states.insert(name, VisitState::Done);
+            sorted_names.push(name);
         }
     }
     stack.pop();

@@ -73,35 +73,41 @@ pub(crate) fn to_pair_list(pairs: impl Iterator<Item = (String, Value)>) -> Resu
     pairs.map(format_pair).collect()
 }
 
-fn section_to_json(section: &BTreeMap<String, impl Serialize>, source: Option<&Node>) -> Result<Map<String, Value>> {
-    let sources = source.and_then(Node::as_map).into_iter().flat_map(|map| &map.0);
-    let sources: BTreeMap<_, _> = sources.map(|entry| (&entry.key, &entry.value)).collect();
-    section.iter().map(|(key, entry)| Ok((key.clone(), entry_to_json(entry, sources.get(key).copied())?))).collect()
+fn section_to_json(
+    section: &BTreeMap<String, impl Serialize>,
+    source_node: Option<&Node>,
+) -> Result<Map<String, Value>> {
+    let source_nodes = source_node.and_then(Node::as_map).into_iter().flat_map(|map| &map.0);
+    let source_nodes: BTreeMap<_, _> = source_nodes.map(|entry| (&entry.key, &entry.value)).collect();
+    section
+        .iter()
+        .map(|(key, entry)| Ok((key.clone(), entry_to_json(entry, source_nodes.get(key).copied())?)))
+        .collect()
 }
 
-/// Converts a service or a resource to JSON. `source` is its definition in the Compose files.
-pub(crate) fn entry_to_json(entry: &impl Serialize, source: Option<&Node>) -> Result<Value> {
-    Ok(prune_collection_item(serde_json::to_value(entry).map_err(|error| Error::new(error.to_string()))?, source))
+/// Converts a service or a resource to JSON. `source_node` is its definition in the Compose files.
+pub(crate) fn entry_to_json(entry: &impl Serialize, source_node: Option<&Node>) -> Result<Value> {
+    Ok(prune_collection_item(serde_json::to_value(entry).map_err(|error| Error::new(error.to_string()))?, source_node))
 }
 
 /// Prunes an element of a collection, keeping it even if it is empty.
-fn prune_collection_item(value: Value, source: Option<&Node>) -> Value {
+fn prune_collection_item(value: Value, source_node: Option<&Node>) -> Value {
     match value {
         Value::String(text) => Value::String(text),
-        value => remove_empty_values("", value, source).unwrap_or(Value::Null),
+        value => remove_empty_values("", value, source_node).unwrap_or(Value::Null),
     }
 }
 
 /// Removes empty values, unless the Compose files set them explicitly. Returns `None` if nothing remains. An explicit empty value, such as
 /// `init: false` or `restart_policy: {}`, may mean something other than an absent one.
-fn remove_empty_values(key: &str, value: Value, source: Option<&Node>) -> Option<Value> {
-    let is_explicit = source.is_some_and(|node| node.value != node::Value::Null);
-    let source_items = source.and_then(Node::as_list);
+fn remove_empty_values(key: &str, value: Value, source_node: Option<&Node>) -> Option<Value> {
+    let is_explicit = source_node.is_some_and(|node| node.value != node::Value::Null);
+    let source_items = source_node.and_then(Node::as_list);
     match value {
         Value::Null => None,
         Value::Bool(false) if !is_explicit => None,
         Value::String(text) if text.is_empty() && !is_explicit => None,
-        // The loader empties the lists of files that it has read.
+        // Omit a list that was not empty in the source: the loader empties a list of file names after reading those files.
         Value::Array(list) if list.is_empty() && !source_items.is_some_and(<[Node]>::is_empty) => None,
         Value::Array(list) => {
             let prune_item = |(index, value): (usize, Value)| {
@@ -112,11 +118,11 @@ fn remove_empty_values(key: &str, value: Value, source: Option<&Node>) -> Option
         Value::Object(fields) if VERBATIM_KEYS.contains(&key) => (!fields.is_empty()).then_some(Value::Object(fields)),
         Value::Object(fields) => {
             let prune_field = |(name, value): (String, Value)| {
-                let source = source.and_then(|node| node.get(&name));
+                let source_node = source_node.and_then(|node| node.get(&name));
                 let value = match key {
                     // Keep empty entries: the name alone declares the network or dependency.
-                    "networks" | "depends_on" => prune_collection_item(value, source),
-                    _ => remove_empty_values(&name, value, source)?,
+                    "networks" | "depends_on" => prune_collection_item(value, source_node),
+                    _ => remove_empty_values(&name, value, source_node)?,
                 };
                 Some((name, value))
             };

@@ -10,22 +10,22 @@ use crate::node::{Node, Origin, Value};
 pub(crate) struct PathBase {
     pub(crate) directory: PathBuf,
     pub(crate) home: Option<PathBuf>,
-    /// The document is interpolated later, so a `$` of these directories is escaped.
+    /// Whether the document is interpolated later, in which case `$` in the base and home directories must be escaped.
     pub(crate) defers_variables: bool,
 }
 
 impl PathBase {
     /// Makes a file path absolute.
     pub(crate) fn to_absolute_path(&self, path: &str) -> PathBuf {
-        let home =
+        let home_expansion =
             path.strip_prefix('~').filter(|rest| rest.is_empty() || rest.starts_with('/')).zip(self.home.as_ref());
-        normalize_path(&match home {
-            Some((rest, home)) => home.join(rest.trim_start_matches('/')),
+        normalize_path(&match home_expansion {
+            Some((rest, home_expansion)) => home_expansion.join(rest.trim_start_matches('/')),
             None => self.directory.join(path),
         })
     }
 
-    /// Makes a path of a document absolute, unless a variable that is still to be interpolated decides where it starts.
+    /// Makes a path in a Compose document absolute, unless it starts with a variable that has not been interpolated yet.
     pub(crate) fn resolve(&self, path: &str) -> String {
         if !self.defers_variables {
             return self.to_absolute_path(path).display().to_string();
@@ -33,23 +33,26 @@ impl PathBase {
         if starts_with_variable(path) {
             return path.to_owned();
         }
-        let escape = |path: &PathBuf| PathBuf::from(path.display().to_string().replace('$', "$$"));
-        let base =
-            Self { directory: escape(&self.directory), home: self.home.as_ref().map(escape), defers_variables: false };
+        let escape_dollars = |path: &PathBuf| PathBuf::from(path.display().to_string().replace('$', "$$"));
+        let escaped_base = Self {
+            directory: escape_dollars(&self.directory),
+            home: self.home.as_ref().map(escape_dollars),
+            defers_variables: false,
+        };
         // Only the directories before the first variable are normalised.
         match path.find('$').map(|prefix_len| path[..prefix_len].rfind('/').map_or(0, |slash| slash + 1)) {
             Some(prefix_len) => {
-                format!("{}/{}", base.resolve(&path[..prefix_len]).trim_end_matches('/'), &path[prefix_len..])
+                format!("{}/{}", escaped_base.resolve(&path[..prefix_len]).trim_end_matches('/'), &path[prefix_len..])
             }
-            None => base.resolve(path),
+            None => escaped_base.resolve(path),
         }
     }
 
     /// Resolves every host path in a document.
     pub(crate) fn resolve_document_paths(&self, document: &mut Node) {
         for_each_in_section(document, "services", |service| self.resolve_service_paths(service));
-        for kind in ["secrets", "configs"] {
-            for_each_in_section(document, kind, |resource| self.field(resource, "file"));
+        for section in ["secrets", "configs"] {
+            for_each_in_section(document, section, |resource| self.field(resource, "file"));
         }
         for_each_in_section(document, "volumes", |volume| {
             // A volume of the `local` driver that bind-mounts a directory.
@@ -65,20 +68,24 @@ impl PathBase {
     /// to another.
     pub(crate) fn set_default_build_contexts(&self, project: &mut Node) {
         for_each_in_section(project, "services", |service| {
-            let Some(build) = field(service, "build").filter(|build| build.get("context").is_none()) else { return };
-            let context = Node::text(&build.position, self.resolve("."));
-            if let Some(build) = build.as_map_mut() {
-                build.set("context", context);
+            let Some(build_section) =
+                field(service, "build").filter(|build_section| build_section.get("context").is_none())
+            else {
+                return;
+            };
+            let context = Node::text(&build_section.position, self.resolve("."));
+            if let Some(build_section) = build_section.as_map_mut() {
+                build_section.set("context", context);
             }
         });
     }
 
     fn resolve_service_paths(&self, service: &mut Node) {
-        if let Some(build) = field(service, "build") {
-            if is_local_build_context(build.text_at_key("context")) {
-                self.field(build, "context");
+        if let Some(build_section) = field(service, "build") {
+            if is_local_build_context(build_section.text_at_key("context")) {
+                self.field(build_section, "context");
             }
-            if let Some(contexts) = field(build, "additional_contexts").and_then(Node::as_map_mut) {
+            if let Some(contexts) = field(build_section, "additional_contexts").and_then(Node::as_map_mut) {
                 contexts.0.iter_mut().for_each(|entry| {
                     if entry.value.as_text().is_some_and(is_local_build_context) {
                         self.resolve_path_in_node(&mut entry.value);
@@ -117,13 +124,13 @@ fn field<'a>(node: &'a mut Node, key: &str) -> Option<&'a mut Node> {
     node.as_map_mut()?.get_mut(key)
 }
 
-fn for_each_in_section(document: &mut Node, section: &str, change: impl Fn(&mut Node)) {
-    document.entries_mut(section).iter_mut().for_each(|entry| change(&mut entry.value));
+fn for_each_in_section(document: &mut Node, section: &str, update_node: impl Fn(&mut Node)) {
+    document.entries_mut(section).iter_mut().for_each(|entry| update_node(&mut entry.value));
 }
 
-fn for_each_item(node: &mut Node, key: &str, change: impl Fn(&mut Node)) {
+fn for_each_item(node: &mut Node, key: &str, update_node: impl Fn(&mut Node)) {
     if let Some(Value::List(list)) = field(node, key).map(|node| &mut node.value) {
-        list.iter_mut().for_each(change);
+        list.iter_mut().for_each(update_node);
     }
 }
 
@@ -135,17 +142,17 @@ fn is_local_build_context(context: &str) -> bool {
 
 /// Removes `.` and `..` lexically.
 fn normalize_path(path: &Path) -> PathBuf {
-    let mut normalized = PathBuf::new();
+    let mut normalized_path = PathBuf::new();
     for component in path.components() {
         match component {
             Component::CurDir => {}
-            Component::ParentDir if normalized.file_name().is_some() => {
-                normalized.pop();
+            Component::ParentDir if normalized_path.file_name().is_some() => {
+                normalized_path.pop();
             }
-            other => normalized.push(other),
+            other => normalized_path.push(other),
         }
     }
-    normalized
+    normalized_path
 }
 
 #[cfg(test)]

@@ -9,7 +9,7 @@ use crate::model::{Blob, Condition, Dependency, Model, Network, Service, Volume}
 use crate::node::{Node, Origin};
 use crate::{Environment, ImagePolicy, Request, dotenv, load, order, output, read};
 
-/// The network of services that name none.
+/// The network for services that list no networks.
 pub const DEFAULT_NETWORK: &str = "default";
 
 /// The variable that selects profiles when the request names none.
@@ -55,7 +55,7 @@ pub enum Source {
     External,
     /// A local file.
     File(PathBuf),
-    /// The content is given by the project.
+    /// The project itself supplies the content of the secret or config.
     Text(String),
 }
 
@@ -108,14 +108,14 @@ impl Project {
         }
         let usual_name = usual_name.into_iter().chain([declared_name]).find(|name| !name.is_empty());
         let usual_name = usual_name.unwrap_or_else(|| project_name_from_directory(&request.directory));
-        let selected = with_same_profile_dependencies(&services, &request.services);
+        let selected_services = with_same_profile_dependencies(&services, &request.services);
         let is_active = |name: &String, service: &Service| {
             service.profiles.is_empty()
-                || selected.contains(name)
+                || selected_services.contains(name)
                 || matches!(context.service_files, ServiceFiles::Resolved(enabled) if enabled.contains_key(name))
                 || service.profiles.iter().any(|it| context.enables_profile(it))
         };
-        let (services, inactive) = services.into_iter().partition(|(name, service)| is_active(name, service));
+        let (services, inactive_services) = services.into_iter().partition(|(name, service)| is_active(name, service));
         let (directory, files) = (request.directory.clone(), request.files.clone());
         let mut project = Self {
             name,
@@ -123,7 +123,7 @@ impl Project {
             directory,
             files,
             services,
-            inactive,
+            inactive: inactive_services,
             networks,
             volumes,
             secrets,
@@ -135,8 +135,8 @@ impl Project {
             is_raw: request.is_raw,
         };
         let message = "models are not supported: run one as a service";
-        if let Some(model) = models.keys().next() {
-            return Err(project.key_error(&["models", model], message));
+        if let Some(model_name) = models.keys().next() {
+            return Err(project.key_error(&["models", model_name], message));
         }
         if let Some((name, _)) = project.services.iter().find(|(_, service)| !service.models.is_empty()) {
             return Err(project.key_error(&["services", name, "models"], message));
@@ -183,27 +183,27 @@ impl Project {
         if let Some(name) = names.iter().find(|name| !self.services.contains_key(*name)) {
             return Err(Error::new(format!("no such service: {name}")));
         }
-        let mut selected: Vec<&str> = names.iter().map(String::as_str).collect();
+        let mut selected_services: Vec<&str> = names.iter().map(String::as_str).collect();
         let mut next_index = 0;
-        while let Some(service) = selected.get(next_index).and_then(|name| self.services.get(*name)) {
+        while let Some(service) = selected_services.get(next_index).and_then(|name| self.services.get(*name)) {
             next_index += 1;
             let dependencies = service.depends_on.keys().filter(|_| with_dependencies).map(String::as_str);
-            let dependencies: Vec<&str> = dependencies.filter(|name| !selected.contains(name)).collect();
-            selected.extend(dependencies);
+            let dependencies: Vec<&str> = dependencies.filter(|name| !selected_services.contains(name)).collect();
+            selected_services.extend(dependencies);
         }
         Ok(self
             .services_in_dependency_order()
             .into_iter()
-            .filter(|name| names.is_empty() || selected.contains(name))
+            .filter(|name| names.is_empty() || selected_services.contains(name))
             .collect())
     }
 
-    /// These services, and those that are to be restarted with them.
+    /// Returns the named services, plus the dependent services that restart with them.
     pub fn with_restarted_dependents(&self, names: &[String]) -> Vec<String> {
         let (mut to_restart, mut next_index) = (names.to_vec(), 0);
         while let Some(name) = to_restart.get(next_index).cloned() {
             next_index += 1;
-            let dependents = self.services.iter().filter(|(_, other)| restarts_with(other, &name));
+            let dependents = self.services.iter().filter(|(_, dependent)| restarts_with(dependent, &name));
             let new_dependents: Vec<String> =
                 dependents.map(|(key, _)| key.clone()).filter(|key| !to_restart.contains(key)).collect();
             to_restart.extend(new_dependents);
@@ -254,7 +254,7 @@ impl Project {
         Ok(format!("{:#}\n", self.to_document()?))
     }
 
-    /// The project as a document that loads as the same project.
+    /// Converts the project to a Compose document; loading that document gives the same project.
     pub(crate) fn to_document(&self) -> Result<serde_json::Value> {
         let mut document = output::project_to_json(self, &self.tree)?;
         if !self.is_raw {
@@ -278,8 +278,8 @@ impl Project {
                 service.networks.insert(DEFAULT_NETWORK.to_owned(), None);
             }
             uses_default |= service.networks.contains_key(DEFAULT_NETWORK);
-            if let Some(build) = &mut service.build {
-                for (name, value) in &mut build.args {
+            if let Some(build_config) = &mut service.build {
+                for (name, value) in &mut build_config.args {
                     *value = value.take().or_else(|| self.environment.get(name).cloned());
                 }
             }
@@ -290,8 +290,8 @@ impl Project {
                 ServiceFiles::Resolved(resolved_services) => {
                     let missing_error =
                         || Error::new(format!("the client did not send the variables of service {name}"));
-                    let resolved = resolved_services.get(name).ok_or_else(missing_error)?.clone();
-                    (service.environment, service.labels) = (resolved.environment, resolved.labels);
+                    let resolved_service = resolved_services.get(name).ok_or_else(missing_error)?.clone();
+                    (service.environment, service.labels) = (resolved_service.environment, resolved_service.labels);
                     (service.env_file, service.label_file) = (Vec::new(), Vec::new());
                 }
             }
@@ -311,9 +311,9 @@ impl Project {
         request: &Request<'_>,
         warnings: &mut Vec<Warning>,
     ) -> Result<()> {
-        let selected: BTreeSet<String> =
+        let selected_services: BTreeSet<String> =
             self.select_services(&request.services, true)?.into_iter().map(str::to_owned).collect();
-        for (name, service) in self.services.iter_mut().filter(|(name, _)| selected.contains(*name)) {
+        for (name, service) in self.services.iter_mut().filter(|(name, _)| selected_services.contains(*name)) {
             resolve_service_variables(service, &self.environment, request, warnings)
                 .map_err(|error| with_key_position(&self.tree, error, &["services", name, "env_file"]))?;
         }
@@ -323,9 +323,9 @@ impl Project {
     /// An unnamed resource is called `PROJECT_KEY`, or just `KEY` if it is external.
     fn assign_default_resource_names(&mut self) {
         let project = &self.name;
-        let assign_name = |key: &String, name: &mut String, external: bool| {
+        let assign_name = |key: &String, name: &mut String, is_external: bool| {
             if name.is_empty() {
-                *name = if external { key.clone() } else { format!("{project}_{key}") };
+                *name = if is_external { key.clone() } else { format!("{project}_{key}") };
             }
         };
         self.networks.iter_mut().for_each(|(key, network)| assign_name(key, &mut network.name, network.external));
@@ -380,9 +380,10 @@ impl Project {
         if let Some(referenced_name) =
             service.depends_on.keys().find(|referenced_name| !self.services.contains_key(*referenced_name))
         {
-            let hint = if self.inactive.contains_key(referenced_name) { " (its profile is not active)" } else { "" };
+            let profile_hint =
+                if self.inactive.contains_key(referenced_name) { " (its profile is not active)" } else { "" };
             let message = format!(
-                "service {name:?} depends on undefined service {referenced_name}{hint}: invalid compose project; add that service, or \
+                "service {name:?} depends on undefined service {referenced_name}{profile_hint}: invalid compose project; add that service, or \
                  remove the dependency"
             );
             return Err(self.key_error(&["services", name, "depends_on"], message));
@@ -397,16 +398,16 @@ impl Project {
             return Err(undefined_error("networks", "network", referenced_name));
         }
         let mut volumes = service.volumes.iter().filter(|mount| mount.r#type == "volume");
-        let is_unknown =
+        let is_undefined_volume =
             |referenced_name: &&str| !referenced_name.is_empty() && !self.volumes.contains_key(*referenced_name);
-        if let Some(referenced_name) = volumes.find_map(|mount| mount.source.as_deref().filter(is_unknown)) {
+        if let Some(referenced_name) = volumes.find_map(|mount| mount.source.as_deref().filter(is_undefined_volume)) {
             return Err(undefined_error("volumes", "volume", referenced_name));
         }
-        for (key, resource_kind, mounts, defined) in [
+        for (key, resource_kind, mounts, defined_resources) in [
             ("secrets", "secret", &service.secrets, &self.secrets),
             ("configs", "config", &service.configs, &self.configs),
         ] {
-            if let Some(mount) = mounts.iter().find(|mount| !defined.contains_key(&mount.source)) {
+            if let Some(mount) = mounts.iter().find(|mount| !defined_resources.contains_key(&mount.source)) {
                 return Err(undefined_error(key, resource_kind, &mount.source));
             }
         }
@@ -415,20 +416,29 @@ impl Project {
 }
 
 /// The named services, plus their dependencies that share one of their profiles or have none.
-fn with_same_profile_dependencies(services: &BTreeMap<String, Service>, requested: &[String]) -> BTreeSet<String> {
+fn with_same_profile_dependencies(
+    services: &BTreeMap<String, Service>,
+    requested_services: &[String],
+) -> BTreeSet<String> {
     let profiles: Vec<&String> =
-        requested.iter().filter_map(|name| services.get(name)).flat_map(|it| &it.profiles).collect();
-    let (mut selected, mut pending) = (BTreeSet::new(), requested.to_vec());
-    while let Some(name) = pending.pop() {
-        let Some(mut service) = services.get(&name).cloned().filter(|_| selected.insert(name)) else { continue };
+        requested_services.iter().filter_map(|name| services.get(name)).flat_map(|it| &it.profiles).collect();
+    let (mut selected_services, mut pending_services) = (BTreeSet::new(), requested_services.to_vec());
+    while let Some(name) = pending_services.pop() {
+        let Some(mut service) = services.get(&name).cloned().filter(|_| selected_services.insert(name)) else {
+            continue;
+        };
         add_implicit_dependencies(&mut service);
-        let has_compatible_profile =
-            |other: &Service| other.profiles.is_empty() || other.profiles.iter().any(|it| profiles.contains(&it));
-        pending.extend(
-            service.depends_on.into_keys().filter(|other| services.get(other).is_some_and(has_compatible_profile)),
+        let has_compatible_profile = |dependency: &Service| {
+            dependency.profiles.is_empty() || dependency.profiles.iter().any(|it| profiles.contains(&it))
+        };
+        pending_services.extend(
+            service
+                .depends_on
+                .into_keys()
+                .filter(|dependency| services.get(dependency).is_some_and(has_compatible_profile)),
         );
     }
-    selected
+    selected_services
 }
 
 /// The default project name for a directory.
@@ -436,7 +446,7 @@ pub(crate) fn project_name_from_directory(directory: &Path) -> String {
     normalize_project_name(&directory.file_name().unwrap_or_default().to_string_lossy())
 }
 
-/// Lower case, without the characters that a project name may not have.
+/// Converts `name` to lower case and removes the characters that a project name may not contain.
 pub(crate) fn normalize_project_name(name: &str) -> String {
     let name: String = name.to_lowercase().chars().filter(|character| is_project_name_char(*character)).collect();
     name.trim_start_matches(['-', '_']).to_owned()
@@ -463,27 +473,27 @@ fn with_key_position(tree: &Node, error: Error, path: &[&str]) -> Error {
     }
 }
 
-/// Whether `service` restarts when `other` is restarted or recreated.
-pub fn restarts_with(service: &Service, other: &str) -> bool {
-    service.depends_on.get(other).is_some_and(|dependency| dependency.restart)
+/// Whether `service` restarts when the service `dependency_name` is restarted or recreated.
+pub fn restarts_with(service: &Service, dependency_name: &str) -> bool {
+    service.depends_on.get(dependency_name).is_some_and(|dependency| dependency.restart)
 }
 
 /// Adds a dependency on each service that this one links to, or shares a namespace or volumes with.
 fn add_implicit_dependencies(service: &mut Service) {
-    let modes = [&service.network_mode, &service.ipc, &service.pid, &service.uts, &service.cgroup];
-    let namespace_owners = modes.into_iter().flatten().filter_map(|mode| mode.strip_prefix("service:"));
+    let namespace_modes = [&service.network_mode, &service.ipc, &service.pid, &service.uts, &service.cgroup];
+    let namespace_owners = namespace_modes.into_iter().flatten().filter_map(|mode| mode.strip_prefix("service:"));
     let volume_sources = service
         .volumes_from
         .iter()
         .filter(|volume_sources| !volume_sources.starts_with("container:"))
         .map(String::as_str);
-    let linked = service
+    let linked_services = service
         .links
         .iter()
         .map(String::as_str)
         .chain(volume_sources)
         .map(|text| text.split(':').next().unwrap_or(text));
-    let dependency_names: Vec<String> = namespace_owners.chain(linked).map(str::to_owned).collect();
+    let dependency_names: Vec<String> = namespace_owners.chain(linked_services).map(str::to_owned).collect();
     for name in dependency_names {
         let dependency = Dependency { condition: Condition::Started, restart: true, required: true };
         service.depends_on.entry(name).or_insert(dependency);
@@ -505,7 +515,7 @@ pub(crate) fn resolve_service_variables(
             continue;
         }
         let text = load::read_file(request, path)?;
-        // Values in the file may refer to the project's variables, or else to the service's.
+        // Values in an env file may refer to the project's variables, or else to the service's environment.
         let service_env = service.environment.iter().filter_map(|(name, value)| Some((name.clone(), value.clone()?)));
         let lookup_env: Environment = service_env.chain(environment.clone()).collect();
         match file.format.as_deref() {

@@ -22,7 +22,7 @@ pub enum ImagePolicy {
 }
 
 impl ImagePolicy {
-    /// The policy of a service, or `None` if it sets none.
+    /// The pull policy of a service, or `None` if it sets none.
     ///
     /// # Errors
     /// The policy is invalid.
@@ -65,9 +65,10 @@ impl ImagePolicy {
 
 /// Parses intervals such as `1w2d`; Go's durations have no weeks or days.
 fn parse_refresh_interval(text: &str) -> Option<Duration> {
-    let (mut seconds, mut unparsed) = (0_u64, text);
-    while !unparsed.is_empty() {
-        let (number, after_number) = unparsed.split_at(unparsed.find(|character: char| !character.is_ascii_digit())?);
+    let (mut seconds, mut remaining_text) = (0_u64, text);
+    while !remaining_text.is_empty() {
+        let (number, after_number) =
+            remaining_text.split_at(remaining_text.find(|character: char| !character.is_ascii_digit())?);
         let unit = after_number.chars().next()?;
         let length = match unit {
             'w' => 7 * DAY,
@@ -78,7 +79,7 @@ fn parse_refresh_interval(text: &str) -> Option<Duration> {
             _ => return None,
         };
         seconds = seconds.checked_add(number.parse::<u64>().ok()?.checked_mul(length)?)?;
-        unparsed = after_number.strip_prefix(unit)?;
+        remaining_text = after_number.strip_prefix(unit)?;
     }
     (!text.is_empty()).then(|| Duration::from_secs(seconds))
 }

@@ -69,7 +69,7 @@ impl<'de> Deserializer<'de> for &'de Node {
     fn deserialize_bool<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
         let text = word(self)?;
         match parse_bool(text) {
-            Some(parsed) => visitor.visit_bool(parsed),
+            Some(parsed_bool) => visitor.visit_bool(parsed_bool),
             None => Err(Error::at(&self.position, format!("{text:?} is neither true nor false"))),
         }
     }

@@ -13,34 +13,34 @@ pub(crate) fn expand_ports(position: &Place, text: &str) -> Result<Vec<Node>> {
     let invalid_error = |reason: &str| Error::at(position, format!("invalid port {text:?}: {reason}"));
     let (ports, protocol) = split_protocol(text);
     let protocol = protocol.to_ascii_lowercase();
-    let (host_side, target) = ports.rsplit_once(':').unwrap_or(("", ports));
-    let (host, published) = host_side.rsplit_once(':').unwrap_or(("", host_side));
+    let (host_side, target_port) = ports.rsplit_once(':').unwrap_or(("", ports));
+    let (host, published_port) = host_side.rsplit_once(':').unwrap_or(("", host_side));
     let host = host.trim_start_matches('[').trim_end_matches(']');
-    let build_port = |(published, target): (String, String)| {
+    let build_port = |(published_port, target_port): (String, String)| {
         let fields = [
             ("mode", "ingress"),
             ("host_ip", host),
-            ("target", target.as_str()),
-            ("published", published.as_str()),
+            ("target", target_port.as_str()),
+            ("published", published_port.as_str()),
             ("protocol", protocol.as_str()),
         ];
         Node::string_map(position, fields)
     };
-    Ok(pair_host_and_container_ports(published, target, invalid_error)?.into_iter().map(build_port).collect())
+    Ok(pair_host_and_container_ports(published_port, target_port, invalid_error)?.into_iter().map(build_port).collect())
 }
 
-/// Expands a long-syntax port whose `target` is a range to one entry per port.
+/// Expands a long-syntax port whose `target_port` is a range to one entry per port.
 ///
 /// # Errors
 /// The range is invalid.
 pub(crate) fn expand_port_range(long_port: &Node) -> Result<Vec<Node>> {
     let invalid_error = |reason: &str| Error::at(&long_port.position, format!("invalid range of ports: {reason}"));
-    let port = |(published, target): (String, String)| {
+    let port = |(published_port, target_port): (String, String)| {
         let mut port = long_port.clone();
         if let Some(fields) = port.as_map_mut() {
-            fields.set("target", Node::text(&long_port.position, target));
-            if !published.is_empty() {
-                fields.set("published", Node::text(&long_port.position, published));
+            fields.set("target", Node::text(&long_port.position, target_port));
+            if !published_port.is_empty() {
+                fields.set("published", Node::text(&long_port.position, published_port));
             }
         }
         port
@@ -57,31 +57,33 @@ pub(crate) fn expand_port_range(long_port: &Node) -> Result<Vec<Node>> {
 
 /// Pairs of published port and container port.
 fn pair_host_and_container_ports(
-    published: &str,
+    published_port: &str,
     target: &str,
     invalid_error: impl Fn(&str) -> Error,
 ) -> Result<Vec<(String, String)>> {
-    let (first, last) = parse_range(target)
-        .filter(|(first, _)| *first > 0)
+    let (target_first, target_last) = parse_range(target)
+        .filter(|(target_first, _)| *target_first > 0)
         .ok_or_else(|| invalid_error(&format!("{target:?} is neither a port of the container nor a range of them")))?;
-    let host_range = match published {
+    let host_range = match published_port {
         "" => None,
         host_range => Some(
             parse_range(host_range)
                 .ok_or_else(|| invalid_error(&format!("{host_range:?} is not a valid host port")))?,
         ),
     };
-    if host_range.is_some_and(|(host_first, host_last)| first != last && host_last - host_first != last - first) {
+    if host_range.is_some_and(|(host_first, host_last)| {
+        target_first != target_last && host_last - host_first != target_last - target_first
+    }) {
         return Err(invalid_error("the host and container port ranges differ in length"));
     }
     let pair_for_target = |target: u16| {
-        let published = match host_range {
-            Some((host_first, _)) if first != last => (host_first + (target - first)).to_string(),
-            _ => published.to_owned(),
+        let published_port = match host_range {
+            Some((host_first, _)) if target_first != target_last => (host_first + (target - target_first)).to_string(),
+            _ => published_port.to_owned(),
         };
-        (published, target.to_string())
+        (published_port, target.to_string())
     };
-    Ok((first..=last).map(pair_for_target).collect())
+    Ok((target_first..=target_last).map(pair_for_target).collect())
 }
 
 /// Expands a volume of the form `[SOURCE:]TARGET[:OPTIONS]` to the long syntax.
@@ -100,8 +102,8 @@ pub(crate) fn expand_volume(position: &Place, text: &str) -> Result<Node> {
         [source, target, options] => (*source, *target, *options),
         _ => return Err(invalid_error("too many colons")),
     };
-    let is_path = source.starts_with(['.', '/', '~']);
-    let kind = if is_path { "bind" } else { "volume" };
+    let is_host_path = source.starts_with(['.', '/', '~']);
+    let mount_type = if is_host_path { "bind" } else { "volume" };
     let mut bind_options = vec![("create_host_path", "true")];
     let (mut read_only, mut no_copy) = ("", "");
     for option in options.split(',').filter(|option| !option.is_empty()) {
@@ -117,10 +119,12 @@ pub(crate) fn expand_volume(position: &Place, text: &str) -> Result<Node> {
             _ => {}
         }
     }
-    let mut mount =
-        Node::string_map(position, [("type", kind), ("source", source), ("target", target), ("read_only", read_only)]);
+    let mut mount = Node::string_map(
+        position,
+        [("type", mount_type), ("source", source), ("target", target), ("read_only", read_only)],
+    );
     if let Some(fields) = mount.as_map_mut() {
-        if is_path {
+        if is_host_path {
             let mut options = Map::default();
             bind_options.into_iter().for_each(|(key, value)| options.set(key, Node::text(position, value)));
             fields.set("bind", Node::new(position, Value::Map(options)));
@@ -131,7 +135,7 @@ pub(crate) fn expand_volume(position: &Place, text: &str) -> Result<Node> {
     Ok(mount)
 }
 
-/// A warning for each option of a short volume that Compose ignores.
+/// Returns a warning for each unknown option in a short-syntax volume. Compose ignores such options.
 pub(crate) fn unknown_volume_option_warnings(document: &Node) -> Vec<Warning> {
     const KNOWN: &str = "ro rw nocopy cached consistent delegated z Z private rprivate shared rshared slave rslave";
     let services = document.get("services").and_then(Node::as_map).into_iter().flat_map(|services| &services.0);
@@ -139,7 +143,7 @@ pub(crate) fn unknown_volume_option_warnings(document: &Node) -> Vec<Warning> {
     let mut warnings = Vec::new();
     for (volume, text) in volumes.filter_map(|volume| Some((volume, volume.as_text()?))) {
         for option in text.split(':').nth(2).unwrap_or_default().split(',') {
-            if !option.is_empty() && !KNOWN.split(' ').any(|known| known == option) {
+            if !option.is_empty() && !KNOWN.split(' ').any(|known_option| known_option == option) {
                 let message = format!("volume {text}: the unknown option {option:?} is ignored");
                 warnings.push(Warning { place: Some(volume.position.clone()), message });
             } else if option == "Z" && !text.starts_with(['.', '/', '~']) {
@@ -158,7 +162,7 @@ pub(crate) fn expand_device(position: &Place, text: &str) -> Node {
     let source = parts.next().unwrap_or_default();
     let (target, permissions) = (parts.next().unwrap_or(source), parts.next().unwrap_or_default());
     let (target, permissions) = match is_device_permissions(target) {
-        // As in Docker's client, a second part that is not a path is the permissions.
+        // As in Docker's client, the second field of a device mapping holds the permissions if it is not a path.
         true => (source, target),
         false => (target, permissions),
     };

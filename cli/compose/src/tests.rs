@@ -270,7 +270,7 @@ fn compose_depends_on_sets_conditions_and_service_order() {
 }
 
 #[test]
-fn compose_restart_includes_linked_and_restart_true_dependents() {
+fn compose_restart_includes_dependents_that_use_links_or_set_restart_true() {
     let text = "services:\n  db: {image: a}\n  app: {image: a, depends_on: {db: {condition: service_started, restart: true}}}\n  \
                 web: {image: a, links: [app]}\n  other: {image: a, depends_on: [db]}\n";
     let project = project(text);
@@ -338,7 +338,7 @@ fn selected_compose_service_enables_dependencies_in_same_profile() {
 }
 
 #[test]
-fn merge_tags_and_paths_are_scoped_to_extended_or_included_file() {
+fn compose_reset_tags_and_relative_paths_are_scoped_to_the_extended_or_included_file() {
     let files = [
         ("/p/compose.yaml", &*format!("include: [sub/built.yaml]\n{}", web("ports: [\"1:1\"]\nenvironment: {K: v}"))),
         ("/p/more.yaml", "services:\n  web: {extends: {file: base.yaml, service: base}}\n"),

@@ -6,8 +6,8 @@ const INVALID: char = '\u{fdd0}';
 /// The text of a Compose file or env file. Bytes that cannot be decoded are an error only if they end up in a key or value.
 pub fn decode(bytes: &[u8]) -> String {
     let decode_utf16_bytes = |bytes: &[u8], to_code_unit: fn([u8; 2]) -> u16| {
-        let units = bytes.chunks(2).map(|pair| pair.try_into().map_or(INVALID as u16, to_code_unit));
-        char::decode_utf16(units).map(|character| character.unwrap_or(INVALID)).collect()
+        let code_units = bytes.chunks(2).map(|byte_pair| byte_pair.try_into().map_or(INVALID as u16, to_code_unit));
+        char::decode_utf16(code_units).map(|character| character.unwrap_or(INVALID)).collect()
     };
     match bytes {
         [0xff, 0xfe, rest @ ..] => decode_utf16_bytes(rest, u16::from_le_bytes),

@@ -59,18 +59,18 @@ amounts! {
 
 /// Go's durations, which in Compose may begin with weeks and days: `1w2d3h`.
 fn parse_duration_nanos(text: &str) -> Result<i64, String> {
-    let (mut total, mut unparsed) = (0_i64, text);
+    let (mut total_nanos, mut remaining_text) = (0_i64, text);
     for (unit, hours) in [('w', 7 * 24), ('d', 24)] {
-        if let Some((count, after_unit)) = unparsed.split_once(unit)
+        if let Some((count, after_unit)) = remaining_text.split_once(unit)
             && let Ok(time) = duration::parse_nanoseconds(&format!("{count}h"))
         {
-            (total, unparsed) = (total.saturating_add(time.saturating_mul(hours)), after_unit);
+            (total_nanos, remaining_text) = (total_nanos.saturating_add(time.saturating_mul(hours)), after_unit);
         }
     }
-    match unparsed {
-        "" if !text.is_empty() => Ok(total),
-        unparsed => duration::parse_nanoseconds(unparsed)
-            .map(|time| total.saturating_add(time))
+    match remaining_text {
+        "" if !text.is_empty() => Ok(total_nanos),
+        remaining_text => duration::parse_nanoseconds(remaining_text)
+            .map(|time| total_nanos.saturating_add(time))
             .map_err(|error| error.to_string()),
     }
 }
@@ -78,20 +78,24 @@ fn parse_duration_nanos(text: &str) -> Result<i64, String> {
 /// Parses an octal or decimal mode: users write octal `555`, which `docker stack config` prints as decimal `365`. Without a leading zero, a
 /// mode is octal if that lets the owner read and gives others no more permissions than the owner.
 fn parse_file_mode(text: &str) -> Option<u32> {
-    let octal = u32::from_str_radix(text.trim_start_matches("0o"), 8).ok();
+    let octal_mode = u32::from_str_radix(text.trim_start_matches("0o"), 8).ok();
     if text.starts_with('0') {
-        return octal;
+        return octal_mode;
     }
-    let is_usual = |mode: u32| {
-        let (owner, others) = ((mode >> 6) & 0o7, ((mode >> 3) | mode) & 0o7);
-        (owner | others | 0o4) == owner
+    let is_typical_mode = |mode: u32| {
+        let (owner_bits, non_owner_bits) = ((mode >> 6) & 0o7, ((mode >> 3) | mode) & 0o7);
+        (owner_bits | non_owner_bits | 0o4) == owner_bits
     };
     // An unusual octal mode must not be misread as a decimal mode that gives others more permissions than the group.
     let is_plausible_decimal = |mode: &u32| {
-        let (group, world) = ((mode >> 3) & 0o7, mode & 0o7);
-        *mode <= 0o1777 && (group | world) == group && !matches!(group, 2 | 3)
+        let (group_bits, world_bits) = ((mode >> 3) & 0o7, mode & 0o7);
+        *mode <= 0o1777 && (group_bits | world_bits) == group_bits && !matches!(group_bits, 2 | 3)
     };
-    octal.into_iter().chain(text.parse().ok().filter(is_plausible_decimal)).find(|mode| is_usual(*mode)).or(octal)
+    octal_mode
+        .into_iter()
+        .chain(text.parse().ok().filter(is_plausible_decimal))
+        .find(|mode| is_typical_mode(*mode))
+        .or(octal_mode)
 }
 
 impl fmt::Display for Bytes {
@@ -115,11 +119,11 @@ impl fmt::Display for Microseconds {
 impl fmt::Display for Cpus {
     /// Formats the CPU count as a decimal number without trailing zeros.
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (whole, fraction) = (self.0 / 1_000_000_000, (self.0 % 1_000_000_000).abs());
+        let (integer_part, fraction) = (self.0 / 1_000_000_000, (self.0 % 1_000_000_000).abs());
         let fraction = format!("{fraction:09}");
         match fraction.trim_end_matches('0') {
-            "" => write!(formatter, "{whole}"),
-            fraction => write!(formatter, "{whole}.{fraction}"),
+            "" => write!(formatter, "{integer_part}"),
+            fraction => write!(formatter, "{integer_part}.{fraction}"),
         }
     }
 }

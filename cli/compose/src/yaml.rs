@@ -21,7 +21,7 @@ const INDENT: &str = "                ";
 /// The key whose value is merged into the map that it is in.
 const MERGE: &str = "<<";
 
-/// The documents of a file.
+/// Parses the YAML documents of a file.
 ///
 /// # Errors
 /// The file is not valid YAML, or exceeds the size limits.
@@ -42,10 +42,10 @@ pub(crate) fn parse_documents(file: &Arc<str>, text: &str) -> Result<Vec<Node>> 
 }
 
 /// Inserts what YAML 1.2 requires and Go's parser does not: a blank before a comment, quotes around a lone `-` in brackets.
-fn repair_syntax(text: &str, problem: &str, line: usize, column: usize) -> Option<String> {
+fn repair_syntax(text: &str, parser_error: &str, line: usize, column: usize) -> Option<String> {
     let line_start: usize = text.split_inclusive('\n').take(line).map(str::len).sum();
     let (before_error, from_error) = text.split_at(line_start + text[line_start..].char_indices().nth(column)?.0);
-    if problem.starts_with("comments must be separated") && from_error.starts_with('#') {
+    if parser_error.starts_with("comments must be separated") && from_error.starts_with('#') {
         return Some(format!("{before_error} {from_error}"));
     }
     let from_error = from_error.strip_prefix('-').filter(|from_error| from_error.starts_with([',', ']', '}']))?;
@@ -65,12 +65,12 @@ fn repair_indentation(text: &str) -> String {
         bytes_parsed += text.len();
         let Some(error) = Parser::new_from_str(&text).find_map(|event| event.err()) else { break };
         let (line, column) = (error.marker().line().saturating_sub(1), error.marker().col());
-        if let Some(repaired) = repair_syntax(&text, error.info(), line, column) {
-            text = repaired;
+        if let Some(repaired_text) = repair_syntax(&text, error.info(), line, column) {
+            text = repaired_text;
             continue;
         }
         let lines = text.split_inclusive('\n');
-        let underindented = match error.info() {
+        let underindented_lines = match error.info() {
             "invalid indentation" | "invalid indentation in flow construct" => line..=line,
             "invalid indentation in quoted scalar" => {
                 let rest = lines.clone().skip(line).flat_map(str::chars).skip(column);
@@ -79,7 +79,7 @@ fn repair_indentation(text: &str) -> String {
             }
             _ => break,
         };
-        let indent_for = |index: usize| if underindented.contains(&index) { INDENT } else { "" };
+        let indent_for = |index: usize| if underindented_lines.contains(&index) { INDENT } else { "" };
         let indented_text: String = lines.enumerate().flat_map(|(index, line)| [indent_for(index), line]).collect();
         if indented_text.len() == text.len() {
             break;
@@ -147,18 +147,18 @@ impl<'a> YamlReader<'a> {
     }
 
     fn node_from_event(&mut self, event: Event<'a>, position: Place, depth: usize) -> Result<Node> {
-        let bytes = match &event {
+        let scalar_len = match &event {
             Event::Scalar(text, ..) => text::reject_undecodable_text(text)
                 .map(|()| text.len())
                 .map_err(|message| Error::at(&position, message))?,
             _ => 0,
         };
-        self.count_against_size_limits(TreeSize { values: 1, bytes, depth }, &position)?;
+        self.count_against_size_limits(TreeSize { values: 1, bytes: scalar_len, depth }, &position)?;
         let (anchor, tag, value) = match event {
             Event::Alias(anchor) => return self.resolve_alias(anchor, depth, &position),
             Event::Scalar(text, style, anchor, tag) => {
-                let is_text = tag.as_deref().is_some_and(|tag| tag.is_yaml_core_schema() && tag.suffix == "str");
-                let is_null = style == ScalarStyle::Plain && !is_text && is_null_literal(&text);
+                let has_str_tag = tag.as_deref().is_some_and(|tag| tag.is_yaml_core_schema() && tag.suffix == "str");
+                let is_null = style == ScalarStyle::Plain && !has_str_tag && is_null_literal(&text);
                 let value = if is_null { Value::Null } else { Value::Text(text.into_owned()) };
                 (anchor, tag, value)
             }
@@ -181,12 +181,12 @@ impl<'a> YamlReader<'a> {
         Ok(self.anchors.get(&anchor).cloned().unwrap_or_default())
     }
 
-    /// Counts more values against the depth and size limits.
-    fn count_against_size_limits(&mut self, added: TreeSize, position: &Place) -> Result<()> {
-        if added.depth > DEPTH_MAX {
+    /// Adds `added_size` to the running total, and fails if the depth or size limit is exceeded.
+    fn count_against_size_limits(&mut self, added_size: TreeSize, position: &Place) -> Result<()> {
+        if added_size.depth > DEPTH_MAX {
             return Err(Error::at(position, format!("values are nested more than {DEPTH_MAX} deep")));
         }
-        self.size.add_within_limits(added, position)
+        self.size.add_within_limits(added_size, position)
     }
 
     fn read_list(&mut self, depth: usize) -> Result<Vec<Node>> {
@@ -231,8 +231,8 @@ impl<'a> YamlReader<'a> {
 /// Adds the entries of a merge key; the map's own entries take precedence.
 fn apply_merge_key(map: &mut Map, source: Node) -> Result<()> {
     match source.value {
-        Value::Map(other) => {
-            for entry in other.0 {
+        Value::Map(source_map) => {
+            for entry in source_map.0 {
                 if map.entry(&entry.key).is_none() {
                     map.0.push(entry);
                 }

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 pub use self::route::{Route, RouteOptions};
 use crate::values::Nanoseconds;
 
-/// The extension key.
+/// The Compose extension key that holds skep's settings.
 pub const KEY: &str = "x-skep";
 
 /// `x-skep` of a service.
@@ -26,7 +26,7 @@ pub struct ServiceExtensions {
     pub after: Vec<After>,
     /// Avoid nodes that run these services.
     pub anti_affinity: Vec<Affinity>,
-    /// Scale with the load.
+    /// Scale the number of replicas with CPU or memory usage.
     pub autoscale: Option<Autoscale>,
     /// Run the service as a scheduled job.
     pub cron: Option<Cron>,
@@ -67,7 +67,7 @@ pub struct ServiceExtensions {
 pub struct Affinity {
     /// The other service.
     pub service: String,
-    /// How many tasks the preference is worth; 1 by default.
+    /// The weight of the placement preference, counted in tasks; 1 by default.
     pub weight: Option<u32>,
     /// The service is not in this stack, and `service` is its full name.
     #[serde(default)]
@@ -80,7 +80,7 @@ pub struct Affinity {
 pub struct After {
     /// The service's full name.
     pub service: String,
-    /// The state to wait for; `started` by default.
+    /// The state that the other service must reach; `started` by default.
     pub condition: Option<String>,
 }
 
@@ -88,9 +88,9 @@ pub struct After {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename = "x-skep")]
 pub struct Autoscale {
-    /// The fewest replicas; 1 by default.
+    /// The minimum number of replicas; 1 by default.
     pub min: Option<u64>,
-    /// The most replicas.
+    /// The maximum number of replicas.
     pub max: u64,
     /// The target CPU usage, in percent.
     pub cpu: Option<u32>,
@@ -156,7 +156,7 @@ pub struct Backup {
     pub pre_hook: Option<Vec<String>>,
     /// The command to run in the service's container after the backup.
     pub post_hook: Option<Vec<String>>,
-    /// The service that has the policy and runs the hooks; by default the one that writes to the volume.
+    /// The service that owns the backup policy and runs its hooks; by default the service that writes to the volume.
     pub service: Option<String>,
 }
 
@@ -179,7 +179,7 @@ pub struct Keep {
 }
 
 impl ServiceExtensions {
-    /// The keys that have a value.
+    /// The names of the `x-skep` keys that are set.
     pub fn keys(&self) -> Vec<String> {
         let Value::Object(fields) = json!(self) else { return Vec::new() };
         fields.into_iter().filter(|(_, value)| !value.is_null() && *value != json!([])).map(|(key, _)| key).collect()

@@ -29,13 +29,13 @@ pub struct RouteOptions {
     pub path: Option<String>,
     /// The container's port.
     pub target: Option<u16>,
-    /// The protocol to the task: `http`, `https` or `h2c`.
+    /// The protocol that the proxy uses to reach the task: `http`, `https` or `h2c`.
     pub protocol: Option<String>,
     /// The certificate: `acme`, `internal`, `secret:NAME` or `off`.
     pub tls: Option<String>,
     /// Whether to redirect HTTP to HTTPS. With `false`, the route is served over HTTP too.
     pub https_redirect: Option<bool>,
-    /// Keep a browser on one task: `true`, `false` or the name of the cookie.
+    /// Sticky sessions, which send a browser's requests to the same task: `true`, `false` or the name of the cookie.
     pub sticky: Option<String>,
     /// How long a request or a WebSocket may transfer nothing.
     pub idle_timeout: Option<String>,
@@ -45,9 +45,9 @@ pub struct RouteOptions {
     pub rate_limit: Option<String>,
     /// The largest burst of requests allowed per client address.
     pub rate_burst: Option<u32>,
-    /// The size of the largest request body.
+    /// The maximum size of a request body.
     pub max_body: Option<String>,
-    /// The secret with the users, in the format of htpasswd.
+    /// The name of the secret that lists the basic authentication users, in htpasswd format.
     pub basic_auth: Option<String>,
     /// The URL of an authentication server.
     pub forward_auth: Option<String>,

@@ -75,14 +75,16 @@ fn normalize_at_path(node: &mut Node, path: &[&str]) -> Result<()> {
 fn normalize_key(map: &mut Map, key: &str) -> Result<()> {
     let matches_key = |entry: &Entry| entry.key.split(['-', '_']).eq(key.split(['-', '_']));
     let mut spellings = map.0.iter().filter(|entry| matches_key(entry));
-    let Some(first) = spellings.next() else { return Ok(()) };
-    if let Some(second) = spellings.find(|entry| entry.mapping_id == first.mapping_id) {
-        let message =
-            format!("'{}' is the same key as '{}' at line {}: remove one", second.key, first.key, first.position.line);
-        return Err(Error::at(&second.position, message));
+    let Some(first_spelling) = spellings.next() else { return Ok(()) };
+    if let Some(duplicate_spelling) = spellings.find(|entry| entry.mapping_id == first_spelling.mapping_id) {
+        let message = format!(
+            "'{}' is the same key as '{}' at line {}: remove one",
+            duplicate_spelling.key, first_spelling.key, first_spelling.position.line
+        );
+        return Err(Error::at(&duplicate_spelling.position, message));
     }
     // Any other spelling was inherited through `<<`, which appends entries in the order of their precedence.
-    let retained_key = first.key.clone();
+    let retained_key = first_spelling.key.clone();
     map.0.retain(|entry| entry.key == retained_key || !matches_key(entry));
     map.0.iter_mut().filter(|entry| entry.key == retained_key).for_each(|entry| key.clone_into(&mut entry.key));
     Ok(())

@@ -24,8 +24,8 @@ pub(crate) fn validate_keys(name: &str, fields: &[&str], entries: &[Entry]) -> R
 }
 
 fn suggest(input: &str, candidates: &[&str]) -> String {
-    let by_suffix = || candidates.iter().copied().rfind(|it| it.ends_with(&format!("_{input}")));
-    match closest_match(input, candidates.iter().copied()).or_else(by_suffix) {
+    let find_by_suffix = || candidates.iter().copied().rfind(|it| it.ends_with(&format!("_{input}")));
+    match closest_match(input, candidates.iter().copied()).or_else(find_by_suffix) {
         Some(suggestion) => format!("did you mean '{suggestion}'?"),
         None => format!("use one of {}", candidates.join(", ")),
     }

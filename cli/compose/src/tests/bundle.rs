@@ -46,7 +46,7 @@ fn included_compose_file_resolves_secrets_and_env_from_its_variables() {
 }
 
 #[test]
-fn compose_bundle_preserves_project_and_omits_unused_variables() {
+fn compose_project_packed_for_remote_deploy_round_trips_without_unused_variables() {
     let local = loaded(&FILES, |request| {
         request.profiles = vec!["on".to_owned()];
         request.environment.insert("TOKEN".to_owned(), "private".to_owned());
@@ -63,7 +63,7 @@ fn compose_bundle_preserves_project_and_omits_unused_variables() {
 }
 
 #[test]
-fn incomplete_or_newer_compose_bundle_is_rejected() {
+fn packed_compose_project_is_rejected_if_incomplete_or_from_a_newer_release() {
     let text = pack(&loaded(&FILES, |_| {}).unwrap());
     let error = unpack(&text.replace("label_file", "novelty")).unwrap_err().to_string();
     assert!(error.starts_with("/p/compose.yaml:4: services.web: additional properties 'novelty'"), "{error}");
@@ -74,7 +74,7 @@ fn incomplete_or_newer_compose_bundle_is_rejected() {
 }
 
 #[test]
-fn compose_bundle_rejects_or_warns_of_bind_mounts_of_client_paths() {
+fn remote_stack_deploy_rejects_or_warns_about_bind_mounts_of_client_paths() {
     let check = |mount: &str, above: &str| {
         let text = format!(
             "services:\n  base: {{image: a, profiles: [off], volumes: ['{mount}:/data']}}\n  \

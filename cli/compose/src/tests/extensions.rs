@@ -124,7 +124,7 @@ fn compose_override_replaces_routes_by_host_and_path() {
 }
 
 #[test]
-fn x_skep_route_mapping_with_newer_options_converts_to_short_syntax() {
+fn compose_route_with_header_error_page_and_buffer_options_converts_to_short_syntax() {
     let route =
         r#"{host: a, target: 80, buffer: true, error-page: 'http://b/{status}', error-status: 404, header: 'A:"b",c'}"#;
     let project = project(&web(&format!("x-skep: {{routes: [{route}]}}")));
