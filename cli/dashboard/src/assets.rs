@@ -64,10 +64,10 @@ pub(crate) fn is_asset_path(path: &str) -> bool {
 }
 
 /// Serves the requested static file.
-pub(crate) async fn serve_asset(address: Uri) -> Response {
-    match find_asset(address.path()) {
-        Some((_, kind, content)) => {
-            ([(header::CONTENT_TYPE, HeaderValue::from_static(kind))], *content).into_response()
+pub(crate) async fn serve_asset(uri: Uri) -> Response {
+    match find_asset(uri.path()) {
+        Some((_, content_type, content)) => {
+            ([(header::CONTENT_TYPE, HeaderValue::from_static(content_type))], *content).into_response()
         }
         None => (StatusCode::NOT_FOUND, "there is no such page").into_response(),
     }

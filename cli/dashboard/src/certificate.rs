@@ -37,12 +37,16 @@ impl Certificate {
     ///
     /// # Errors
     /// The certificate or key file cannot be read.
-    pub fn read(certificate: &Path, key: &Path) -> Result<Self, CertificateError> {
+    pub fn read(certificate_path: &Path, key_path: &Path) -> Result<Self, CertificateError> {
         let read_file =
             |path: &Path| fs::read(path).map_err(|source| CertificateError::Read { path: path.to_owned(), source });
         // Name both files, because an error about the certificate and key does not say which of them is wrong.
-        let origin = format!("{} with {}", certificate.display(), key.display()).into();
-        let identity = Identity { certificate: read_file(certificate)?, key: read_file(key)?, origin };
+        let source_description = format!("{} with {}", certificate_path.display(), key_path.display()).into();
+        let identity = Identity {
+            certificate: read_file(certificate_path)?,
+            key: read_file(key_path)?,
+            origin: source_description,
+        };
         Ok(Self { identity, fingerprint: None })
     }
 
@@ -50,18 +54,19 @@ impl Certificate {
     ///
     /// # Errors
     /// The names are not valid in a certificate.
-    pub fn self_signed(names: Vec<String>) -> Result<Self, CertificateError> {
-        let name_list = names.join(", ");
-        let generated =
-            rcgen::generate_simple_self_signed(names).map_err(|source| CertificateError::Make(name_list, source))?;
-        let digits = digest(&SHA256, generated.cert.der());
-        let digits: Vec<String> = digits.as_ref().iter().map(|byte| format!("{byte:02X}")).collect();
+    pub fn self_signed(subject_names: Vec<String>) -> Result<Self, CertificateError> {
+        let name_list = subject_names.join(", ");
+        let certified_key = rcgen::generate_simple_self_signed(subject_names)
+            .map_err(|source| CertificateError::Make(name_list, source))?;
+        let fingerprint_bytes = digest(&SHA256, certified_key.cert.der());
+        let fingerprint_bytes: Vec<String> =
+            fingerprint_bytes.as_ref().iter().map(|byte| format!("{byte:02X}")).collect();
         let identity = Identity {
             origin: "the dashboard's own certificate".into(),
-            certificate: generated.cert.pem().into_bytes(),
-            key: generated.signing_key.serialize_pem().into_bytes(),
+            certificate: certified_key.cert.pem().into_bytes(),
+            key: certified_key.signing_key.serialize_pem().into_bytes(),
         };
-        Ok(Self { identity, fingerprint: Some(digits.join(":")) })
+        Ok(Self { identity, fingerprint: Some(fingerprint_bytes.join(":")) })
     }
 }
 

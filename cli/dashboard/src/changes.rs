@@ -53,9 +53,9 @@ async fn scale_service(
 }
 
 async fn restart_service(State(state): State<AppState>, Path(id): Path<String>) -> Result<()> {
-    let edit = Edit { force: true, ..Edit::default() };
+    let service_edit = Edit { force: true, ..Edit::default() };
     run_service_edit(state.engine, async move |swarm| {
-        swarm.edit_service(&id, &edit, || Ok(PullOptions::default()), Pinning::default()).await.map(drop)
+        swarm.edit_service(&id, &service_edit, || Ok(PullOptions::default()), Pinning::default()).await.map(drop)
     })
     .await
 }
@@ -63,10 +63,11 @@ async fn restart_service(State(state): State<AppState>, Path(id): Path<String>) 
 /// Runs a service edit on a blocking thread, because its future is not `Send`.
 async fn run_service_edit(
     engine: Engine,
-    edit: impl AsyncFnOnce(Swarm) -> skep_engine::Result<()> + Send + 'static,
+    edit_service: impl AsyncFnOnce(Swarm) -> skep_engine::Result<()> + Send + 'static,
 ) -> Result<()> {
     let runtime = Handle::current();
-    let edit_task = skep_engine::spawn_blocking(move || runtime.block_on(async { edit(engine.swarm().await?).await }));
+    let edit_task =
+        skep_engine::spawn_blocking(move || runtime.block_on(async { edit_service(engine.swarm().await?).await }));
     Ok(edit_task
         .await
         .unwrap_or_else(|_| Err(Error::new(ErrorKind::Internal, "the service update did not complete")))?)
@@ -82,8 +83,8 @@ async fn apply_service_update_step(
     Path(id): Path<String>,
     Json(request): Json<StepRequest>,
 ) -> Result<Json<Value>> {
-    let changed = state.engine.swarm().await?.step_service(&id, request.step).await?;
-    Ok(Json(json!({ "warnings": changed.warnings })))
+    let step_outcome = state.engine.swarm().await?.step_service(&id, request.step).await?;
+    Ok(Json(json!({ "warnings": step_outcome.warnings })))
 }
 
 #[derive(Deserialize)]
@@ -96,7 +97,7 @@ async fn set_node_availability(
     Path(id): Path<String>,
     Json(request): Json<AvailabilityRequest>,
 ) -> Result<()> {
-    let change = NodeChange { availability: Some(request.availability), ..NodeChange::default() };
-    change.check()?;
-    Ok(state.engine.swarm().await?.change_node(&id, &change).await?)
+    let node_change = NodeChange { availability: Some(request.availability), ..NodeChange::default() };
+    node_change.check()?;
+    Ok(state.engine.swarm().await?.change_node(&id, &node_change).await?)
 }

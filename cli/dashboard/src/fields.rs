@@ -13,7 +13,7 @@ const STACK_LABELS: [&str; 2] = ["Labels.com.docker.stack.namespace", "Labels.co
 /// Route options that may contain credentials. The text of a route is hidden after the first such option.
 const SENSITIVE_ROUTE_OPTIONS: [&str; 2] = ["header", "forward-auth"];
 
-/// Whether a page gets the values that may contain credentials.
+/// Whether the dashboard sends the browser those spec values that may contain credentials.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Visibility {
     Hidden,
@@ -35,18 +35,18 @@ impl Visibility {
 }
 
 fn hide_route_options(route: &str) -> String {
-    let mut visible = String::new();
+    let mut redacted_route = String::new();
     for part in route.split_inclusive('=') {
-        visible += part;
+        redacted_route += part;
         let name = part.strip_suffix('=').unwrap_or_default().trim_end().to_ascii_lowercase();
         if SENSITIVE_ROUTE_OPTIONS.iter().any(|option| name.ends_with(option)) {
-            return visible + HIDDEN;
+            return redacted_route + HIDDEN;
         }
     }
-    visible
+    redacted_route
 }
 
-/// One row for each field that is set.
+/// Returns one table row for each field of the spec that is set.
 pub(crate) fn list_fields(spec: &Value, visibility: Visibility) -> Vec<Value> {
     let to_row = |(path, value): (&String, _)| json!({ "field": path, "value": visibility.apply(path, Some(value)) });
     flatten("", spec).iter().map(to_row).collect()
@@ -74,16 +74,16 @@ fn is_environment(path: &str) -> bool {
 
 /// The scalars and lists of strings in `value`, by their paths. Each variable and each route is a field of its own.
 fn flatten(path: &str, value: &Value) -> Map<String, Value> {
-    let child_path = |name: &str| if path.is_empty() { name.to_owned() } else { format!("{path}.{name}") };
+    let join_path = |name: &str| if path.is_empty() { name.to_owned() } else { format!("{path}.{name}") };
     match value {
         Value::Null => Map::new(),
-        // The global modes are empty objects.
+        // A service's global modes are empty JSON objects, so they are shown as `true`.
         Value::Object(fields) if fields.is_empty() && path.starts_with("Mode.") => flatten(path, &json!(true)),
-        Value::Object(fields) => fields.iter().flat_map(|(name, value)| flatten(&child_path(name), value)).collect(),
+        Value::Object(fields) => fields.iter().flat_map(|(name, value)| flatten(&join_path(name), value)).collect(),
         Value::Array(variables) if is_environment(path) => {
             let variable_to_field = |variable: &str| match variable.split_once('=') {
-                Some((name, value)) => (child_path(name), json!(value)),
-                None => (child_path(variable), json!("(no value)")),
+                Some((name, value)) => (join_path(name), json!(value)),
+                None => (join_path(variable), json!("(no value)")),
             };
             variables.iter().filter_map(Value::as_str).map(variable_to_field).collect()
         }

@@ -4,7 +4,7 @@
 //! own host name at this address (DNS rebinding). So:
 //! - If no token is required because the socket itself restricts access, `Host` must be a name that an attacker cannot
 //!   own: the loopback name of the host that tunnels to the socket.
-//! - A request from a page must come from the dashboard's own origin.
+//! - A request from a web page must come from the dashboard's own origin.
 //! - The page stores the token and sends it with each request. A cookie would be sent to every port of this host, including those that
 //!   swarm services publish.
 
@@ -46,14 +46,14 @@ impl Token {
         &self.0
     }
 
-    /// Compares `candidate` with the token in constant time.
-    fn matches_constant_time(&self, candidate: &str) -> bool {
+    /// Compares `candidate_token` with the token in constant time.
+    fn matches_constant_time(&self, candidate_token: &str) -> bool {
         let differing_bits = self
             .0
             .bytes()
-            .zip(candidate.bytes())
-            .fold(0, |diff, (expected, other)| black_box(diff | (expected ^ other)));
-        self.0.len() == candidate.len() && differing_bits == 0
+            .zip(candidate_token.bytes())
+            .fold(0, |diff, (expected_byte, candidate_byte)| black_box(diff | (expected_byte ^ candidate_byte)));
+        self.0.len() == candidate_token.len() && differing_bits == 0
     }
 }
 
@@ -85,9 +85,9 @@ impl Guard {
     }
 
     fn authorize_request(&self, uri: &Uri, headers: &HeaderMap) -> AccessDecision {
-        let header_text = |name: HeaderName| headers.get(name).and_then(|value| value.to_str().ok());
-        let host = header_text(header::HOST).unwrap_or_default();
-        if let Some(origin) = header_text(header::ORIGIN)
+        let get_header = |name: HeaderName| headers.get(name).and_then(|value| value.to_str().ok());
+        let host = get_header(header::HOST).unwrap_or_default();
+        if let Some(origin) = get_header(header::ORIGIN)
             && !origin.split_once("://").is_some_and(|(_, authority)| authority.eq_ignore_ascii_case(host))
         {
             return AccessDecision::Strange("cross-origin requests are not allowed");
@@ -101,12 +101,13 @@ impl Guard {
                 ),
             };
         };
-        let bearer = header_text(header::AUTHORIZATION).and_then(|value| value.strip_prefix("Bearer "));
+        let bearer_token = get_header(header::AUTHORIZATION).and_then(|value| value.strip_prefix("Bearer "));
         // Browsers cannot set headers for event streams and websockets, so the token may be in the query.
         let params = uri.query().into_iter().flat_map(|query| query.split('&'));
-        let mut candidates = bearer.into_iter().chain(params.filter_map(|params| params.strip_prefix("token=")));
+        let mut candidate_tokens =
+            bearer_token.into_iter().chain(params.filter_map(|params| params.strip_prefix("token=")));
         // Static files need no token, because they reveal nothing about the swarm.
-        match candidates.any(|value| token.matches_constant_time(value)) || assets::is_asset_path(uri.path()) {
+        match candidate_tokens.any(|value| token.matches_constant_time(value)) || assets::is_asset_path(uri.path()) {
             true => AccessDecision::Welcome,
             false => AccessDecision::Unknown,
         }
@@ -121,8 +122,12 @@ fn is_loopback_host(host: &str) -> bool {
 }
 
 /// Middleware that passes a request on or rejects it, and adds the security headers.
-pub(crate) async fn enforce_access_control(State(guard): State<Arc<Guard>>, request: Request, next: Next) -> Response {
-    let mut response = match guard.authorize_request(request.uri(), request.headers()) {
+pub(crate) async fn enforce_access_control(
+    State(access_guard): State<Arc<Guard>>,
+    request: Request,
+    next: Next,
+) -> Response {
+    let mut response = match access_guard.authorize_request(request.uri(), request.headers()) {
         AccessDecision::Welcome => next.run(request).await,
         AccessDecision::Unknown => (StatusCode::UNAUTHORIZED, MISSING_TOKEN_MESSAGE).into_response(),
         AccessDecision::Strange(reason) => (StatusCode::FORBIDDEN, reason).into_response(),

@@ -46,8 +46,8 @@ pub(crate) struct Hub {
 impl Hub {
     pub(crate) fn new(engine: Engine, may_change: bool) -> Self {
         let info = DashboardInfo { manager: hostname(), version: VERSION, may_change };
-        let (updates, _) = broadcast::channel(BROADCAST_CAPACITY);
-        Self { engine, snapshot: Mutex::new(Snapshot::new(info)), updates, arrived: Notify::new() }
+        let (update_sender, _) = broadcast::channel(BROADCAST_CAPACITY);
+        Self { engine, snapshot: Mutex::new(Snapshot::new(info)), updates: update_sender, arrived: Notify::new() }
     }
 
     /// The event stream for one page. Dropping it unsubscribes.
@@ -90,7 +90,7 @@ impl Hub {
             while self.updates.receiver_count() == 0 {
                 self.arrived.notified().await;
             }
-            // Cancel safe: the snapshot is discarded.
+            // Cancel safe: the swarm snapshot is discarded when the watch is cancelled.
             tokio::select! {
                 () = self.watch_swarm_with_retry() => {}
                 () = self.wait_until_pages_closed() => self.lock_snapshot().reset(),
@@ -98,7 +98,7 @@ impl Hub {
         }
     }
 
-    /// Returns once no page has been open for a while.
+    /// Returns once no browser has had the dashboard open for a while.
     async fn wait_until_pages_closed(&self) {
         while self.updates.receiver_count() > 0 {
             self.updates.closed().await;
@@ -111,7 +111,7 @@ impl Hub {
             if let Err(error) = self.watch_swarm().await {
                 let reason = chain_of(&error);
                 tracing::debug!(reason, "swarm watch failed; retrying");
-                // A page that opens now must not get the old snapshot as current.
+                // Clear the swarm snapshot, so that a dashboard page that opens now does not get stale data.
                 self.lock_snapshot().reset();
                 // There may be no subscribers.
                 self.updates.send(encode_sse_event("trouble", &json!({ "message": reason }))).ok();
@@ -150,17 +150,23 @@ impl Hub {
         let swarm = self.engine.swarm().await?;
         // Fail when the object watch ends, because the other streams may continue without it.
         let closed_error = Error::new(ErrorKind::Unavailable, "the swarm managers closed the watch connection");
-        let objects =
+        let object_updates =
             swarm.overview().await?.map_ok(SwarmUpdate::Objects).chain(stream::once(ready(Err(closed_error))));
         let services = swarm.watch_usage(UsageOf::Services, &[]).await?.map_ok(SwarmUpdate::Usage);
         let nodes = swarm.watch_usage(UsageOf::Nodes, &[]).await?.map_ok(SwarmUpdate::Usage);
-        let operations = poll_operations(swarm.clone()).map(SwarmUpdate::Operations).map(Ok);
-        let since = Timestamp::now().checked_sub(EVENT_HISTORY).ok();
-        let request = ReadEvents { since, ..ReadEvents::default() };
+        let operation_updates = poll_operations(swarm.clone()).map(SwarmUpdate::Operations).map(Ok);
+        let history_start = Timestamp::now().checked_sub(EVENT_HISTORY).ok();
+        let request = ReadEvents { since: history_start, ..ReadEvents::default() };
         let events = stream::once(async move { swarm.all_events(request).await }).try_flatten();
         let events = events.map_ok(|event| SwarmUpdate::Event(to_event_message(event)));
-        Ok(stream::select_all([objects.boxed(), services.boxed(), nodes.boxed(), operations.boxed(), events.boxed()])
-            .boxed())
+        Ok(stream::select_all([
+            object_updates.boxed(),
+            services.boxed(),
+            nodes.boxed(),
+            operation_updates.boxed(),
+            events.boxed(),
+        ])
+        .boxed())
     }
 
     fn lock_snapshot(&self) -> MutexGuard<'_, Snapshot> {

@@ -73,7 +73,7 @@ struct AppState {
     stopping: CancellationToken,
 }
 
-/// Serves the dashboard until `stop` completes.
+/// Serves the dashboard until `shutdown_signal` completes.
 ///
 /// # Errors
 /// The socket cannot be opened.
@@ -81,30 +81,30 @@ pub async fn serve(
     dashboard: Dashboard,
     listening: Listening,
     options: &ServeOptions,
-    stop: impl Future<Output = ()>,
+    shutdown_signal: impl Future<Output = ()>,
 ) -> Result<(), ServeError> {
     let Dashboard { engine, may_change, token } = dashboard;
     let run_root = engine.roots().run_root.clone();
-    let hub = Arc::new(Hub::new(engine.clone(), may_change));
+    let update_hub = Arc::new(Hub::new(engine.clone(), may_change));
     let state = AppState {
         engine,
         may_change,
-        hub: Arc::clone(&hub),
+        hub: Arc::clone(&update_hub),
         status: Arc::default(),
         stopping: CancellationToken::new(),
     };
-    let stopping = state.stopping.clone();
-    // The pages' streams would never end by themselves.
-    let stop = async {
-        stop.await;
-        stopping.cancel();
+    let shutdown_token = state.stopping.clone();
+    // The event streams to the browsers would never end by themselves, so shutdown has to cancel them.
+    let shutdown_signal = async {
+        shutdown_signal.await;
+        shutdown_token.cancel();
     };
     let router = routes(state).layer(from_fn_with_state(Arc::new(Guard::new(token)), guard::enforce_access_control));
-    let mut server = pin!(skep_api::serve_pages(router, vec![listening], options, &run_root, stop));
-    // Cancel safe: the hub never returns, and is not needed once the server has stopped.
+    let mut server = pin!(skep_api::serve_pages(router, vec![listening], options, &run_root, shutdown_signal));
+    // Cancel safe: the loop that watches the swarm never returns, and is not needed once the server has stopped.
     tokio::select! {
         result = &mut server => result,
-        () = hub.watch_while_pages_open() => Ok(()),
+        () = update_hub.watch_while_pages_open() => Ok(()),
     }
 }
 
@@ -132,12 +132,12 @@ async fn stream_swarm_updates(State(state): State<AppState>) -> Response {
 }
 
 /// A server-sent events response.
-fn sse_response<S, E>(events: S, stopping: CancellationToken) -> Response
+fn sse_response<S, E>(events: S, shutdown_token: CancellationToken) -> Response
 where
     S: Stream<Item = Result<Bytes, E>> + Send + 'static,
     E: Into<BoxError> + 'static,
 {
-    let events = events.take_until(stopping.cancelled_owned());
+    let events = events.take_until(shutdown_token.cancelled_owned());
     ([(header::CONTENT_TYPE, HeaderValue::from_static("text/event-stream"))], Body::from_stream(events)).into_response()
 }
 

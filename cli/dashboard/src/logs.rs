@@ -41,7 +41,7 @@ pub(crate) struct LogsParams {
 struct LogLine {
     /// The task that wrote the line; empty for a notice that explains missing lines.
     task: String,
-    /// The task's name, for tasks that the page does not know.
+    /// The task's name, for tasks that are missing from the browser's task list.
     name: String,
     /// Milliseconds since 1970; 0 where that is not known.
     time: i64,
@@ -83,35 +83,36 @@ async fn read_lines(
     target: LogTarget<'_>,
     params: LogsParams,
 ) -> Result<BoxStream<'static, LogLine>> {
-    let mut search = SearchLogs::default();
-    search.follow = params.grep.is_none() && params.since.is_none() && params.until.is_none();
+    let mut search_request = SearchLogs::default();
+    search_request.follow = params.grep.is_none() && params.since.is_none() && params.until.is_none();
     // A search requests one match more than the limit, to detect that there are too many.
-    search.tail = Some(if search.follow { params.tail.unwrap_or(TAIL).min(TAIL) } else { MATCHES_MAX as u64 + 1 });
-    search.ignore_case = params.grep.is_some();
-    (search.grep, search.since, search.until) = (params.grep, params.since, params.until);
-    let logs = state.engine.swarm().await?.search_logs(target, &search).await?;
+    search_request.tail =
+        Some(if search_request.follow { params.tail.unwrap_or(TAIL).min(TAIL) } else { MATCHES_MAX as u64 + 1 });
+    search_request.ignore_case = params.grep.is_some();
+    (search_request.grep, search_request.since, search_request.until) = (params.grep, params.since, params.until);
+    let logs = state.engine.swarm().await?.search_logs(target, &search_request).await?;
     let lines = logs.map(|log| log.map_or_else(|error| notice_line(chain_of(&error)), to_log_line)).boxed();
-    Ok(if search.follow { lines } else { stream::once(keep_newest(lines)).flat_map(stream::iter).boxed() })
+    Ok(if search_request.follow { lines } else { stream::once(keep_newest(lines)).flat_map(stream::iter).boxed() })
 }
 
 /// All notices, followed by the last [`MATCHES_MAX`] lines.
 async fn keep_newest(mut lines: BoxStream<'static, LogLine>) -> Vec<LogLine> {
-    let (mut notices, mut matches, mut is_truncated) = (Vec::new(), VecDeque::new(), false);
+    let (mut notices, mut matching_lines, mut is_truncated) = (Vec::new(), VecDeque::new(), false);
     while let Some(line) = lines.next().await {
         if line.task.is_empty() {
             notices.push(line);
         } else {
-            matches.push_back(line);
+            matching_lines.push_back(line);
         }
-        if matches.len() > MATCHES_MAX {
-            matches.pop_front();
+        if matching_lines.len() > MATCHES_MAX {
+            matching_lines.pop_front();
             is_truncated = true;
         }
     }
     if is_truncated {
         notices.push(notice_line(format!("Only the newest {MATCHES_MAX} matches are shown. Narrow the search.")));
     }
-    notices.into_iter().chain(matches).collect()
+    notices.into_iter().chain(matching_lines).collect()
 }
 
 fn to_log_line(log: FoundLog) -> LogLine {

@@ -21,7 +21,7 @@ use crate::AppState;
 /// Runs `bash` if the image has it, otherwise `sh`.
 const SHELL: [&str; 3] = ["sh", "-c", "if command -v bash >/dev/null 2>&1; then exec bash; fi; exec sh"];
 
-/// The size of a page's terminal.
+/// The size of the terminal in the browser.
 #[derive(Clone, Copy, Deserialize)]
 pub(crate) struct WindowSize {
     rows: u16,
@@ -31,31 +31,32 @@ pub(crate) struct WindowSize {
 pub(crate) async fn open_task_shell(
     State(state): State<AppState>,
     Path(task): Path<String>,
-    Query(window): Query<WindowSize>,
+    Query(window_size): Query<WindowSize>,
     upgrade: WebSocketUpgrade,
 ) -> Response {
     upgrade.on_upgrade(move |socket| async move {
-        let session = serve_shell_websocket(socket, state.engine, task, window);
+        let session = serve_shell_websocket(socket, state.engine, task, window_size);
         state.stopping.run_until_cancelled(session).await;
     })
 }
 
 /// Browsers hide a failed websocket handshake's response from the page, so errors are sent over the websocket instead.
-async fn serve_shell_websocket(socket: WebSocket, engine: Engine, task: String, window: WindowSize) {
-    let (mut sink, incoming) = socket.split();
-    let outcome = match run_shell_session(&mut sink, incoming, &engine, &task, window).await {
-        Ok(Some(code)) => json!({ "ended": code }),
-        Ok(None) => return,
-        Err(error) => json!({ "failed": chain_of(&error) }),
-    };
-    sink.send(Message::Text(outcome.to_string().into())).await.ok();
-    sink.close().await.ok();
+async fn serve_shell_websocket(socket: WebSocket, engine: Engine, task: String, window_size: WindowSize) {
+    let (mut websocket_sink, incoming_messages) = socket.split();
+    let final_message =
+        match run_shell_session(&mut websocket_sink, incoming_messages, &engine, &task, window_size).await {
+            Ok(Some(code)) => json!({ "ended": code }),
+            Ok(None) => return,
+            Err(error) => json!({ "failed": chain_of(&error) }),
+        };
+    websocket_sink.send(Message::Text(final_message.to_string().into())).await.ok();
+    websocket_sink.close().await.ok();
 }
 
 /// Returns the shell's exit code, or `None` if the page disconnected, which hangs up the shell.
 async fn run_shell_session(
     sink: &mut SplitSink<WebSocket, Message>,
-    incoming: SplitStream<WebSocket>,
+    incoming_messages: SplitStream<WebSocket>,
     engine: &Engine,
     task: &str,
     window: WindowSize,
@@ -68,7 +69,8 @@ async fn run_shell_session(
         stdin: true,
         ..ExecOptions::default()
     };
-    let TaskSession { session, carrying, .. } = engine.swarm().await?.exec_in_task(task, options).await?;
+    let TaskSession { session, carrying: session_relay, .. } =
+        engine.swarm().await?.exec_in_task(task, options).await?;
     let mut session = AsyncSession::new(session)?;
     let input = session.input();
     let forward_output = async {
@@ -84,21 +86,21 @@ async fn run_shell_session(
         Ok::<Option<i32>, Error>(None)
     };
     let drive_transport = async {
-        carrying.await;
+        session_relay.await;
         // Never complete this branch, because the remaining output must still be sent to the page.
         std::future::pending().await
     };
     // Cancel safe: once one branch ends, the others are not needed.
     tokio::select! {
         ended = forward_output => ended,
-        () = forward_terminal_input(incoming, &input) => Ok(None),
+        () = forward_terminal_input(incoming_messages, &input) => Ok(None),
         () = drive_transport => Ok(None),
     }
 }
 
 /// Forwards input and resizes from the page until it disconnects.
-async fn forward_terminal_input(mut incoming: SplitStream<WebSocket>, input: &SessionInput) {
-    while let Some(Ok(message)) = incoming.next().await {
+async fn forward_terminal_input(mut incoming_messages: SplitStream<WebSocket>, input: &SessionInput) {
+    while let Some(Ok(message)) = incoming_messages.next().await {
         let send_result = match message {
             Message::Binary(bytes) => input.send(Input::Stdin(&bytes)).await,
             Message::Text(text) => match serde_json::from_str(&text) {

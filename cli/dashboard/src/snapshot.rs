@@ -89,27 +89,27 @@ impl<T: Line> Table<T> {
         }
     }
 
-    fn replace_rows(&mut self, lines: Vec<T>) {
-        let ids: BTreeSet<&str> = lines.iter().map(Line::id).collect();
-        let removed: Vec<String> = self.lines.keys().filter(|id| !ids.contains(id.as_str())).cloned().collect();
-        removed.iter().for_each(|id| self.remove_row(id));
-        self.upsert_rows(lines);
+    fn replace_rows(&mut self, rows: Vec<T>) {
+        let ids: BTreeSet<&str> = rows.iter().map(Line::id).collect();
+        let removed_ids: Vec<String> = self.lines.keys().filter(|id| !ids.contains(id.as_str())).cloned().collect();
+        removed_ids.iter().for_each(|id| self.remove_row(id));
+        self.upsert_rows(rows);
     }
 
     fn all_rows(&self) -> Vec<&T> {
         self.lines.values().collect()
     }
 
-    /// The changed rows. The IDs of removed rows are appended to `removed`.
-    fn pending_changes(&self, removed: &mut Vec<String>) -> Vec<&T> {
+    /// The changed rows. The IDs of removed rows are appended to `all_removed_ids`.
+    fn pending_changes(&self, all_removed_ids: &mut Vec<String>) -> Vec<&T> {
         let (changed_ids, removed_ids): (Vec<&String>, _) =
             self.untold.iter().partition(|id| self.lines.contains_key(*id));
-        removed.extend(removed_ids.into_iter().cloned());
+        all_removed_ids.extend(removed_ids.into_iter().cloned());
         changed_ids.into_iter().filter_map(|id| self.lines.get(id)).collect()
     }
 }
 
-/// One message to a page.
+/// One update message that is sent to a dashboard page in the browser.
 #[derive(Default, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
 struct PageUpdate<'a> {
@@ -237,7 +237,7 @@ impl Snapshot {
         if !self.is_known {
             return None;
         }
-        let encoded = if self.is_new {
+        let encoded_update = if self.is_new {
             self.events_untold = 0;
             self.encode_full_update()
         } else {
@@ -251,22 +251,22 @@ impl Snapshot {
         self.networks.untold.clear();
         self.operations.untold.clear();
         self.loads.untold.clear();
-        encoded
+        encoded_update
     }
 
     fn encode_delta_update(&self) -> Option<Bytes> {
-        let mut removed = Vec::new();
+        let mut removed_ids = Vec::new();
         let update = PageUpdate {
             about: None,
-            nodes: self.nodes.pending_changes(&mut removed),
-            services: self.services.pending_changes(&mut removed),
-            tasks: self.tasks.pending_changes(&mut removed),
-            networks: self.networks.pending_changes(&mut removed),
-            operations: self.operations.pending_changes(&mut removed),
-            // Loads are removed together with their service or node.
+            nodes: self.nodes.pending_changes(&mut removed_ids),
+            services: self.services.pending_changes(&mut removed_ids),
+            tasks: self.tasks.pending_changes(&mut removed_ids),
+            networks: self.networks.pending_changes(&mut removed_ids),
+            operations: self.operations.pending_changes(&mut removed_ids),
+            // Resource usage rows are removed together with their service or node.
             loads: self.loads.pending_changes(&mut Vec::new()),
             events: self.events.iter().skip(self.events.len().saturating_sub(self.events_untold)).collect(),
-            gone: removed,
+            gone: removed_ids,
         };
         (update != PageUpdate::default()).then(|| encode_sse_event("news", &update))
     }

@@ -56,7 +56,7 @@ pub(crate) async fn list_releases(State(state): State<AppState>, Path(stack): Pa
     let swarm = state.engine.swarm().await?;
     let releases = swarm.list_releases(&stack).await?;
     let modified_services = match releases.last() {
-        Some(latest) => swarm.services_changed_since(latest).await?,
+        Some(latest_release) => swarm.services_changed_since(latest_release).await?,
         None => Vec::new(),
     };
     Ok(Json(
@@ -81,13 +81,13 @@ fn encode_release(release: &Release) -> Value {
 /// `GET /stacks/NAME/diff/FROM/TO`
 pub(crate) async fn diff_releases(
     State(state): State<AppState>,
-    Path((stack, from, to)): Path<(String, u64, u64)>,
+    Path((stack, from_release, to_release)): Path<(String, u64, u64)>,
     visibility: Visibility,
 ) -> Result<Json<Value>> {
-    let plan = state.engine.swarm().await?.diff_releases(&stack, from, Some(to)).await?;
-    let steps = plan.steps.iter().map(|step| {
+    let release_diff = state.engine.swarm().await?.diff_releases(&stack, from_release, Some(to_release)).await?;
+    let diff_steps = release_diff.steps.iter().map(|step| {
         let changes: Value = step.changes.iter().flat_map(|change| list_changes(change, visibility)).collect();
         json!({ "kind": step.kind, "name": step.name, "action": step.action, "changes": changes })
     });
-    Ok(Json(steps.collect()))
+    Ok(Json(diff_steps.collect()))
 }

@@ -15,7 +15,7 @@ use tokio::time::{Instant, timeout};
 
 use crate::AppState;
 
-/// How long all pages share one response.
+/// How long a status response is cached and shared by all open dashboard pages.
 const CACHE_TIME: Duration = Duration::from_millis(1500);
 /// The timeout of a status request. It is longer than the agent waits for a leader, so that a lost quorum is not reported as a timeout.
 const TIMEOUT: Duration = Duration::from_secs(45);
@@ -25,12 +25,12 @@ pub(crate) type StatusCache = Mutex<Option<(Instant, StatusCode, Bytes)>>;
 
 /// `GET /status`
 pub(crate) async fn get_status(State(state): State<AppState>) -> Response {
-    let mut cache = state.status.lock().await;
-    let entry = match cache.take().filter(|(received_at, ..)| received_at.elapsed() < CACHE_TIME) {
+    let mut status_cache = state.status.lock().await;
+    let entry = match status_cache.take().filter(|(received_at, ..)| received_at.elapsed() < CACHE_TIME) {
         Some(entry) => entry,
         None => fetch_status(&state.engine).await,
     };
-    let (_, code, body) = cache.insert(entry).clone();
+    let (_, code, body) = status_cache.insert(entry).clone();
     (code, [(header::CONTENT_TYPE, "application/json")], body).into_response()
 }
 

@@ -41,7 +41,7 @@ impl From<Operation> for OperationLine {
     }
 }
 
-/// `GET /volumes`. Not part of the feed, because every node has to measure its volumes.
+/// `GET /volumes`. Volumes are not part of the `/feed` event stream, because every node has to measure its volumes.
 pub(crate) async fn list_volumes(State(state): State<AppState>) -> Result<Json<SwarmVolumes>> {
     Ok(Json(state.engine.swarm().await?.list_all_volumes(&Filters::default()).await?))
 }
