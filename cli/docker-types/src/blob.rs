@@ -27,7 +27,7 @@ pub struct Blob {
     pub created_at: String,
     pub updated_at: String,
     pub spec: BlobSpec,
-    /// The current content version. This field and the next are skep extensions.
+    /// The current content version of the secret or config. This field and `content_versions` are skep extensions.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub content_version: Option<u64>,
     /// The retained content versions, by number.
@@ -35,7 +35,7 @@ pub struct Blob {
     pub content_versions: Option<Vec<ContentVersion>>,
 }
 
-/// One content version, without the content.
+/// The metadata of one version of a secret's or config's content.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct ContentVersion {
@@ -86,7 +86,7 @@ impl Serialize for Data {
 
 impl<'de> Deserialize<'de> for Data {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        // The library's error is not used because it quotes the input.
+        // The base64 decoder's error is not used because it quotes the input.
         let text = String::deserialize(deserializer)?;
         let data = BASE64_STANDARD.decode(text).map_err(|_| serde::de::Error::custom("Data is not base64"))?;
         Ok(Self(data))

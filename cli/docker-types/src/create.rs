@@ -343,7 +343,7 @@ pub struct EndpointSettings {
     pub other: Map<String, Value>,
 }
 
-/// The requested addresses.
+/// The IP addresses requested for a container on one network.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct EndpointAddresses {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-/// An event.
+/// One event in the response of `GET /events`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Message {
@@ -21,7 +21,7 @@ pub struct Message {
     pub action: String,
     #[serde(rename = "Actor")]
     pub actor: Actor,
-    /// `local` or `swarm`.
+    /// The event's scope: `local` or `swarm`.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub scope: String,
     #[serde(skip_serializing_if = "is_zero")]

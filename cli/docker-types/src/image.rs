@@ -128,7 +128,7 @@ pub struct Manifest {
     pub descriptor: Descriptor,
     pub available: bool,
     pub size: ManifestSize,
-    /// `image`, `attestation` or `unknown`.
+    /// The manifest's kind: `image`, `attestation` or `unknown`.
     pub kind: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub image_data: Option<ImageData>,

@@ -121,8 +121,8 @@ impl Fields {
 
 /// The field that `key` refers to: an exact match, or else a case-insensitive one.
 fn match_field_name(names: &[&'static str], key: &str) -> Option<&'static str> {
-    let exact = names.iter().find(|name| **name == key);
-    exact.or_else(|| names.iter().find(|name| name.eq_ignore_ascii_case(key))).copied()
+    let exact_match = names.iter().find(|name| **name == key);
+    exact_match.or_else(|| names.iter().find(|name| name.eq_ignore_ascii_case(key))).copied()
 }
 
 impl<'de> Deserializer<'de> for &mut Fields {
@@ -150,9 +150,9 @@ impl<'de> Deserializer<'de> for &mut Fields {
 /// Deserializes an object whose fields are split among several types.
 pub(crate) fn shared<'de, D: Deserializer<'de>, T>(
     deserializer: D,
-    read: impl FnOnce(&mut Fields) -> Result<T, Error>,
+    read_fields: impl FnOnce(&mut Fields) -> Result<T, Error>,
 ) -> Result<T, D::Error> {
-    read(&mut Fields(Map::deserialize(deserializer)?)).map_err(D::Error::custom)
+    read_fields(&mut Fields(Map::deserialize(deserializer)?)).map_err(D::Error::custom)
 }
 
 /// Implements serde for types with flattened parts, which are read in the given order. Serde's own flattening would

@@ -111,7 +111,7 @@ impl<V> Named<V> {
 
     /// Returns the value stored under `name`.
     pub fn get(&self, name: &str) -> Option<&V> {
-        self.0.iter().find(|(other, _)| other == name).map(|(_, value)| value)
+        self.0.iter().find(|(entry_name, _)| entry_name == name).map(|(_, value)| value)
     }
 
     /// Returns the value for `name`, appending a new entry if the name is missing.
@@ -119,12 +119,12 @@ impl<V> Named<V> {
     where
         V: Default,
     {
-        if let Some(index) = self.0.iter().position(|(other, _)| other == name) {
+        if let Some(index) = self.0.iter().position(|(entry_name, _)| entry_name == name) {
             return &mut self.0[index].1;
         }
         self.0.push((name.to_owned(), V::default()));
-        let last = self.0.len() - 1;
-        &mut self.0[last].1
+        let last_index = self.0.len() - 1;
+        &mut self.0[last_index].1
     }
 
     /// Stores `value` under `name`.
@@ -159,11 +159,11 @@ impl<'de, V: Deserialize<'de> + Default> Deserialize<'de> for Named<V> {
             }
 
             fn visit_map<A: MapAccess<'de>>(self, mut entries: A) -> Result<Self::Value, A::Error> {
-                let mut named = Named::default();
+                let mut ordered_map = Named::default();
                 while let Some((name, value)) = entries.next_entry::<String, V>()? {
-                    named.set(&name, value);
+                    ordered_map.set(&name, value);
                 }
-                Ok(named)
+                Ok(ordered_map)
             }
         }
         deserializer.deserialize_map(Entries(PhantomData))
@@ -199,6 +199,6 @@ pub fn reject_if_set(name: &str, value: &impl Serialize) -> Result<()> {
 /// # Errors
 /// [`skep_common::ErrorKind::NotSupported`] if an unknown field has a non-zero value.
 pub fn reject_unknown_fields(fields: &serde_json::Map<String, Value>) -> Result<()> {
-    let mut unknown = fields.iter().filter(|(name, _)| !PORTAINER_UI_FIELDS.contains(&name.as_str()));
-    unknown.try_for_each(|(name, value)| reject_if_set(name, value))
+    let mut unknown_fields = fields.iter().filter(|(name, _)| !PORTAINER_UI_FIELDS.contains(&name.as_str()));
+    unknown_fields.try_for_each(|(name, value)| reject_if_set(name, value))
 }

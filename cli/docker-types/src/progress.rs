@@ -18,7 +18,7 @@ pub struct Line {
     pub progress: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub id: Option<String>,
-    /// Machine-readable data.
+    /// Machine-readable data that accompanies the progress message.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub aux: Option<Value>,
 }

@@ -43,22 +43,23 @@ impl<'de> Deserializer<'de> for FieldNameProbe {
     }
 }
 
-fn field_names<T>(read: impl FnOnce(FieldNameProbe) -> Result<T, Error>) -> Vec<String> {
-    let joined = read(FieldNameProbe).err().map(|names| names.to_string()).unwrap_or_default();
-    joined.split_whitespace().map(str::to_owned).collect()
+fn field_names<T>(deserialize: impl FnOnce(FieldNameProbe) -> Result<T, Error>) -> Vec<String> {
+    let joined_names = deserialize(FieldNameProbe).err().map(|names| names.to_string()).unwrap_or_default();
+    joined_names.split_whitespace().map(str::to_owned).collect()
 }
 
 #[test]
 fn every_documented_api_request_field_is_parsed_or_explicitly_excluded() {
-    for (body, known, published) in
+    for (body_name, known_fields, documented_fields) in
         [container_request_fields(), exec_volume_network_fields(), swarm_request_fields(), service_request_fields()]
             .concat()
     {
-        assert!(!known.is_empty(), "{body}");
-        for name in published.split_whitespace() {
-            let is_known = known.iter().any(|known| known.eq_ignore_ascii_case(name));
-            let is_left_out = NOT_READ.iter().any(|(excluded_body, field, _)| (*excluded_body, *field) == (body, name));
-            assert!(is_known != is_left_out, "{body}: {name}");
+        assert!(!known_fields.is_empty(), "{body_name}");
+        for name in documented_fields.split_whitespace() {
+            let is_known = known_fields.iter().any(|known_fields| known_fields.eq_ignore_ascii_case(name));
+            let is_excluded =
+                NOT_READ.iter().any(|(excluded_body, field, _)| (*excluded_body, *field) == (body_name, name));
+            assert!(is_known != is_excluded, "{body_name}: {name}");
         }
     }
 }

@@ -146,7 +146,7 @@ pub struct ServiceSpec {
     /// A skep extension: periodically moves tasks to the nodes where new ones would be scheduled.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rebalance: Option<bool>,
-    /// How many tasks are moved at the same time; defaults to one.
+    /// How many tasks rebalancing moves at the same time; defaults to one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rebalance_parallelism: Option<u64>,
     /// A skep extension: the services that this service's tasks wait for before starting.
@@ -460,7 +460,7 @@ pub struct FileReference {
     /// A skep extension: the content version that tasks get.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub content_version: Option<u64>,
-    /// A skep extension: `signal=NAME` or `none`, if the file is updated while a task runs.
+    /// A skep extension: the action to take (`signal=NAME` or `none`) if the secret or config file is updated while a task runs.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub on_change: Option<String>,
     /// A skep extension: `env` if `File.Name` names an environment variable; `mount` by default.
@@ -520,7 +520,7 @@ pub struct ResourceRequirements {
     pub memory_swappiness: Option<i64>,
 }
 
-/// Amounts of resources.
+/// The resource amounts of a task's limits or reservations.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Amounts {
@@ -554,7 +554,7 @@ pub struct NamedResource {
     pub value: Option<String>,
 }
 
-/// A count of units.
+/// A generic resource that is given as a number of units.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct DiscreteResource {
@@ -576,7 +576,7 @@ pub struct RestartPolicy {
     pub max_attempts: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub window: Option<i64>,
-    /// A skep extension: the cap for the delay, which doubles with each consecutive failure.
+    /// A skep extension: the upper limit for the restart delay, which doubles with each consecutive failure.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub max_delay: Option<i64>,
 }

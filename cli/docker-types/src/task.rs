@@ -7,7 +7,7 @@ use serde_json::{Map, Value};
 
 use super::service::{GenericResource, PortConfig, TaskSpec, Version};
 
-/// One run of a container in a slot.
+/// A swarm task: one run of a container in one of a service's replica slots.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Task {
