@@ -30,7 +30,7 @@ pub(crate) struct AdvertisedState {
 }
 
 impl AdvertisedState {
-    /// Loads the stored settings, or empty ones if there are none.
+    /// Loads this host's stored engine labels and generic resources, or empty ones if there are none.
     ///
     /// # Errors
     /// The file cannot be read.

@@ -39,15 +39,15 @@ impl ListBlobs {
     }
 
     fn matches(&self, object: &docker::Blob) -> bool {
-        let empty = BTreeMap::new();
+        let empty_labels = BTreeMap::new();
         self.filters.any_value_matches("id", |id| object.id.starts_with(id))
             && self.filters.any_value_matches("name", |name| object.name().starts_with(name))
             && self.filters.any_value_matches("names", |name| object.name() == name)
-            && self.filters.all_labels_match("label", object.spec.labels.as_ref().unwrap_or(&empty))
+            && self.filters.all_labels_match("label", object.spec.labels.as_ref().unwrap_or(&empty_labels))
     }
 }
 
-/// The content version that is current after a change.
+/// The version of a secret's or config's content that is current after a change.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct NewVersion {
     /// The version number.
@@ -62,7 +62,7 @@ impl From<SetBlobVersionResponse> for NewVersion {
     }
 }
 
-/// A retained content version.
+/// A retained version of a secret's or config's content, with the services that use it.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct UsedVersion {
     /// The content version's metadata.
@@ -118,13 +118,18 @@ impl Swarm {
         data: &Data,
         on_change: Option<&str>,
     ) -> Result<NewVersion> {
-        let object = self.get_secret_or_config(kind, name).await?;
-        if object.spec.templating.is_some() {
+        let secret_or_config = self.get_secret_or_config(kind, name).await?;
+        if secret_or_config.spec.templating.is_some() {
             check_template(kind, &data.0)?;
         }
         let (data, on_change) = (data.0.clone().into(), on_change.unwrap_or_default().to_owned());
-        let request =
-            UpdateBlobRequest { kind: kind.into(), r#ref: object.id, data, on_change, ..UpdateBlobRequest::default() };
+        let request = UpdateBlobRequest {
+            kind: kind.into(),
+            r#ref: secret_or_config.id,
+            data,
+            on_change,
+            ..UpdateBlobRequest::default()
+        };
         Ok(self.client().update_blob(request).await?.into())
     }
 
@@ -141,8 +146,8 @@ impl Swarm {
         spec: &docker::BlobSpec,
     ) -> Result<NewVersion> {
         reject_unsupported_fields(spec)?;
-        let object = self.get_secret_or_config(kind, name).await?;
-        Ok(self.client().update_blob(to_update_request(kind, &object, version, spec)?).await?.into())
+        let secret_or_config = self.get_secret_or_config(kind, name).await?;
+        Ok(self.client().update_blob(to_update_request(kind, &secret_or_config, version, spec)?).await?.into())
     }
 
     /// Rolls the content back to `version`, or to the one before the current version.
@@ -161,29 +166,29 @@ impl Swarm {
     /// # Errors
     /// [`crate::ErrorKind::NotFound`] if the secret or config does not exist.
     pub async fn list_content_versions(&self, kind: BlobKind, name: &str) -> Result<Vec<UsedVersion>> {
-        let object = self.get_secret_or_config(kind, name).await?;
+        let secret_or_config = self.get_secret_or_config(kind, name).await?;
         let services = self.client().list_services(ListServicesRequest {}).await?.services;
-        let current_version = object.content_version.unwrap_or_default();
-        let services_using = |number: u64| {
+        let current_version = secret_or_config.content_version.unwrap_or_default();
+        let services_using_version = |number: u64| {
             let uses_version = |service: &&Service| {
                 let task = service.spec.as_ref().and_then(|spec| spec.task.as_ref());
                 let container = task.and_then(|task| task.container.as_ref());
                 let mut references = container.into_iter().flat_map(blob_references);
                 references.any(|(_, reference)| {
                     let version = if reference.version == 0 { current_version } else { reference.version };
-                    reference.blob_id == object.id && version == number
+                    reference.blob_id == secret_or_config.id && version == number
                 })
             };
-            let users =
+            let service_annotations =
                 services.iter().filter(uses_version).filter_map(|service| service.spec.as_ref()?.annotations.as_ref());
-            let mut names: Vec<String> = users.map(|annotations| annotations.name.clone()).collect();
+            let mut names: Vec<String> = service_annotations.map(|annotations| annotations.name.clone()).collect();
             names.sort();
             names
         };
-        let versions = object.content_versions.iter().flatten().rev();
+        let versions = secret_or_config.content_versions.iter().flatten().rev();
         let versions = versions.map(|version| UsedVersion {
             is_in_force: version.number == current_version,
-            services: services_using(version.number),
+            services: services_using_version(version.number),
             version: version.clone(),
         });
         Ok(versions.collect())
@@ -237,22 +242,22 @@ pub(crate) fn to_create_request(kind: BlobKind, spec: &docker::BlobSpec) -> Resu
 /// [`crate::ErrorKind::BadArgument`] for a changed template driver or an invalid template.
 pub(crate) fn to_update_request(
     kind: BlobKind,
-    present: &docker::Blob,
+    existing_object: &docker::Blob,
     version: u64,
     spec: &docker::BlobSpec,
 ) -> Result<UpdateBlobRequest> {
     let data = spec.data.clone().unwrap_or_default().0;
-    if spec.templating.is_some() && template_driver_name(spec) != template_driver_name(&present.spec) {
+    if spec.templating.is_some() && template_driver_name(spec) != template_driver_name(&existing_object.spec) {
         return Err(Error::bad_argument(format!(
             "the template driver of a {kind} cannot be changed: create a new one instead"
         )));
     }
-    if present.spec.templating.is_some() {
+    if existing_object.spec.templating.is_some() {
         check_template(kind, &data)?;
     }
     Ok(UpdateBlobRequest {
         kind: kind.into(),
-        r#ref: present.id.clone(),
+        r#ref: existing_object.id.clone(),
         data: data.into(),
         annotations: Some(to_annotations(spec)),
         seen_version: version,
@@ -262,10 +267,10 @@ pub(crate) fn to_update_request(
 
 /// Validates a template up front, so that its author sees the error instead of a task failing later.
 fn check_template(kind: BlobKind, data: &[u8]) -> Result<()> {
-    let lookups = TEMPLATE_LOOKUPS.map(|name| (name, Box::new(|_: &str| Ok(String::new())) as Lookup));
+    let stub_lookups = TEMPLATE_LOOKUPS.map(|name| (name, Box::new(|_: &str| Ok(String::new())) as Lookup));
     let text =
         std::str::from_utf8(data).map_err(|_| Error::bad_argument(format!("a {kind} template must be UTF-8 text")))?;
-    match (template::compile_with_lookups(text, lookups.into()), kind) {
+    match (template::compile_with_lookups(text, stub_lookups.into()), kind) {
         (Ok(_), _) => Ok(()),
         (Err(message), BlobKind::Config) => Err(Error::bad_argument(message)),
         // Discard the template error, because its message would quote the secret.

@@ -42,9 +42,12 @@ pub struct Swarm {
 }
 
 /// Converts a cluster error, replacing the message of a not-found error.
-pub(crate) fn replace_not_found_message(error: skep_cluster::Error, missing: impl FnOnce() -> String) -> Error {
+pub(crate) fn replace_not_found_message(
+    error: skep_cluster::Error,
+    not_found_message: impl FnOnce() -> String,
+) -> Error {
     match error.kind() {
-        ErrorKind::NotFound => Error::not_found(missing()),
+        ErrorKind::NotFound => Error::not_found(not_found_message()),
         _ => error.into(),
     }
 }

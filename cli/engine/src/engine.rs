@@ -30,8 +30,8 @@ impl Engine {
 
     /// Forces this load balancer for swarm services, regardless of kernel support; `None` selects the best available.
     #[must_use]
-    pub fn with_load_balancer(mut self, chosen: Option<Backend>) -> Self {
-        self.load_balancer = chosen;
+    pub fn with_load_balancer(mut self, backend: Option<Backend>) -> Self {
+        self.load_balancer = backend;
         self
     }
 
@@ -50,8 +50,8 @@ impl Engine {
         let runtime = match self.runtime.get() {
             Some(runtime) => runtime,
             None => {
-                let opened = Runtime::open(self.roots.clone())?.with_load_balancer(self.load_balancer);
-                self.runtime.get_or_init(|| opened)
+                let opened_runtime = Runtime::open(self.roots.clone())?.with_load_balancer(self.load_balancer);
+                self.runtime.get_or_init(|| opened_runtime)
             }
         };
         if self.is_rule_check_due() {

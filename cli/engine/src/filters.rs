@@ -24,7 +24,7 @@ impl Filters {
         self.0.entry(key.into()).or_default().push(value.into());
     }
 
-    /// Replaces all values of a key with this one.
+    /// Replaces all values of a filter key with `value`.
     pub fn set(&mut self, key: impl Into<String>, value: impl Into<String>) {
         self.0.insert(key.into(), vec![value.into()]);
     }
@@ -32,20 +32,20 @@ impl Filters {
     /// Rejects filter keys that the request does not support.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::BadArgument`] if a key is not in `known`.
-    pub fn reject_unknown_keys(&self, known: &[&str]) -> Result<()> {
-        match self.0.keys().find(|key| !known.contains(&key.as_str())) {
+    /// [`crate::ErrorKind::BadArgument`] if a key is not in `supported_keys`.
+    pub fn reject_unknown_keys(&self, supported_keys: &[&str]) -> Result<()> {
+        match self.0.keys().find(|key| !supported_keys.contains(&key.as_str())) {
             Some(key) => Err(Error::bad_argument(format!("invalid filter '{key}'"))),
             None => Ok(()),
         }
     }
 
-    /// Whether any value of this key matches; true if the key has no filter.
+    /// Whether any value of this filter key satisfies `predicate`; true if the filter is not set.
     pub fn any_value_matches(&self, key: &str, predicate: impl Fn(&str) -> bool) -> bool {
         self.0.get(key).is_none_or(|values| values.iter().any(|value| predicate(value)))
     }
 
-    /// The values given for a key.
+    /// The values that the request specifies for a filter key.
     pub fn values(&self, key: &str) -> &[String] {
         self.0.get(key).map_or(&[], Vec::as_slice)
     }
@@ -93,20 +93,20 @@ impl Filters {
             .transpose()
     }
 
-    /// Rejects values of a key that are not in the allowed set.
+    /// Rejects values of a filter key that are not in the allowed set.
     ///
     /// # Errors
     /// [`crate::ErrorKind::BadArgument`] if a value is not in the allowed set.
-    pub fn validate_values(&self, key: &str, possible: &[&str]) -> Result<()> {
-        self.validate_values_with(key, |value| possible.contains(&value))
+    pub fn validate_values(&self, key: &str, allowed_values: &[&str]) -> Result<()> {
+        self.validate_values_with(key, |value| allowed_values.contains(&value))
     }
 
-    /// Rejects values of a key that cannot be parsed.
+    /// Rejects values of a filter key that cannot be parsed.
     ///
     /// # Errors
     /// [`crate::ErrorKind::BadArgument`] if a value cannot be parsed.
-    pub(crate) fn validate_values_with(&self, key: &str, readable: impl Fn(&str) -> bool) -> Result<()> {
-        match self.values(key).iter().find(|value| !readable(value)) {
+    pub(crate) fn validate_values_with(&self, key: &str, is_valid: impl Fn(&str) -> bool) -> Result<()> {
+        match self.values(key).iter().find(|value| !is_valid(value)) {
             Some(value) => Err(invalid_filter_error(key, value)),
             None => Ok(()),
         }
@@ -138,9 +138,10 @@ impl Names {
 
     /// Whether any of an object's names matches; true if there is no filter.
     pub fn has_any(&self, names: &[&str]) -> bool {
-        let matches =
-            |name: &&str| self.0.iter().flatten().any(|(exact, pattern)| exact == name || pattern.is_match(name));
-        self.0.is_none() || names.iter().any(matches)
+        let name_matches = |name: &&str| {
+            self.0.iter().flatten().any(|(exact_name, pattern)| exact_name == name || pattern.is_match(name))
+        };
+        self.0.is_none() || names.iter().any(name_matches)
     }
 }
 
@@ -163,7 +164,7 @@ impl<'de> Deserialize<'de> for Filters {
             Values::List(list) => list,
             Values::Set(set) => set.into_iter().filter(|(_, enabled)| *enabled).map(|(value, _)| value).collect(),
         };
-        Ok(Self(raw_filters.into_iter().map(|(key, raw)| (key, values(raw))).collect()))
+        Ok(Self(raw_filters.into_iter().map(|(key, raw_values)| (key, values(raw_values))).collect()))
     }
 }
 

@@ -69,8 +69,8 @@ impl PullPolicy {
             "always" => Ok(Self::Always),
             "missing" | "" => Ok(Self::Missing),
             "never" => Ok(Self::Never),
-            other => Err(Error::bad_argument(format!(
-                "invalid pull option: '{other}': must be one of \"always\", \"missing\" or \"never\""
+            invalid_policy => Err(Error::bad_argument(format!(
+                "invalid pull option: '{invalid_policy}': must be one of \"always\", \"missing\" or \"never\""
             ))),
         }
     }
@@ -87,7 +87,7 @@ impl PlatformChoice {
     /// [`crate::ErrorKind::BadArgument`] if the platform is invalid.
     pub fn read(text: Option<&str>) -> Result<Self> {
         let parse_platform = |text: &str| {
-            let host = Platform::host();
+            let host_platform = Platform::host();
             let os = text.split('/').next().unwrap_or_default();
             if !os.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_-.".contains(&byte)) {
                 return Err(Error::bad_argument(format!(
@@ -98,8 +98,12 @@ impl PlatformChoice {
                 .map(skep_common::to_go_architecture);
             // Docker's clients may name only the operating system, or only the architecture.
             let text = match text {
-                "linux" | "windows" | "darwin" | "macos" | "freebsd" => format!("{text}/{}", host.architecture),
-                _ if architectures.contains(&skep_common::to_go_architecture(text)) => format!("{}/{text}", host.os),
+                "linux" | "windows" | "darwin" | "macos" | "freebsd" => {
+                    format!("{text}/{}", host_platform.architecture)
+                }
+                _ if architectures.contains(&skep_common::to_go_architecture(text)) => {
+                    format!("{}/{text}", host_platform.os)
+                }
                 _ => text.to_owned(),
             };
             text.parse::<Platform>().map_err(|error| Error::bad_argument(error.to_string()))
@@ -115,14 +119,18 @@ impl PlatformChoice {
     pub fn check(&self, name: &str, image: &Image) -> Result<Option<String>> {
         let variant = image.variant.clone().filter(|variant| !variant.is_empty());
         let image_platform = Platform { os: image.os.clone(), architecture: image.architecture.clone(), variant };
-        let matches_platform = |requested: &Platform| {
-            image.listed_for.iter().chain([&image_platform]).any(|platform| requested.can_run_image_for(platform))
+        let matches_platform = |requested_platform: &Platform| {
+            image
+                .listed_for
+                .iter()
+                .chain([&image_platform])
+                .any(|platform| requested_platform.can_run_image_for(platform))
         };
         let host = Platform::host();
         match &self.0 {
-            Some(requested) if !matches_platform(requested) => Err(Error::not_found(format!(
+            Some(requested_platform) if !matches_platform(requested_platform) => Err(Error::not_found(format!(
                 "image with reference {name} was found but its platform ({image_platform}) does not match the specified \
-                 platform ({requested})"
+                 platform ({requested_platform})"
             ))),
             None if !host.can_run_image_for(&image_platform) => Ok(Some(format!(
                 "The requested image's platform ({image_platform}) does not match the detected host platform ({host}) and no \
@@ -201,11 +209,11 @@ impl Engine {
         }
     }
 
-    /// Whether the image is local and was last checked against its registry more than `age` ago.
+    /// Whether the image is local and was last checked against its registry more than `max_age` ago.
     ///
     /// # Errors
     /// The images cannot be read.
-    pub fn is_stale(&self, name: &str, age: Duration) -> Result<bool> {
+    pub fn is_stale(&self, name: &str, max_age: Duration) -> Result<bool> {
         let runtime = self.runtime()?;
         let image = match runtime.images().resolve(name) {
             Ok(image) => image,
@@ -215,7 +223,7 @@ impl Engine {
         let checked_at = runtime.images().last_checked_at(&image.id);
         Ok(checked_at.is_none_or(|checked_at| {
             // If the last registry check is dated in the future, its age is unknown, so the image counts as stale.
-            Duration::try_from(Timestamp::now().duration_since(checked_at)).ok().is_none_or(|elapsed| elapsed > age)
+            Duration::try_from(Timestamp::now().duration_since(checked_at)).ok().is_none_or(|elapsed| elapsed > max_age)
         }))
     }
 
@@ -272,41 +280,44 @@ impl Engine {
     pub fn remove_image(&self, name: &str, force: bool, platform: &PlatformChoice) -> Result<Vec<docker::Deleted>> {
         let runtime = self.runtime()?;
         // Ignore resolution errors, so that a corrupt image can be removed too.
-        let resolved: Vec<Image> = runtime.images().resolve(name).into_iter().collect();
-        resolved.iter().try_for_each(|image| platform.require_requested_platform(name, image))?;
-        let removed = runtime.images().remove(name, force, &|image| runtime.image_users(image))?;
-        log_removal_events(&runtime, &resolved, &removed);
-        Ok(removed.into_iter().map(to_docker_deleted).collect())
+        let resolved_images: Vec<Image> = runtime.images().resolve(name).into_iter().collect();
+        resolved_images.iter().try_for_each(|image| platform.require_requested_platform(name, image))?;
+        let removals = runtime.images().remove(name, force, &|image| runtime.image_users(image))?;
+        log_removal_events(&runtime, &resolved_images, &removals);
+        Ok(removals.into_iter().map(to_docker_deleted).collect())
     }
 
-    /// Like [`Self::prune_images`], but keeps the images for which `is_spared` returns true.
+    /// Like [`Self::prune_images`], but keeps the images for which `should_keep` returns true.
     pub(crate) fn prune_images_except(
         &self,
         request: &PruneImages,
-        is_spared: Option<&dyn Fn(&Image) -> bool>,
+        should_keep: Option<&dyn Fn(&Image) -> bool>,
     ) -> Result<PrunedImages> {
         let prune_all = request.all()?;
         let runtime = self.runtime()?;
         let now = Timestamp::now();
-        let until = request.filters.values("until").first().map(|text| parse_time_arg(text, now)).transpose()?;
+        let created_before =
+            request.filters.values("until").first().map(|text| parse_time_arg(text, now)).transpose()?;
         let all_images = runtime.images().list()?;
         let matches_filters = |image: &Image| {
-            until.is_none_or(|until| image.created.is_some_and(|created| created < until))
+            created_before
+                .is_none_or(|created_before| image.created.is_some_and(|created_at| created_at < created_before))
                 && request.filters.matches_label_filters(&image.config.labels)
-                && !is_spared.is_some_and(|is_spared| is_spared(image))
+                && !should_keep.is_some_and(|should_keep| should_keep(image))
         };
         // A damaged image has no metadata, so it is pruned only if no filter needs any.
-        let is_unfiltered = is_spared.is_none()
+        let is_unfiltered = should_keep.is_none()
             && ["until", "label", "label!"].iter().all(|key| request.filters.values(key).is_empty());
         let matches_filters =
             |id: &ImageId| is_unfiltered || all_images.iter().any(|image| image.id == *id && matches_filters(image));
-        let sizes: Vec<(String, u64)> = all_images.iter().map(|image| (image.id.to_string(), image.size)).collect();
+        let image_sizes: Vec<(String, u64)> =
+            all_images.iter().map(|image| (image.id.to_string(), image.size)).collect();
         let removed =
             runtime.images().prune_matching_images(prune_all, &matches_filters, &|image| runtime.image_users(image))?;
         log_removal_events(&runtime, &all_images, &removed);
         let reclaimed_size = |removed: &Removed| match removed {
             Removed::Deleted(id) => {
-                sizes.iter().find(|(other, _)| other == id).map(|(_, reclaimed_size)| *reclaimed_size)
+                image_sizes.iter().find(|(image_id, _)| image_id == id).map(|(_, reclaimed_size)| *reclaimed_size)
             }
             Removed::Untagged(_) => None,
         };
@@ -337,7 +348,7 @@ fn to_docker_image(image: &Image, checked_at: Option<Timestamp>) -> docker::Imag
         repo_digests: digests,
         created: rfc3339(image.created),
         author: image.author.clone().unwrap_or_default(),
-        comment: image.history.last().and_then(|step| step.comment.clone()).unwrap_or_default(),
+        comment: image.history.last().and_then(|history_entry| history_entry.comment.clone()).unwrap_or_default(),
         config: to_docker_config(&image.config),
         architecture: image.architecture.clone(),
         variant: Some(image.variant.clone().unwrap_or_default()),
@@ -351,7 +362,7 @@ fn to_docker_image(image: &Image, checked_at: Option<Timestamp>) -> docker::Imag
             kind: "layers".to_owned(),
             layers: image.layers.iter().map(|layer| layer.diff_id.to_string()).collect(),
         },
-        // Docker Compose uses this to decide whether to check the registry again.
+        // Docker Compose uses `LastTagTime` to decide whether to check the registry again.
         metadata: docker::Metadata { last_tag_time: rfc3339(checked_at) },
         descriptor: Some(docker::Descriptor {
             digest: image.manifest.as_ref().map(ToString::to_string),
@@ -369,7 +380,7 @@ fn format_repo_digest(name: &Reference) -> Option<String> {
 fn to_docker_config(config: &ImageConfig) -> docker::Config {
     let to_optional_list = |items: &[String]| Some((!items.is_empty()).then(|| items.to_vec()));
     let names = |names: &[String]| Some((!names.is_empty()).then(|| to_go_set(names)));
-    let health = config.healthcheck.as_ref().map(|check| HealthConfig {
+    let health_config = config.healthcheck.as_ref().map(|check| HealthConfig {
         test: Some(check.test.clone()),
         interval: Some(check.interval_ns),
         timeout: Some(check.timeout_ns),
@@ -382,7 +393,7 @@ fn to_docker_config(config: &ImageConfig) -> docker::Config {
         exposed_ports: names(&config.exposed_ports),
         env: to_optional_list(&config.env),
         cmd: to_optional_list(&config.cmd),
-        healthcheck: Some(health),
+        healthcheck: Some(health_config),
         volumes: names(&config.volumes),
         working_dir: Some(config.working_dir.clone()),
         entrypoint: to_optional_list(&config.entrypoint),

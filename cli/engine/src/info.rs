@@ -57,8 +57,9 @@ impl Engine {
         };
         let roots = self.roots();
         let devices = runtime.devices();
-        let discovered = devices.names().map(|name| DiscoveredDevice { source: "cdi".to_owned(), id: name.to_owned() });
-        let discovered: Vec<_> = discovered.collect();
+        let cdi_devices =
+            devices.names().map(|name| DiscoveredDevice { source: "cdi".to_owned(), id: name.to_owned() });
+        let cdi_devices: Vec<_> = cdi_devices.collect();
         Ok(Info {
             id: host::machine_id(),
             containers: containers.len() as u64,
@@ -84,7 +85,7 @@ impl Engine {
             swarm: inactive_swarm_info(),
             security_options: security_options(&runtime),
             cdi_spec_dirs: Some(roots.device_directories().map(|path| path.to_string_lossy().into_owned()).to_vec()),
-            discovered_devices: Some(discovered).filter(|found| !found.is_empty()),
+            discovered_devices: Some(cdi_devices).filter(|device_list| !device_list.is_empty()),
             warnings: Some(collect_host_warnings(&runtime, &devices)),
             cgroup_parent: Some(roots.cgroup_parent.clone()),
             load_balancer: Some(host::load_balancer(runtime.net()).to_owned()),
@@ -99,8 +100,8 @@ impl Engine {
         if !self.is_in_swarm() {
             return inactive_swarm_info();
         }
-        let query = async { self.swarm().await?.info().await };
-        match query.await {
+        let info_future = async { self.swarm().await?.info().await };
+        match info_future.await {
             Ok(info) => info,
             Err(error) => {
                 SwarmInfo { local_node_state: "error".to_owned(), error: chain_of(&error), ..SwarmInfo::default() }
@@ -111,36 +112,41 @@ impl Engine {
 
 /// Version and platform information.
 pub fn version() -> Version {
-    let kernel =
-        nix::sys::utsname::uname().map(|name| name.release().to_string_lossy().into_owned()).unwrap_or_default();
+    let kernel_version = nix::sys::utsname::uname()
+        .map(|uts_name| uts_name.release().to_string_lossy().into_owned())
+        .unwrap_or_default();
     Version {
         version: DOCKER_VERSION.to_owned(),
         components: Some(vec![Component { name: "skep".to_owned(), version: VERSION.to_owned(), details: None }]),
         api_version: API_VERSION.to_owned(),
         os: "linux".to_owned(),
         arch: skep_common::host_architecture().to_owned(),
-        kernel_version: kernel,
+        kernel_version: kernel_version,
         ..Version::default()
     }
 }
 
 /// This host's container security options, in Docker's format.
 fn security_options(runtime: &Runtime) -> Vec<String> {
-    let modules = [
+    let security_modules = [
         ("name=apparmor", apparmor::is_enabled() && !in_user_namespace()),
         ("name=selinux", selinux::is_enabled()),
         ("name=userns", runtime.remaps_ids()),
         ("name=rootless", in_user_namespace()),
     ];
-    let enabled_modules = modules.into_iter().filter(|(_, enabled)| *enabled).map(|(name, _)| name);
+    let enabled_modules = security_modules.into_iter().filter(|(_, enabled)| *enabled).map(|(name, _)| name);
     enabled_modules.chain(["name=seccomp,profile=builtin"]).map(str::to_owned).collect()
 }
 
 fn collect_host_warnings(runtime: &Runtime, devices: &Devices) -> Vec<String> {
-    let findings = runtime.net().diagnose().unwrap_or_default();
-    let findings = findings.iter().map(|finding| format!("{} ({})", finding.problem, finding.remedy));
-    let problems = devices.problems().iter().map(|problem| format!("CDI: {problem}"));
-    findings.chain(problems).chain(runtime.ignored_docker_settings()).chain(selinux::host_warning()).collect()
+    let network_findings = runtime.net().diagnose().unwrap_or_default();
+    let network_findings = network_findings.iter().map(|finding| format!("{} ({})", finding.problem, finding.remedy));
+    let cdi_problems = devices.problems().iter().map(|problem| format!("CDI: {problem}"));
+    network_findings
+        .chain(cdi_problems)
+        .chain(runtime.ignored_docker_settings())
+        .chain(selinux::host_warning())
+        .collect()
 }
 
 /// The built-in plugins, under Docker's names.

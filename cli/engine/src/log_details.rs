@@ -27,13 +27,13 @@ pub fn escaped(details: &LogDetails) -> LogDetails {
 
 /// Escapes a URL query component as Go does.
 fn url_query_escape(text: &str) -> String {
-    let escaped = text.bytes().map(|byte| match byte {
+    let escaped_bytes = text.bytes().map(|byte| match byte {
         b' ' => "+".to_owned(),
         b'-' | b'_' | b'.' | b'~' => char::from(byte).to_string(),
         _ if byte.is_ascii_alphanumeric() => char::from(byte).to_string(),
         _ => format!("%{byte:02X}"),
     });
-    escaped.collect()
+    escaped_bytes.collect()
 }
 
 impl Swarm {

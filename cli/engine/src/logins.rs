@@ -51,9 +51,9 @@ pub struct LoggedOut {
 /// # Errors
 /// The registry name is invalid, or a credentials file cannot be read.
 pub fn stored_login(server: Option<&str>, environment: &Environment) -> Result<Option<Login>> {
-    let stored = skep_image::stored_login(server, &CredentialFiles::for_environment(environment))?;
+    let credentials = skep_image::stored_login(server, &CredentialFiles::for_environment(environment))?;
     let server = server.map(str::to_owned);
-    Ok(stored.map(|stored| Login { username: stored.username, password: stored.password, server }))
+    Ok(credentials.map(|credentials| Login { username: credentials.username, password: credentials.password, server }))
 }
 
 /// Verifies a username and password with a registry, and stores them.
@@ -63,8 +63,9 @@ pub fn stored_login(server: Option<&str>, environment: &Environment) -> Result<O
 /// credentials file cannot be written, or its credential helper fails to store them.
 pub async fn login(request: &Login, environment: &Environment) -> Result<LoggedIn> {
     let options = LoginOptions::for_environment(environment).map_err(PullError::Registries)?;
-    let outcome = skep_image::login(request.server.as_deref(), &request.username, &request.password, &options).await?;
-    Ok(LoggedIn { server: outcome.server, file: outcome.file })
+    let login_outcome =
+        skep_image::login(request.server.as_deref(), &request.username, &request.password, &options).await?;
+    Ok(LoggedIn { server: login_outcome.server, file: login_outcome.file })
 }
 
 /// Verifies a username and password with a registry without storing them, for callers that act for a client or already
@@ -107,9 +108,9 @@ impl Swarm {
 /// # Errors
 /// There is no home directory, the credentials file cannot be read or written, or its credential helper fails.
 pub fn logout(server: Option<&str>, environment: &Environment) -> Result<LoggedOut> {
-    let file = environment.docker_config_file().ok_or(AuthError::NoHome)?;
-    let outcome = skep_image::logout(server, &file, &environment.program_directories)?;
-    Ok(LoggedOut { server: outcome.server, removed: outcome.removed })
+    let credentials_file = environment.docker_config_file().ok_or(AuthError::NoHome)?;
+    let logout_outcome = skep_image::logout(server, &credentials_file, &environment.program_directories)?;
+    Ok(LoggedOut { server: logout_outcome.server, removed: logout_outcome.removed })
 }
 
 #[cfg(test)]

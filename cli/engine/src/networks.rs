@@ -47,20 +47,20 @@ impl Engine {
             return Ok(());
         }
         let name = request.name.as_str();
-        let is_taken = if request.driver == "overlay" || request.scope.as_deref() == Some("swarm") {
-            let local = self
+        let is_name_taken = if request.driver == "overlay" || request.scope.as_deref() == Some("swarm") {
+            let local_network = self
                 .local_network_view_async(name)
                 .await
                 .ok()
                 .flatten()
                 .filter(is_local_scope)
                 .and_then(|view| view.definition);
-            local.is_some_and(|network| network.name == name && network.resolves_container_names())
+            local_network.is_some_and(|network| network.name == name && network.resolves_container_names())
         } else {
-            let lookup = tokio::time::timeout(NAME_CHECK_TIMEOUT, self.get_swarm_network(name.to_owned())).await;
-            matches!(lookup, Ok(Ok(answer)) if answer.network.as_ref().is_some_and(|it| network::swarm_network_to_list_entry(it).name == name))
+            let swarm_lookup = tokio::time::timeout(NAME_CHECK_TIMEOUT, self.get_swarm_network(name.to_owned())).await;
+            matches!(swarm_lookup, Ok(Ok(answer)) if answer.network.as_ref().is_some_and(|it| network::swarm_network_to_list_entry(it).name == name))
         };
-        match is_taken {
+        match is_name_taken {
             true => Err(Error::conflict(format!("network with name {name} already exists"))),
             false => Ok(()),
         }
@@ -121,9 +121,9 @@ impl Engine {
                 // Fail on an unreadable `daemon.json`, whose address pools would otherwise be silently ignored.
                 skep_common::daemon_json::read().map_err(|error| Error::bad_argument(error.to_string()))?;
                 let runtime = self.runtime()?;
-                let created = runtime.net().create_network(&spec)?;
-                runtime.journal().network("create", &created);
-                Ok(Some(created.id.to_string()))
+                let created_network = runtime.net().create_network(&spec)?;
+                runtime.journal().network("create", &created_network);
+                Ok(Some(created_network.id.to_string()))
             }
             ("host" | "null" | "none", _) => {
                 Err(Error::new(ErrorKind::Forbidden, format!("only one instance of \"{driver}\" network is allowed")))
@@ -162,11 +162,11 @@ impl Engine {
     /// # Errors
     /// As [`Self::inspect_network`].
     pub fn inspect_network_blocking(&self, name: &str) -> Result<Option<Network>> {
-        let local = match self.local_network_view(name) {
+        let local_view = match self.local_network_view(name) {
             Err(error) if error.kind() == ErrorKind::BadArgument && self.is_in_swarm() => None,
-            local => local?,
+            local_view => local_view?,
         };
-        match local {
+        match local_view {
             Some(view)
                 if is_local_scope(&view)
                     && view.definition.as_ref().is_some_and(|network| is_unambiguously_local(network, name)) =>
@@ -204,16 +204,16 @@ impl Engine {
     /// [`ErrorKind::NotFound`] if no network matches, or [`ErrorKind::BadArgument`] if the prefix matches both a local and a swarm network.
     /// Also fails if the swarm cannot be queried.
     pub(crate) async fn resolve_network(&self, name: &str) -> Result<ResolvedNetwork> {
-        let local = match self.local_network_view_async(name).await {
-            // Several local IDs begin with the name.
+        let local_view = match self.local_network_view_async(name).await {
+            // The name is a prefix of the IDs of several local networks.
             Err(error) if error.kind() == ErrorKind::BadArgument => {
-                let exact =
+                let exact_match =
                     self.get_swarm_network(name.to_owned()).await.ok().filter(|it| matches_id_or_name(it, name));
-                return exact.map(|response| ResolvedNetwork::Swarms(Box::new(response))).ok_or(error);
+                return exact_match.map(|response| ResolvedNetwork::Swarms(Box::new(response))).ok_or(error);
             }
-            local => local?.filter(is_local_scope),
+            local_view => local_view?.filter(is_local_scope),
         };
-        match (self.get_swarm_network(name.to_owned()).await, local) {
+        match (self.get_swarm_network(name.to_owned()).await, local_view) {
             (Err(error), Some(view)) if error.kind() == ErrorKind::NotAManager && has_name(&view, name) => {
                 Ok(ResolvedNetwork::Machines(Box::new(view)))
             }
@@ -275,7 +275,7 @@ pub(crate) fn to_overlay_request(request: &CreateRequest) -> Result<CreateNetwor
         }
         subnet => subnet.unwrap_or_else(skep_net::unique_local_subnet),
     });
-    let ipam = ipv4.iter().map(|pool| IpamConfig {
+    let ipam_configs = ipv4.iter().map(|pool| IpamConfig {
         subnet: pool.subnet.to_string(),
         gateway: pool.gateway.map(|gateway| gateway.to_string()).unwrap_or_default(),
         range: pool.range.map(|range| range.to_string()).unwrap_or_default(),
@@ -290,7 +290,7 @@ pub(crate) fn to_overlay_request(request: &CreateRequest) -> Result<CreateNetwor
         internal: request.internal,
         attachable: request.attachable,
         ingress: request.ingress,
-        ipam: ipam.collect(),
+        ipam: ipam_configs.collect(),
         ipv6_subnet: ipv6_subnet.map(|subnet| subnet.to_string()).unwrap_or_default(),
     };
     Ok(CreateNetworkRequest { spec: Some(spec) })
@@ -495,7 +495,7 @@ mod tests {
     }
 
     #[test]
-    fn local_network_create_defers_overlay_and_rejects_host_or_unknown_driver() {
+    fn local_network_create_leaves_overlays_to_the_swarm_and_rejects_host_or_unknown_drivers() {
         let (root, run_root) = ("/nowhere/root".into(), "/nowhere/run".into());
         let engine = Engine::new(skep_runtime::Roots { root, run_root, cgroup_parent: "/skep".to_owned() });
         let create = |driver: &str| {

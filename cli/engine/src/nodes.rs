@@ -47,15 +47,15 @@ impl ListNodes {
     }
 
     fn matches(&self, node: &docker::Node) -> bool {
-        let empty = BTreeMap::new();
+        let no_labels = BTreeMap::new();
         let filters = &self.filters;
         filters.any_value_matches("id", |id| node.id.starts_with(id))
             && filters.any_value_matches("name", |name| node.hostname().starts_with(name))
             && filters.any_value_matches("role", |role| node.spec.role.as_deref() == Some(role))
             // A node's membership is always `accepted`, because every node with a certificate is a member.
             && filters.any_value_matches("membership", |membership| membership == "accepted")
-            && filters.all_labels_match("node.label", node.spec.labels.as_ref().unwrap_or(&empty))
-            && filters.all_labels_match("label", node.description.engine.labels.as_ref().unwrap_or(&empty))
+            && filters.all_labels_match("node.label", node.spec.labels.as_ref().unwrap_or(&no_labels))
+            && filters.all_labels_match("label", node.description.engine.labels.as_ref().unwrap_or(&no_labels))
     }
 }
 
@@ -126,11 +126,11 @@ impl Swarm {
     /// # Errors
     /// The agent does not answer.
     pub(crate) async fn resolve_self_node_names(&self, names: &[String]) -> Result<Vec<String>> {
-        let mut refs = names.to_vec();
-        for self_ref in refs.iter_mut().filter(|name| *name == "self") {
+        let mut node_refs = names.to_vec();
+        for self_ref in node_refs.iter_mut().filter(|name| *name == "self") {
             *self_ref = self.info().await?.node_id;
         }
-        Ok(refs)
+        Ok(node_refs)
     }
 
     /// Lists the matching nodes, sorted by hostname.
@@ -184,8 +184,8 @@ impl Swarm {
         if self.node(name).await?.spec.role.as_deref() == Some(role.word()) {
             return Ok(false);
         }
-        let change = NodeChange { role: Some(role.word().to_owned()), ..NodeChange::default() };
-        self.change_node(name, &change).await?;
+        let role_change = NodeChange { role: Some(role.word().to_owned()), ..NodeChange::default() };
+        self.change_node(name, &role_change).await?;
         Ok(true)
     }
 
@@ -201,7 +201,7 @@ impl Swarm {
 }
 
 /// A node as docker's JSON.
-fn to_docker_node(node: &Node, root: &RootCa) -> docker::Node {
+fn to_docker_node(node: &Node, root_ca: &RootCa) -> docker::Node {
     let meta = node.meta.unwrap_or_default();
     let node_spec = node.spec.clone().unwrap_or_default();
     let annotations = node_spec.annotations.clone().unwrap_or_default();
@@ -236,7 +236,7 @@ fn to_docker_node(node: &Node, root: &RootCa) -> docker::Node {
                 load_balancer: Some(description.load_balancer),
                 devices: Some(description.devices).filter(|devices| !devices.is_empty()),
             },
-            tls_info: node.authority.as_ref().map(|authority| to_docker_tls_info(root, authority)),
+            tls_info: node.authority.as_ref().map(|authority| to_docker_tls_info(root_ca, authority)),
         },
         status: docker::NodeStatus {
             state: Some(status.state().word().to_owned()),
@@ -255,9 +255,10 @@ fn to_docker_node(node: &Node, root: &RootCa) -> docker::Node {
 /// The plugins built into every node.
 fn builtin_node_plugins() -> Vec<docker::Plugin> {
     let plugins_by_kind = crate::info::builtin_plugins();
-    let plugins = ["Log", "Network", "Volume"].into_iter().flat_map(|kind| {
-        let names = plugins_by_kind.get(kind).and_then(Value::as_array).into_iter().flatten().filter_map(Value::as_str);
-        names.map(move |name| docker::Plugin { kind: Some(kind.to_owned()), name: Some(name.to_owned()) })
+    let plugins = ["Log", "Network", "Volume"].into_iter().flat_map(|plugin_kind| {
+        let names =
+            plugins_by_kind.get(plugin_kind).and_then(Value::as_array).into_iter().flatten().filter_map(Value::as_str);
+        names.map(move |name| docker::Plugin { kind: Some(plugin_kind.to_owned()), name: Some(name.to_owned()) })
     });
     plugins.collect()
 }

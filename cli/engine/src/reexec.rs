@@ -34,7 +34,7 @@ pub fn dispatch() -> Option<i32> {
     skep_runtime::dispatch().or_else(|| {
         let arguments: Vec<OsString> = std::env::args_os().skip(1).collect();
         // Paths need not be UTF-8, and are taken from `arguments`.
-        let text: Vec<&str> = arguments.iter().map(|argument| argument.to_str().unwrap_or_default()).collect();
+        let utf8_args: Vec<&str> = arguments.iter().map(|argument| argument.to_str().unwrap_or_default()).collect();
         let [
             "--log-level",
             level,
@@ -46,7 +46,7 @@ pub fn dispatch() -> Option<i32> {
             parent,
             "agent",
             "--exit-when-idle",
-        ] = text[..]
+        ] = utf8_args[..]
         else {
             return None;
         };
@@ -105,8 +105,8 @@ fn run_agent(roots: Roots, log_level: &str) -> Result<(), String> {
     };
     let runtime = tokio::runtime::Runtime::new().map_err(|error| format!("cannot start the async runtime: {error}"))?;
     let engine = Engine::new(roots);
-    let started = engine.start_agent_watchdog(crate::agent::WATCHDOG_TIMEOUT, || ());
-    crate::agent::liveness().set_feature_error("watchdog", started.err().map(|error| error.to_string()));
+    let watchdog_result = engine.start_agent_watchdog(crate::agent::WATCHDOG_TIMEOUT, || ());
+    crate::agent::liveness().set_feature_error("watchdog", watchdog_result.err().map(|error| error.to_string()));
     let result = runtime.block_on(engine.serve_swarm(options));
     runtime.shutdown_background();
     result.map_err(|error| format!("the agent exits: {}", crate::error::chain_of(&error)))

@@ -19,7 +19,7 @@ use crate::error::{Error, Result};
 const CHECKSUMS: &str = "SHA256SUMS";
 const SIGNATURE: &str = "SHA256SUMS.asc";
 
-/// The tarballs of one version.
+/// The release tarballs of one skep version.
 #[derive(Debug, Clone)]
 pub struct Release {
     directory: PathBuf,
@@ -46,7 +46,7 @@ pub struct Binary {
 }
 
 impl Binary {
-    /// Computes the checksum.
+    /// Wraps the binary's contents and computes their SHA-256 checksum.
     pub fn new(content: Vec<u8>) -> Self {
         Self { sha256: Digest::of(&content).hex(), content: content.into() }
     }
@@ -92,11 +92,11 @@ impl Release {
         let Some(version) = tarballs.first().map(|tarball| tarball.version.clone()) else {
             return Err(Error::bad_argument(format!("{} lists no skep-VERSION-linux-ARCH.tar.gz", path.display())));
         };
-        if let Some(other) = tarballs.iter().find(|tarball| tarball.version != version) {
+        if let Some(mismatched_tarball) = tarballs.iter().find(|tarball| tarball.version != version) {
             return Err(Error::bad_argument(format!(
                 "{} lists versions {version} and {}: use one directory for each release",
                 path.display(),
-                other.version
+                mismatched_tarball.version
             )));
         }
         Ok(Self { directory: directory.to_owned(), version, tarballs, is_verified: key.is_some() })
@@ -166,8 +166,8 @@ impl Tarball {
 fn extract_binary(archive: &[u8]) -> io::Result<Vec<u8>> {
     let mut archive = Archive::new(BufReader::new(GzDecoder::new(archive)), Options::FILES);
     while let Some(entry) = archive.next_entry()? {
-        let is_binary = Path::new(&*String::from_utf8_lossy(&entry.path)).ends_with("bin/skep");
-        if is_binary && entry.kind == Kind::File && entry.sparse.is_none() {
+        let is_skep_binary = Path::new(&*String::from_utf8_lossy(&entry.path)).ends_with("bin/skep");
+        if is_skep_binary && entry.kind == Kind::File && entry.sparse.is_none() {
             if entry.size > BINARY_BYTES_MAX {
                 return Err(io::ErrorKind::FileTooLarge.into());
             }

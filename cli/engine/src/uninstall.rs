@@ -26,7 +26,7 @@ const RUN_ENTRIES: &str = "ahead boot_id build-cache builds containers dashboard
     docker.sock ended events filters known.json leases net netns proxy proxy.empty recover.json recover.lock swarm upgrade.lock \
     volume-operations volumes waiting.json";
 
-/// What a purge would delete.
+/// The stored data that `system uninstall` would delete in a purge.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct StoredData {
     /// The number of containers.
@@ -43,7 +43,7 @@ impl Engine {
     /// Lists the stored data without starting or repairing anything. `None` if the root does not exist.
     pub fn stored_data(&self) -> Option<StoredData> {
         let root = &self.roots().root;
-        let disk_size = |path: &Path| directory_size(path).disk_bytes;
+        let measure_disk_bytes = |path: &Path| directory_size(path).disk_bytes;
         let volumes =
             sorted_directory_entries(&root.join("volumes")).into_iter().filter(|path| path.join("_data").exists());
         root.exists().then(|| StoredData {
@@ -51,8 +51,8 @@ impl Engine {
                 .iter()
                 .filter(|it| it.join("config.json").exists())
                 .count(),
-            volumes: volumes.map(|path| (file_name_lossy(&path), disk_size(&path))).collect(),
-            image_bytes: disk_size(&root.join("images")),
+            volumes: volumes.map(|path| (file_name_lossy(&path), measure_disk_bytes(&path))).collect(),
+            image_bytes: measure_disk_bytes(&root.join("images")),
             has_swarm: self.is_in_swarm(),
         })
     }
@@ -111,12 +111,13 @@ fn remove_skep_directory_entries(root: &Path, entries: &str) -> Result<Vec<PathB
     // Mount points are listed by their real paths.
     let Ok(real_root) = fs::canonicalize(root) else { return Ok(Vec::new()) };
     let default_roots = Roots::default();
-    let is_dedicated = (root == default_roots.root || root == default_roots.run_root)
+    let is_dedicated_root = (root == default_roots.root || root == default_roots.run_root)
         && !root.components().as_path().is_symlink()
-        && mounts_in_tree(&real_root).is_ok_and(|points| !points.contains(&real_root));
-    let (removable, foreign_entries): (Vec<PathBuf>, Vec<PathBuf>) =
-        sorted_directory_entries(&real_root).into_iter().partition(|path| is_dedicated || is_listed(path, entries));
-    for path in removable {
+        && mounts_in_tree(&real_root).is_ok_and(|mount_points| !mount_points.contains(&real_root));
+    let (removable_entries, foreign_entries): (Vec<PathBuf>, Vec<PathBuf>) = sorted_directory_entries(&real_root)
+        .into_iter()
+        .partition(|path| is_dedicated_root || is_listed(path, entries));
+    for path in removable_entries {
         if fs::symlink_metadata(&path).is_ok_and(|metadata| metadata.is_dir()) {
             remove_with_mounts(&path).map_err(skep_runtime::Error::from)?;
         } else {

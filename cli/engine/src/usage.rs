@@ -25,10 +25,10 @@ pub enum Kind {
 }
 
 impl Kind {
-    /// Every kind.
+    /// Every kind of object that uses disk space.
     pub const ALL: [Self; 4] = [Self::Image, Self::Container, Self::Volume, Self::BuildCache];
 
-    /// Parses Docker's name for a kind.
+    /// Parses Docker's name for a kind of object in a disk usage request.
     ///
     /// # Errors
     /// [`crate::ErrorKind::BadArgument`] for an unknown name.
@@ -52,7 +52,7 @@ impl Kind {
         }
     }
 
-    /// The total disk usage of this kind.
+    /// The total disk usage of all objects of this kind.
     pub fn totals(self, usage: &DiskUsage) -> Totals {
         match self {
             Self::Image => image_totals(usage),
@@ -107,18 +107,19 @@ fn image_totals(usage: &DiskUsage) -> Totals {
 fn container_totals(containers: &[Summary]) -> Totals {
     let writable_size = |container: &Summary| container.size_rw.unwrap_or(0);
     let is_active = |container: &&Summary| matches!(container.state.as_str(), "running" | "paused" | "restarting");
-    let (running, stopped): (Vec<&Summary>, Vec<&Summary>) = containers.iter().partition(is_active);
+    let (active_containers, stopped_containers): (Vec<&Summary>, Vec<&Summary>) =
+        containers.iter().partition(is_active);
     Totals {
-        active: running.len(),
+        active: active_containers.len(),
         total: containers.len(),
-        reclaimable: stopped.into_iter().map(writable_size).sum(),
+        reclaimable: stopped_containers.into_iter().map(writable_size).sum(),
         size: containers.iter().map(writable_size).sum(),
     }
 }
 
 fn volume_totals(usage: &DiskUsage) -> Totals {
     let usage_records = usage.volumes.iter().filter_map(|volume| volume.usage_data);
-    let size = |unused_only: bool| -> i64 {
+    let sum_sizes = |unused_only: bool| -> i64 {
         usage_records
             .clone()
             .filter(|usage| usage.size >= 0 && (!unused_only || usage.ref_count == 0))
@@ -128,8 +129,8 @@ fn volume_totals(usage: &DiskUsage) -> Totals {
     Totals {
         active: usage_records.clone().filter(|usage| usage.ref_count > 0).count(),
         total: usage.volumes.len(),
-        reclaimable: size(true),
-        size: size(false),
+        reclaimable: sum_sizes(true),
+        size: sum_sizes(false),
     }
 }
 
@@ -139,12 +140,13 @@ impl Engine {
     /// # Errors
     /// The objects of one of the kinds cannot be read.
     pub fn disk_usage(&self, kinds: &[Kind]) -> Result<DiskUsage> {
-        let includes = |kind| kinds.contains(&kind);
+        let includes_kind = |kind| kinds.contains(&kind);
         let mut usage = DiskUsage::default();
         // Containers are always listed, because volumes report how many use them.
-        let list_request = ListContainers { all: true, size: includes(Kind::Container), ..ListContainers::default() };
+        let list_request =
+            ListContainers { all: true, size: includes_kind(Kind::Container), ..ListContainers::default() };
         let containers = self.list_containers(&list_request)?;
-        if includes(Kind::Image) {
+        if includes_kind(Kind::Image) {
             let mut images = self.runtime()?.images().list()?;
             usage.layers_size = Layers::from_images(&images).total_size();
             images.retain(|image| containers.iter().any(|container| container.image_id == image.id.to_string()));
@@ -152,13 +154,13 @@ impl Engine {
             let list_request = ListImages { shared_size: true, containers: true, ..ListImages::default() };
             usage.images = self.list_images(&list_request)?;
         }
-        if includes(Kind::Volume) {
+        if includes_kind(Kind::Volume) {
             usage.volumes = self.list_volumes_with_usage(&containers)?;
         }
-        if includes(Kind::BuildCache) {
+        if includes_kind(Kind::BuildCache) {
             usage.build_cache = self.build_cache_usage().into_iter().collect();
         }
-        if includes(Kind::Container) {
+        if includes_kind(Kind::Container) {
             usage.containers = containers;
         }
         Ok(usage)

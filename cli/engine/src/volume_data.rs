@@ -63,11 +63,12 @@ impl Engine {
         repository: &RepositoryFiles,
         policy: &BackupPolicy,
     ) -> Result<(BackupSnapshot, String)> {
-        let saved = self.back_up_volumes(&[name.to_owned()], repository, policy)?;
-        Ok((Snapshot::parse(&saved.entries[0]).to_api(), saved.notes.join("; ")))
+        let backup_result = self.back_up_volumes(&[name.to_owned()], repository, policy)?;
+        Ok((Snapshot::parse(&backup_result.entries[0]).to_api(), backup_result.notes.join("; ")))
     }
 
-    /// Backs up several volumes at the same instant, as one set. With a retention, it also prunes the repository once a day.
+    /// Backs up several volumes at the same instant, as one snapshot set. If a retention policy is set, it also prunes the repository once
+    /// a day.
     ///
     /// # Errors
     /// Same errors as [`Self::back_up_volume`].
@@ -80,7 +81,7 @@ impl Engine {
         volume_data::back_up_volumes(&self.runtime()?, names, repository, policy)
     }
 
-    /// Restores a snapshot of volume `name` as the volume `restore_as`. `at` is "latest", an ID prefix or a time; an empty
+    /// Restores a snapshot of volume `name` as the volume `restore_as`. `snapshot_selector` is "latest", an ID prefix or a time; an empty
     /// `from_host` means any. Returns a note on where replaced files were kept, or "".
     ///
     /// # Errors
@@ -89,13 +90,13 @@ impl Engine {
         &self,
         name: &str,
         restore_as: &str,
-        at: &str,
+        snapshot_selector: &str,
         from_host: &str,
         repository: &RepositoryFiles,
     ) -> Result<String> {
         let mut options = RestoreOptions::default();
         [options.volume, options.restore_as, options.at, options.from_host] =
-            [name, restore_as, at, from_host].map(str::to_owned);
+            [name, restore_as, snapshot_selector, from_host].map(str::to_owned);
         options.is_single_volume = true;
         Ok(self.restore_volumes(&options, repository)?.notes.join("; "))
     }
@@ -136,7 +137,7 @@ impl Engine {
         volume_data::list_backup_catalog(repository)
     }
 
-    /// Looks for missing and damaged objects, and has later backups upload their data again.
+    /// Checks a backup repository for missing and damaged objects, and makes later backups upload their data again.
     ///
     /// # Errors
     /// The repository cannot be used. Damage is not an error, but part of the report.
@@ -164,15 +165,15 @@ impl Engine {
     /// Downloads a snapshot of the swarm's state and its key to two new files with mode 0600.
     ///
     /// # Errors
-    /// One of the files exists, no snapshot matches `at`, or the repository cannot be read.
+    /// One of the files exists, no snapshot matches `snapshot_selector`, or the repository cannot be read.
     pub fn fetch_swarm_snapshot(
         &self,
         repository: &RepositoryFiles,
-        at: &str,
+        snapshot_selector: &str,
         file: &Path,
         key_file: &Path,
     ) -> Result<()> {
-        self.fetch_swarm_snapshot_from(repository, at, "", file, key_file).map(drop)
+        self.fetch_swarm_snapshot_from(repository, snapshot_selector, "", file, key_file).map(drop)
     }
 
     /// As [`Self::fetch_swarm_snapshot`], but only considers origins with this prefix. Returns the snapshot that was downloaded.
@@ -182,11 +183,11 @@ impl Engine {
     pub fn fetch_swarm_snapshot_from(
         &self,
         repository: &RepositoryFiles,
-        at: &str,
+        snapshot_selector: &str,
         origin: &str,
         file: &Path,
         key_file: &Path,
     ) -> Result<Selection> {
-        volume_data::fetch_swarm_snapshot_from(&self.runtime()?, repository, at, origin, file, key_file)
+        volume_data::fetch_swarm_snapshot_from(&self.runtime()?, repository, snapshot_selector, origin, file, key_file)
     }
 }

@@ -79,13 +79,13 @@ impl Engine {
     pub fn list_volumes(&self, filters: &Filters) -> Result<docker::List> {
         let runtime = self.runtime()?;
         filters.reject_unknown_keys(&["dangling", "driver", "label", "name"])?;
-        let (dangling, names) = (filters.flag("dangling")?, filters.names("name")?);
-        let used_volumes = if dangling.is_some() { self.volumes_of_containers()? } else { BTreeSet::new() };
+        let (dangling_filter, name_filter) = (filters.flag("dangling")?, filters.names("name")?);
+        let used_volumes = if dangling_filter.is_some() { self.volumes_of_containers()? } else { BTreeSet::new() };
         let matches_filters = |volume: &Volume| {
             filters.all_labels_match("label", &docker_labels(volume))
-                && names.has(&volume.name)
+                && name_filter.has(&volume.name)
                 && filters.any_value_matches("driver", |driver| driver == "local")
-                && dangling.is_none_or(|dangling| dangling != used_volumes.contains(&volume.name))
+                && dangling_filter.is_none_or(|dangling_filter| dangling_filter != used_volumes.contains(&volume.name))
         };
         let volumes =
             runtime.volumes().list()?.iter().filter(|volume| matches_filters(volume)).map(to_docker_volume).collect();
@@ -100,7 +100,7 @@ impl Engine {
         let uses_volume = |container: &Summary, name: &str| {
             container.mounts.iter().any(|mount| mount.kind == "volume" && mount.name == name)
         };
-        let usage = |volume: &Volume| {
+        let measure_usage = |volume: &Volume| {
             // The size of a volume with mount options is unknown while it is not mounted.
             let size = volume.options.is_empty().then(|| directory_size(&volume.mountpoint).disk_bytes);
             let user_count = containers.iter().filter(|container| uses_volume(container, &volume.name)).count();
@@ -108,7 +108,7 @@ impl Engine {
             let size = size.map_or(-1, |size| i64::try_from(size).unwrap_or(i64::MAX));
             docker::Volume { usage_data: Some(docker::UsageData { size, ref_count }), ..to_docker_volume(volume) }
         };
-        Ok(self.runtime()?.volumes().list()?.iter().map(usage).collect())
+        Ok(self.runtime()?.volumes().list()?.iter().map(measure_usage).collect())
     }
 
     /// Removes a volume; with `force`, a missing one is not an error.
@@ -140,22 +140,24 @@ impl Engine {
     pub(crate) fn describe_kept_volumes(
         &self,
         request: &PruneVolumes,
-        protected: &BTreeSet<String>,
+        protected_volumes: &BTreeSet<String>,
     ) -> Result<Vec<String>> {
         let (includes_named, used_volumes) = (request.includes_named_volumes()?, self.volumes_of_containers()?);
         let mut volumes = self.runtime()?.volumes().list()?;
         volumes.retain(|volume| request.selects(volume, includes_named) && !used_volumes.contains(&volume.name));
         let format_note = |volume: &Volume| {
-            Some(format!("volume {} was kept: {}", volume.name, self.reason_to_keep(volume, protected)?))
+            Some(format!("volume {} was kept: {}", volume.name, self.reason_to_keep(volume, protected_volumes)?))
         };
         Ok(volumes.iter().filter_map(format_note).collect())
     }
 
-    fn reason_to_keep(&self, volume: &Volume, protected: &BTreeSet<String>) -> Option<String> {
-        let protection = prune_protection(volume).unwrap_or_else(|error| error.to_string());
+    fn reason_to_keep(&self, volume: &Volume, protected_volumes: &BTreeSet<String>) -> Option<String> {
+        let protection_reason = prune_protection(volume).unwrap_or_else(|error| error.to_string());
         let in_use_reason =
-            || protected.contains(&volume.name).then(|| "a service or a volume operation needs it".to_owned());
-        Some(protection).filter(|protection| !protection.is_empty() && self.is_in_swarm()).or_else(in_use_reason)
+            || protected_volumes.contains(&volume.name).then(|| "a service or a volume operation needs it".to_owned());
+        Some(protection_reason)
+            .filter(|protection_reason| !protection_reason.is_empty() && self.is_in_swarm())
+            .or_else(in_use_reason)
     }
 
     fn volumes_of_containers(&self) -> Result<BTreeSet<String>> {
@@ -167,24 +169,28 @@ impl Engine {
         Ok(names.collect())
     }
 
-    /// As [`Self::prune_volumes`], but keeps the volumes in `protected`, and any that are created meanwhile.
+    /// As [`Self::prune_volumes`], but keeps the volumes in `protected_volumes`, and any that are created meanwhile.
     pub(crate) fn prune_volumes_except(
         &self,
         request: &PruneVolumes,
-        protected: &BTreeSet<String>,
+        protected_volumes: &BTreeSet<String>,
     ) -> Result<PrunedVolumes> {
         let includes_named = request.includes_named_volumes()?;
         let runtime = self.runtime()?;
         let is_selected = |volume: &Volume| {
-            request.selects(volume, includes_named) && self.reason_to_keep(volume, protected).is_none()
+            request.selects(volume, includes_named) && self.reason_to_keep(volume, protected_volumes).is_none()
         };
-        let selected = runtime.volumes().list()?.into_iter().filter(is_selected);
-        let sizes: BTreeMap<String, u64> =
-            selected.map(|volume| (volume.name, directory_size(&volume.mountpoint).disk_bytes)).collect();
-        let removed = runtime.volumes().prune(|volume| is_selected(volume) && sizes.contains_key(&volume.name))?;
-        let space_reclaimed = removed.iter().filter_map(|volume| sizes.get(&volume.name)).sum();
+        let selected_volumes = runtime.volumes().list()?.into_iter().filter(is_selected);
+        let size_by_name: BTreeMap<String, u64> =
+            selected_volumes.map(|volume| (volume.name, directory_size(&volume.mountpoint).disk_bytes)).collect();
+        let removed_volumes =
+            runtime.volumes().prune(|volume| is_selected(volume) && size_by_name.contains_key(&volume.name))?;
+        let space_reclaimed = removed_volumes.iter().filter_map(|volume| size_by_name.get(&volume.name)).sum();
         runtime.journal().pruned(Subject::Volume, space_reclaimed);
-        Ok(PrunedVolumes { volumes_deleted: removed.into_iter().map(|volume| volume.name).collect(), space_reclaimed })
+        Ok(PrunedVolumes {
+            volumes_deleted: removed_volumes.into_iter().map(|volume| volume.name).collect(),
+            space_reclaimed,
+        })
     }
 }
 
@@ -205,8 +211,8 @@ fn to_docker_volume(volume: &Volume) -> docker::Volume {
 pub(crate) const ANONYMOUS_LABEL: &str = "com.docker.volume.anonymous";
 
 fn docker_labels(volume: &Volume) -> BTreeMap<String, String> {
-    let marker = volume.anonymous.then(|| (ANONYMOUS_LABEL.to_owned(), String::new()));
-    marker.into_iter().chain(volume.labels.clone()).collect()
+    let anonymous_label = volume.anonymous.then(|| (ANONYMOUS_LABEL.to_owned(), String::new()));
+    anonymous_label.into_iter().chain(volume.labels.clone()).collect()
 }
 
 #[cfg(test)]

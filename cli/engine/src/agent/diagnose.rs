@@ -22,10 +22,10 @@ impl Engine {
         if self.require_root().is_err() {
             return Vec::new();
         }
-        let (membership, report) = tokio::join!(self.diagnose_membership(), Report::fetch(self));
-        let mut findings = Vec::from_iter(membership);
-        match report {
-            Ok(report) => findings.extend(report.iter().flat_map(diagnose_report)),
+        let (membership_finding, agent_report) = tokio::join!(self.diagnose_membership(), Report::fetch(self));
+        let mut findings = Vec::from_iter(membership_finding);
+        match agent_report {
+            Ok(agent_report) => findings.extend(agent_report.iter().flat_map(diagnose_report)),
             Err(error) if findings.is_empty() => {
                 findings.push(Finding::new(format!("cannot ask the agent about its loops: {error}"), HANG_REMEDY));
             }
@@ -35,7 +35,7 @@ impl Engine {
     }
 
     async fn diagnose_membership(&self) -> Option<Finding> {
-        let limit = waiting::scaled(RESPONSE_TIMEOUT);
+        let response_timeout = waiting::scaled(RESPONSE_TIMEOUT);
         let client = match Client::connect(&node::socket_path(&self.roots().run_root)).await {
             Ok(client) => client,
             Err(ClientError::NotRunning) => {
@@ -44,7 +44,7 @@ impl Engine {
             }
             Err(error) => return Some(Finding::new(chain_of(&error), HANG_REMEDY)),
         };
-        let Ok(Ok(info)) = timeout(limit, client.info(InfoRequest::default())).await else {
+        let Ok(Ok(info)) = timeout(response_timeout, client.info(InfoRequest::default())).await else {
             let pid_suffix = last_agent_pid(self).map(|pid| format!(" (process {pid})")).unwrap_or_default();
             return Some(Finding::new(format!("the agent{pid_suffix} does not answer"), HANG_REMEDY));
         };
@@ -53,10 +53,12 @@ impl Engine {
             _ if !info.error.is_empty() => info.error,
             LocalState::Pending => "it has not joined the managers yet".to_owned(),
             // A manager only notices that it was removed or partitioned when it makes a request to the cluster.
-            _ if info.control_available => match timeout(limit * 2, client.get_cluster(GetClusterRequest {})).await {
-                Ok(response) => response.err()?.to_string(),
-                Err(_) => "the leader does not answer".to_owned(),
-            },
+            _ if info.control_available => {
+                match timeout(response_timeout * 2, client.get_cluster(GetClusterRequest {})).await {
+                    Ok(response) => response.err()?.to_string(),
+                    Err(_) => "the leader does not answer".to_owned(),
+                }
+            }
             _ => return None,
         };
         Some(Finding::new(
@@ -72,8 +74,8 @@ pub(crate) fn diagnose_this_agent() -> Vec<Finding> {
 }
 
 fn diagnose_report(report: &Report) -> Vec<Finding> {
-    let stalls = report.loops.iter().filter(|wait| wait.is_stalled);
-    let stalls = stalls.map(|stall| Finding::new(format!("the agent hangs: {stall}"), HANG_REMEDY));
+    let stalled_loops = report.loops.iter().filter(|loop_status| loop_status.is_stalled);
+    let stalled_loops = stalled_loops.map(|stall| Finding::new(format!("the agent hangs: {stall}"), HANG_REMEDY));
     // Firewall failures are reported by a separate check.
     let features = report.failed_features.iter().filter(|(feature, _)| *feature != FIREWALL_FEATURE);
     let features = features.map(|(feature, error)| {
@@ -82,5 +84,5 @@ fn diagnose_report(report: &Report) -> Vec<Finding> {
             "remove that cause; the agent retries, but reads changed settings only when it is restarted",
         )
     });
-    stalls.chain(features).collect()
+    stalled_loops.chain(features).collect()
 }

@@ -33,18 +33,19 @@ impl Engine {
         let peer = tokio::net::UnixStream::connect(&socket).await.ok();
         let pid = peer.and_then(|peer| peer.peer_cred().ok()?.pid()).or_else(|| self.agent_pid());
         let info = async { Client::connect(&socket).await.ok()?.info(InfoRequest::default()).await.ok() };
-        let (report, info) =
+        let (agent_report, info) =
             tokio::join!(Report::fetch(self), tokio::time::timeout(waiting::scaled(RESPONSE_TIMEOUT), info));
         let info = info.ok().flatten();
-        let mut bundle = build(pid, report.as_ref().ok().and_then(Option::as_ref));
-        bundle["summary"] = json!(match (&report, &info) {
+        let mut debug_dump = build(pid, agent_report.as_ref().ok().and_then(Option::as_ref));
+        debug_dump["summary"] = json!(match (&agent_report, &info) {
             _ if pid.is_none() => "no agent runs",
-            (Ok(Some(report)), _) if report.loops.iter().any(|it| it.is_stalled) => "a loop of the agent is stalled",
+            (Ok(Some(agent_report)), _) if agent_report.loops.iter().any(|it| it.is_stalled) =>
+                "a loop of the agent is stalled",
             (Err(_), _) | (_, None) => "the agent does not answer",
             (Ok(None), _) => "the agent does not report its loops; it may be of an earlier release",
             (Ok(Some(_)), _) => "no loop of the agent is stalled",
         });
-        bundle["swarm"] = json!(info.map(|info| json!({
+        debug_dump["swarm"] = json!(info.map(|info| json!({
             "state": info.state().as_str_name(),
             "has_error": !info.error.is_empty(),
             "is_manager": info.control_available,
@@ -52,16 +53,16 @@ impl Engine {
             "nodes": info.node_count,
             "managers": info.manager_count,
         })));
-        bundle["last_hang"] = json!(load_last_hang(self));
-        Ok(bundle)
+        debug_dump["last_hang"] = json!(load_last_hang(self));
+        Ok(debug_dump)
     }
 }
 
 fn build(pid: Option<i32>, report: Option<&Report>) -> Value {
-    let lines = |path: &str, names: &[&str]| -> Vec<String> {
+    let read_proc_lines = |path: &str, names: &[&str]| -> Vec<String> {
         let text = read_proc(path);
-        let lines = text.lines().filter(|line| names.iter().any(|name| line.starts_with(name)));
-        lines.map(|line| line.split_whitespace().collect::<Vec<_>>().join(" ")).collect()
+        let read_proc_lines = text.lines().filter(|line| names.iter().any(|name| line.starts_with(name)));
+        read_proc_lines.map(|line| line.split_whitespace().collect::<Vec<_>>().join(" ")).collect()
     };
     json!({
         "version": crate::VERSION,
@@ -71,7 +72,7 @@ fn build(pid: Option<i32>, report: Option<&Report>) -> Value {
             "boot_time": skep_common::procfs::boot_seconds(),
             "uptime_seconds": uptime_seconds(),
             "load": read_proc("loadavg"),
-            "memory": lines("meminfo", &["MemTotal", "MemAvailable", "Dirty"]),
+            "memory": read_proc_lines("meminfo", &["MemTotal", "MemAvailable", "Dirty"]),
         },
         "agent": report.map(|report| json!({
             "version": report.version,
@@ -80,7 +81,7 @@ fn build(pid: Option<i32>, report: Option<&Report>) -> Value {
         })),
         "process": pid.map(|pid| json!({
             "pid": pid,
-            "status": lines(&format!("{pid}/status"), &["State", "VmRSS", "VmSwap"]),
+            "status": read_proc_lines(&format!("{pid}/status"), &["State", "VmRSS", "VmSwap"]),
             "open_files": fs::read_dir(format!("/proc/{pid}/fd")).ok().map(Iterator::count),
             "waits_for_locks_of": list_lock_holders(pid),
             "threads": list_threads(pid),

@@ -44,16 +44,18 @@ pub(super) fn list_lock_holders(pid: i32) -> Vec<i32> {
 /// Finds the holders of the locks that `pid` waits for. In proc_locks(5), a waiter's line follows the holder's line and is marked with
 /// `->`.
 fn parse_lock_holders(locks: &str, pid: i32) -> Vec<i32> {
-    let (mut holder, mut holders) = (None::<i32>, Vec::new());
+    let (mut holder_pid, mut holder_pids) = (None::<i32>, Vec::new());
     for line in locks.lines() {
         match line.split_ascii_whitespace().collect::<Vec<_>>()[..] {
-            [_, "->", _, _, _, waiter, ..] => holders.extend(holder.filter(|_| waiter.parse() == Ok(pid))),
-            [_, _, _, _, process, ..] => holder = process.parse().ok(),
+            [_, "->", _, _, _, waiter_pid, ..] => {
+                holder_pids.extend(holder_pid.filter(|_| waiter_pid.parse() == Ok(pid)))
+            }
+            [_, _, _, _, process, ..] => holder_pid = process.parse().ok(),
             _ => {}
         }
     }
-    holders.dedup();
-    holders
+    holder_pids.dedup();
+    holder_pids
 }
 
 #[cfg(test)]

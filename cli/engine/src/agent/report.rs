@@ -34,8 +34,8 @@ pub(super) struct Report {
 
 impl Report {
     pub(super) fn of_this_process() -> Self {
-        let (loops, failed_features) = (liveness().loops(), liveness().failed_features());
-        Self { version: crate::VERSION.to_owned(), loops, failed_features }
+        let (loop_statuses, failed_features) = (liveness().loops(), liveness().failed_features());
+        Self { version: crate::VERSION.to_owned(), loops: loop_statuses, failed_features }
     }
 
     /// Fetches the agent's report. Returns `None` if no agent is running, or if it is from release 0.2.0, which serves no reports.
@@ -57,7 +57,7 @@ pub(super) fn run_file(engine: &Engine, name: &str) -> PathBuf {
     engine.roots().run_root.join("swarm").join(name)
 }
 
-/// The process that has most recently become this node's agent.
+/// The PID of the most recently started swarm agent on this node.
 pub(super) fn last_agent_pid(engine: &Engine) -> Option<i32> {
     std::fs::read_to_string(run_file(engine, "agent.pid")).ok()?.trim().parse().ok()
 }

@@ -20,54 +20,56 @@ const RESTART_INTERVAL: Duration = Duration::from_secs(30 * 60);
 
 impl Engine {
     /// Starts the watchdog thread of this process's agent; call it once. A loop is stalled after `timeout`. The thread calls
-    /// `feed` several times within each `timeout`, unless a restart is needed.
+    /// `feed_watchdog` several times within each `timeout`, unless a restart is needed.
     ///
     /// # Errors
     /// The thread or the signal handler cannot be set up.
-    pub fn start_agent_watchdog(&self, timeout: Duration, feed: impl Fn() + Send + 'static) -> io::Result<()> {
+    pub fn start_agent_watchdog(&self, timeout: Duration, feed_watchdog: impl Fn() + Send + 'static) -> io::Result<()> {
         let runtime = tokio::runtime::Builder::new_current_thread().thread_name("dump").enable_all().build()?;
         let mut signals = {
-            let _context = runtime.enter();
+            let _runtime_guard = runtime.enter();
             signal(SignalKind::user_defined1())?
         };
         let (engine, since_hang) = (self.clone(), dump::seconds_since_last_hang(self).map(Duration::from_secs));
-        let run = move || {
+        let run_watchdog = move || {
             let dump_on_signal = async {
                 while signals.recv().await.is_some() {
                     let engine = engine.clone();
                     crate::spawn_blocking(move || dump::save(&engine, dump::SIGNAL_FILE)).await.ok();
                 }
             };
-            let checks = check_loops(&engine, timeout, RestartPolicy::new(since_hang), feed);
-            runtime.block_on(async { tokio::join!(checks, report::serve(&engine), dump_on_signal) });
+            let loop_checks = check_loops(&engine, timeout, RestartPolicy::new(since_hang), feed_watchdog);
+            runtime.block_on(async { tokio::join!(loop_checks, report::serve(&engine), dump_on_signal) });
         };
-        std::thread::Builder::new().name("watchdog".to_owned()).spawn(run).map(drop)
+        std::thread::Builder::new().name("watchdog".to_owned()).spawn(run_watchdog).map(drop)
     }
 }
 
-async fn check_loops(engine: &Engine, timeout: Duration, mut policy: RestartPolicy, feed: impl Fn()) {
-    let (interval, pid) = (timeout / CHECKS_PER_TIMEOUT, std::process::id().cast_signed());
+async fn check_loops(engine: &Engine, timeout: Duration, mut policy: RestartPolicy, feed_watchdog: impl Fn()) {
+    let (check_interval, pid) = (timeout / CHECKS_PER_TIMEOUT, std::process::id().cast_signed());
     let mut previous_verdict = Verdict::Healthy;
     loop {
-        sleep(interval).await;
+        sleep(check_interval).await;
         // Advance the liveness clock by the interval, because the measured time would include any time spent suspended.
-        liveness().advance(interval, timeout);
-        let stalls = liveness().stalls();
-        let verdict = policy.decide(interval, (!stalls.is_empty()).then(|| Stall::observe(pid)));
-        if verdict != Verdict::Restart {
-            feed();
+        liveness().advance(check_interval, timeout);
+        let stalled_loops = liveness().stalls();
+        let restart_decision = policy.decide(check_interval, (!stalled_loops.is_empty()).then(|| Stall::observe(pid)));
+        if restart_decision != Verdict::Restart {
+            feed_watchdog();
         }
-        if verdict == std::mem::replace(&mut previous_verdict, verdict) {
+        if restart_decision == std::mem::replace(&mut previous_verdict, restart_decision) {
             continue;
         }
-        let stalls = stalls.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ");
-        match verdict {
+        let stalled_loops = stalled_loops.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ");
+        match restart_decision {
             Verdict::Healthy => tracing::info!("the agent's loops run again"),
-            Verdict::Wait(reason) => tracing::error!(stalls, "the agent hangs, but is not restarted: {reason}"),
+            Verdict::Wait(reason) => {
+                tracing::error!(stalls = stalled_loops, "the agent hangs, but is not restarted: {reason}")
+            }
             Verdict::Restart => {
-                tracing::error!(stalls, "the agent hangs, and needs a restart");
+                tracing::error!(stalls = stalled_loops, "the agent hangs, and needs a restart");
                 let engine = engine.clone();
-                // The dump is not awaited: this thread must never wait for a disk.
+                // Saving the debug dump is not awaited, because the watchdog thread must never wait for a disk.
                 drop(crate::spawn_blocking(move || dump::save(&engine, dump::HANG_FILE)));
             }
         }
@@ -87,7 +89,7 @@ impl Stall {
         let threads = process::list_threads(pid).into_iter();
         Self {
             uninterruptible_threads: threads.filter(|thread| thread.state == 'D').map(|thread| thread.id).collect(),
-            waits_for_other_process: process::list_lock_holders(pid).iter().any(|holder| *holder != pid),
+            waits_for_other_process: process::list_lock_holders(pid).iter().any(|holder_pid| *holder_pid != pid),
             has_storage_error: liveness().has_storage_error(),
         }
     }
@@ -96,7 +98,7 @@ impl Stall {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Verdict {
     Healthy,
-    /// A loop is stalled, but a restart would not help.
+    /// One of the agent's loops is stalled, but restarting the agent would not help.
     Wait(&'static str),
     Restart,
 }
@@ -123,9 +125,12 @@ impl RestartPolicy {
             return Verdict::Healthy;
         };
         self.stalled_checks = BLOCKED_CHECKS.min(self.stalled_checks + 1);
-        let increment_count = |id| (id, previous_counts.get(&id).map_or(1, |checks| checks.saturating_add(1)));
+        let increment_count =
+            |id| (id, previous_counts.get(&id).map_or(1, |check_count| check_count.saturating_add(1)));
         self.blocked_checks = stall.uninterruptible_threads.into_iter().map(increment_count).collect();
-        if stall.has_storage_error || self.blocked_checks.values().any(|checks| *checks >= self.stalled_checks) {
+        if stall.has_storage_error
+            || self.blocked_checks.values().any(|check_count| *check_count >= self.stalled_checks)
+        {
             Verdict::Wait("it waits for a disk or for the kernel")
         } else if stall.waits_for_other_process {
             Verdict::Wait("it waits for a lock that another process holds")
@@ -148,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn watchdog_does_not_restart_agent_for_hung_disk_or_foreign_lock() {
+    fn watchdog_does_not_restart_an_agent_blocked_on_the_disk_or_on_another_process() {
         let full_disk = Stall { has_storage_error: true, ..Stall::default() };
         for stall in [blocked(7), full_disk, Stall { waits_for_other_process: true, ..Stall::default() }] {
             let mut policy = RestartPolicy::new(None);

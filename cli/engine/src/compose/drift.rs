@@ -15,51 +15,68 @@ use crate::networks::BRIDGE_OPTION;
 const TOOL_LABEL_PREFIX: &str = "com.docker.";
 
 /// A warning if an existing network differs from its definition. `remedy` says how to recreate it.
-pub(crate) fn network_drift_warning(desired: &CreateRequest, existing: &Network, remedy: &str) -> Option<String> {
-    // A network gets these options automatically if its definition omits them.
+pub(crate) fn network_drift_warning(
+    desired_network: &CreateRequest,
+    existing_network: &Network,
+    remedy: &str,
+) -> Option<String> {
+    // A network gets the bridge and VXLAN driver options automatically if its definition omits them.
     let is_automatic = |name: &str, is_requested: bool| !is_requested && [BRIDGE_OPTION, VXLAN_OPTION].contains(&name);
     let settings = [
-        ("driver", desired.driver != existing.driver),
-        ("driver_opts", maps_differ(desired.options.as_ref(), existing.options.as_ref(), is_automatic)),
-        ("ipam", desired.ipam.as_ref().is_some_and(|ipam| ipam_differs(ipam, &existing.ipam))),
-        ("enable_ipv4", desired.enable_ipv4.unwrap_or(true) != existing.enable_ipv4.unwrap_or(true)),
-        ("enable_ipv6", desired.enable_ipv6.flatten().unwrap_or_default() != existing.enable_ipv6),
-        ("internal", desired.internal != existing.internal),
-        // Any container on the host can join a local network anyway.
-        ("attachable", existing.scope == "swarm" && desired.attachable != existing.attachable),
-        ("labels", maps_differ(desired.labels.as_ref(), existing.labels.as_ref(), is_tool_label)),
+        ("driver", desired_network.driver != existing_network.driver),
+        ("driver_opts", maps_differ(desired_network.options.as_ref(), existing_network.options.as_ref(), is_automatic)),
+        ("ipam", desired_network.ipam.as_ref().is_some_and(|ipam| ipam_differs(ipam, &existing_network.ipam))),
+        ("enable_ipv4", desired_network.enable_ipv4.unwrap_or(true) != existing_network.enable_ipv4.unwrap_or(true)),
+        ("enable_ipv6", desired_network.enable_ipv6.flatten().unwrap_or_default() != existing_network.enable_ipv6),
+        ("internal", desired_network.internal != existing_network.internal),
+        // `attachable` is compared only for swarm networks, because any container on the host can join a local network anyway.
+        ("attachable", existing_network.scope == "swarm" && desired_network.attachable != existing_network.attachable),
+        ("labels", maps_differ(desired_network.labels.as_ref(), existing_network.labels.as_ref(), is_tool_label)),
     ];
-    format_drift_warning("network", &existing.name, &settings, remedy)
+    format_drift_warning("network", &existing_network.name, &settings, remedy)
 }
 
 /// A warning if an existing volume differs from its definition.
-pub(crate) fn volume_drift_warning(desired: &volume::CreateRequest, present: &Volume, remedy: &str) -> Option<String> {
-    let settings = [
-        ("driver", desired.driver.as_ref().is_some_and(|driver| *driver != present.driver)),
-        ("driver_opts", maps_differ(desired.driver_opts.as_ref(), present.options.as_ref(), |_, _| false)),
-        ("labels", maps_differ(desired.labels.as_ref(), present.labels.as_ref(), is_tool_label)),
+pub(crate) fn volume_drift_warning(
+    desired_volume: &volume::CreateRequest,
+    existing_volume: &Volume,
+    remedy: &str,
+) -> Option<String> {
+    let setting_differences = [
+        ("driver", desired_volume.driver.as_ref().is_some_and(|driver| *driver != existing_volume.driver)),
+        (
+            "driver_opts",
+            maps_differ(desired_volume.driver_opts.as_ref(), existing_volume.options.as_ref(), |_, _| false),
+        ),
+        ("labels", maps_differ(desired_volume.labels.as_ref(), existing_volume.labels.as_ref(), is_tool_label)),
     ];
-    format_drift_warning("volume", &present.name, &settings, remedy)
+    format_drift_warning("volume", &existing_volume.name, &setting_differences, remedy)
 }
 
-fn format_drift_warning(kind: &str, name: &str, settings: &[(&str, bool)], remedy: &str) -> Option<String> {
+fn format_drift_warning(object_kind: &str, name: &str, settings: &[(&str, bool)], remedy: &str) -> Option<String> {
     let differing_settings: Vec<&str> =
         settings.iter().filter(|(_, differs)| *differs).map(|(setting, _)| *setting).collect();
     let differing_settings = (!differing_settings.is_empty()).then(|| differing_settings.join(", "))?;
-    Some(format!("{kind} {name} stays as it is, though its file says otherwise ({differing_settings}): {remedy}"))
+    Some(format!(
+        "{object_kind} {name} stays as it is, though its file says otherwise ({differing_settings}): {remedy}"
+    ))
 }
 
 fn is_tool_label(label: &str, _: bool) -> bool {
     label.starts_with(TOOL_LABEL_PREFIX) || label == super::INSTANCE_HASH
 }
 
-/// Whether two maps differ, ignoring the keys for which `is_left_out(key, is_requested)` holds.
-fn maps_differ(desired: Option<&Texts>, existing: Option<&Texts>, is_left_out: impl Fn(&str, bool) -> bool) -> bool {
-    let value_of = |texts: Option<&Texts>, name: &str| texts.and_then(|texts| texts.get(name)).cloned();
-    let mut names = desired.into_iter().chain(existing).flat_map(BTreeMap::keys);
+/// Whether two maps differ, ignoring the keys for which `is_ignored(key, is_requested)` holds.
+fn maps_differ(
+    desired_map: Option<&Texts>,
+    existing_map: Option<&Texts>,
+    is_ignored: impl Fn(&str, bool) -> bool,
+) -> bool {
+    let value_of = |map: Option<&Texts>, name: &str| map.and_then(|map| map.get(name)).cloned();
+    let mut names = desired_map.into_iter().chain(existing_map).flat_map(BTreeMap::keys);
     names.any(|name| {
-        let desired_value = value_of(desired, name);
-        !is_left_out(name, desired_value.is_some()) && desired_value != value_of(existing, name)
+        let desired_value = value_of(desired_map, name);
+        !is_ignored(name, desired_value.is_some()) && desired_value != value_of(existing_map, name)
     })
 }
 
@@ -67,21 +84,26 @@ fn maps_differ(desired: Option<&Texts>, existing: Option<&Texts>, is_left_out: i
 fn ipam_differs(desired: &Ipam, existing: &Ipam) -> bool {
     let (desired, existing) = (pools_by_subnet(desired), pools_by_subnet(existing));
     let is_ipv6 = |subnet: &str| subnet.contains(':');
-    let is_family_unspecified = |subnet: &str| !desired.keys().any(|other| is_ipv6(other) == is_ipv6(subnet));
+    let is_family_unspecified =
+        |subnet: &str| !desired.keys().any(|other_subnet| is_ipv6(other_subnet) == is_ipv6(subnet));
     let has_matching_pool = |subnet: &str, pool: &IpamConfig| {
-        existing.iter().any(|(other, existing)| subnet_matches(subnet, other) && !pool_differs(pool, existing))
+        existing
+            .iter()
+            .any(|(other_subnet, existing)| subnet_matches(subnet, other_subnet) && !pool_differs(pool, existing))
     };
     desired.iter().any(|(subnet, pool)| !has_matching_pool(subnet, pool))
-        || existing
-            .keys()
-            .any(|subnet| !desired.keys().any(|other| subnet_matches(other, subnet)) && !is_family_unspecified(subnet))
+        || existing.keys().any(|subnet| {
+            !desired.keys().any(|other_subnet| subnet_matches(other_subnet, subnet)) && !is_family_unspecified(subnet)
+        })
 }
 
 /// An unspecified address, as in `0.0.0.0/24`, requests any subnet of that size.
-fn subnet_matches(requested: &str, existing: &str) -> bool {
-    match (requested.parse::<IpNet>(), existing.parse::<IpNet>()) {
-        (Ok(wildcard), Ok(existing)) if wildcard.addr().is_unspecified() => wildcard.netmask() == existing.netmask(),
-        _ => requested == existing,
+fn subnet_matches(requested_subnet: &str, existing_subnet: &str) -> bool {
+    match (requested_subnet.parse::<IpNet>(), existing_subnet.parse::<IpNet>()) {
+        (Ok(wildcard), Ok(existing_subnet)) if wildcard.addr().is_unspecified() => {
+            wildcard.netmask() == existing_subnet.netmask()
+        }
+        _ => requested_subnet == existing_subnet,
     }
 }
 

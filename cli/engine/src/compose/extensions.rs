@@ -9,18 +9,18 @@ use crate::convert::traefik::is_traefik_label;
 const IGNORED: &str = "ignored: it applies only in a swarm, see `skep stack deploy`";
 
 /// Returns one warning for each `x-skep` key of a service, of its secret and config entries, and of its volumes.
-pub(super) fn ignored_key_warnings(project: &Project, key: &str, service: &Service) -> Vec<Warning> {
-    let mut warnings = traefik_label_warnings(project, key, service);
+pub(super) fn ignored_key_warnings(project: &Project, service_key: &str, service: &Service) -> Vec<Warning> {
+    let mut warnings = traefik_label_warnings(project, service_key, service);
     for field in service.extensions.keys() {
-        warnings.push(project.warning(&["services", key, KEY, &field], IGNORED));
+        warnings.push(project.warning(&["services", service_key, KEY, &field], IGNORED));
     }
     if let Some(index) = service.ports.iter().position(|port| port.extensions.source.is_some()) {
-        warnings.push(project.warning(&["services", key, "ports", &index.to_string(), KEY, "source"], IGNORED));
+        warnings.push(project.warning(&["services", service_key, "ports", &index.to_string(), KEY, "source"], IGNORED));
     }
     for (section, entries) in [("secrets", &service.secrets), ("configs", &service.configs)] {
         for (index, entry) in entries.iter().enumerate() {
             let entry_warning = |field: &str, text: &str| {
-                project.warning(&["services", key, section, &index.to_string(), KEY, field], text)
+                project.warning(&["services", service_key, section, &index.to_string(), KEY, field], text)
             };
             if entry.extensions.is_env() {
                 warnings.push(entry_warning("type", "ignored: outside a swarm, the secret is mounted as a file"));
@@ -39,20 +39,20 @@ pub(super) fn ignored_key_warnings(project: &Project, key: &str, service: &Servi
 }
 
 /// Warns that a service's Traefik labels are ignored. Container labels get no warning if the project runs Traefik itself, which reads them.
-fn traefik_label_warnings(project: &Project, key: &str, service: &Service) -> Vec<Warning> {
+fn traefik_label_warnings(project: &Project, service_key: &str, service: &Service) -> Vec<Warning> {
     const UNREAD: &str =
         "skep's proxy ignores Traefik's labels outside a swarm: run Traefik itself, or see `skep stack deploy`";
-    let is_routing = |(name, value): (&String, &String)| is_traefik_label(name) && value != "false";
+    let is_routing_label = |(name, value): (&String, &String)| is_traefik_label(name) && value != "false";
     let runs_traefik = |service: &Service| {
         skep_traefik::Service { image: service.image.clone().unwrap_or_default(), ..Default::default() }.is_traefik()
     };
     let mut warnings = Vec::new();
-    if service.labels.iter().any(is_routing) && !project.services.values().any(runs_traefik) {
-        warnings.push(project.warning(&["services", key, "labels"], UNREAD));
+    if service.labels.iter().any(is_routing_label) && !project.services.values().any(runs_traefik) {
+        warnings.push(project.warning(&["services", service_key, "labels"], UNREAD));
     }
-    if service.deploy.as_ref().is_some_and(|deploy| deploy.labels.iter().any(is_routing)) {
+    if service.deploy.as_ref().is_some_and(|deploy| deploy.labels.iter().any(is_routing_label)) {
         warnings.push(project.warning(
-            &["services", key, "deploy", "labels"],
+            &["services", service_key, "deploy", "labels"],
             "Traefik's labels here apply only in a swarm, see `skep stack deploy`",
         ));
     }

@@ -17,7 +17,7 @@ use crate::images::PlatformChoice;
 
 /// Everything whose change requires a new container.
 pub(super) struct Fingerprint {
-    /// See [`service_config_hash`].
+    /// The hash of the Compose service's configuration; see [`service_config_hash`].
     service: String,
     /// A hash that covers the IDs of the images and containers that this container uses.
     instance: String,
@@ -45,14 +45,16 @@ impl Fingerprint {
 ///
 /// # Errors
 /// [`ErrorKind::BadArgument`] if a secret or config of the service has no content.
-pub fn service_config_hash(project: &Project, key: &str) -> Result<String> {
-    let placeholder_containers =
-        |key: &String| (key.clone(), vec![ContainerRef { id: key.clone(), name: key.clone() }]);
+pub fn service_config_hash(project: &Project, service_key: &str) -> Result<String> {
+    let placeholder_containers = |service_key: &String| {
+        (service_key.clone(), vec![ContainerRef { id: service_key.clone(), name: service_key.clone() }])
+    };
     let containers_by_service = project.services.keys().map(placeholder_containers).collect();
-    let request = request::to_create_container(project, key, ContainerInstance::Number(1), &containers_by_service)?;
-    let files = collect_inline_secret_files(project, key)?;
+    let request =
+        request::to_create_container(project, service_key, ContainerInstance::Number(1), &containers_by_service)?;
+    let files = collect_inline_secret_files(project, service_key)?;
     let files: Vec<_> = files.iter().map(|file| (&file.path, &file.text, file.mode, file.owner)).collect();
-    let hooks = project.services.get(key).map(|service| (&service.post_start, &service.pre_stop));
+    let hooks = project.services.get(service_key).map(|service| (&service.post_start, &service.pre_stop));
     Ok(hash_json(&json!([request.name, request.platform, hashed_body(&request), files, hooks])))
 }
 
@@ -81,8 +83,8 @@ impl Engine {
             blocking_read(move || Ok(engine.inspect_image(&name, &PlatformChoice::default())?.id))
         };
         let image = resolve_image_id(&request.body.config.image).await?;
-        let contents: Vec<_> = files.iter().map(|file| (&file.path, &file.text)).collect();
-        let legacy = hash_json(&json!([request.name, hashed_body(request), image, contents]));
+        let file_contents: Vec<_> = files.iter().map(|file| (&file.path, &file.text)).collect();
+        let legacy_hash = hash_json(&json!([request.name, hashed_body(request), image, file_contents]));
         let mut mounted_images = Vec::new();
         for mount in project.services.get(key).map_or(&[][..], |service| &service.volumes) {
             let Some(source) = mount.source.as_ref().filter(|_| mount.r#type == "image") else { continue };
@@ -95,9 +97,9 @@ impl Engine {
         let endpoints = request.body.networking_config.iter().flat_map(|config| &config.endpoints_config);
         Ok(Fingerprint {
             service: service_config_hash(project, key)?,
-            instance: hash_json(&json!([legacy, mounted_images])),
+            instance: hash_json(&json!([legacy_hash, mounted_images])),
             networks: endpoints.flat_map(|endpoints| endpoints.names()).map(str::to_owned).collect(),
-            legacy,
+            legacy: legacy_hash,
         })
     }
 }

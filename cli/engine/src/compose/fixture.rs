@@ -52,7 +52,7 @@ fn loaded(text: &str) -> Result<Loaded, String> {
 /// The lines of [`EVERY_KEY`] without the keys that `convert` refuses. Each refusal must name its line.
 pub(crate) fn accepted_keys(convert: impl Fn(&Project) -> Result<()>) -> Vec<&'static str> {
     let mut lines: Vec<&str> = EVERY_KEY.lines().collect();
-    // Check that the loader accepts every key.
+    // Check that the Compose loader accepts every key of the specification.
     project(EVERY_KEY);
     while let Err(message) =
         loaded(&lines.join("\n")).and_then(|it| convert(&it.project).map_err(|error| error.to_string()))
@@ -75,31 +75,32 @@ pub(crate) fn dropped(convert: impl Fn(&Project) -> Result<RecordedCall>) -> Vec
     let (request, baseline_warnings) = convert(&lines).unwrap();
     baseline_warnings.iter().for_each(|message| _ = line_in(message));
 
-    let (mut handled, mut silent, mut ancestors) = (BTreeSet::new(), BTreeSet::new(), Vec::<(usize, &str)>::new());
-    let mut next = 0;
+    let (mut handled_keys, mut ignored_keys, mut ancestors) =
+        (BTreeSet::new(), BTreeSet::new(), Vec::<(usize, &str)>::new());
+    let mut next_index = 0;
     for (index, line) in lines.iter().enumerate() {
         let key = line.split_once(':').map(|(key, _)| key.trim_start()).filter(|key| !key.starts_with(['#', '-']));
-        let Some(key) = key.filter(|_| index >= next) else { continue };
-        ancestors.retain(|(outer, _)| *outer < depth(line));
+        let Some(key) = key.filter(|_| index >= next_index) else { continue };
+        ancestors.retain(|(ancestor_depth, _)| *ancestor_depth < depth(line));
         ancestors.push((depth(line), key));
         let path = ancestors.iter().map(|(_, key)| *key).collect::<Vec<_>>().join(".");
-        let children = below(&lines, index);
+        let child_lines = below(&lines, index);
         match convert(&without(&lines, index)) {
-            Ok((other, other_warnings)) if other == request && other_warnings == baseline_warnings => {
-                // For a key with children, check the children instead.
-                if lines[children].iter().all(|line| line.is_empty()) {
-                    silent.insert(path);
+            Ok((other_request, other_warnings)) if other_request == request && other_warnings == baseline_warnings => {
+                // For a YAML key with nested keys, check the nested keys instead.
+                if lines[child_lines].iter().all(|line| line.is_empty()) {
+                    ignored_keys.insert(path);
                 }
             }
-            Ok((other, _)) if other == request => {
-                // The key is ignored together with all its children.
-                next = children.end;
-                handled.insert(path);
+            Ok((other_request, _)) if other_request == request => {
+                // The conversion ignores this YAML key together with all its nested keys.
+                next_index = child_lines.end;
+                handled_keys.insert(path);
             }
-            _ => _ = handled.insert(path),
+            _ => _ = handled_keys.insert(path),
         }
     }
-    silent.difference(&handled).cloned().collect()
+    ignored_keys.difference(&handled_keys).cloned().collect()
 }
 
 /// The line number that an error message refers to.
@@ -119,10 +120,10 @@ fn below(lines: &[&str], index: usize) -> Range<usize> {
     index + 1..count.map_or(lines.len(), |count| index + 1 + count)
 }
 
-/// The lines, with a key and its children blanked out.
+/// Returns the YAML lines, with the key at `index` and its nested keys blanked out.
 fn without<'a>(lines: &[&'a str], index: usize) -> Vec<&'a str> {
     let mut lines = lines.to_vec();
-    let end = below(&lines, index).end;
-    lines[index..end].fill("");
+    let block_end = below(&lines, index).end;
+    lines[index..block_end].fill("");
     lines
 }

@@ -42,14 +42,22 @@ impl Engine {
         result.map_err(|error| error.because(format!("container {container}")))
     }
 
-    /// Runs the `pre_stop` hooks. A hook that fails or exceeds the grace period does not prevent the stop. `seconds`
+    /// Runs the `pre_stop` hooks. A hook that fails or exceeds the grace period does not prevent the stop. `timeout_seconds`
     /// overrides the grace period; a negative value means no limit.
-    pub(super) async fn run_pre_stop_hooks(&self, container: &str, service: Option<&Service>, seconds: Option<i64>) {
+    pub(super) async fn run_pre_stop_hooks(
+        &self,
+        container: &str,
+        service: Option<&Service>,
+        timeout_seconds: Option<i64>,
+    ) {
         let Some(service) = service else { return };
-        let requested_ns = seconds.map(|seconds| seconds.saturating_mul(1_000_000_000));
+        let requested_ns = timeout_seconds.map(|timeout_seconds| timeout_seconds.saturating_mul(1_000_000_000));
         let grace_ns = requested_ns.or(service.stop_grace_period.map(|time| time.0)).unwrap_or(GRACE_DEFAULT_NS);
-        let grace = u64::try_from(grace_ns).map_or(Duration::MAX, Duration::from_nanos).max(PRE_STOP_MIN_TIMEOUT);
-        match tokio::time::timeout(grace, self.run_container_hooks(container, "pre_stop", &service.pre_stop)).await {
+        let grace_period =
+            u64::try_from(grace_ns).map_or(Duration::MAX, Duration::from_nanos).max(PRE_STOP_MIN_TIMEOUT);
+        match tokio::time::timeout(grace_period, self.run_container_hooks(container, "pre_stop", &service.pre_stop))
+            .await
+        {
             Ok(Ok(())) => {}
             Ok(Err(error)) => tracing::warn!(container, error = crate::error::chain_of(&error), "a hook failed"),
             Err(_) => tracing::warn!(container, "a pre_stop hook did not finish within the grace period"),

@@ -19,22 +19,25 @@ pub fn project_from_containers(name: &str, members: &[Member]) -> Result<Project
     load(name, members, true).or_else(|_| load(name, members, false)).map_err(invalid_project_error)
 }
 
-fn load(name: &str, members: &[Member], with_dependencies: bool) -> skep_compose::Result<Project> {
-    let mut oldest_first: Vec<&Member> = members.iter().filter(|member| !member.service.is_empty()).collect();
+fn load(name: &str, containers: &[Member], with_dependencies: bool) -> skep_compose::Result<Project> {
+    let mut oldest_first: Vec<&Member> = containers.iter().filter(|member| !member.service.is_empty()).collect();
     oldest_first.sort_by_key(|member| (!member.is_one_off, member.container.created));
-    let newest: BTreeMap<&str, &Member> = oldest_first.into_iter().map(|it| (it.service.as_str(), it)).collect();
+    let newest_by_service: BTreeMap<&str, &Member> =
+        oldest_first.into_iter().map(|it| (it.service.as_str(), it)).collect();
     let to_service_entry = |(key, member): (&&str, &&Member)| {
         let label = member.container.labels.get(DEPENDS_ON).filter(|_| with_dependencies);
         let dependencies = label.into_iter().flat_map(|label| label.split(',')).map(parse_dependency);
-        let depends_on: Map<_, _> = dependencies.filter(|(other, _)| newest.contains_key(other.as_str())).collect();
+        let depends_on: Map<_, _> = dependencies
+            .filter(|(dependency_name, _)| newest_by_service.contains_key(dependency_name.as_str()))
+            .collect();
         let image = &member.container.image;
         // Treat an image with the default name as built, because `down --rmi local` removes the images that the Compose file did not name.
-        let source = if *image == format!("{name}-{key}") { "build" } else { "image" };
-        ((*key).to_owned(), json!({source: image, "depends_on": depends_on}))
+        let image_source_key = if *image == format!("{name}-{key}") { "build" } else { "image" };
+        ((*key).to_owned(), json!({image_source_key: image, "depends_on": depends_on}))
     };
-    let document = json!({"services": newest.iter().map(to_service_entry).collect::<Map<_, _>>()});
+    let compose_document = json!({"services": newest_by_service.iter().map(to_service_entry).collect::<Map<_, _>>()});
     let file = std::path::Path::new("container labels");
-    let loaded = skep_compose::load(&Request {
+    let loaded_project = skep_compose::load(&Request {
         files: vec![file.to_owned()],
         directory: "/".into(),
         name: Some(name.to_owned()),
@@ -43,9 +46,11 @@ fn load(name: &str, members: &[Member], with_dependencies: bool) -> skep_compose
         profiles: Vec::new(),
         services: Vec::new(),
         is_raw: true,
-        read: &|path| if path == file { Ok(format!("{document:#}")) } else { Err(std::io::ErrorKind::NotFound.into()) },
+        read: &|path| {
+            if path == file { Ok(format!("{compose_document:#}")) } else { Err(std::io::ErrorKind::NotFound.into()) }
+        },
     })?;
-    Ok(loaded.project)
+    Ok(loaded_project.project)
 }
 
 /// Parses `SERVICE[:CONDITION[:RESTART]]`.

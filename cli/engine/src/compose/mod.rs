@@ -64,7 +64,7 @@ pub struct ProgressEvent {
     pub kind: &'static str,
     /// The name of the affected resource.
     pub name: String,
-    /// `Created`, `Started`, and so on.
+    /// The state that the resource has reached: `Created`, `Started`, and so on.
     pub state: &'static str,
 }
 
@@ -77,8 +77,8 @@ impl fmt::Display for ProgressEvent {
 /// A callback for progress events.
 pub type Tell<'a> = &'a (dyn Fn(ProgressEvent) + Send + Sync);
 
-fn report_progress(on_progress: Tell<'_>, kind: &'static str, name: &str, state: &'static str) {
-    on_progress(ProgressEvent { kind, name: name.to_owned(), state });
+fn report_progress(on_progress: Tell<'_>, resource_kind: &'static str, name: &str, state: &'static str) {
+    on_progress(ProgressEvent { kind: resource_kind, name: name.to_owned(), state });
 }
 
 /// A container of a project.
@@ -88,7 +88,7 @@ pub struct Member {
     pub service: String,
     /// The container's replica number within the service.
     pub number: u64,
-    /// Whether it was created by `compose run`.
+    /// Whether the container was created by `compose run`.
     pub is_one_off: bool,
     /// The container's list entry.
     pub container: Summary,
@@ -128,9 +128,9 @@ impl Engine {
             is_one_off: label_value(&container, ONE_OFF) == "True",
             container,
         };
-        let mut members: Vec<Member> = self.list_containers(&request)?.into_iter().map(to_member).collect();
-        members.sort_by(|a, b| (&a.service, a.number, a.name()).cmp(&(&b.service, b.number, b.name())));
-        Ok(members)
+        let mut project_containers: Vec<Member> = self.list_containers(&request)?.into_iter().map(to_member).collect();
+        project_containers.sort_by(|a, b| (&a.service, a.number, a.name()).cmp(&(&b.service, b.number, b.name())));
+        Ok(project_containers)
     }
 
     /// The container request for `compose run`. It publishes the service's ports only on request, since the service's

@@ -21,26 +21,34 @@ impl Engine {
     /// The networks or volumes cannot be read.
     pub(super) fn project_drift_warnings(&self, project: &Project) -> Result<Vec<String>> {
         let mut warnings = Vec::new();
-        for (key, desired) in project.networks.iter().filter(|(_, desired)| !desired.external) {
+        for (key, definition) in project.networks.iter().filter(|(_, definition)| !definition.external) {
             if !project.services.values().any(|service| service.networks.contains_key(key)) {
                 continue;
             }
-            let request = network_create_request(project, key, desired);
-            let existing = self.find_local_network(&desired.name)?;
-            if let Some(existing) = existing.filter(|existing| !may_recreate(project, key, &request, existing)) {
-                let remedy = format!("remove it by `skep network rm {}`, or give it another name", desired.name);
-                warnings.extend(drift::network_drift_warning(&request, &existing, &remedy));
+            let request = network_create_request(project, key, definition);
+            let existing_resource = self.find_local_network(&definition.name)?;
+            if let Some(existing_resource) =
+                existing_resource.filter(|existing_resource| !may_recreate(project, key, &request, existing_resource))
+            {
+                let remedy = format!("remove it by `skep network rm {}`, or give it another name", definition.name);
+                warnings.extend(drift::network_drift_warning(&request, &existing_resource, &remedy));
             }
         }
-        for (key, desired) in project.volumes.iter().filter(|(_, desired)| !desired.external) {
+        for (key, definition) in project.volumes.iter().filter(|(_, definition)| !definition.external) {
             if !project.services.values().any(|service| service_mounts_volume(service, key)) {
                 continue;
             }
-            if let Some(existing) = self.inspect_volume(&desired.name).map(Some).or_else(none_if_not_found)? {
-                let name = &desired.name;
+            if let Some(existing_resource) =
+                self.inspect_volume(&definition.name).map(Some).or_else(none_if_not_found)?
+            {
+                let name = &definition.name;
                 let remedy =
                     format!("remove it with all that it holds by `skep volume rm {name}`, or give it another name");
-                warnings.extend(drift::volume_drift_warning(&volume_create_request(desired, []), &existing, &remedy));
+                warnings.extend(drift::volume_drift_warning(
+                    &volume_create_request(definition, []),
+                    &existing_resource,
+                    &remedy,
+                ));
             }
         }
         Ok(warnings)
@@ -58,30 +66,30 @@ impl Engine {
     ) -> Result<()> {
         let selected_services: Vec<_> = services.iter().filter_map(|key| project.services.get(*key)).collect();
         let network_list = self.list_networks(&ListNetworks::default()).await?;
-        for (key, desired) in &project.networks {
-            let exists = network_list.networks.iter().any(|network| network.name == desired.name);
-            if exists || !selected_services.iter().any(|service| service.networks.contains_key(key)) {
+        for (key, definition) in &project.networks {
+            let network_exists = network_list.networks.iter().any(|network| network.name == definition.name);
+            if network_exists || !selected_services.iter().any(|service| service.networks.contains_key(key)) {
                 continue;
             }
-            if desired.external && !PREDEFINED_NETWORKS.contains(&desired.name.as_str()) {
-                let message = format!("network {} declared as external, but could not be found", desired.name);
+            if definition.external && !PREDEFINED_NETWORKS.contains(&definition.name.as_str()) {
+                let message = format!("network {} declared as external, but could not be found", definition.name);
                 return Err(Error::not_found(project.key_error(&["networks", key], message).to_string()));
             }
-            self.create_network(&network_create_request(project, key, desired))
+            self.create_network(&network_create_request(project, key, definition))
                 .await
                 .map_err(|error| with_source_position(project, &["networks", key], error))?;
-            report_progress(on_progress, "Network", &desired.name, "Created");
+            report_progress(on_progress, "Network", &definition.name, "Created");
         }
-        for (key, desired) in &project.volumes {
+        for (key, definition) in &project.volumes {
             if !selected_services.iter().any(|service| service_mounts_volume(service, key)) {
                 continue;
             }
             let project_labels = [(PROJECT, project.name.as_str()), (VOLUME, key.as_str()), (VERSION, crate::VERSION)];
-            let request = volume_create_request(desired, project_labels);
-            let (engine, is_external) = (self.clone(), desired.external);
-            let created = run_blocking(move || engine.ensure_project_volume(&request, is_external)).await;
-            if created.map_err(|error| with_source_position(project, &["volumes", key], error))? {
-                report_progress(on_progress, "Volume", &desired.name, "Created");
+            let request = volume_create_request(definition, project_labels);
+            let (engine, is_external) = (self.clone(), definition.external);
+            let create_result = run_blocking(move || engine.ensure_project_volume(&request, is_external)).await;
+            if create_result.map_err(|error| with_source_position(project, &["volumes", key], error))? {
+                report_progress(on_progress, "Volume", &definition.name, "Created");
             }
         }
         Ok(())
@@ -119,7 +127,7 @@ fn volume_create_request<const N: usize>(volume: &Volume, project_labels: [(&str
     }
 }
 
-/// Adds the source position of the key at `path` to an error.
+/// Adds to an error the position in the Compose file of the YAML key at `path`.
 pub(super) fn with_source_position(project: &Project, path: &[&str], error: Error) -> Error {
     let context = invalid_project_error(project.key_error(path, "cannot be created"));
     error.because(context.to_string())

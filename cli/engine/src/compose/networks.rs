@@ -13,9 +13,18 @@ use crate::docker::network::{CreateRequest, Network};
 use crate::engine::Engine;
 use crate::error::{Result, chain_of};
 
-pub(super) fn network_create_request(project: &Project, key: &str, definition: &model::Network) -> CreateRequest {
-    let hash = hash_json(&json!(definition));
-    let labels = [(PROJECT, project.name.as_str()), (NETWORK, key), (VERSION, crate::VERSION), (INSTANCE_HASH, &hash)];
+pub(super) fn network_create_request(
+    project: &Project,
+    network_key: &str,
+    definition: &model::Network,
+) -> CreateRequest {
+    let definition_hash = hash_json(&json!(definition));
+    let labels = [
+        (PROJECT, project.name.as_str()),
+        (NETWORK, network_key),
+        (VERSION, crate::VERSION),
+        (INSTANCE_HASH, &definition_hash),
+    ];
     to_network_request(definition, with_labels(&definition.labels, labels), "bridge")
 }
 
@@ -23,7 +32,7 @@ fn label<'a>(network: &'a Network, name: &str) -> Option<&'a str> {
     network.labels.as_ref()?.get(name).map(String::as_str)
 }
 
-/// Whether the project created the network for this key, and no other host can use it.
+/// Whether the project created the network for this key of its `networks` section, and no other host can use the network.
 pub(super) fn may_recreate(project: &Project, key: &str, request: &CreateRequest, network: &Network) -> bool {
     (label(network, PROJECT), label(network, NETWORK)) == (Some(&project.name), Some(key))
         && network.scope == "local"
@@ -58,9 +67,9 @@ impl Engine {
         options: &Up,
         progress: Tell<'_>,
     ) -> Result<()> {
-        let mut running = self.load_project_containers(project).await?;
-        running.retain(|member| !member.has_ended());
-        let mut stopped: Vec<&Member> = Vec::new();
+        let mut running_containers = self.load_project_containers(project).await?;
+        running_containers.retain(|member| !member.has_ended());
+        let mut stopped_containers: Vec<&Member> = Vec::new();
         for (key, definition) in &project.networks {
             let uses_network =
                 |name: &&&str| project.services.get(**name).is_some_and(|it| it.networks.contains_key(key));
@@ -75,8 +84,8 @@ impl Engine {
             if !may_recreate(project, key, &request, &old_network) || !has_changed(&request, &old_network) {
                 continue;
             }
-            match connected_services(&old_network, &running, services, options) {
-                Ok(connected) => affected_services.extend(connected),
+            match connected_services(&old_network, &running_containers, services, options) {
+                Ok(connected_service_names) => affected_services.extend(connected_service_names),
                 Err(reason) => {
                     let warning = format!("network {} differs from its file, and is kept: {reason}", old_network.name);
                     report_progress(progress, "Warning", &warning, "");
@@ -84,16 +93,18 @@ impl Engine {
                 }
             }
             let affected_services = project.with_restarted_dependents(&affected_services);
-            let members: Vec<&Member> = running
+            let affected_containers: Vec<&Member> = running_containers
                 .iter()
                 .filter(|it| {
-                    is_selected(it, services) && affected_services.contains(&it.service) && !stopped.contains(it)
+                    is_selected(it, services)
+                        && affected_services.contains(&it.service)
+                        && !stopped_containers.contains(it)
                 })
                 .collect();
-            self.stop_members(project, &members, options.timeout, progress).await?;
-            stopped.extend(members);
+            self.stop_members(project, &affected_containers, options.timeout, progress).await?;
+            stopped_containers.extend(affected_containers);
             if let Err(error) = self.replace_network(old_network, &request).await {
-                if let Err(failure) = self.start_members(project, &stopped, progress).await {
+                if let Err(failure) = self.start_members(project, &stopped_containers, progress).await {
                     report_progress(progress, "Warning", &chain_of(&failure), "");
                 }
                 return Err(with_source_position(project, &["networks", key], error));
@@ -103,20 +114,20 @@ impl Engine {
         Ok(())
     }
 
-    /// Replaces network `old` with one created from `request`. On failure, the old network is restored.
-    async fn replace_network(&self, old: Network, request: &CreateRequest) -> Result<()> {
-        self.remove_network(&old.id).await?;
+    /// Replaces network `old_network` with one created from `request`. On failure, the old network is restored.
+    async fn replace_network(&self, old_network: Network, request: &CreateRequest) -> Result<()> {
+        self.remove_network(&old_network.id).await?;
         let Err(error) = self.create_network(request).await else { return Ok(()) };
         let restore_request = CreateRequest {
-            name: old.name,
-            driver: old.driver,
-            enable_ipv4: old.enable_ipv4,
-            enable_ipv6: Some(Some(old.enable_ipv6)),
-            ipam: Some(old.ipam),
-            internal: old.internal,
-            attachable: old.attachable,
-            options: old.options,
-            labels: old.labels,
+            name: old_network.name,
+            driver: old_network.driver,
+            enable_ipv4: old_network.enable_ipv4,
+            enable_ipv6: Some(Some(old_network.enable_ipv6)),
+            ipam: Some(old_network.ipam),
+            internal: old_network.internal,
+            attachable: old_network.attachable,
+            options: old_network.options,
+            labels: old_network.labels,
             ..CreateRequest::default()
         };
         match self.create_network(&restore_request).await {
@@ -129,7 +140,7 @@ impl Engine {
 /// The services that run on a network, or the reason why this command may not stop its containers.
 fn connected_services(
     network: &Network,
-    running: &[Member],
+    running_containers: &[Member],
     services: &[&str],
     options: &Up,
 ) -> std::result::Result<Vec<String>, String> {
@@ -138,19 +149,25 @@ fn connected_services(
     }
     let in_use_message =
         |name: &str| format!("container {name} uses it; stop that container and run `skep compose up`");
-    let mut connected = Vec::new();
+    let mut service_names = Vec::new();
     for (id, container) in network.containers.iter().flat_map(|containers| containers.iter()) {
-        let owner =
-            running.iter().find(|member| member.container.id == id).ok_or_else(|| in_use_message(&container.name))?;
+        let project_container = running_containers
+            .iter()
+            .find(|member| member.container.id == id)
+            .ok_or_else(|| in_use_message(&container.name))?;
         let shared_mode = format!("container:{id}");
-        for member in running.iter().filter(|it| it.container.host_config.network_mode == shared_mode).chain([owner]) {
+        for member in running_containers
+            .iter()
+            .filter(|it| it.container.host_config.network_mode == shared_mode)
+            .chain([project_container])
+        {
             if !is_selected(member, services) {
                 return Err(in_use_message(member.name()));
             }
-            connected.push(member.service.clone());
+            service_names.push(member.service.clone());
         }
     }
-    Ok(connected)
+    Ok(service_names)
 }
 
 fn is_selected(member: &Member, services: &[&str]) -> bool {

@@ -20,7 +20,7 @@ use crate::docker::mount::{BindOptions, Mount};
 use crate::docker::{Empty, Named};
 use crate::error::Result;
 
-/// Unsupported keys, with the reason or an alternative.
+/// Unsupported keys of a Compose service, each with the reason or an alternative.
 const UNSUPPORTED_KEYS: &[(&str, &str)] = &[
     ("credential_spec", "not supported: it applies only to Windows containers"),
     ("pre_start", "define it as a separate service and make this one depend on it"),
@@ -53,7 +53,7 @@ const SWARM_ONLY_SECRET_KEYS: &[(&str, &str)] = &[
 /// Existing containers, by service.
 pub(super) type ContainersByService = BTreeMap<String, Vec<ContainerRef>>;
 
-/// A container to which others may refer.
+/// A container to which other services of the project may refer.
 #[derive(Debug, Clone)]
 pub(super) struct ContainerRef {
     pub(super) id: String,
@@ -67,7 +67,7 @@ pub enum ContainerInstance {
     Number(u64),
     /// A one-off container that `run` creates.
     OneOff {
-        /// Whether it publishes the service's ports.
+        /// Whether the one-off container publishes the service's ports.
         has_ports: bool,
     },
 }
@@ -76,50 +76,52 @@ pub enum ContainerInstance {
 ///
 /// # Errors
 /// [`crate::ErrorKind::BadArgument`], naming the line in the Compose file.
-pub(super) fn validate_service(project: &Project, key: &str, warnings: &mut Vec<Warning>) -> Result<()> {
-    let is_set = |field: &str| project.place(&["services", key, field]).is_some();
+pub(super) fn validate_service(project: &Project, service_key: &str, warnings: &mut Vec<Warning>) -> Result<()> {
+    let is_set = |field: &str| project.place(&["services", service_key, field]).is_some();
     if let Some((field, message)) = UNSUPPORTED_KEYS.iter().find(|(field, _)| is_set(field)) {
-        return Err(invalid_project_error(project.key_error(&["services", key, field], message)));
+        return Err(invalid_project_error(project.key_error(&["services", service_key, field], message)));
     }
-    let Some(service) = project.services.get(key) else { return Ok(()) };
-    shared::validate_common_keys(project, key, service, warnings)?;
-    warn_ignored_keys(project, key, service, warnings);
-    warn_swarm_only_keys(project, key, service, warnings);
-    warnings.extend(super::extensions::ignored_key_warnings(project, key, service));
+    let Some(service) = project.services.get(service_key) else { return Ok(()) };
+    shared::validate_common_keys(project, service_key, service, warnings)?;
+    warn_ignored_keys(project, service_key, service, warnings);
+    warn_swarm_only_keys(project, service_key, service, warnings);
+    warnings.extend(super::extensions::ignored_key_warnings(project, service_key, service));
     Ok(())
 }
 
 /// Warns about `deploy` keys that apply only in a swarm.
-fn warn_swarm_only_keys(project: &Project, key: &str, service: &Service, warnings: &mut Vec<Warning>) {
+fn warn_swarm_only_keys(project: &Project, service_key: &str, service: &Service, warnings: &mut Vec<Warning>) {
     for fields in SWARM_ONLY_DEPLOY_KEYS {
-        let path = [&["services", key, "deploy"][..], *fields].concat();
+        let path = [&["services", service_key, "deploy"][..], *fields].concat();
         if project.place(&path).is_some() {
             warnings.push(project.warning(&path, "only in a swarm: see `skep stack deploy`"));
         }
     }
     if service.restart.is_some() && service.deploy.as_ref().is_some_and(|deploy| deploy.restart_policy.is_some()) {
         let message = "only in a swarm: on one machine `restart` counts";
-        warnings.push(project.warning(&["services", key, "deploy", "restart_policy"], message));
+        warnings.push(project.warning(&["services", service_key, "deploy", "restart_policy"], message));
     }
     let mode = service.deploy.as_ref().and_then(|deploy| deploy.mode.as_deref());
     if mode.is_some_and(|mode| mode != "replicated") {
         let message = "only in a swarm: one machine has as many containers as `replicas` says";
-        warnings.push(project.warning(&["services", key, "deploy", "mode"], message));
+        warnings.push(project.warning(&["services", service_key, "deploy", "mode"], message));
     }
 }
 
-/// Warns about keys that are ignored.
-fn warn_ignored_keys(project: &Project, key: &str, service: &Service, warnings: &mut Vec<Warning>) {
+/// Warns about the keys of a Compose service that are ignored.
+fn warn_ignored_keys(project: &Project, service_key: &str, service: &Service, warnings: &mut Vec<Warning>) {
     for (field, is_set) in [("cpu_count", service.cpu_count.is_some()), ("cpu_percent", service.cpu_percent.is_some())]
     {
         if is_set {
-            warnings.push(project.warning(&["services", key, field], "ignored: it applies only to Windows containers"));
+            warnings.push(
+                project.warning(&["services", service_key, field], "ignored: it applies only to Windows containers"),
+            );
         }
     }
     let mut binds = service.volumes.iter().filter_map(|volume| volume.bind.as_ref());
     if binds.any(|bind| bind.selinux.is_some() && (bind.recursive.is_some() || bind.create_host_path == Some(false))) {
         let message = "recursive and create_host_path are ignored when selinux is set";
-        warnings.push(project.warning(&["services", key, "volumes"], message));
+        warnings.push(project.warning(&["services", service_key, "volumes"], message));
     }
     for (section, files, definitions) in
         [("secrets", &service.secrets, &project.secrets), ("configs", &service.configs, &project.configs)]
@@ -138,7 +140,7 @@ fn warn_ignored_keys(project: &Project, key: &str, service: &Service, warnings: 
                          and mode",
                     file.source
                 );
-                warnings.push(project.warning(&["services", key, section], message));
+                warnings.push(project.warning(&["services", service_key, section], message));
             }
         }
     }
@@ -150,24 +152,26 @@ fn warn_ignored_keys(project: &Project, key: &str, service: &Service, warnings: 
 /// [`crate::ErrorKind::BadArgument`] for a reference to a missing container, naming the line in the Compose file.
 pub(super) fn to_create_container(
     project: &Project,
-    key: &str,
+    service_key: &str,
     instance: ContainerInstance,
     existing_containers: &ContainersByService,
 ) -> Result<CreateContainer> {
-    let service = project.services.get(key).cloned().unwrap_or_default();
+    let service = project.services.get(service_key).cloned().unwrap_or_default();
     let name = match (instance, &service.container_name) {
         (ContainerInstance::Number(1), Some(name)) => Some(name.clone()),
         (ContainerInstance::Number(_), Some(_)) => {
             let message = "only one container can have the name: remove container_name to run several replicas";
-            return Err(invalid_project_error(project.key_error(&["services", key, "container_name"], message)));
+            return Err(invalid_project_error(
+                project.key_error(&["services", service_key, "container_name"], message),
+            ));
         }
-        (ContainerInstance::Number(number), None) => Some(format!("{}-{key}-{number}", project.name)),
+        (ContainerInstance::Number(number), None) => Some(format!("{}-{service_key}-{number}", project.name)),
         (ContainerInstance::OneOff { .. }, _) => None,
     };
-    let resolver = ServiceResolver { project, key, present: existing_containers };
+    let resolver = ServiceResolver { project, key: service_key, present: existing_containers };
     let (network_mode, endpoints) = resolve_network_endpoints(&resolver, &service, instance)?;
     let ports = match instance {
-        // The service's own containers already hold its ports.
+        // Publish no ports for the one-off container, because the service's regular containers already hold them.
         ContainerInstance::OneOff { has_ports: false } => &[][..],
         _ => &service.ports[..],
     };
@@ -187,11 +191,11 @@ pub(super) fn to_create_container(
             open_stdin: service.stdin_open.unwrap_or_default(),
             env: Some(to_env_list(&service.environment)),
             cmd: service.command.clone(),
-            image: shared::image_name_for_service(&project.name, key, &service),
+            image: shared::image_name_for_service(&project.name, service_key, &service),
             working_dir: service.working_dir.clone().unwrap_or_default(),
             entrypoint: service.entrypoint.clone(),
             mac_address: service.mac_address.clone(),
-            labels: Some(build_container_labels(project, key, &service, instance)),
+            labels: Some(build_container_labels(project, service_key, &service, instance)),
             stop_signal: service.stop_signal.clone(),
             stop_timeout: service.stop_grace_period.map(|time| time.0.div_euclid(1_000_000_000)),
             healthcheck: service.healthcheck.as_ref().map(to_health_config),
@@ -222,14 +226,14 @@ fn build_container_labels(
         (dependencies.collect::<Vec<_>>().join(","), project.directory.display().to_string());
     let files: Vec<String> = project.files.iter().map(|file| file.display().to_string()).collect();
     let files = files.join(",");
-    let (number, is_one_off) = match instance {
-        ContainerInstance::Number(number) => (number.to_string(), "False"),
+    let (replica_number, is_one_off) = match instance {
+        ContainerInstance::Number(replica_number) => (replica_number.to_string(), "False"),
         ContainerInstance::OneOff { .. } => ("1".to_owned(), "True"),
     };
     let compose_labels = [
         (PROJECT, project.name.as_str()),
         (SERVICE, key),
-        (CONTAINER_NUMBER, number.as_str()),
+        (CONTAINER_NUMBER, replica_number.as_str()),
         (ONE_OFF, is_one_off),
         (DEPENDS_ON, dependencies.as_str()),
         (WORKING_DIRECTORY, directory.as_str()),
@@ -307,24 +311,25 @@ fn resolve_network_endpoints(
     }
     attachments.sort_by_key(|(_, attachment)| std::cmp::Reverse(attachment.priority.unwrap_or_default()));
     let links = resolver.resolve_links(service);
-    let to_endpoint = |(name, requested): &(&str, Attachment)| {
-        let mut aliases = requested.aliases.clone();
+    let to_endpoint = |(name, network_attachment): &(&str, Attachment)| {
+        let mut aliases = network_attachment.aliases.clone();
         if matches!(instance, ContainerInstance::Number(_)) {
             aliases.push(resolver.key.to_owned());
         }
-        let mut options = requested.driver_opts.clone();
-        options.extend(requested.interface_name.clone().map(|name| (INTERFACE_OPTION.to_owned(), name)));
+        let mut options = network_attachment.driver_opts.clone();
+        options.extend(network_attachment.interface_name.clone().map(|name| (INTERFACE_OPTION.to_owned(), name)));
         let settings = EndpointSettings {
             ipam_config: Some(EndpointAddresses {
-                ipv4_address: requested.ipv4_address.clone(),
-                ipv6_address: requested.ipv6_address.clone(),
-                link_local_ips: Some(requested.link_local_ips.clone()).filter(|addresses| !addresses.is_empty()),
+                ipv4_address: network_attachment.ipv4_address.clone(),
+                ipv6_address: network_attachment.ipv6_address.clone(),
+                link_local_ips: Some(network_attachment.link_local_ips.clone())
+                    .filter(|addresses| !addresses.is_empty()),
             }),
             links: Some(links.clone()).filter(|links| !links.is_empty()),
             aliases: Some(aliases),
-            mac_address: requested.mac_address.clone().unwrap_or_default(),
+            mac_address: network_attachment.mac_address.clone().unwrap_or_default(),
             driver_opts: Some(options).filter(|options| !options.is_empty()),
-            gw_priority: requested.gw_priority,
+            gw_priority: network_attachment.gw_priority,
             ..EndpointSettings::default()
         };
         ((*name).to_owned(), settings)
@@ -339,13 +344,13 @@ fn build_host_config(
     network_mode: String,
     ports: &[Port],
 ) -> Result<HostConfig> {
-    let mut bindings: Named<Option<Vec<PortBinding>>> = Named::default();
+    let mut port_bindings: Named<Option<Vec<PortBinding>>> = Named::default();
     for port in ports {
         let binding = PortBinding {
             host_ip: port.host_ip.clone().unwrap_or_default(),
             host_port: port.published.clone().unwrap_or_default(),
         };
-        bindings.entry(&format_port_and_protocol(port)).get_or_insert_default().push(binding);
+        port_bindings.entry(&format_port_and_protocol(port)).get_or_insert_default().push(binding);
     }
     let tmpfs = service.tmpfs.iter().map(|text| {
         let (target, options) = text.split_once(':').unwrap_or((text, ""));
@@ -357,7 +362,7 @@ fn build_host_config(
         binds: Some(Some(binds)),
         log_config: LogConfig { kind: logging.driver.unwrap_or_default(), config: Some(logging.options) },
         network_mode,
-        port_bindings: Some(bindings),
+        port_bindings: Some(port_bindings),
         restart_policy: to_restart_policy(service),
         volumes_from: Some(Some(resolver.resolve_volumes_from(service)?)),
         cap_add: Some(Some(service.cap_add.clone())),
@@ -404,7 +409,7 @@ fn build_binds_and_mounts(project: &Project, service: &Service) -> (Vec<String>,
             }
             None => {
                 let mut mount = to_mount(project, mount_spec, (PROJECT, project.name.as_str()));
-                // A named volume is created before its containers.
+                // A named volume is created before the containers that mount it.
                 if let Some(options) = mount.volume_options.as_mut().filter(|_| mount_spec.source.is_some()) {
                     (options.labels, options.driver_config) = (None, None);
                 }
@@ -486,7 +491,7 @@ fn to_docker_resources(service: &Service) -> Resources {
         let rate = |rate: BlockRate| ThrottleDevice { path: rate.path, rate: rate.rate.0.unsigned_abs() };
         Some(Some(rates.into_iter().map(rate).collect()))
     };
-    let weights = blkio.weight_device.into_iter();
+    let weight_devices = blkio.weight_device.into_iter();
     Resources {
         cpu_shares: service.cpu_shares,
         memory: limits.memory.map(|memory| memory.0),
@@ -494,7 +499,7 @@ fn to_docker_resources(service: &Service) -> Resources {
         cgroup_parent: service.cgroup_parent.clone(),
         blkio_weight: blkio.weight,
         blkio_weight_device: Some(Some(
-            weights.map(|device| WeightDevice { path: device.path, weight: device.weight }).collect(),
+            weight_devices.map(|device| WeightDevice { path: device.path, weight: device.weight }).collect(),
         )),
         blkio_device_read_bps: to_throttle_devices(blkio.device_read_bps),
         blkio_device_write_bps: to_throttle_devices(blkio.device_write_bps),

@@ -23,62 +23,62 @@ pub(crate) const DEFAULT_FILE_MODE: u32 = 0o444;
 /// [`crate::ErrorKind::BadArgument`], naming the line in the Compose file.
 pub(crate) fn validate_common_keys(
     project: &Project,
-    key: &str,
+    service_key: &str,
     service: &Service,
     warnings: &mut Vec<Warning>,
 ) -> Result<()> {
     for mount in &service.volumes {
         if mount.r#type.parse::<Kind>().is_err() {
             let message = format!("unsupported mount type {:?}: use bind, volume, tmpfs or image", mount.r#type);
-            return Err(invalid_project_error(project.key_error(&["services", key, "volumes"], message)));
+            return Err(invalid_project_error(project.key_error(&["services", service_key, "volumes"], message)));
         }
-        let is_named = mount.source.as_ref().is_some_and(|source| project.volumes.contains_key(source));
-        if is_named && mount.volume.as_ref().is_some_and(|volume| !volume.labels.is_empty()) {
+        let is_named_volume = mount.source.as_ref().is_some_and(|source| project.volumes.contains_key(source));
+        if is_named_volume && mount.volume.as_ref().is_some_and(|volume| !volume.labels.is_empty()) {
             let message = format!(
                 "the labels of {} are ignored: a named volume takes its labels from the top-level \
                          `volumes` section",
                 mount.target
             );
-            warnings.push(project.warning(&["services", key, "volumes"], message));
+            warnings.push(project.warning(&["services", service_key, "volumes"], message));
         }
     }
     if let Some(port) = service.ports.iter().find(|port| port.app_protocol.is_some()) {
         let message =
             format!("the app_protocol of {} is ignored: ports are not handled by application protocol", port.target);
-        warnings.push(project.warning(&["services", key, "ports"], message));
+        warnings.push(project.warning(&["services", service_key, "ports"], message));
     }
-    warnings.extend(overridden_key_warnings(project, key, service));
+    warnings.extend(overridden_key_warnings(project, service_key, service));
     let Some(policy) = service.restart.as_deref() else { return Ok(()) };
     let (policy_name, count) = policy.split_once(':').unwrap_or((policy, ""));
-    let is_known = match policy_name {
+    let is_valid_policy = match policy_name {
         "" | "no" | "always" | "unless-stopped" => count.is_empty(),
         "on-failure" => count.is_empty() || count.parse::<u32>().is_ok(),
         _ => false,
     };
-    if !is_known {
+    if !is_valid_policy {
         let message = format!("unknown policy {policy:?}: it is no, always, on-failure[:TIMES] or unless-stopped");
-        return Err(invalid_project_error(project.key_error(&["services", key, "restart"], message)));
+        return Err(invalid_project_error(project.key_error(&["services", service_key, "restart"], message)));
     }
     Ok(())
 }
 
 /// Warns about settings that are given under two keys with different values.
-fn overridden_key_warnings(project: &Project, key: &str, service: &Service) -> Vec<Warning> {
+fn overridden_key_warnings(project: &Project, service_key: &str, service: &Service) -> Vec<Warning> {
     fn differ<T: PartialEq>(one: Option<T>, other: Option<T>) -> bool {
         one.zip(other).is_some_and(|(one, other)| one != other)
     }
     let Some(deploy) = &service.deploy else { return Vec::new() };
     let limits = deploy.resources.limits.clone().unwrap_or_default();
-    let reserved = deploy.resources.reservations.as_ref().and_then(|reserved| reserved.memory);
+    let reservation = deploy.resources.reservations.as_ref().and_then(|reservation| reservation.memory);
     let key_pairs = [
         ("deploy.replicas", "scale", differ(deploy.replicas, service.scale)),
         ("cpus", "deploy.resources.limits.cpus", differ(service.cpus, limits.cpus)),
         ("mem_limit", "deploy.resources.limits.memory", differ(service.mem_limit, limits.memory)),
         ("pids_limit", "deploy.resources.limits.pids", differ(service.pids_limit, limits.pids)),
-        ("mem_reservation", "deploy.resources.reservations.memory", differ(service.mem_reservation, reserved)),
+        ("mem_reservation", "deploy.resources.reservations.memory", differ(service.mem_reservation, reservation)),
     ];
     let to_warning = |(field, other, _): (&str, &str, bool)| {
-        let path: Vec<&str> = ["services", key].into_iter().chain(field.split('.')).collect();
+        let path: Vec<&str> = ["services", service_key].into_iter().chain(field.split('.')).collect();
         project.warning(&path, format!("ignored: {other} has a different value and takes precedence"))
     };
     key_pairs.into_iter().filter(|(_, _, differs)| *differs).map(to_warning).collect()
@@ -89,10 +89,10 @@ pub(crate) fn image_name_for_service(project: &str, key: &str, service: &Service
     service.image.clone().unwrap_or_else(|| format!("{project}-{key}"))
 }
 
-/// `labels` with the labels in `extra` added.
-pub(crate) fn with_labels<const N: usize>(labels: &Texts, extra: [(&str, &str); N]) -> Texts {
-    let extra = extra.into_iter().map(|(key, value)| (key.to_owned(), value.to_owned()));
-    labels.clone().into_iter().chain(extra).collect()
+/// `labels` with the labels in `extra_labels` added.
+pub(crate) fn with_labels<const N: usize>(labels: &Texts, extra_labels: [(&str, &str); N]) -> Texts {
+    let extra_labels = extra_labels.into_iter().map(|(key, value)| (key.to_owned(), value.to_owned()));
+    labels.clone().into_iter().chain(extra_labels).collect()
 }
 
 /// Formats variables as `NAME=VALUE`, omitting those without a value.
@@ -102,17 +102,17 @@ pub(crate) fn to_env_list(variables: &Variables) -> Vec<String> {
 }
 
 /// A service's health check; an empty one inherits the image's.
-pub(crate) fn to_health_config(check: &HealthCheck) -> HealthConfig {
-    if check.disable {
+pub(crate) fn to_health_config(health_check: &HealthCheck) -> HealthConfig {
+    if health_check.disable {
         return HealthConfig { test: Some(vec!["NONE".to_owned()]), ..HealthConfig::default() };
     }
     HealthConfig {
-        test: Some(check.test.clone()).filter(|test| !test.is_empty()),
-        interval: check.interval.map(|time| time.0),
-        timeout: check.timeout.map(|time| time.0),
-        start_period: check.start_period.map(|time| time.0),
-        start_interval: check.start_interval.map(|time| time.0),
-        retries: check.retries,
+        test: Some(health_check.test.clone()).filter(|test| !test.is_empty()),
+        interval: health_check.interval.map(|time| time.0),
+        timeout: health_check.timeout.map(|time| time.0),
+        start_period: health_check.start_period.map(|time| time.0),
+        start_interval: health_check.start_interval.map(|time| time.0),
+        retries: health_check.retries,
     }
 }
 
@@ -165,7 +165,7 @@ pub(crate) fn to_hosts_file_line(text: &str) -> String {
 /// Converts a mount. A volume gets its engine name, and the project's options in case it must be created.
 pub(crate) fn to_docker_mount(project: &Project, mount: &Mount, label: (&str, &str)) -> docker::Mount {
     let source = mount.source.clone().unwrap_or_default();
-    let base = docker::Mount {
+    let base_mount = docker::Mount {
         kind: mount.r#type.clone(),
         source: source.clone(),
         target: mount.target.clone(),
@@ -176,47 +176,50 @@ pub(crate) fn to_docker_mount(project: &Project, mount: &Mount, label: (&str, &s
     match mount.r#type.as_str() {
         "bind" => {
             let bind = mount.bind.clone().unwrap_or_default();
-            let recursive_is = |setting: &str| (bind.recursive.as_deref() == Some(setting)).then_some(true);
+            let has_recursive_mode = |setting: &str| (bind.recursive.as_deref() == Some(setting)).then_some(true);
             let options = BindOptions {
                 propagation: bind.propagation.clone(),
-                non_recursive: recursive_is("disabled"),
-                read_only_non_recursive: recursive_is("writable"),
-                read_only_force_recursive: recursive_is("readonly"),
+                non_recursive: has_recursive_mode("disabled"),
+                read_only_non_recursive: has_recursive_mode("writable"),
+                read_only_force_recursive: has_recursive_mode("readonly"),
                 create_mountpoint: bind.create_host_path.filter(|enabled| *enabled),
                 ..BindOptions::default()
             };
-            docker::Mount { bind_options: Some(options), ..base }
+            docker::Mount { bind_options: Some(options), ..base_mount }
         }
         "volume" => {
-            let (volume, requested) = (project.volumes.get(&source), mount.volume.clone().unwrap_or_default());
+            let (volume, mount_options) = (project.volumes.get(&source), mount.volume.clone().unwrap_or_default());
             let labels = volume.filter(|volume| !volume.external).map(|volume| with_labels(&volume.labels, [label]));
             let options = VolumeOptions {
-                no_copy: requested.nocopy.then_some(true),
-                labels: labels.or_else(|| Some(requested.labels).filter(|labels| !labels.is_empty())),
-                subpath: requested.subpath,
+                no_copy: mount_options.nocopy.then_some(true),
+                labels: labels.or_else(|| Some(mount_options.labels).filter(|labels| !labels.is_empty())),
+                subpath: mount_options.subpath,
                 driver_config: volume.and_then(to_volume_driver_config),
                 ..VolumeOptions::default()
             };
             let source = volume.map_or(source, |volume| volume.name.clone());
-            docker::Mount { source, volume_options: Some(options), ..base }
+            docker::Mount { source, volume_options: Some(options), ..base_mount }
         }
         "tmpfs" => {
-            let requested = mount.tmpfs.clone().unwrap_or_default();
-            let (size_bytes, mode) = (requested.size.map(|size| size.0), requested.mode.map(|mode| mode.0));
-            docker::Mount { tmpfs_options: Some(TmpfsOptions { size_bytes, mode, ..TmpfsOptions::default() }), ..base }
+            let mount_options = mount.tmpfs.clone().unwrap_or_default();
+            let (size_bytes, mode) = (mount_options.size.map(|size| size.0), mount_options.mode.map(|mode| mode.0));
+            docker::Mount {
+                tmpfs_options: Some(TmpfsOptions { size_bytes, mode, ..TmpfsOptions::default() }),
+                ..base_mount
+            }
         }
         "image" => {
             let subpath = mount.image.clone().unwrap_or_default().subpath;
-            docker::Mount { image_options: Some(ImageOptions { subpath, ..ImageOptions::default() }), ..base }
+            docker::Mount { image_options: Some(ImageOptions { subpath, ..ImageOptions::default() }), ..base_mount }
         }
-        _ => base,
+        _ => base_mount,
     }
 }
 
 fn to_volume_driver_config(volume: &skep_compose::model::Volume) -> Option<docker::Driver> {
     let options = Some(volume.driver_opts.clone()).filter(|options| !options.is_empty());
-    let is_configured = !volume.external && (volume.driver.is_some() || options.is_some());
-    is_configured.then(|| docker::Driver { name: volume.driver.clone(), options })
+    let has_driver_config = !volume.external && (volume.driver.is_some() || options.is_some());
+    has_driver_config.then(|| docker::Driver { name: volume.driver.clone(), options })
 }
 
 /// The create request for a project's network.
@@ -249,15 +252,15 @@ pub(crate) fn to_network_request(network: &Network, labels: Texts, default_drive
 ///
 /// # Errors
 /// [`crate::ErrorKind::BadArgument`] if a secret or config has no source. Also fails if a file cannot be read.
-pub(crate) fn read_secret_or_config_contents(project: &Project, kind: &str) -> Result<BTreeMap<String, Data>> {
-    let definitions = if kind == "secrets" { &project.secrets } else { &project.configs };
+pub(crate) fn read_secret_or_config_contents(project: &Project, section: &str) -> Result<BTreeMap<String, Data>> {
+    let definitions = if section == "secrets" { &project.secrets } else { &project.configs };
     let mut contents = BTreeMap::new();
     for (key, definition) in definitions {
-        if let Some(bytes) = project.bundled_content(kind, key).filter(|_| !definition.external) {
+        if let Some(bytes) = project.bundled_content(section, key).filter(|_| !definition.external) {
             contents.insert(key.clone(), Data(bytes.to_vec()));
             continue;
         }
-        let data = match project.secret_or_config_source(kind, key, definition).map_err(invalid_project_error)? {
+        let data = match project.secret_or_config_source(section, key, definition).map_err(invalid_project_error)? {
             Source::External => continue,
             Source::Text(text) => text.into_bytes(),
             Source::File(path) => fs::read(&path).map_err(Error::file("read", &path))?,

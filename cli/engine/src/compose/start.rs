@@ -28,19 +28,22 @@ pub(super) fn post_start_hooks<'a>(project: &'a Project, service: &str) -> &'a [
 
 impl Engine {
     /// Starts containers again in dependency order, those of one service concurrently. A service waits for the conditions that have
-    /// `restart: true`, if the dependency is among `members`.
+    /// `restart: true`, if the dependency is among `containers`.
     ///
     /// # Errors
     /// A container does not start, or a `post_start` hook or a dependency fails.
-    pub async fn start_members(&self, project: &Project, members: &[&Member], progress: Tell<'_>) -> Result<()> {
-        for group in group_containers_by_service(project, members) {
-            let Some(key) = group.first().map(|member| &member.service) else { continue };
-            let is_awaited = |other: &str| {
-                project.services.get(key).is_some_and(|service| skep_compose::restarts_with(service, other))
-                    && members.iter().any(|member| member.service == other)
+    pub async fn start_members(&self, project: &Project, containers: &[&Member], on_progress: Tell<'_>) -> Result<()> {
+        for service_containers in group_containers_by_service(project, containers) {
+            let Some(service_key) = service_containers.first().map(|member| &member.service) else { continue };
+            let should_wait_for = |dependency: &str| {
+                project
+                    .services
+                    .get(service_key)
+                    .is_some_and(|service| skep_compose::restarts_with(service, dependency))
+                    && containers.iter().any(|member| member.service == dependency)
             };
-            self.wait_for_dependencies(project, key, &is_awaited, progress).await?;
-            self.start_replicas(project, &group, progress).await?;
+            self.wait_for_dependencies(project, service_key, &should_wait_for, on_progress).await?;
+            self.start_replicas(project, &service_containers, on_progress).await?;
         }
         Ok(())
     }
@@ -49,23 +52,23 @@ impl Engine {
     ///
     /// # Errors
     /// Same errors as [`Self::start_members`].
-    pub async fn compose_start(&self, project: &Project, services: &[&str], progress: Tell<'_>) -> Result<()> {
-        let members = self.load_project_containers(project).await?;
+    pub async fn compose_start(&self, project: &Project, services: &[&str], on_progress: Tell<'_>) -> Result<()> {
+        let containers = self.load_project_containers(project).await?;
         for key in services {
-            let stopped: Vec<&Member> =
-                members.iter().filter(|it| it.service == *key && !it.is_one_off && !it.is_running()).collect();
-            if stopped.is_empty() {
+            let stopped_containers: Vec<&Member> =
+                containers.iter().filter(|it| it.service == *key && !it.is_one_off && !it.is_running()).collect();
+            if stopped_containers.is_empty() {
                 continue;
             }
-            self.wait_for_dependencies(project, key, &|_| true, progress).await?;
+            self.wait_for_dependencies(project, key, &|_| true, on_progress).await?;
             let files = collect_inline_secret_files(project, key).unwrap_or_else(|error| {
-                report_progress(progress, "Warning", &format!("{key} keeps its secrets and configs: {error}"), "");
+                report_progress(on_progress, "Warning", &format!("{key} keeps its secrets and configs: {error}"), "");
                 Vec::new()
             });
-            for member in &stopped {
+            for member in &stopped_containers {
                 self.copy_inline_files(&member.container.id, &files).await?;
             }
-            self.start_replicas(project, &stopped, progress).await?;
+            self.start_replicas(project, &stopped_containers, on_progress).await?;
         }
         Ok(())
     }
@@ -84,8 +87,8 @@ impl Engine {
     ) -> Result<()> {
         let hooks = post_start_hooks(project, service);
         let Err(error) = self.run_container_hooks(id, "post_start", hooks).await else { return Ok(()) };
-        let exit = async { self.wait(id, WaitCondition::NotRunning).await?.await };
-        if tokio::time::timeout(EXIT_RECORD_DELAY, exit).await.is_ok() {
+        let wait_for_exit = async { self.wait(id, WaitCondition::NotRunning).await?.await };
+        if tokio::time::timeout(EXIT_RECORD_DELAY, wait_for_exit).await.is_ok() {
             let warning = format!("the command ended, and its hooks did not complete: {}", chain_of(&error));
             report_progress(progress, "Warning", &warning, "");
             return Ok(());
@@ -102,23 +105,23 @@ impl Engine {
         try_join_all(start_futures).await.map(drop)
     }
 
-    /// Waits for the conditions on those dependencies of a service that `is_awaited` selects.
+    /// Waits for the `depends_on` conditions of those dependencies of a service that `should_wait_for` selects.
     pub(super) async fn wait_for_dependencies(
         &self,
         project: &Project,
         key: &str,
-        is_awaited: &(dyn Fn(&str) -> bool + Sync),
-        progress: Tell<'_>,
+        should_wait_for: &(dyn Fn(&str) -> bool + Sync),
+        on_progress: Tell<'_>,
     ) -> Result<()> {
         let Some(service) = project.services.get(key) else { return Ok(()) };
         for (dependency_name, dependency) in &service.depends_on {
-            if dependency.condition == Condition::Started || !is_awaited(dependency_name) {
+            if dependency.condition == Condition::Started || !should_wait_for(dependency_name) {
                 continue;
             }
             match self.wait_for_service_condition(project, dependency_name, dependency.condition).await {
                 Err(error) if !dependency.required => {
                     report_progress(
-                        progress,
+                        on_progress,
                         "Warning",
                         &format!("{key} starts without {dependency_name}: {error}"),
                         "",
@@ -153,8 +156,8 @@ impl Engine {
         key: &str,
         condition: Condition,
     ) -> Result<()> {
-        let members = self.load_project_containers(project).await?;
-        let replicas = members.iter().filter(|member| member.service == key && !member.is_one_off);
+        let containers = self.load_project_containers(project).await?;
+        let replicas = containers.iter().filter(|member| member.service == key && !member.is_one_off);
         try_join_all(replicas.map(|member| self.wait_for_container_condition(member, condition))).await?;
         Ok(())
     }

@@ -33,30 +33,34 @@ impl Engine {
     ///
     /// # Errors
     /// A resource cannot be removed. The remaining resources are left in place, and a retry continues with them.
-    pub async fn compose_down(&self, project: &Project, options: &Down, progress: Tell<'_>) -> Result<()> {
-        let members = self.load_project_containers(project).await?;
+    pub async fn compose_down(&self, project: &Project, options: &Down, on_progress: Tell<'_>) -> Result<()> {
+        let containers = self.load_project_containers(project).await?;
         let should_remove = |member: &&Member| {
-            let is_known = project.services.contains_key(&member.service);
-            is_known || options.remove_orphans || project.inactive.contains_key(&member.service) || member.is_one_off
+            let is_defined_service = project.services.contains_key(&member.service);
+            is_defined_service
+                || options.remove_orphans
+                || project.inactive.contains_key(&member.service)
+                || member.is_one_off
         };
-        let to_remove: Vec<&Member> = members.iter().filter(should_remove).collect();
-        self.stop_members(project, &to_remove, options.timeout, progress).await?;
+        let to_remove: Vec<&Member> = containers.iter().filter(should_remove).collect();
+        self.stop_members(project, &to_remove, options.timeout, on_progress).await?;
         for member in &to_remove {
-            self.remove_member(project, member, RemoveContainer { force: true, volumes: options.volumes }, progress)
+            self.remove_member(project, member, RemoveContainer { force: true, volumes: options.volumes }, on_progress)
                 .await?;
         }
         let mut networks = ListNetworks::default();
         networks.filters.add("label", format!("{PROJECT}={}", project.name));
-        let is_external =
-            |name: &str| project.networks.values().any(|declared| declared.external && declared.name == name);
+        let is_external = |name: &str| {
+            project.networks.values().any(|declared_network| declared_network.external && declared_network.name == name)
+        };
         for network in self.list_networks(&networks).await?.networks {
             if !is_external(&network.name) {
-                report_resource_removal(self.remove_network(&network.id).await, "Network", &network.name, progress)?;
+                report_resource_removal(self.remove_network(&network.id).await, "Network", &network.name, on_progress)?;
             }
         }
-        self.remove_project_images(&options.images, progress).await?;
+        self.remove_project_images(&options.images, on_progress).await?;
         if options.volumes {
-            self.remove_project_volumes(project, progress).await?;
+            self.remove_project_volumes(project, on_progress).await?;
         }
         Ok(())
     }
@@ -74,13 +78,16 @@ impl Engine {
     pub async fn stop_members(
         &self,
         project: &Project,
-        members: &[&Member],
+        containers: &[&Member],
         timeout: Option<i64>,
-        progress: Tell<'_>,
+        on_progress: Tell<'_>,
     ) -> Result<()> {
-        for group in group_containers_by_service(project, members).into_iter().rev() {
-            let running = group.into_iter().filter(|member| member.container.state != "exited");
-            try_join_all(running.map(|member| self.stop_project_container(project, member, timeout, progress))).await?;
+        for service_containers in group_containers_by_service(project, containers).into_iter().rev() {
+            let running_containers = service_containers.into_iter().filter(|member| member.container.state != "exited");
+            try_join_all(
+                running_containers.map(|member| self.stop_project_container(project, member, timeout, on_progress)),
+            )
+            .await?;
         }
         Ok(())
     }
@@ -136,15 +143,19 @@ impl Engine {
         options: RemoveContainer,
         progress: Tell<'_>,
     ) -> Result<()> {
-        let inherited = member.container.labels.get(INHERITED).filter(|_| options.volumes);
+        let inherited_volumes = member.container.labels.get(INHERITED).filter(|_| options.volumes);
         // The inherited-volumes label alone does not make a volume removable. A committed image inherits its container's labels, and the
         // Compose file may have since declared the volume by name.
         let is_removable = |name: &&str| {
             member.container.mounts.iter().any(|mount| mount.name == *name)
-                && project.volumes.values().all(|declared| declared.name != *name)
+                && project.volumes.values().all(|declared_volume| declared_volume.name != *name)
         };
-        let anonymous_volumes: Vec<String> =
-            inherited.into_iter().flat_map(|names| names.split(',')).filter(is_removable).map(str::to_owned).collect();
+        let anonymous_volumes: Vec<String> = inherited_volumes
+            .into_iter()
+            .flat_map(|names| names.split(','))
+            .filter(is_removable)
+            .map(str::to_owned)
+            .collect();
         match self.remove_container(&member.container.id, options).await {
             Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
             _ => report_progress(progress, "Container", member.name(), "Removed"),
@@ -159,33 +170,34 @@ impl Engine {
         Ok(())
     }
 
-    async fn remove_project_images(&self, images: &[String], progress: Tell<'_>) -> Result<()> {
+    async fn remove_project_images(&self, images: &[String], on_progress: Tell<'_>) -> Result<()> {
         for image in images {
             let (engine, name) = (self.clone(), image.clone());
-            let remove = move || engine.remove_image(&name, false, &PlatformChoice::default()).map(drop);
-            match run_blocking(remove).await {
+            let remove_image = move || engine.remove_image(&name, false, &PlatformChoice::default()).map(drop);
+            match run_blocking(remove_image).await {
                 // Two services may share an image.
                 Err(error) if error.kind() == ErrorKind::NotFound => {}
-                result => report_resource_removal(result, "Image", image, progress)?,
+                result => report_resource_removal(result, "Image", image, on_progress)?,
             }
         }
         Ok(())
     }
 
-    async fn remove_project_volumes(&self, project: &Project, progress: Tell<'_>) -> Result<()> {
+    async fn remove_project_volumes(&self, project: &Project, on_progress: Tell<'_>) -> Result<()> {
         let mut filters = Filters::default();
         filters.add("label", format!("{PROJECT}={}", project.name));
         let engine = self.clone();
         let volume_list = run_blocking(move || engine.list_volumes(&filters)).await?;
-        let is_external =
-            |name: &str| project.volumes.values().any(|declared| declared.external && declared.name == name);
+        let is_external = |name: &str| {
+            project.volumes.values().any(|declared_volume| declared_volume.external && declared_volume.name == name)
+        };
         for volume in volume_list.volumes.iter().filter(|volume| !is_external(&volume.name)) {
             let (engine, name) = (self.clone(), volume.name.clone());
             let result = run_blocking(move || engine.remove_volume(&name, true)).await;
             match result {
                 // A file system is mounted inside the volume, which the user has to resolve.
                 Err(error) if error.kind() == ErrorKind::Conflict => return Err(error),
-                result => report_resource_removal(result, "Volume", &volume.name, progress)?,
+                result => report_resource_removal(result, "Volume", &volume.name, on_progress)?,
             }
         }
         Ok(())
@@ -193,23 +205,28 @@ impl Engine {
 }
 
 /// Reports the result of removing a resource. A resource that is still in use is kept, and does not stop the removal of the rest.
-fn report_resource_removal(result: Result<()>, kind: &'static str, name: &str, progress: Tell<'_>) -> Result<()> {
+fn report_resource_removal(
+    result: Result<()>,
+    resource_kind: &'static str,
+    name: &str,
+    on_progress: Tell<'_>,
+) -> Result<()> {
     let state = match result {
         Err(error) if matches!(error.kind(), ErrorKind::InUse | ErrorKind::Conflict) => "Resource is still in use",
         result => result.map(|()| "Removed")?,
     };
-    report_progress(progress, kind, name, state);
+    report_progress(on_progress, resource_kind, name, state);
     Ok(())
 }
 
 /// Groups containers by service, dependencies first. Containers of unknown services come last.
-pub(super) fn group_containers_by_service<'a>(project: &Project, members: &[&'a Member]) -> Vec<Vec<&'a Member>> {
+pub(super) fn group_containers_by_service<'a>(project: &Project, containers: &[&'a Member]) -> Vec<Vec<&'a Member>> {
     let ordered_services = project.services_in_dependency_order();
-    let select_members = |predicate: &dyn Fn(&str) -> bool| -> Vec<&'a Member> {
-        members.iter().copied().filter(|member| predicate(&member.service)).collect()
+    let select_containers = |predicate: &dyn Fn(&str) -> bool| -> Vec<&'a Member> {
+        containers.iter().copied().filter(|member| predicate(&member.service)).collect()
     };
     let mut groups: Vec<Vec<&Member>> =
-        ordered_services.iter().map(|key| select_members(&|service| service == *key)).collect();
-    groups.push(select_members(&|service| !ordered_services.contains(&service)));
+        ordered_services.iter().map(|key| select_containers(&|service| service == *key)).collect();
+    groups.push(select_containers(&|service| !ordered_services.contains(&service)));
     groups
 }

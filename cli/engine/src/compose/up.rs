@@ -39,7 +39,7 @@ pub enum Recreate {
     Never,
 }
 
-/// Options of `compose up`.
+/// Options of the `compose up` command.
 #[derive(Debug, Clone, Default)]
 pub struct Up {
     /// The services to start; empty means all.
@@ -84,47 +84,56 @@ impl Engine {
     /// # Errors
     /// [`crate::ErrorKind::BadArgument`] or [`crate::ErrorKind::NotFound`] for an invalid project; a container does not
     /// start, or a dependency fails. Objects already created remain.
-    pub async fn compose_up(&self, project: &Project, options: &Up, progress: Tell<'_>) -> Result<Vec<Member>> {
+    pub async fn compose_up(&self, project: &Project, options: &Up, on_progress: Tell<'_>) -> Result<Vec<Member>> {
         let services = project.select_services(&options.services, !options.is_alone).map_err(invalid_project_error)?;
         // Check the secrets first, so that no container is stopped if one of them is missing.
         services.iter().try_for_each(|key| collect_inline_secret_files(project, key).map(drop))?;
-        self.ensure_project_resources(project, &services, progress).await?;
+        self.ensure_project_resources(project, &services, on_progress).await?;
         if options.remove_orphans {
-            let members = self.load_project_containers(project).await?;
+            let containers = self.load_project_containers(project).await?;
             let is_orphan = |member: &&Member| {
-                let is_known = [&project.services, &project.inactive]
+                let is_defined_service = [&project.services, &project.inactive]
                     .iter()
                     .any(|definitions| definitions.contains_key(&member.service));
-                !is_known && !member.is_one_off
+                !is_defined_service && !member.is_one_off
             };
-            let orphans: Vec<&Member> = members.iter().filter(is_orphan).collect();
-            self.stop_and_remove_containers(project, &orphans, options.timeout, progress).await?;
+            let orphan_containers: Vec<&Member> = containers.iter().filter(is_orphan).collect();
+            self.stop_and_remove_containers(project, &orphan_containers, options.timeout, on_progress).await?;
         }
-        self.recreate_changed_networks(project, &services, options, progress).await?;
+        self.recreate_changed_networks(project, &services, options, on_progress).await?;
         for key in &services {
             if !options.is_only_made {
-                self.wait_for_dependencies(project, key, &|other| services.contains(&other), progress).await?;
+                self.wait_for_dependencies(
+                    project,
+                    key,
+                    &|other_service| services.contains(&other_service),
+                    on_progress,
+                )
+                .await?;
             }
-            let was_recreated = self.reconcile_compose_service(project, key, options, progress).await?;
+            let was_recreated = self.reconcile_compose_service(project, key, options, on_progress).await?;
             if was_recreated && !options.is_only_made {
-                self.stop_dependent_services(project, key, &services, options.timeout, progress).await?;
+                self.stop_dependent_services(project, key, &services, options.timeout, on_progress).await?;
             }
         }
         if options.waits {
             for key in &services {
-                let is_job = services.iter().any(|other| {
-                    let dependency = project.services.get(*other).and_then(|other| other.depends_on.get(*key));
+                let is_job = services.iter().any(|other_service| {
+                    let dependency = project
+                        .services
+                        .get(*other_service)
+                        .and_then(|other_service| other_service.depends_on.get(*key));
                     dependency.is_some_and(|dependency| dependency.condition == Condition::Completed)
                 });
                 let condition = if is_job { Condition::Completed } else { Condition::Started };
                 self.wait_for_service_condition(project, key, condition).await?;
             }
         }
-        let members = self.load_project_containers(project).await?.into_iter();
-        Ok(members.filter(|member| services.contains(&member.service.as_str()) && !member.is_one_off).collect())
+        let containers = self.load_project_containers(project).await?.into_iter();
+        Ok(containers.filter(|member| services.contains(&member.service.as_str()) && !member.is_one_off).collect())
     }
 
-    /// Prepares for `compose run`: creates networks and volumes and, unless `is_alone`, starts the dependencies.
+    /// Prepares for `compose run`: creates networks and volumes and, unless `no_deps`, starts the dependencies.
     /// Running containers are not recreated.
     ///
     /// # Errors
@@ -133,13 +142,13 @@ impl Engine {
         &self,
         project: &Project,
         service: &str,
-        is_alone: bool,
+        no_deps: bool,
         progress: Tell<'_>,
     ) -> Result<()> {
         self.ensure_project_resources(project, &[service], progress).await?;
         let dependencies =
             project.services.get(service).map(|definition| definition.depends_on.clone()).unwrap_or_default();
-        if !is_alone && !dependencies.is_empty() {
+        if !no_deps && !dependencies.is_empty() {
             let services = dependencies.keys().cloned().collect();
             let options = Up { services, recreate: Recreate::Never, ..Up::default() };
             self.compose_up(project, &options, progress).await?;
@@ -163,20 +172,20 @@ impl Engine {
 
     /// Creates a container and copies files into it.
     async fn create_with_inline_files(&self, request: CreateContainer, files: &[InlineFile]) -> Result<CreateResponse> {
-        let created = self.create_container(request).await?;
-        if let Err(error) = self.copy_inline_files(&created.id, files).await {
+        let create_response = self.create_container(request).await?;
+        if let Err(error) = self.copy_inline_files(&create_response.id, files).await {
             // Remove the container, or the next run would treat it as complete. Keep its volumes, which may be inherited.
             let options = RemoveContainer { force: true, volumes: false };
-            if let Err(failure) = self.remove_container(&created.id, options).await {
+            if let Err(failure) = self.remove_container(&create_response.id, options).await {
                 tracing::warn!(
-                    container = created.id,
+                    container = create_response.id,
                     error = chain_of(&failure),
                     "cannot remove a container after copying its secrets and configs failed"
                 );
             }
             return Err(error);
         }
-        Ok(created)
+        Ok(create_response)
     }
 
     pub(super) async fn copy_inline_files(&self, container: &str, files: &[InlineFile]) -> Result<()> {
@@ -190,7 +199,8 @@ impl Engine {
         Ok(())
     }
 
-    /// Stops the dependents that restart with a recreated service. They are started again later in the order.
+    /// Stops the dependent services that must restart when a service is recreated. `up` starts them again when it reaches them in
+    /// dependency order.
     async fn stop_dependent_services(
         &self,
         project: &Project,
@@ -199,40 +209,41 @@ impl Engine {
         timeout: Option<i64>,
         progress: Tell<'_>,
     ) -> Result<()> {
-        let members = self.load_project_containers(project).await?;
+        let containers = self.load_project_containers(project).await?;
         let is_dependent = |member: &&Member| {
             let service = project.services.get(&member.service).filter(|_| services.contains(&member.service.as_str()));
             member.is_running() && !member.is_one_off && service.is_some_and(|service| restarts_with(service, key))
         };
-        self.stop_members(project, &members.iter().filter(is_dependent).collect::<Vec<_>>(), timeout, progress).await
+        self.stop_members(project, &containers.iter().filter(is_dependent).collect::<Vec<_>>(), timeout, progress).await
     }
 
     /// Brings a service to the requested number of up-to-date containers. Returns whether any was recreated.
     async fn reconcile_compose_service(
         &self,
         project: &Project,
-        key: &str,
+        service_key: &str,
         options: &Up,
-        progress: Tell<'_>,
+        on_progress: Tell<'_>,
     ) -> Result<bool> {
-        let Some(service) = project.services.get(key) else { return Ok(false) };
-        let count = options.scale.get(key).copied().unwrap_or_else(|| desired_replica_count(service));
-        let members = self.remove_surplus_project_containers(project, key, count, options.timeout, progress).await?;
+        let Some(service) = project.services.get(service_key) else { return Ok(false) };
+        let count = options.scale.get(service_key).copied().unwrap_or_else(|| desired_replica_count(service));
+        let containers =
+            self.remove_surplus_project_containers(project, service_key, count, options.timeout, on_progress).await?;
         let (mut names_to_start, mut was_recreated) = (Vec::new(), false);
         for number in 1..=count {
             let mut request = request::to_create_container(
                 project,
-                key,
+                service_key,
                 ContainerInstance::Number(number),
-                &containers_by_service(&members),
+                &containers_by_service(&containers),
             )?;
-            let files = collect_inline_secret_files(project, key)?;
-            let fingerprint = self.container_fingerprint(project, key, &request, &files).await?;
+            let files = collect_inline_secret_files(project, service_key)?;
+            let fingerprint = self.container_fingerprint(project, service_key, &request, &files).await?;
             request.body.config.labels.get_or_insert_default().extend(fingerprint.labels());
             let is_this_replica =
-                |member: &&Member| member.service == key && !member.is_one_off && member.number == number;
-            let existing = members.iter().find(is_this_replica);
-            let name = match existing {
+                |member: &&Member| member.service == service_key && !member.is_one_off && member.number == number;
+            let existing_container = containers.iter().find(is_this_replica);
+            let name = match existing_container {
                 Some(member) if is_container_up_to_date(member, &fingerprint, options) => {
                     if member.is_running() {
                         continue;
@@ -242,7 +253,7 @@ impl Engine {
                 }
                 member => {
                     was_recreated |= member.is_some();
-                    self.create_or_recreate_container(project, request, &files, member, options.timeout, progress)
+                    self.create_or_recreate_container(project, request, &files, member, options.timeout, on_progress)
                         .await?
                 }
             };
@@ -250,7 +261,7 @@ impl Engine {
         }
         if !options.is_only_made {
             let start_futures =
-                names_to_start.iter().map(|name| self.start_project_container(name, &service.post_start, progress));
+                names_to_start.iter().map(|name| self.start_project_container(name, &service.post_start, on_progress));
             try_join_all(start_futures).await?;
         }
         Ok(was_recreated)
@@ -261,19 +272,21 @@ impl Engine {
     async fn remove_surplus_project_containers(
         &self,
         project: &Project,
-        key: &str,
-        count: u64,
+        service_key: &str,
+        replica_count: u64,
         timeout: Option<i64>,
-        progress: Tell<'_>,
+        on_progress: Tell<'_>,
     ) -> Result<Vec<Member>> {
-        let members = self.load_project_containers(project).await?;
+        let containers = self.load_project_containers(project).await?;
         let replicas: Vec<&Member> =
-            members.iter().filter(|member| member.service == key && !member.is_one_off).collect();
-        let is_surplus =
-            |member: &&Member| !(1..=count).contains(&member.number) || has_replacement_container(member, &replicas);
-        let (surplus, retained): (Vec<&Member>, Vec<&Member>) = replicas.iter().copied().partition(is_surplus);
-        self.stop_and_remove_containers(project, &surplus, timeout, progress).await?;
-        for member in retained {
+            containers.iter().filter(|member| member.service == service_key && !member.is_one_off).collect();
+        let is_surplus = |member: &&Member| {
+            !(1..=replica_count).contains(&member.number) || has_replacement_container(member, &replicas)
+        };
+        let (surplus_containers, retained_containers): (Vec<&Member>, Vec<&Member>) =
+            replicas.iter().copied().partition(is_surplus);
+        self.stop_and_remove_containers(project, &surplus_containers, timeout, on_progress).await?;
+        for member in retained_containers {
             // An earlier `up` renamed this container and was killed before creating its replacement.
             if let Some(name) = name_before_replacement(member) {
                 let (engine, id, name) = (self.clone(), member.container.id.clone(), name.to_owned());
@@ -283,37 +296,37 @@ impl Engine {
         self.load_project_containers(project).await
     }
 
-    /// Creates a container, replacing `old` if given. Anonymous volumes are carried over.
+    /// Creates a container, replacing `old_container` if given. Anonymous volumes are carried over.
     async fn create_or_recreate_container(
         &self,
         project: &Project,
         request: CreateContainer,
         files: &[InlineFile],
-        old: Option<&Member>,
+        old_container: Option<&Member>,
         timeout: Option<i64>,
-        progress: Tell<'_>,
+        on_progress: Tell<'_>,
     ) -> Result<String> {
         let (engine, to_check) = (self.clone(), request.clone());
         run_blocking(move || engine.check_container(&to_check)).await?;
         let name = request.name.clone().unwrap_or_default();
-        if let Some(old) = old {
-            let (engine, id) = (self.clone(), old.container.id.clone());
+        if let Some(old_container) = old_container {
+            let (engine, id) = (self.clone(), old_container.container.id.clone());
             let request = run_blocking(move || engine.with_inherited_volumes(&id, request)).await?;
             // Stop the old container first, to free its ports and addresses.
-            self.stop_members(project, &[old], timeout, progress).await?;
-            self.create_replacement_container(project, old, request, files, progress).await?;
-            report_progress(progress, "Container", &name, "Recreated");
+            self.stop_members(project, &[old_container], timeout, on_progress).await?;
+            self.create_replacement_container(project, old_container, request, files, on_progress).await?;
+            report_progress(on_progress, "Container", &name, "Recreated");
         } else {
             self.create_with_inline_files(request, files).await?;
-            report_progress(progress, "Container", &name, "Created");
+            report_progress(on_progress, "Container", &name, "Created");
         }
         Ok(name)
     }
 
     /// Adds the old container's anonymous volumes to the request, at the paths where the new container would otherwise get new anonymous
     /// volumes.
-    fn with_inherited_volumes(&self, old: &str, mut request: CreateContainer) -> Result<CreateContainer> {
-        let old_mounts = self.inspect_container(old, false)?.mounts;
+    fn with_inherited_volumes(&self, old_container: &str, mut request: CreateContainer) -> Result<CreateContainer> {
+        let old_mounts = self.inspect_container(old_container, false)?.mounts;
         let image = self.runtime()?.images().resolve(&request.body.config.image)?;
         let host = request.body.host_config.get_or_insert_default();
         let mut mounted_targets: Vec<String> =
@@ -322,9 +335,10 @@ impl Engine {
             mounted_targets.push(parse_bind(text).map_err(Error::bad_argument)?.target);
         }
         for text in host.volumes_from.iter().flatten().flatten() {
-            let other = text.split_once(':').map_or(text.as_str(), |(other, _)| other);
-            mounted_targets
-                .extend(self.inspect_container(other, false)?.mounts.into_iter().map(|mount| mount.destination));
+            let source_container = text.split_once(':').map_or(text.as_str(), |(source_container, _)| source_container);
+            mounted_targets.extend(
+                self.inspect_container(source_container, false)?.mounts.into_iter().map(|mount| mount.destination),
+            );
         }
         let mounts = host.mounts.get_or_insert_default();
         for volume in old_mounts.iter().filter(|mount| mount.kind == "volume" && names::is_id(&mount.name)) {
@@ -334,10 +348,15 @@ impl Engine {
                 contains_destination(&image.config.volumes) && !contains_destination(&mounted_targets);
             inherit_anonymous_volume(mounts, &volume.name, &volume.destination, is_image_volume);
         }
-        let mut inherited = owned_anonymous_volumes(&self.runtime()?.record(old)?.0);
-        inherited.retain(|name| mounts.iter().any(|mount| mount.source == *name));
-        if !inherited.is_empty() {
-            request.body.config.labels.get_or_insert_default().insert(INHERITED.to_owned(), inherited.join(","));
+        let mut inherited_volumes = owned_anonymous_volumes(&self.runtime()?.record(old_container)?.0);
+        inherited_volumes.retain(|name| mounts.iter().any(|mount| mount.source == *name));
+        if !inherited_volumes.is_empty() {
+            request
+                .body
+                .config
+                .labels
+                .get_or_insert_default()
+                .insert(INHERITED.to_owned(), inherited_volumes.join(","));
         }
         Ok(request)
     }
@@ -346,35 +365,35 @@ impl Engine {
     async fn create_replacement_container(
         &self,
         project: &Project,
-        old: &Member,
+        old_container: &Member,
         request: CreateContainer,
         files: &[InlineFile],
         progress: Tell<'_>,
     ) -> Result<()> {
-        let (engine, id) = (self.clone(), old.container.id.clone());
+        let (engine, id) = (self.clone(), old_container.container.id.clone());
         if requests_static_address(&request)
             && !run_blocking(move || engine.container_address_leases(&id)).await?.is_empty()
         {
             // Remove the old container first, because an overlay network leases an address to one container at a time, until that container
             // is removed.
-            self.remove_member(project, old, REMOVE_KEEPING_VOLUMES, progress).await?;
+            self.remove_member(project, old_container, REMOVE_KEEPING_VOLUMES, progress).await?;
             return self.create_with_inline_files(request, files).await.map(drop);
         }
-        let (engine, id) = (self.clone(), old.container.id.clone());
-        // The temporary name includes the new container's name, which marks this one as being replaced.
-        let name = format!("{}_{}", names::short_id(&id), request.name.as_deref().unwrap_or(old.name()));
+        let (engine, id) = (self.clone(), old_container.container.id.clone());
+        // The old container's temporary name includes the new container's name, which marks the old one as being replaced.
+        let name = format!("{}_{}", names::short_id(&id), request.name.as_deref().unwrap_or(old_container.name()));
         run_blocking(move || engine.rename_container(&id, &name)).await?;
         if let Err(error) = self.create_with_inline_files(request, files).await {
-            if let Err(failure) = self.restore_replaced_container(project, old).await {
+            if let Err(failure) = self.restore_replaced_container(project, old_container).await {
                 tracing::warn!(
-                    container = old.container.id,
+                    container = old_container.container.id,
                     error = chain_of(&failure),
                     "cannot restore the old container after a failed recreate"
                 );
             }
             return Err(error);
         }
-        self.remove_member(project, old, REMOVE_KEEPING_VOLUMES, progress).await
+        self.remove_member(project, old_container, REMOVE_KEEPING_VOLUMES, progress).await
     }
 
     /// Restores a container's name, and starts it again if it was running.
@@ -421,8 +440,8 @@ fn is_container_up_to_date(member: &Member, fingerprint: &Fingerprint, options: 
 /// replacement and before removing this one.
 fn has_replacement_container(member: &Member, replicas: &[&Member]) -> bool {
     let has_original_name =
-        |other: &Member| member.name().strip_suffix(other.name()).is_some_and(|id| id.ends_with('_'));
-    replicas.iter().any(|other| other.number == member.number && has_original_name(other))
+        |other_replica: &Member| member.name().strip_suffix(other_replica.name()).is_some_and(|id| id.ends_with('_'));
+    replicas.iter().any(|other_replica| other_replica.number == member.number && has_original_name(other_replica))
 }
 
 /// The original name of a container that was renamed for replacement.
@@ -437,22 +456,25 @@ fn requests_static_address(request: &CreateContainer) -> bool {
     addresses.any(|config| config.ipv4_address.is_some() || config.ipv6_address.is_some())
 }
 
-/// The anonymous volumes created for a container or its predecessors. A volume that it mounts by ID is not its own.
+/// The anonymous volumes created for a container or its predecessors. A volume that the container mounts by ID is not included.
 fn owned_anonymous_volumes(record: &ContainerRecord) -> Vec<String> {
-    let anonymous = record.mounts.iter().filter(|point| point.anonymous).filter_map(|point| match &point.kind {
-        MountType::Volume { name, .. } => Some(name.as_str()),
-        _ => None,
-    });
-    let inherited = record.resolved.labels.get(INHERITED).into_iter().flat_map(|names| names.split(','));
-    anonymous.chain(inherited).map(str::to_owned).collect()
+    let anonymous_volumes =
+        record.mounts.iter().filter(|mount_point| mount_point.anonymous).filter_map(|mount_point| {
+            match &mount_point.kind {
+                MountType::Volume { name, .. } => Some(name.as_str()),
+                _ => None,
+            }
+        });
+    let inherited_volumes = record.resolved.labels.get(INHERITED).into_iter().flat_map(|names| names.split(','));
+    anonymous_volumes.chain(inherited_volumes).map(str::to_owned).collect()
 }
 
 /// Reuses the previous container's volume for an anonymous mount at `target`, including one that only the image
 /// declares.
-fn inherit_anonymous_volume(mounts: &mut Vec<Mount>, volume: &str, target: &str, is_of_image: bool) {
+fn inherit_anonymous_volume(mounts: &mut Vec<Mount>, volume: &str, target: &str, is_image_volume: bool) {
     match mounts.iter_mut().find(|mount| same_place(&mount.target, target)) {
         Some(mount) if mount.kind == "volume" && mount.source.is_empty() => volume.clone_into(&mut mount.source),
-        None if is_of_image => mounts.push(Mount {
+        None if is_image_volume => mounts.push(Mount {
             kind: "volume".to_owned(),
             source: volume.to_owned(),
             target: target.to_owned(),
@@ -463,8 +485,8 @@ fn inherit_anonymous_volume(mounts: &mut Vec<Mount>, volume: &str, target: &str,
 }
 
 /// The secrets and configs of a service that are not host files and must be copied in.
-pub(super) fn collect_inline_secret_files(project: &Project, key: &str) -> Result<Vec<InlineFile>> {
-    let Some(service) = project.services.get(key) else { return Ok(Vec::new()) };
+pub(super) fn collect_inline_secret_files(project: &Project, service_key: &str) -> Result<Vec<InlineFile>> {
+    let Some(service) = project.services.get(service_key) else { return Ok(Vec::new()) };
     let mut files = Vec::new();
     for (section, references, definitions, directory) in [
         ("secrets", &service.secrets, &project.secrets, "/run/secrets/"),
@@ -478,7 +500,7 @@ pub(super) fn collect_inline_secret_files(project: &Project, key: &str) -> Resul
                     path: file_mount_target(file, directory),
                     text,
                     mode: file.mode.map_or(DEFAULT_FILE_MODE, |mode| mode.0),
-                    owner: parse_file_uid_and_gid(project, key, section, file)?,
+                    owner: parse_file_uid_and_gid(project, service_key, section, file)?,
                 }),
                 Source::External => {
                     let message = "external secrets and configs exist only in a swarm: specify a file, a variable or, \
@@ -493,15 +515,17 @@ pub(super) fn collect_inline_secret_files(project: &Project, key: &str) -> Resul
     Ok(files)
 }
 
-fn parse_file_uid_and_gid(project: &Project, key: &str, section: &str, file: &FileMount) -> Result<(u64, u64)> {
-    let parse_id = |text: &Option<String>| match text.as_deref() {
-        None | Some("") => Ok(0),
-        Some(text) => text.parse::<u64>().map_err(|_| {
-            invalid_project_error(
-                project.key_error(&["services", key, section], format!("{text:?} is not a numeric user or group ID")),
-            )
-        }),
-    };
+fn parse_file_uid_and_gid(project: &Project, service_key: &str, section: &str, file: &FileMount) -> Result<(u64, u64)> {
+    let parse_id =
+        |text: &Option<String>| match text.as_deref() {
+            None | Some("") => Ok(0),
+            Some(text) => text.parse::<u64>().map_err(|_| {
+                invalid_project_error(project.key_error(
+                    &["services", service_key, section],
+                    format!("{text:?} is not a numeric user or group ID"),
+                ))
+            }),
+        };
     Ok((parse_id(&file.uid)?, parse_id(&file.gid)?))
 }
 

@@ -26,7 +26,7 @@ impl Engine {
     pub async fn connect_network(&self, network: &str, request: &ConnectRequest) -> Result<()> {
         let (engine, network, request) = (self.clone(), network.to_owned(), request.clone());
         match run_blocking(move || engine.begin_connection(&network, &request)).await? {
-            Some(pending) => self.finish_connection(pending).await,
+            Some(pending_connection) => self.finish_connection(pending_connection).await,
             None => Ok(()),
         }
     }

@@ -65,8 +65,8 @@ impl Engine {
     pub async fn create_container(&self, request: CreateContainer) -> Result<CreateResponse> {
         let engine = self.clone();
         match run_blocking(move || engine.begin_container_creation(&request)).await? {
-            CreateProgress::Made(created) => Ok(created),
-            CreateProgress::OnOverlays(pending) => self.finish_container_creation(*pending).await,
+            CreateProgress::Made(response) => Ok(response),
+            CreateProgress::OnOverlays(pending_container) => self.finish_container_creation(*pending_container).await,
         }
     }
 
@@ -77,38 +77,42 @@ impl Engine {
     /// Same errors as [`Self::create_container`].
     pub fn begin_container_creation(&self, request: &CreateContainer) -> Result<CreateProgress> {
         let runtime = self.runtime()?;
-        let mut parsed = parse_container_request(&runtime, request)?;
+        let mut parsed_request = parse_container_request(&runtime, request)?;
         let image = runtime.images().resolve(&request.body.config.image)?;
         let platform_choice = PlatformChoice::read(request.platform.as_deref())?;
-        parsed.warnings.extend(platform_choice.check(&request.body.config.image, &image)?);
+        parsed_request.warnings.extend(platform_choice.check(&request.body.config.image, &image)?);
         // Unlike a task, this container would not be recreated elsewhere after a crash, so sync the image to disk.
         runtime.images().make_image_durable(&image.id)?;
-        parsed.warnings.extend(validate::validate_on_host(&runtime, &mut parsed.config)?);
-        parsed.config.request = requested::encode_request_for_storage(&request.body, &image.config);
-        let overlays = match self.swarm_endpoint_indexes(&runtime, &parsed.config) {
+        parsed_request.warnings.extend(validate::validate_on_host(&runtime, &mut parsed_request.config)?);
+        parsed_request.config.request = requested::encode_request_for_storage(&request.body, &image.config);
+        let overlay_indexes = match self.swarm_endpoint_indexes(&runtime, &parsed_request.config) {
             // As in Docker, a network has to exist only when the container starts.
             Err(error) if error.kind() == ErrorKind::NotFound && !request.starts => Vec::new(),
-            overlays => overlays?,
+            overlay_indexes => overlay_indexes?,
         };
-        if !overlays.is_empty() {
-            return Ok(CreateProgress::OnOverlays(Box::new(PendingContainer { runtime, read: parsed, overlays })));
+        if !overlay_indexes.is_empty() {
+            return Ok(CreateProgress::OnOverlays(Box::new(PendingContainer {
+                runtime,
+                read: parsed_request,
+                overlays: overlay_indexes,
+            })));
         }
-        let created = match request.starts {
-            true => runtime.create_for_start(&parsed.config)?,
-            false => runtime.create(&parsed.config)?,
+        let created_container = match request.starts {
+            true => runtime.create_for_start(&parsed_request.config)?,
+            false => runtime.create(&parsed_request.config)?,
         };
-        Ok(CreateProgress::Made(CreateResponse { id: created.id, warnings: parsed.warnings }))
+        Ok(CreateProgress::Made(CreateResponse { id: created_container.id, warnings: parsed_request.warnings }))
     }
 
     /// Leases overlay addresses from the swarm and creates the container.
     ///
     /// # Errors
     /// Same errors as [`Self::create_container`].
-    pub async fn finish_container_creation(&self, pending: PendingContainer) -> Result<CreateResponse> {
-        let PendingContainer { runtime, read: mut parsed, overlays } = pending;
-        let leases = self.acquire_address_leases(&runtime, &mut parsed.config, &overlays).await?;
-        match run_blocking(move || Ok(runtime.create(&parsed.config)?)).await {
-            Ok(created) => Ok(CreateResponse { id: created.id, warnings: parsed.warnings }),
+    pub async fn finish_container_creation(&self, pending_container: PendingContainer) -> Result<CreateResponse> {
+        let PendingContainer { runtime, read: mut parsed_request, overlays: overlay_indexes } = pending_container;
+        let leases = self.acquire_address_leases(&runtime, &mut parsed_request.config, &overlay_indexes).await?;
+        match run_blocking(move || Ok(runtime.create(&parsed_request.config)?)).await {
+            Ok(created_container) => Ok(CreateResponse { id: created_container.id, warnings: parsed_request.warnings }),
             Err(error) => {
                 self.release_address_leases(&leases).await;
                 Err(error)
@@ -126,11 +130,11 @@ impl Engine {
 }
 
 fn parse_container_request(runtime: &Runtime, request: &CreateContainer) -> Result<config::ParsedConfig> {
-    let mut parsed = config::parse_create_request(runtime.net(), request.name.as_deref(), &request.body)?;
+    let mut parsed_request = config::parse_create_request(runtime.net(), request.name.as_deref(), &request.body)?;
     if request.binds_writable_below {
-        parsed.config.mounts.iter_mut().for_each(keep_submounts_writable);
+        parsed_request.config.mounts.iter_mut().for_each(keep_submounts_writable);
     }
-    Ok(parsed)
+    Ok(parsed_request)
 }
 
 fn keep_submounts_writable(mount: &mut MountSpec) {

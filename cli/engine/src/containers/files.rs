@@ -36,7 +36,7 @@ impl Engine {
         Ok(self.runtime()?.copy_out(name, path, false, archive)?)
     }
 
-    /// Extracts an archive, plain or compressed, into a container's directory. Only with `replaces` may a non-directory
+    /// Extracts an archive, plain or compressed, into a container's directory. Only with `replace_destination` may a non-directory
     /// replace a directory, or the reverse.
     ///
     /// # Errors
@@ -47,10 +47,10 @@ impl Engine {
         name: &str,
         path: &str,
         owner: Owner,
-        replaces: bool,
+        replace_destination: bool,
         archive: &mut dyn Read,
     ) -> Result<()> {
-        let placement = if replaces { Placement::InPlaceOf } else { Placement::Within };
+        let placement = if replace_destination { Placement::InPlaceOf } else { Placement::Within };
         let runtime = self.runtime()?;
         let (mut reader, mut writer) = skep_runtime::archive_pipe().map_err(Error::Pipe)?;
         thread::scope(|scope| {
@@ -115,7 +115,7 @@ fn to_go_file_mode(mode: u32) -> u32 {
     const SOCKET: u32 = 1 << 24;
     const CHARACTER_DEVICE: u32 = 1 << 21;
     const SPECIAL: [(u32, u32); 3] = [(0o4000, 1 << 23), (0o2000, 1 << 22), (0o1000, 1 << 20)];
-    let kind = match mode & 0o170_000 {
+    let file_type_bits = match mode & 0o170_000 {
         0o040_000 => DIRECTORY,
         0o120_000 => SYMLINK,
         0o060_000 => DEVICE,
@@ -125,7 +125,7 @@ fn to_go_file_mode(mode: u32) -> u32 {
         _ => 0,
     };
     let special_bits = SPECIAL.iter().filter(|(bit, _)| mode & bit != 0).map(|(_, bit)| bit).sum::<u32>();
-    kind | special_bits | mode & 0o777
+    file_type_bits | special_bits | mode & 0o777
 }
 
 #[cfg(test)]

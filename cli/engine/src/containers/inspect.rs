@@ -36,15 +36,16 @@ impl Engine {
     ///
     /// # Errors
     /// [`crate::ErrorKind::NotFound`] if the container does not exist.
-    pub fn inspect_container(&self, name_or_id: &str, size: bool) -> Result<Container> {
+    pub fn inspect_container(&self, name_or_id: &str, include_size: bool) -> Result<Container> {
         let runtime = self.runtime()?;
         let mut details = runtime.details(runtime.link_target(name_or_id).as_deref().unwrap_or(name_or_id))?;
         for link in details.record.config.endpoints.iter_mut().flat_map(|endpoint| &mut endpoint.links) {
-            link.container = runtime.record(&link.container).map_or(link.container.clone(), |(other, _)| other.name);
+            link.container =
+                runtime.record(&link.container).map_or(link.container.clone(), |(linked_record, _)| linked_record.name);
         }
         let record = &details.record;
         let (size_rw, size_root_fs) =
-            size.then(|| compute_container_disk_sizes(&runtime, &record.id, &record.image_id)).unzip();
+            include_size.then(|| compute_container_disk_sizes(&runtime, &record.id, &record.image_id)).unzip();
         let endpoints = record.config.endpoints.clone();
         let has_run = details.state.status != Status::Created;
         let mut container = Container { size_rw, size_root_fs, ..to_docker_container(details, &runtime.volumes()) };
@@ -78,7 +79,7 @@ fn to_docker_container(details: ContainerDetails, volumes: &Volumes) -> Containe
     } else {
         String::new()
     };
-    let derived = Container {
+    let derived_fields = Container {
         path: argv.next().unwrap_or_default(),
         args: argv.collect(),
         state: to_docker_state(&state),
@@ -93,7 +94,7 @@ fn to_docker_container(details: ContainerDetails, volumes: &Volumes) -> Containe
         platform: "linux".to_owned(),
         host_config: to_docker_host_config(&record, cgroup_parent),
         graph_driver: to_graph_driver_json(&files),
-        mounts: record.mounts.iter().map(|point| to_docker_mount_point(point, volumes)).collect(),
+        mounts: record.mounts.iter().map(|mount_point| to_docker_mount_point(mount_point, volumes)).collect(),
         config: to_docker_config(&record),
         process_label,
         mount_label,
@@ -103,7 +104,7 @@ fn to_docker_container(details: ContainerDetails, volumes: &Volumes) -> Containe
         id: record.id.clone(),
         ..Container::default()
     };
-    requested::overlay_requested_settings(derived, &record)
+    requested::overlay_requested_settings(derived_fields, &record)
 }
 
 fn path_to_string(path: &Path) -> String {
@@ -112,8 +113,8 @@ fn path_to_string(path: &Path) -> String {
 
 /// The container's AppArmor profile; none if the kernel has no AppArmor.
 fn effective_apparmor_profile(config: &ContainerConfig) -> String {
-    let requested = config.security_opt.iter().rev().find_map(|option| option.strip_prefix("apparmor="));
-    match requested {
+    let requested_profile = config.security_opt.iter().rev().find_map(|option| option.strip_prefix("apparmor="));
+    match requested_profile {
         _ if !apparmor::is_enabled() => String::new(),
         Some(profile) => profile.to_owned(),
         None if config.privileged => "unconfined".to_owned(),
@@ -129,15 +130,15 @@ fn to_graph_driver_json(files: &ContainerFiles) -> Map<String, Value> {
 }
 
 /// Converts a mount; `volumes` supplies the host path of a volume.
-pub(super) fn to_docker_mount_point(point: &MountPoint, volumes: &Volumes) -> docker::MountPoint {
+pub(super) fn to_docker_mount_point(mount_point: &MountPoint, volumes: &Volumes) -> docker::MountPoint {
     let mut mount = docker::MountPoint {
         kind: "tmpfs".to_owned(),
-        destination: point.target.clone(),
-        mode: if point.read_only { "ro".to_owned() } else { String::new() },
-        writable: !point.read_only,
+        destination: mount_point.target.clone(),
+        mode: if mount_point.read_only { "ro".to_owned() } else { String::new() },
+        writable: !mount_point.read_only,
         ..docker::MountPoint::default()
     };
-    match &point.kind {
+    match &mount_point.kind {
         MountType::Bind { source, propagation, relabel, .. } => {
             if !relabel.is_empty() {
                 mount.mode.clone_from(relabel);
@@ -187,7 +188,7 @@ pub(super) fn health_status_name(state: &ContainerState, health: &Health) -> &'s
 }
 
 fn to_docker_health(state: &ContainerState, health: &Health) -> docker::Health {
-    let log = health.log.iter().map(|result| docker::HealthResult {
+    let probe_results = health.log.iter().map(|result| docker::HealthResult {
         start: result.start.to_string(),
         end: result.end.to_string(),
         exit_code: result.exit_code,
@@ -196,7 +197,7 @@ fn to_docker_health(state: &ContainerState, health: &Health) -> docker::Health {
     docker::Health {
         status: health_status_name(state, health).to_owned(),
         failing_streak: health.failing_streak,
-        log: Some(log.collect()),
+        log: Some(probe_results.collect()),
     }
 }
 
@@ -207,29 +208,29 @@ fn mounts_to_host_config(config: &ContainerConfig) -> HostConfig {
 }
 
 fn to_docker_config(record: &ContainerRecord) -> Config {
-    let (config, resolved) = (&record.config, &record.resolved);
+    let (config, resolved_config) = (&record.config, &record.resolved);
     let volumes = to_go_set(&mounts::anonymous_volume_targets(&record.mounts, &mounts_to_host_config(config)));
     Config {
         hostname: config.hostname.clone().unwrap_or_else(|| short_id(&record.id).to_owned()),
         domainname: config.domainname.clone().unwrap_or_default(),
-        user: resolved.user.clone(),
+        user: resolved_config.user.clone(),
         attach_stdin: config.attach_stdin,
         attach_stdout: config.attach_stdout,
         attach_stderr: config.attach_stderr,
-        exposed_ports: Some(to_go_set(&resolved.exposed_ports)),
+        exposed_ports: Some(to_go_set(&resolved_config.exposed_ports)),
         tty: config.tty,
         open_stdin: config.stdin_open,
         stdin_once: config.stdin_once,
-        env: Some(resolved.env.clone()),
-        cmd: none_if_empty(&resolved.cmd),
+        env: Some(resolved_config.env.clone()),
+        cmd: none_if_empty(&resolved_config.cmd),
         image: config.image.clone(),
         volumes: (!volumes.is_empty()).then_some(volumes),
-        working_dir: resolved.working_dir.clone(),
-        entrypoint: none_if_empty(&resolved.entrypoint),
-        labels: Some(resolved.labels.clone()),
-        stop_signal: Some(resolved.stop_signal.clone()),
-        stop_timeout: Some(resolved.stop_timeout),
-        healthcheck: resolved.health.as_ref().map(to_docker_health_config),
+        working_dir: resolved_config.working_dir.clone(),
+        entrypoint: none_if_empty(&resolved_config.entrypoint),
+        labels: Some(resolved_config.labels.clone()),
+        stop_signal: Some(resolved_config.stop_signal.clone()),
+        stop_timeout: Some(resolved_config.stop_timeout),
+        healthcheck: resolved_config.health.as_ref().map(to_docker_health_config),
         ..Config::default()
     }
 }
@@ -270,10 +271,10 @@ fn to_docker_port_bindings(record: &ContainerRecord) -> Named<Option<Vec<PortBin
 
 fn to_docker_host_config(record: &ContainerRecord, cgroup_parent: String) -> HostConfig {
     let config = &record.config;
-    let or_private = |text: &str| if text.is_empty() { "private" } else { text }.to_owned();
+    let mode_or_private = |text: &str| if text.is_empty() { "private" } else { text }.to_owned();
     let addresses = config.dns.iter().map(ToString::to_string).collect();
     let [masked_paths, read_only] = config.system_paths();
-    // For a privileged container, Docker shows these lists only if they were requested.
+    // For a privileged container, Docker shows the masked and read-only paths only if the create request specified them.
     let paths_to_report = |paths: Vec<String>, requested: &Option<Vec<String>>| {
         Some(Some(paths).filter(|_| !config.privileged || requested.is_some()))
     };
@@ -286,7 +287,7 @@ fn to_docker_host_config(record: &ContainerRecord, cgroup_parent: String) -> Hos
         volumes_from: Some(none_if_empty(&config.volumes_from)),
         cap_add: Some(none_if_empty(&config.cap_add)),
         cap_drop: Some(none_if_empty(&config.cap_drop)),
-        cgroupns_mode: or_private(&config.cgroupns_mode),
+        cgroupns_mode: mode_or_private(&config.cgroupns_mode),
         dns: Some(Some(addresses)),
         dns_options: Some(Some(config.dns_options.clone())),
         dns_search: Some(Some(config.dns_search.clone())),
@@ -294,7 +295,7 @@ fn to_docker_host_config(record: &ContainerRecord, cgroup_parent: String) -> Hos
         group_add: Some(none_if_empty(&config.group_add)),
         links: Some(none_if_empty(&format_legacy_links(record))),
         init: config.init.map(Some),
-        ipc_mode: or_private(&config.ipc_mode),
+        ipc_mode: mode_or_private(&config.ipc_mode),
         oom_score_adj: Some(config.oom_score_adj.unwrap_or(0)),
         pid_mode: config.pid_mode.clone(),
         privileged: config.privileged,
@@ -330,7 +331,7 @@ fn to_docker_resource_limits(config: &ContainerConfig, cgroup_parent: String) ->
         path_in_container: device.target.clone(),
         cgroup_permissions: device.permissions.clone(),
     });
-    let requests = config.device_requests.iter().map(|request| DeviceRequest {
+    let device_requests = config.device_requests.iter().map(|request| DeviceRequest {
         driver: request.driver.clone(),
         count: request.count,
         device_ids: none_if_empty(&request.ids),
@@ -338,11 +339,11 @@ fn to_docker_resource_limits(config: &ContainerConfig, cgroup_parent: String) ->
         options: (request.driver != "cdi").then(|| request.options.clone()),
     });
     // Docker writes unlimited as -1.
-    let limit = |value: u64| i64::try_from(value).unwrap_or(-1);
+    let to_ulimit_value = |value: u64| i64::try_from(value).unwrap_or(-1);
     let ulimits = config.ulimits.iter().map(|ulimit| Ulimit {
         name: ulimit.name.clone(),
-        soft: limit(ulimit.soft),
-        hard: limit(ulimit.hard),
+        soft: to_ulimit_value(ulimit.soft),
+        hard: to_ulimit_value(ulimit.hard),
     });
     Resources {
         cpu_shares: Some(limits.cpu_shares.map_or(0, to_signed)),
@@ -358,13 +359,18 @@ fn to_docker_resource_limits(config: &ContainerConfig, cgroup_parent: String) ->
         cpuset_mems: Some(limits.cpuset_mems.clone().unwrap_or_default()),
         devices: Some(Some(devices.collect())),
         device_cgroup_rules: Some(none_if_empty(&config.device_rules)),
-        device_requests: Some((!config.device_requests.is_empty()).then(|| requests.collect())),
+        device_requests: Some((!config.device_requests.is_empty()).then(|| device_requests.collect())),
         memory_reservation: Some(limits.memory_reservation.unwrap_or(0)),
         memory_swap: Some(limits.memory_swap.or(limits.memory.map(|memory| memory * 2)).unwrap_or(0)),
         oom_kill_disable: Some(Some(limits.oom_kill_disable)),
         memory_swappiness: limits.memory_swappiness.map(Some),
         // A task without a PID limit reports none, even if it had a limit that was later removed.
-        pids_limit: Some(limits.pids.filter(|limit| *limit > 0 || config.request.is_some()).map(|limit| limit.max(0))),
+        pids_limit: Some(
+            limits
+                .pids
+                .filter(|to_ulimit_value| *to_ulimit_value > 0 || config.request.is_some())
+                .map(|to_ulimit_value| to_ulimit_value.max(0)),
+        ),
         ulimits: Some(Some(ulimits.collect())),
         ..block::to_docker_resources(&limits.block_devices)
     }
@@ -374,7 +380,7 @@ fn format_network_mode(config: &ContainerConfig) -> String {
     match &config.network {
         NetworkMode::Host => "host".to_owned(),
         NetworkMode::None => "none".to_owned(),
-        NetworkMode::Container(other) => format!("container:{other}"),
+        NetworkMode::Container(other_container) => format!("container:{other_container}"),
         NetworkMode::Endpoints => match config.endpoints.first() {
             None => "bridge".to_owned(),
             Some(endpoint) => endpoint.network_name.clone().unwrap_or_else(|| endpoint.network.clone()),
@@ -388,25 +394,25 @@ fn to_docker_network_settings(record: &ContainerRecord, sandbox: Option<&Sandbox
     for name in record.network_names() {
         settings.networks.insert(name, default_endpoint_settings());
     }
-    for (requested, name) in record.config.endpoints.iter().zip(record.network_names()) {
+    for (requested_settings, name) in record.config.endpoints.iter().zip(record.network_names()) {
         if let Some(endpoint) = settings.networks.get_mut(&name) {
-            endpoint.aliases = none_if_empty(&requested.aliases);
-            endpoint.mac_address = requested.mac.clone().unwrap_or_default();
-            let links = requested.links.iter().filter(|_| name != "bridge");
+            endpoint.aliases = none_if_empty(&requested_settings.aliases);
+            endpoint.mac_address = requested_settings.mac.clone().unwrap_or_default();
+            let links = requested_settings.links.iter().filter(|_| name != "bridge");
             endpoint.links =
                 none_if_empty(&links.map(|link| format!("{}:{}", link.container, link.alias)).collect::<Vec<_>>());
-            endpoint.gw_priority = Some(requested.gateway_priority);
-            endpoint.driver_opts = networks::to_docker_driver_options(requested);
-            let link_local: Vec<String> = requested.link_local.iter().map(IpAddr::to_string).collect();
-            let requested = EndpointAddresses {
-                ipv4_address: requested
+            endpoint.gw_priority = Some(requested_settings.gateway_priority);
+            endpoint.driver_opts = networks::to_docker_driver_options(requested_settings);
+            let link_local: Vec<String> = requested_settings.link_local.iter().map(IpAddr::to_string).collect();
+            let requested_settings = EndpointAddresses {
+                ipv4_address: requested_settings
                     .address
-                    .filter(|_| !requested.address_is_assigned)
+                    .filter(|_| !requested_settings.address_is_assigned)
                     .map(|address| address.to_string()),
-                ipv6_address: requested.ipv6_address.map(|address| address.to_string()),
+                ipv6_address: requested_settings.ipv6_address.map(|address| address.to_string()),
                 link_local_ips: (!link_local.is_empty()).then_some(link_local),
             };
-            endpoint.ipam_config = (requested != EndpointAddresses::default()).then_some(requested);
+            endpoint.ipam_config = (requested_settings != EndpointAddresses::default()).then_some(requested_settings);
         }
     }
     let Some(sandbox) = sandbox else { return settings };
@@ -414,13 +420,13 @@ fn to_docker_network_settings(record: &ContainerRecord, sandbox: Option<&Sandbox
     settings.sandbox_key = path_to_string(&sandbox.namespace);
     settings.ports = to_docker_port_map(record, sandbox);
     for (name, endpoint) in endpoints_by_network(&record.id, sandbox) {
-        let configured = settings.networks.remove(&name).unwrap_or_else(default_endpoint_settings);
+        let configured_endpoint = settings.networks.remove(&name).unwrap_or_else(default_endpoint_settings);
         let endpoint = EndpointSettings {
-            aliases: configured.aliases,
-            links: configured.links,
-            gw_priority: configured.gw_priority,
-            ipam_config: configured.ipam_config,
-            driver_opts: configured.driver_opts,
+            aliases: configured_endpoint.aliases,
+            links: configured_endpoint.links,
+            gw_priority: configured_endpoint.gw_priority,
+            ipam_config: configured_endpoint.ipam_config,
+            driver_opts: configured_endpoint.driver_opts,
             ..endpoint
         };
         if name == "bridge" {

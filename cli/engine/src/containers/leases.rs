@@ -32,7 +32,7 @@ use crate::networks::ResolvedNetwork;
 const NETWORK_READY_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long to wait for a network before checking whether this node supports encrypted networks at all.
 const ENCRYPTION_PROBE_DELAY: Duration = Duration::from_secs(1);
-/// How long the agent has to retry a failure, or to report the outcome of a network that it is setting up.
+/// How long the agent may take to retry a failed network setup, or to report the outcome of one that is in progress.
 const OUTCOME_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// One address leased to one container.
@@ -48,25 +48,25 @@ impl Engine {
     /// # Errors
     /// [`ErrorKind::NotFound`] for a non-local network if there is no swarm; the local networks cannot be read.
     pub(crate) fn swarm_endpoint_indexes(&self, runtime: &Runtime, config: &ContainerConfig) -> Result<Vec<usize>> {
-        let mut indexes = Vec::new();
+        let mut endpoint_indexes = Vec::new();
         if config.network != NetworkMode::Endpoints {
-            return Ok(indexes);
+            return Ok(endpoint_indexes);
         }
         for (index, EndpointConfig { network: name, .. }) in config.endpoints.iter().enumerate() {
             match runtime.net().networks().get(name) {
                 Ok(network)
                     if crate::networks::is_unambiguously_local(&network, name) && !network.is_swarms
                         || !self.is_in_swarm() => {}
-                Ok(_) => indexes.push(index),
+                Ok(_) => endpoint_indexes.push(index),
                 Err(skep_net::Error::NetworkNotFound { .. } | skep_net::Error::NetworkAmbiguous { .. })
                     if self.is_in_swarm() =>
                 {
-                    indexes.push(index)
+                    endpoint_indexes.push(index)
                 }
                 Err(error) => return Err(error.into()),
             }
         }
-        Ok(indexes)
+        Ok(endpoint_indexes)
     }
 
     /// Leases an address for each of these endpoints that is on a swarm network, and assigns the container the ID that
@@ -78,13 +78,13 @@ impl Engine {
         &self,
         runtime: &Runtime,
         config: &mut ContainerConfig,
-        overlays: &[usize],
+        overlay_indexes: &[usize],
     ) -> Result<Vec<Lease>> {
         let id: String = config.id.get_or_insert_with(random_id).clone();
         let name = config.name.clone().unwrap_or_else(|| short_id(&id).to_owned());
         let hostname = config.hostname.clone();
         let mut leases = Vec::new();
-        for index in overlays {
+        for index in overlay_indexes {
             let Some(endpoint) = config.endpoints.get_mut(*index) else { continue };
             match self.acquire_address_lease(runtime, &id, &name, hostname.as_deref(), endpoint).await {
                 Ok(lease) => leases.extend(lease),
@@ -125,10 +125,10 @@ impl Engine {
             }
         }
         let client = self.connect_to_local_agent().await?;
-        let marker = Lease { container: id.to_owned(), network: endpoint.network.clone() }.marker_path(self);
-        std::fs::create_dir_all(marker.parent().unwrap_or(&marker))
-            .and_then(|()| std::fs::write(&marker, ""))
-            .map_err(Error::file("write", &marker))?;
+        let marker_path = Lease { container: id.to_owned(), network: endpoint.network.clone() }.marker_path(self);
+        std::fs::create_dir_all(marker_path.parent().unwrap_or(&marker_path))
+            .and_then(|()| std::fs::write(&marker_path, ""))
+            .map_err(Error::file("write", &marker_path))?;
         let request = CreateAttachmentRequest {
             network_ref: endpoint.network.clone(),
             node_id: String::new(),
@@ -143,7 +143,7 @@ impl Engine {
                 // If the swarm rejected the request, nothing was leased and the lease marker file can be removed. After a broken connection
                 // the file stays, so that `janitor` checks the lease again.
                 if !error.kind().is_retryable() && error.kind() != ErrorKind::Internal {
-                    std::fs::remove_file(&marker).ok();
+                    std::fs::remove_file(&marker_path).ok();
                 }
                 if let Some(local_network) = local_network.filter(|_| error.kind() == ErrorKind::NotFound) {
                     endpoint.network = local_network;
@@ -162,8 +162,8 @@ impl Engine {
         let lease = Lease { container: id.to_owned(), network: network.id.clone() };
         // Write the marker instead of renaming it, because another command may hold the same lease and have renamed the marker already.
         std::fs::write(lease.marker_path(self), "").map_err(Error::file("write", &lease.marker_path(self)))?;
-        if marker != lease.marker_path(self) {
-            std::fs::remove_file(&marker).ok();
+        if marker_path != lease.marker_path(self) {
+            std::fs::remove_file(&marker_path).ok();
         }
         endpoint.network = network.id;
         endpoint.overlay = config_from.is_empty();
@@ -259,11 +259,12 @@ async fn wait_for_overlay(
     wait_for_network(net, network, is_lease_recorded).await
 }
 
-/// Waits until `network` has been created from this host's config-only network `settings`. Such a network stays on the host even without
+/// Waits until `network` has been created from this host's config-only network `config_network`. Such a network stays on the host even without
 /// containers.
-async fn wait_for_node_local_network(net: &Net, network: &str, settings: &str) -> Result<()> {
-    let remedy = || format!("it needs a config-only network on this host (network create --config-only {settings})");
-    net.networks().get(settings).map_err(|error| Error::from(error).because(remedy()))?;
+async fn wait_for_node_local_network(net: &Net, network: &str, config_network: &str) -> Result<()> {
+    let format_remedy =
+        || format!("it needs a config-only network on this host (network create --config-only {config_network})");
+    net.networks().get(config_network).map_err(|error| Error::from(error).because(format_remedy()))?;
     wait_for_network(net, network, || Ok(net.networks().get(network).is_ok())).await
 }
 
@@ -272,16 +273,16 @@ async fn wait_for_network(net: &Net, network: &str, is_recorded: impl Fn() -> Re
     let mut waiting_since = None;
     loop {
         // A network is recorded before it is created, and even if creation fails.
-        let (is_known, now) = (is_recorded()?, tokio::time::Instant::now());
-        let outcome = net.load_network_outcomes().map_or(Some(None), |mut outcomes| outcomes.remove(network));
+        let (is_network_recorded, now) = (is_recorded()?, tokio::time::Instant::now());
+        let setup_outcome = net.load_network_outcomes().map_or(Some(None), |mut outcomes| outcomes.remove(network));
         let mut has_timed_out = || now > *waiting_since.get_or_insert(now) + OUTCOME_TIMEOUT;
-        match outcome {
-            Some(None) if is_known => return Ok(()),
-            // A network that is not recorded yet may be waiting for the removal of another, whose tasks are slow to stop.
-            Some(Some(reason)) if is_known && has_timed_out() || now > deadline => {
+        match setup_outcome {
+            Some(None) if is_network_recorded => return Ok(()),
+            // A network that is not recorded yet may be waiting for the removal of another network, whose tasks are slow to stop.
+            Some(Some(reason)) if is_network_recorded && has_timed_out() || now > deadline => {
                 return Err(Error::new(ErrorKind::Unavailable, reason));
             }
-            None if is_known && has_timed_out() => return Ok(()),
+            None if is_network_recorded && has_timed_out() => return Ok(()),
             _ if now > deadline => return Ok(net.inspect_network(network).map(drop)?),
             _ => {}
         }

@@ -82,12 +82,12 @@ impl Engine {
         containers.retain(|container| filter.matches(container));
         containers.truncate(request.limit.unwrap_or(usize::MAX));
         let now = Timestamp::now();
-        let listed = containers.into_iter().map(|container| {
-            let mut listed = to_docker_summary(&runtime, container, now, request);
-            listed.names.extend(link_names.remove(&listed.id).unwrap_or_default());
-            listed
+        let docker_summary = containers.into_iter().map(|container| {
+            let mut docker_summary = to_docker_summary(&runtime, container, now, request);
+            docker_summary.names.extend(link_names.remove(&docker_summary.id).unwrap_or_default());
+            docker_summary
         });
-        Ok(listed.collect())
+        Ok(docker_summary.collect())
     }
 }
 
@@ -195,35 +195,38 @@ fn canonical_image_name(image: &str) -> Option<String> {
     image.parse::<Reference>().ok().map(|reference| reference.canonical())
 }
 
-fn publishes_port_in_range(container: &ContainerSummary, ports: &str) -> bool {
-    parse_exposed(ports).is_some_and(|(first, last, protocol)| {
-        container.ports().iter().any(|port| (first..=last).contains(&port.host_port) && port.protocol == protocol)
+fn publishes_port_in_range(container: &ContainerSummary, port_range: &str) -> bool {
+    parse_exposed(port_range).is_some_and(|(first_port, last_port, protocol)| {
+        container
+            .ports()
+            .iter()
+            .any(|port| (first_port..=last_port).contains(&port.host_port) && port.protocol == protocol)
     })
 }
 
-fn exposes_port_in_range(container: &ContainerSummary, ports: &str) -> bool {
-    parse_exposed(ports).is_some_and(|(first, last, protocol)| {
-        let in_range = |port: u16, port_protocol| (first..=last).contains(&port) && port_protocol == protocol;
+fn exposes_port_in_range(container: &ContainerSummary, port_range: &str) -> bool {
+    parse_exposed(port_range).is_some_and(|(first_port, last_port, protocol)| {
+        let in_range = |port: u16, port_protocol| (first_port..=last_port).contains(&port) && port_protocol == protocol;
         container.ports().iter().any(|port| in_range(port.container_port, port.protocol))
             || exposed_ports(container).any(|(port, port_protocol)| in_range(port, port_protocol))
     })
 }
 
 fn exposed_ports(container: &ContainerSummary) -> impl Iterator<Item = (u16, PortProtocol)> {
-    let ranges = container.exposed.iter().filter_map(|text| parse_exposed(text));
-    ranges.flat_map(|(first, last, protocol)| (first..=last).map(move |port| (port, protocol)))
+    let port_ranges = container.exposed.iter().filter_map(|text| parse_exposed(text));
+    port_ranges.flat_map(|(first_port, last_port, protocol)| (first_port..=last_port).map(move |port| (port, protocol)))
 }
 
 /// The values that the `volume` filter matches: mount targets, volume names and host paths.
 fn mount_sources_and_targets(container: &ContainerSummary) -> impl Iterator<Item = String> {
-    container.mounts.iter().flat_map(|point| {
-        let source = match &point.kind {
+    container.mounts.iter().flat_map(|mount_point| {
+        let source = match &mount_point.kind {
             MountType::Bind { source, .. } => Some(source.display().to_string()),
             MountType::Volume { name, .. } => Some(name.clone()),
             MountType::Image { source, .. } => Some(source.clone()),
             MountType::Tmpfs { .. } => None,
         };
-        source.into_iter().chain([point.target.clone()])
+        source.into_iter().chain([mount_point.target.clone()])
     })
 }
 
@@ -256,7 +259,11 @@ fn to_docker_summary(
             annotations: container.annotations.clone(),
         },
         network_settings: if request.brief { SummaryNetworks::default() } else { to_summary_networks(&container) },
-        mounts: container.mounts.iter().map(|point| to_docker_mount_point(point, &runtime.volumes())).collect(),
+        mounts: container
+            .mounts
+            .iter()
+            .map(|mount_point| to_docker_mount_point(mount_point, &runtime.volumes()))
+            .collect(),
         health: container.state.health.as_ref().map(|health| SummaryHealth {
             status: health_status_name(&container.state, health).to_owned(),
             failing_streak: health.failing_streak,
@@ -280,7 +287,7 @@ fn to_summary_networks(container: &ContainerSummary) -> SummaryNetworks {
 
 fn format_network_mode(container: &ContainerSummary) -> String {
     match &container.network {
-        NetworkMode::Container(other) => format!("container:{other}"),
+        NetworkMode::Container(other_container) => format!("container:{other_container}"),
         _ => container.networks.first().cloned().unwrap_or_default(),
     }
 }
@@ -288,14 +295,14 @@ fn format_network_mode(container: &ContainerSummary) -> String {
 /// Exposed ports that are not published, then those that are.
 fn to_summary_ports(container: &ContainerSummary) -> Vec<Port> {
     let is_published = |port: &(u16, PortProtocol)| {
-        container.ports().iter().any(|bound| (bound.container_port, bound.protocol) == *port)
+        container.ports().iter().any(|bound_port| (bound_port.container_port, bound_port.protocol) == *port)
     };
-    let exposed = exposed_ports(container).filter(|port| !is_published(port)).map(|(port, protocol)| Port {
+    let unpublished_ports = exposed_ports(container).filter(|port| !is_published(port)).map(|(port, protocol)| Port {
         private_port: port,
         kind: protocol.to_string(),
         ..Port::default()
     });
-    exposed.chain(to_docker_ports(container.ports())).collect()
+    unpublished_ports.chain(to_docker_ports(container.ports())).collect()
 }
 
 /// Converts published ports to Docker's format.

@@ -76,7 +76,7 @@ type Column = (String, Cell);
 
 fn find_column(name: &str) -> Option<Column> {
     let column = COLUMNS.iter().find(|(names, ..)| names.contains(&name));
-    column.map(|(_, title, cell)| ((*title).to_owned(), *cell))
+    column.map(|(_, title, format_cell)| ((*title).to_owned(), *format_cell))
 }
 
 fn columns_by_name(names: &[&str]) -> Vec<Column> {
@@ -87,7 +87,7 @@ fn build_process_table(columns: &[Column], processes: Vec<TopRow>) -> Top {
     let now = Timestamp::now();
     let rows = processes.into_iter().map(|row| {
         let process = Process { row, now, status: OnceCell::new() };
-        columns.iter().map(|(_, cell)| cell(&process)).collect()
+        columns.iter().map(|(_, format_cell)| format_cell(&process)).collect()
     });
     Top { titles: columns.iter().map(|(title, _)| title.clone()).collect(), processes: rows.collect() }
 }
@@ -95,17 +95,17 @@ fn build_process_table(columns: &[Column], processes: Vec<TopRow>) -> Top {
 /// The columns that ps options select. Options that select processes are ignored: all of the container's are listed.
 fn parse_ps_options(options: &[String]) -> Result<Vec<Column>> {
     let mut selected_columns = Vec::new();
-    let mut layout: &[&str] = &PS_EF_COLUMNS;
+    let mut column_names: &[&str] = &PS_EF_COLUMNS;
     let mut args = options.iter();
     while let Some(arg) = args.next() {
-        let mut letters = arg.strip_prefix('-').unwrap_or(arg).chars();
-        while let Some(letter) = letters.next() {
+        let mut option_letters = arg.strip_prefix('-').unwrap_or(arg).chars();
+        while let Some(letter) = option_letters.next() {
             match letter {
                 'A' | 'a' | 'e' | 'w' | 'x' => {}
-                'f' if arg.starts_with('-') => layout = &PS_EF_COLUMNS,
-                'u' => layout = &PS_AUX_COLUMNS,
+                'f' if arg.starts_with('-') => column_names = &PS_EF_COLUMNS,
+                'u' => column_names = &PS_AUX_COLUMNS,
                 'o' => {
-                    let inline_value = Some(letters.as_str()).filter(|inline_value| !inline_value.is_empty());
+                    let inline_value = Some(option_letters.as_str()).filter(|inline_value| !inline_value.is_empty());
                     let Some(column_list) = inline_value.or_else(|| args.next().map(String::as_str)) else {
                         return Err(Error::bad_argument(
                             "option -o of ps needs the names of columns, as in: -o pid,cmd",
@@ -123,19 +123,19 @@ fn parse_ps_options(options: &[String]) -> Result<Vec<Column>> {
             }
         }
     }
-    Ok(if selected_columns.is_empty() { columns_by_name(layout) } else { selected_columns })
+    Ok(if selected_columns.is_empty() { columns_by_name(column_names) } else { selected_columns })
 }
 
 /// Parses a ps column specification, `NAME[:WIDTH][=TITLE]`.
 fn parse_column_spec(text: &str) -> Result<Column> {
     let (name, title) = text.split_once('=').map_or((text, None), |(name, title)| (name, Some(title)));
     let name = name.split(':').next().unwrap_or_default();
-    let Some((default_title, cell)) = find_column(name) else {
+    let Some((default_title, format_cell)) = find_column(name) else {
         let names: Vec<&str> = COLUMNS.iter().flat_map(|(names, ..)| names.iter().copied()).collect();
         let names = names.join(", ");
         return Err(Error::bad_argument(format!("ps column {name:?} is not supported: use one of {names}")));
     };
-    Ok((title.map_or(default_title, str::to_owned), cell))
+    Ok((title.map_or(default_title, str::to_owned), format_cell))
 }
 
 struct Process {
@@ -162,8 +162,8 @@ impl Process {
     }
 
     fn format_start_time(&self) -> String {
-        let started = self.row.start.to_zoned(TimeZone::system());
-        started.strftime(if self.age_seconds() < 86_400 { "%H:%M" } else { "%b%d" }).to_string()
+        let start_time = self.row.start.to_zoned(TimeZone::system());
+        start_time.strftime(if self.age_seconds() < 86_400 { "%H:%M" } else { "%b%d" }).to_string()
     }
 
     /// The process state, with flags for a session leader and a multithreaded process.
@@ -180,8 +180,8 @@ impl Process {
 }
 
 fn format_percentage(part: u64, total: u64) -> String {
-    let tenths = part.saturating_mul(1000) / total.max(1);
-    format!("{}.{}", tenths / 10, tenths % 10)
+    let tenths_of_percent = part.saturating_mul(1000) / total.max(1);
+    format!("{}.{}", tenths_of_percent / 10, tenths_of_percent % 10)
 }
 
 fn format_hms(seconds: u64) -> String {

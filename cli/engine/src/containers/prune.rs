@@ -49,8 +49,8 @@ impl Engine {
         request.check()?;
         let runtime = self.runtime()?;
         let now = Timestamp::now();
-        let until = request.filters.values("until").first().map(|text| parse_time_arg(text, now)).transpose()?;
-        let mut pruned = PrunedContainers::default();
+        let cutoff_time = request.filters.values("until").first().map(|text| parse_time_arg(text, now)).transpose()?;
+        let mut prune_report = PrunedContainers::default();
         for container in runtime.list(true)? {
             let is_stopped = matches!(container.state.status, Status::Created | Status::Exited | Status::Dead);
             // A task in the ready state is waiting to start, and needs its image and volumes.
@@ -59,7 +59,7 @@ impl Engine {
                 && container.labels.contains_key(TASK_LABEL);
             let should_prune = is_stopped
                 && !is_ready_task
-                && until.is_none_or(|until| container.created < until)
+                && cutoff_time.is_none_or(|cutoff_time| container.created < cutoff_time)
                 && request.filters.matches_label_filters(&container.labels);
             if !should_prune {
                 continue;
@@ -67,8 +67,8 @@ impl Engine {
             let size = directory_size(&runtime.files(&container.id).upper).disk_bytes;
             match runtime.remove(&container.id, &RemoveOptions { force: false, volumes: false }) {
                 Ok(()) => {
-                    pruned.space_reclaimed += size;
-                    pruned.containers_deleted.push(container.id);
+                    prune_report.space_reclaimed += size;
+                    prune_report.containers_deleted.push(container.id);
                 }
                 // The container was started or removed concurrently.
                 Err(error) => {
@@ -76,7 +76,7 @@ impl Engine {
                 }
             }
         }
-        runtime.journal().pruned(Subject::Container, pruned.space_reclaimed);
-        Ok(pruned)
+        runtime.journal().pruned(Subject::Container, prune_report.space_reclaimed);
+        Ok(prune_report)
     }
 }

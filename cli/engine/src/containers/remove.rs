@@ -56,7 +56,7 @@ impl Engine {
         match runtime.remove(name_or_id, &RemoveOptions { force: options.force, volumes: options.volumes }) {
             // The container was removed concurrently.
             Err(error) if options.force && error.is_not_found() => {}
-            removed => removed?,
+            remove_result => remove_result?,
         }
         Ok(address_leases)
     }

@@ -14,16 +14,15 @@ use crate::convert::container::to_go_set;
 use crate::docker::container::{Container, MountPoint};
 use crate::docker::create::{Config, CreateRequest, HealthConfig, HostConfig, Resources};
 
-/// The request to store, with the image's settings merged into its `Config`.
+/// The container create request in the form in which it is stored, with the image's settings merged into its `Config`.
 pub(super) fn encode_request_for_storage(request: &CreateRequest, image: &ImageConfig) -> Option<serde_json::Value> {
     let mut config = request.config.clone();
-    let variable_name = |variable: &String| variable.split('=').next().unwrap_or_default().to_owned();
-    let requested = config.env.take().unwrap_or_default();
-    let image_env = image
-        .env
-        .iter()
-        .filter(|variable| requested.iter().all(|other| variable_name(other) != variable_name(variable)));
-    config.env = Some(requested.iter().chain(image_env).cloned().collect());
+    let env_var_name = |variable: &String| variable.split('=').next().unwrap_or_default().to_owned();
+    let requested_env = config.env.take().unwrap_or_default();
+    let image_env = image.env.iter().filter(|variable| {
+        requested_env.iter().all(|requested_var| env_var_name(requested_var) != env_var_name(variable))
+    });
+    config.env = Some(requested_env.iter().chain(image_env).cloned().collect());
     if config.working_dir.is_empty() {
         config.working_dir.clone_from(&image.working_dir);
     } else if let Some(clean_dir) = target(&config.working_dir) {
@@ -41,13 +40,17 @@ pub(super) fn encode_request_for_storage(request: &CreateRequest, image: &ImageC
         .ok()
 }
 
-fn merge_health_check_with_image(requested: Option<HealthCheck>, image: Option<HealthCheck>) -> Option<HealthConfig> {
-    requested.as_ref().or(image.as_ref())?;
-    let (requested, image) = (requested.unwrap_or_default(), image.unwrap_or_default());
-    let first_nonzero =
-        |field: fn(&HealthCheck) -> i64| [&requested, &image].map(field).into_iter().find(|value| *value != 0);
+fn merge_health_check_with_image(
+    requested_check: Option<HealthCheck>,
+    image_check: Option<HealthCheck>,
+) -> Option<HealthConfig> {
+    requested_check.as_ref().or(image_check.as_ref())?;
+    let (requested_check, image_check) = (requested_check.unwrap_or_default(), image_check.unwrap_or_default());
+    let first_nonzero = |field: fn(&HealthCheck) -> i64| {
+        [&requested_check, &image_check].map(field).into_iter().find(|value| *value != 0)
+    };
     Some(HealthConfig {
-        test: [&requested.test, &image.test].into_iter().find(|test| !test.is_empty()).cloned(),
+        test: [&requested_check.test, &image_check.test].into_iter().find(|test| !test.is_empty()).cloned(),
         interval: first_nonzero(|check| check.interval_ns),
         timeout: first_nonzero(|check| check.timeout_ns),
         start_period: first_nonzero(|check| check.start_period_ns),
@@ -56,37 +59,41 @@ fn merge_health_check_with_image(requested: Option<HealthCheck>, image: Option<H
     })
 }
 
-/// Replaces the derived settings of `container` by the requested ones.
+/// Replaces the settings of `container` that were derived from the runtime's record with those of the original create request.
 pub(super) fn overlay_requested_settings(mut container: Container, record: &ContainerRecord) -> Container {
     let Some(Ok(request)) = record.config.request.clone().map(serde_json::from_value::<CreateRequest>) else {
         return container;
     };
-    let (derived, host) = (container.config, request.host_config.unwrap_or_default());
+    let (derived_config, host_config) = (container.config, request.host_config.unwrap_or_default());
     container.config = Config {
-        hostname: derived.hostname,
-        user: derived.user,
-        exposed_ports: derived.exposed_ports.filter(|ports| !ports.is_empty()),
-        cmd: derived.cmd,
-        entrypoint: derived.entrypoint,
-        labels: derived.labels,
+        hostname: derived_config.hostname,
+        user: derived_config.user,
+        exposed_ports: derived_config.exposed_ports.filter(|ports| !ports.is_empty()),
+        cmd: derived_config.cmd,
+        entrypoint: derived_config.entrypoint,
+        labels: derived_config.labels,
         ..request.config
     };
-    // Docker lists only the tmpfs mounts of `Mounts`.
-    let is_tmpfs = |mount: &MountPoint| {
-        host.tmpfs.iter().flat_map(|tmpfs_mounts| tmpfs_mounts.names()).any(|path| same_place(path, &mount.destination))
+    // Docker's `inspect` lists tmpfs mounts requested in `HostConfig.Mounts`, but not those in `HostConfig.Tmpfs`.
+    let is_tmpfs_entry = |mount: &MountPoint| {
+        host_config
+            .tmpfs
+            .iter()
+            .flat_map(|tmpfs_mounts| tmpfs_mounts.names())
+            .any(|path| same_place(path, &mount.destination))
     };
-    container.mounts.retain(|mount| !is_tmpfs(mount));
-    container.mounts.iter_mut().for_each(|mount| mount.mode = requested_mount_mode(mount, &host));
-    container.host_config = merge_requested_host_config(container.host_config, host);
+    container.mounts.retain(|mount| !is_tmpfs_entry(mount));
+    container.mounts.iter_mut().for_each(|mount| mount.mode = requested_mount_mode(mount, &host_config));
+    container.host_config = merge_requested_host_config(container.host_config, host_config);
     container
 }
 
 /// The mount's options as they were written in `Binds`. Docker shows `z` for a volume without options, unless the volume comes from the
 /// image or from `Volumes`.
-fn requested_mount_mode(mount: &MountPoint, host: &HostConfig) -> String {
+fn requested_mount_mode(mount: &MountPoint, host_config: &HostConfig) -> String {
     let is_mount_target = |target: &str| same_place(target, &mount.destination);
     let default_mode = if mount.kind == "volume" { "z" } else { "" };
-    match host
+    match host_config
         .binds
         .iter()
         .flatten()
@@ -94,36 +101,41 @@ fn requested_mount_mode(mount: &MountPoint, host: &HostConfig) -> String {
         .find(|text| parse_bind(text).is_ok_and(|spec| is_mount_target(&spec.target)))
     {
         Some(text) => text.split(':').nth(2).unwrap_or(default_mode),
-        None if host.mounts.iter().flatten().any(|other| is_mount_target(&other.target)) => default_mode,
+        None if host_config.mounts.iter().flatten().any(|requested_mount| is_mount_target(&requested_mount.target)) => {
+            default_mode
+        }
         None => "",
     }
     .to_owned()
 }
 
-fn merge_requested_host_config(derived: HostConfig, requested: HostConfig) -> HostConfig {
-    let keeps_mode =
-        !matches!(requested.network_mode.as_str(), "" | "default") && !requested.network_mode.starts_with("container:");
-    let default_mode =
-        if derived.network_mode.starts_with("container:") { derived.network_mode.clone() } else { "bridge".to_owned() };
+fn merge_requested_host_config(derived_config: HostConfig, requested_config: HostConfig) -> HostConfig {
+    let keep_network_mode = !matches!(requested_config.network_mode.as_str(), "" | "default")
+        && !requested_config.network_mode.starts_with("container:");
+    let default_mode = if derived_config.network_mode.starts_with("container:") {
+        derived_config.network_mode.clone()
+    } else {
+        "bridge".to_owned()
+    };
     let resources = Resources {
-        cgroup_parent: Some(requested.resources.cgroup_parent.unwrap_or_default()),
-        devices: requested.resources.devices.or(derived.resources.devices.clone()),
-        ..derived.resources
+        cgroup_parent: Some(requested_config.resources.cgroup_parent.unwrap_or_default()),
+        devices: requested_config.resources.devices.or(derived_config.resources.devices.clone()),
+        ..derived_config.resources
     };
     HostConfig {
-        network_mode: if keeps_mode { requested.network_mode } else { default_mode },
-        binds: Some(requested.binds.flatten()),
-        mounts: requested.mounts.filter(|mounts| !mounts.is_empty()),
-        tmpfs: requested.tmpfs.filter(|tmpfs| tmpfs.names().next().is_some()),
-        port_bindings: Some(requested.port_bindings.unwrap_or_default()),
-        security_opt: Some(requested.security_opt.flatten()),
-        container_id_file: Some(requested.container_id_file.unwrap_or_default()),
-        volume_driver: Some(requested.volume_driver.unwrap_or_default()),
-        userns_mode: Some(requested.userns_mode.unwrap_or_default()),
-        isolation: Some(requested.isolation.unwrap_or_default()),
-        console_size: Some(requested.console_size.unwrap_or_default()),
-        runtime: requested.runtime.filter(|runtime| !runtime.is_empty()).or(derived.runtime),
+        network_mode: if keep_network_mode { requested_config.network_mode } else { default_mode },
+        binds: Some(requested_config.binds.flatten()),
+        mounts: requested_config.mounts.filter(|mounts| !mounts.is_empty()),
+        tmpfs: requested_config.tmpfs.filter(|tmpfs| tmpfs.names().next().is_some()),
+        port_bindings: Some(requested_config.port_bindings.unwrap_or_default()),
+        security_opt: Some(requested_config.security_opt.flatten()),
+        container_id_file: Some(requested_config.container_id_file.unwrap_or_default()),
+        volume_driver: Some(requested_config.volume_driver.unwrap_or_default()),
+        userns_mode: Some(requested_config.userns_mode.unwrap_or_default()),
+        isolation: Some(requested_config.isolation.unwrap_or_default()),
+        console_size: Some(requested_config.console_size.unwrap_or_default()),
+        runtime: requested_config.runtime.filter(|runtime| !runtime.is_empty()).or(derived_config.runtime),
         resources,
-        ..derived
+        ..derived_config
     }
 }

@@ -28,19 +28,19 @@ impl Engine {
     /// # Errors
     /// Same errors as [`Self::create_container`].
     pub fn create_container_blocking(&self, request: &CreateContainer) -> Result<NewContainer> {
-        let created = match self.begin_container_creation(request)? {
-            CreateProgress::Made(created) => created,
-            CreateProgress::OnOverlays(unfinished) => {
-                block_on_new_runtime(self.finish_container_creation(*unfinished))??
+        let created_container = match self.begin_container_creation(request)? {
+            CreateProgress::Made(created_container) => created_container,
+            CreateProgress::OnOverlays(pending_creation) => {
+                block_on_new_runtime(self.finish_container_creation(*pending_creation))??
             }
         };
         Ok(NewContainer {
             engine: self.clone(),
             runtime: self.runtime()?,
-            leases: self.container_address_leases(&created.id)?,
+            leases: self.container_address_leases(&created_container.id)?,
             auto_remove: request.body.host_config.as_ref().is_some_and(|host| host.auto_remove),
-            id: created.id,
-            warnings: created.warnings,
+            id: created_container.id,
+            warnings: created_container.warnings,
         })
     }
 
@@ -66,8 +66,8 @@ impl NewContainer {
     ///
     /// # Errors
     /// Same errors as [`Self::start`].
-    pub fn start_attached(&self, streams: Attach) -> Result<Session> {
-        self.runtime.start_attached(&self.id, streams).map_err(|error| self.clean_up_failed_start(error))
+    pub fn start_attached(&self, attach_streams: Attach) -> Result<Session> {
+        self.runtime.start_attached(&self.id, attach_streams).map_err(|error| self.clean_up_failed_start(error))
     }
 
     /// Releases the overlay addresses of a `--rm` container, which its shim has removed.
@@ -88,8 +88,8 @@ impl NewContainer {
     }
 }
 
-fn block_on_new_runtime<T>(work: impl Future<Output = T>) -> Result<T> {
+fn block_on_new_runtime<T>(future: impl Future<Output = T>) -> Result<T> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let start_error = |error| Error::new(ErrorKind::Internal, format!("cannot start the async runtime: {error}"));
-    Ok(runtime.map_err(start_error)?.block_on(work))
+    Ok(runtime.map_err(start_error)?.block_on(future))
 }

@@ -8,52 +8,52 @@ use crate::time::rfc3339;
 #[allow(deprecated)]
 pub use crate::compat::shown;
 
-/// Converts a sample to Docker's stats; `previous` holds those of the preceding sample. For a container that is not running, only the name
+/// Converts a sample to Docker's stats; `previous_stats` holds those of the preceding sample. For a container that is not running, only the name
 /// and ID are set.
-pub fn to_docker_stats(sample: StatsSample, previous: Option<&Stats>) -> Stats {
+pub fn to_docker_stats(sample: StatsSample, previous_stats: Option<&Stats>) -> Stats {
     let (name, id) = (format!("/{}", sample.name), sample.id);
-    let Some(usage) = sample.cgroup else { return Stats { name, id, ..Stats::default() } };
-    let block_entries = usage.blocks.iter().map(|traffic| BlockEntry {
+    let Some(cgroup_usage) = sample.cgroup else { return Stats { name, id, ..Stats::default() } };
+    let block_entries = cgroup_usage.blocks.iter().map(|traffic| BlockEntry {
         major: traffic.major,
         minor: traffic.minor,
         op: if traffic.is_written { "write" } else { "read" }.to_owned(),
         value: traffic.bytes,
     });
     let empty_stats = Stats::default();
-    let previous = previous.unwrap_or(&empty_stats);
+    let previous_stats = previous_stats.unwrap_or(&empty_stats);
     Stats {
         name,
         id,
         os_type: None,
         read: rfc3339(Some(sample.read)),
-        preread: previous.read.clone(),
-        pids_stats: Pids { current: usage.pids, limit: usage.pids_limit },
+        preread: previous_stats.read.clone(),
+        pids_stats: Pids { current: cgroup_usage.pids, limit: cgroup_usage.pids_limit },
         blkio_stats: Blocks {
-            io_service_bytes_recursive: (!usage.blocks.is_empty()).then(|| block_entries.collect()),
+            io_service_bytes_recursive: (!cgroup_usage.blocks.is_empty()).then(|| block_entries.collect()),
             ..Blocks::default()
         },
         cpu_stats: CpuStats {
             cpu_usage: CpuUsage {
-                total_usage: usage.cpu_usage_ns,
-                usage_in_kernelmode: usage.cpu_system_ns,
-                usage_in_usermode: usage.cpu_user_ns,
+                total_usage: cgroup_usage.cpu_usage_ns,
+                usage_in_kernelmode: cgroup_usage.cpu_system_ns,
+                usage_in_usermode: cgroup_usage.cpu_user_ns,
             },
             system_cpu_usage: sample.cpus_ns,
             online_cpus: sample.cpus as u64,
             throttling_data: Throttling {
-                periods: usage.cpu_periods,
-                throttled_periods: usage.cpu_throttled_periods,
-                throttled_time: usage.cpu_throttled_ns,
+                periods: cgroup_usage.cpu_periods,
+                throttled_periods: cgroup_usage.cpu_throttled_periods,
+                throttled_time: cgroup_usage.cpu_throttled_ns,
             },
         },
-        precpu_stats: previous.cpu_stats.clone(),
+        precpu_stats: previous_stats.cpu_stats.clone(),
         memory_stats: Memory {
-            usage: usage.memory_usage,
-            max_usage: usage.memory_max_usage,
-            stats: usage.memory_details,
-            failcnt: usage.memory_failures,
+            usage: cgroup_usage.memory_usage,
+            max_usage: cgroup_usage.memory_max_usage,
+            stats: cgroup_usage.memory_details,
+            failcnt: cgroup_usage.memory_failures,
             // Without a container limit, report the host's total memory.
-            limit: usage.memory_limit.min(sample.memory_total),
+            limit: cgroup_usage.memory_limit.min(sample.memory_total),
         },
         networks: sample
             .interfaces

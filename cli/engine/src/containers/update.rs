@@ -27,9 +27,9 @@ impl UpdateContainer {
         reject_if_set("CgroupParent", &request.resources.cgroup_parent)?;
         let limits = limits::parse_update_limits(&request.resources)?;
         // As in Docker, an empty name leaves the restart policy unchanged.
-        let restart = request.restart_policy.as_ref().filter(|policy| !policy.name.is_empty());
-        let restart = restart.map(config::parse_restart_policy).transpose()?;
-        Ok(Self(Update { limits, unlimited: block::cleared_limit_kinds(&request.resources), restart }))
+        let restart_policy = request.restart_policy.as_ref().filter(|policy| !policy.name.is_empty());
+        let restart_policy = restart_policy.map(config::parse_restart_policy).transpose()?;
+        Ok(Self(Update { limits, unlimited: block::cleared_limit_kinds(&request.resources), restart: restart_policy }))
     }
 }
 
@@ -38,7 +38,7 @@ impl Engine {
     ///
     /// # Errors
     /// [`crate::ErrorKind::NotFound`] if the container does not exist. Also fails if the kernel refuses a limit.
-    pub fn update_container(&self, name_or_id: &str, change: &UpdateContainer) -> Result<()> {
-        Ok(self.runtime()?.update(name_or_id, &change.0)?)
+    pub fn update_container(&self, name_or_id: &str, container_update: &UpdateContainer) -> Result<()> {
+        Ok(self.runtime()?.update(name_or_id, &container_update.0)?)
     }
 }

@@ -7,20 +7,20 @@ use skep_cluster::api::{
     UpdateState,
 };
 
-/// The `source` value of a port whose clients are masqueraded as the ingress node.
+/// The `source` value of a published port for which client addresses are replaced (SNAT) with the ingress node's address.
 pub(crate) const MASQUERADE: &str = "masquerade";
 
 /// An enum whose values have Docker names.
 pub(crate) trait EnumName: Sized + Copy + 'static {
-    /// Every value with its name.
+    /// Every enum variant with its Docker name.
     const ALL: &'static [(Self, &'static str)];
 
-    /// The value's name; empty if Docker writes none.
+    /// The variant's Docker name; empty if Docker writes none.
     fn word(self) -> &'static str;
 
-    /// Parses a name.
+    /// Parses a Docker name into the enum variant.
     fn of_word(name: &str) -> Option<Self> {
-        Self::ALL.iter().find(|(_, other)| *other == name).map(|(value, _)| *value)
+        Self::ALL.iter().find(|(_, variant_name)| *variant_name == name).map(|(value, _)| *value)
     }
 }
 

@@ -11,8 +11,8 @@ use crate::docker::event::{Actor, Message};
 
 /// Converts an object change to Docker events.
 pub(crate) fn to_docker_events(event: &SwarmEvent) -> Vec<Message> {
-    let object_of = |facts: &Option<ObjectFacts>| facts.as_ref().and_then(|facts| facts.object.clone());
-    let (old, new) = (object_of(&event.before), object_of(&event.now));
+    let clone_object = |facts: &Option<ObjectFacts>| facts.as_ref().and_then(|facts| facts.object.clone());
+    let (old_object, new_object) = (clone_object(&event.before), clone_object(&event.now));
     let name = event.now.as_ref().or(event.before.as_ref()).map_or("", |facts| &facts.name);
     let action = match (&event.before, &event.now) {
         (None, _) => "create",
@@ -21,18 +21,18 @@ pub(crate) fn to_docker_events(event: &SwarmEvent) -> Vec<Message> {
     };
     let mut attributes = BTreeMap::from([("name".to_owned(), name.to_owned())]);
     if let Some(after_ns) = event.converged_after_ns {
-        let tenths = after_ns / 100_000_000;
-        attributes.insert("seconds".to_owned(), format!("{}.{}", tenths / 10, tenths % 10));
+        let tenths_of_second = after_ns / 100_000_000;
+        attributes.insert("seconds".to_owned(), format!("{}.{}", tenths_of_second / 10, tenths_of_second % 10));
         return vec![build_event_message(event, "service", "converge", &event.id, attributes)];
     }
-    let kind = match (&old, new.as_ref().or(old.as_ref())) {
-        (old, Some(Object::Task(task))) => return task_change_to_events(event, name, old.as_ref(), task),
-        (Some(Object::Service(old)), Some(Object::Service(new))) => {
-            record_service_changes(&mut attributes, old, new);
+    let kind = match (&old_object, new_object.as_ref().or(old_object.as_ref())) {
+        (old_object, Some(Object::Task(task))) => return task_change_to_events(event, name, old_object.as_ref(), task),
+        (Some(Object::Service(old_object)), Some(Object::Service(new_object))) => {
+            record_service_changes(&mut attributes, old_object, new_object);
             "service"
         }
-        (Some(Object::Node(old)), Some(Object::Node(new))) => {
-            record_node_changes(&mut attributes, old, new);
+        (Some(Object::Node(old_object)), Some(Object::Node(new_object))) => {
+            record_node_changes(&mut attributes, old_object, new_object);
             "node"
         }
         (_, Some(Object::Service(_))) => "service",
@@ -47,13 +47,13 @@ pub(crate) fn to_docker_events(event: &SwarmEvent) -> Vec<Message> {
 
 fn build_event_message(
     event: &SwarmEvent,
-    kind: &str,
+    object_type: &str,
     action: &str,
     id: &str,
     attributes: BTreeMap<String, String>,
 ) -> Message {
     Message {
-        kind: kind.to_owned(),
+        kind: object_type.to_owned(),
         action: action.to_owned(),
         actor: Actor { id: id.to_owned(), attributes },
         scope: "swarm".to_owned(),
@@ -72,17 +72,31 @@ fn record_attribute_change(attributes: &mut BTreeMap<String, String>, name: &str
     }
 }
 
-fn record_service_changes(attributes: &mut BTreeMap<String, String>, old: &ServiceFacts, new: &ServiceFacts) {
+fn record_service_changes(
+    attributes: &mut BTreeMap<String, String>,
+    old_service: &ServiceFacts,
+    new_service: &ServiceFacts,
+) {
     let format_replicas = |replicas: Option<u64>| replicas.map(|replicas| replicas.to_string()).unwrap_or_default();
-    record_attribute_change(attributes, "image", &old.image, &new.image);
-    record_attribute_change(attributes, "replicas", &format_replicas(old.replicas), &format_replicas(new.replicas));
-    record_attribute_change(attributes, "updatestate", old.update_state().word(), new.update_state().word());
+    record_attribute_change(attributes, "image", &old_service.image, &new_service.image);
+    record_attribute_change(
+        attributes,
+        "replicas",
+        &format_replicas(old_service.replicas),
+        &format_replicas(new_service.replicas),
+    );
+    record_attribute_change(
+        attributes,
+        "updatestate",
+        old_service.update_state().word(),
+        new_service.update_state().word(),
+    );
 }
 
-fn record_node_changes(attributes: &mut BTreeMap<String, String>, before: &NodeFacts, now: &NodeFacts) {
-    record_attribute_change(attributes, "availability", before.availability().word(), now.availability().word());
-    record_attribute_change(attributes, "role", before.role().word(), now.role().word());
-    record_attribute_change(attributes, "state", before.state().word(), now.state().word());
+fn record_node_changes(attributes: &mut BTreeMap<String, String>, old_node: &NodeFacts, new_node: &NodeFacts) {
+    record_attribute_change(attributes, "availability", old_node.availability().word(), new_node.availability().word());
+    record_attribute_change(attributes, "role", old_node.role().word(), new_node.role().word());
+    record_attribute_change(attributes, "state", old_node.state().word(), new_node.state().word());
 }
 
 /// Whether the task's container is running or has run.
@@ -98,41 +112,42 @@ fn has_container_started(task: &TaskFacts) -> bool {
 fn task_change_to_events(
     event: &SwarmEvent,
     name: &str,
-    previous: Option<&Object>,
-    current: &TaskFacts,
+    previous_task: Option<&Object>,
+    current_task: &TaskFacts,
 ) -> Vec<Message> {
-    let had_started = matches!(previous, Some(Object::Task(previous)) if has_container_started(previous));
-    let container = current.container.clone().unwrap_or_default();
+    let had_started =
+        matches!(previous_task, Some(Object::Task(previous_task)) if has_container_started(previous_task));
+    let container = current_task.container.clone().unwrap_or_default();
     let mut attributes = BTreeMap::new();
     for (key, value) in [
         ("name", name),
-        ("image", &current.image),
-        ("service", &current.service_name),
-        ("node", &current.node_name),
+        ("image", &current_task.image),
+        ("service", &current_task.service_name),
+        ("node", &current_task.node_name),
         ("task", &event.id),
-        ("error", &current.err),
-        ("volumeWarning", &current.volume_warning),
+        ("error", &current_task.err),
+        ("volumeWarning", &current_task.volume_warning),
     ] {
         if !value.is_empty() {
             attributes.insert(key.to_owned(), value.to_owned());
         }
     }
     let id = if container.container_id.is_empty() { &event.id } else { &container.container_id };
-    let container_event = |action: &str| build_event_message(event, "container", action, id, attributes.clone());
-    let health = match container.health() {
+    let build_container_event = |action: &str| build_event_message(event, "container", action, id, attributes.clone());
+    let health_event = match container.health() {
         ContainerHealth::Unknown => None,
-        ContainerHealth::Healthy => Some(container_event("health_status: healthy")),
-        ContainerHealth::Unhealthy => Some(container_event("health_status: unhealthy")),
+        ContainerHealth::Healthy => Some(build_container_event("health_status: healthy")),
+        ContainerHealth::Unhealthy => Some(build_container_event("health_status: unhealthy")),
     };
-    match (had_started, current.state()) {
-        (false, _) if has_container_started(current) => vec![container_event("start")],
-        (true, TaskState::Starting | TaskState::Running) => health.into_iter().collect(),
+    match (had_started, current_task.state()) {
+        (false, _) if has_container_started(current_task) => vec![build_container_event("start")],
+        (true, TaskState::Starting | TaskState::Running) => health_event.into_iter().collect(),
         (true, TaskState::Complete | TaskState::Shutdown | TaskState::Failed) => {
-            let mut die_event = container_event("die");
+            let mut die_event = build_container_event("die");
             die_event.actor.attributes.insert("exitCode".to_owned(), container.exit_code.to_string());
-            let oom = container.oom_killed.then(|| container_event("oom"));
-            let unhealthy = health.filter(|_| container.health() == ContainerHealth::Unhealthy);
-            unhealthy.into_iter().chain(oom).chain([die_event]).collect()
+            let oom_event = container.oom_killed.then(|| build_container_event("oom"));
+            let unhealthy_event = health_event.filter(|_| container.health() == ContainerHealth::Unhealthy);
+            unhealthy_event.into_iter().chain(oom_event).chain([die_event]).collect()
         }
         (_, state) => vec![build_event_message(event, "task", state.word(), &event.id, attributes)],
     }

@@ -10,26 +10,28 @@ use crate::error::{Error, Result};
 
 /// Converts to Docker's list, with one entry per named unit; `None` if there are no resources.
 pub(crate) fn to_docker_generic_resources(resources: &Resources) -> Option<Vec<GenericResource>> {
-    let named_entry = |kind: &String, name: &String| GenericResource {
-        named_resource_spec: Some(NamedResource { kind: Some(kind.clone()), value: Some(name.clone()) }),
+    let to_named_entry = |resource_kind: &String, name: &String| GenericResource {
+        named_resource_spec: Some(NamedResource { kind: Some(resource_kind.clone()), value: Some(name.clone()) }),
         ..GenericResource::default()
     };
-    let discrete_entry = |(kind, count): (&String, &i64)| GenericResource {
-        discrete_resource_spec: Some(DiscreteResource { kind: Some(kind.clone()), value: Some(*count) }),
+    let to_discrete_entry = |(resource_kind, count): (&String, &i64)| GenericResource {
+        discrete_resource_spec: Some(DiscreteResource { kind: Some(resource_kind.clone()), value: Some(*count) }),
         ..GenericResource::default()
     };
-    let named =
-        resources.named.iter().flat_map(|(kind, units)| units.names.iter().map(move |name| named_entry(kind, name)));
-    let entries: Vec<_> = named.chain(resources.generic.iter().map(discrete_entry)).collect();
+    let named_entries = resources
+        .named
+        .iter()
+        .flat_map(|(resource_kind, units)| units.names.iter().map(move |name| to_named_entry(resource_kind, name)));
+    let entries: Vec<_> = named_entries.chain(resources.generic.iter().map(to_discrete_entry)).collect();
     (!entries.is_empty()).then_some(entries)
 }
 
-/// Parses a service's reservations into counts by kind.
+/// Parses a service's generic resource reservations into a count per resource kind.
 ///
 /// # Errors
 /// [`crate::ErrorKind::BadArgument`] for a named unit: the scheduler chooses the units.
-pub(crate) fn parse_reservations(requested: &[GenericResource]) -> Result<BTreeMap<String, i64>> {
-    let Resources { generic, named, .. } = parse_advertised_resources(requested)?;
+pub(crate) fn parse_reservations(reservations: &[GenericResource]) -> Result<BTreeMap<String, i64>> {
+    let Resources { generic, named, .. } = parse_advertised_resources(reservations)?;
     match named.first_key_value() {
         Some((kind, units)) => Err(Error::bad_argument(format!(
             "invalid generic-resource request {kind}={}, Named Generic Resources is not supported for service create or \
@@ -44,44 +46,45 @@ pub(crate) fn parse_reservations(requested: &[GenericResource]) -> Result<BTreeM
 ///
 /// # Errors
 /// [`crate::ErrorKind::BadArgument`] if a resource kind has no name or is both counted and named, or if a unit or count is given twice.
-pub(crate) fn parse_advertised_resources(advertised: &[GenericResource]) -> Result<Resources> {
+pub(crate) fn parse_advertised_resources(advertised_resources: &[GenericResource]) -> Result<Resources> {
     let mut resources = Resources::default();
-    for GenericResource { named_resource_spec, discrete_resource_spec } in advertised {
-        if let Some(NamedResource { kind, value }) = named_resource_spec {
-            let (kind, name) = (parse_resource_kind(kind.as_deref())?, value.clone().unwrap_or_default());
-            let ResourceUnits { names } = resources.named.entry(kind.clone()).or_default();
+    for GenericResource { named_resource_spec, discrete_resource_spec } in advertised_resources {
+        if let Some(NamedResource { kind: resource_kind, value }) = named_resource_spec {
+            let (resource_kind, name) =
+                (parse_resource_kind(resource_kind.as_deref())?, value.clone().unwrap_or_default());
+            let ResourceUnits { names } = resources.named.entry(resource_kind.clone()).or_default();
             if name.is_empty() || names.contains(&name) {
                 return Err(Error::bad_argument(format!(
-                    "invalid generic resource {kind}={name}: each unit needs a unique, non-empty name"
+                    "invalid generic resource {resource_kind}={name}: each unit needs a unique, non-empty name"
                 )));
             }
             names.push(name);
         }
-        if let Some(DiscreteResource { kind, value }) = discrete_resource_spec {
-            let (kind, count) = (parse_resource_kind(kind.as_deref())?, value.unwrap_or_default());
-            if count < 1 || resources.generic.insert(kind.clone(), count).is_some() {
+        if let Some(DiscreteResource { kind: resource_kind, value }) = discrete_resource_spec {
+            let (resource_kind, count) = (parse_resource_kind(resource_kind.as_deref())?, value.unwrap_or_default());
+            if count < 1 || resources.generic.insert(resource_kind.clone(), count).is_some() {
                 return Err(Error::bad_argument(format!(
-                    "invalid generic resource {kind}={count}: the count must be given only once, and be at least 1"
+                    "invalid generic resource {resource_kind}={count}: the count must be given only once, and be at least 1"
                 )));
             }
         }
     }
-    match resources.generic.keys().find(|kind| resources.named.contains_key(*kind)) {
-        Some(kind) => {
-            Err(Error::bad_argument(format!("invalid generic resource {kind}: mixed discrete and named resources")))
-        }
+    match resources.generic.keys().find(|resource_kind| resources.named.contains_key(*resource_kind)) {
+        Some(resource_kind) => Err(Error::bad_argument(format!(
+            "invalid generic resource {resource_kind}: mixed discrete and named resources"
+        ))),
         None => Ok(resources),
     }
 }
 
 /// Validates a resource kind, which becomes part of an environment variable's name.
-pub(crate) fn parse_resource_kind(kind: Option<&str>) -> Result<String> {
-    let kind = kind.unwrap_or_default();
+pub(crate) fn parse_resource_kind(resource_kind: Option<&str>) -> Result<String> {
+    let resource_kind = resource_kind.unwrap_or_default();
     let is_name_char = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
-    match !kind.is_empty() && kind.chars().all(is_name_char) {
-        true => Ok(kind.to_owned()),
+    match !resource_kind.is_empty() && resource_kind.chars().all(is_name_char) {
+        true => Ok(resource_kind.to_owned()),
         false => Err(Error::bad_argument(format!(
-            "invalid generic resource {kind:?}: its kind may have letters, digits and -_."
+            "invalid generic resource {resource_kind:?}: its kind may have letters, digits and -_."
         ))),
     }
 }

@@ -41,8 +41,8 @@ pub(crate) fn network_definition_to_docker(definition: &NetworkDefinition) -> Ne
         options.insert(BRIDGE_OPTION.to_owned(), bridge.clone());
     }
     let mut network = default_docker_network();
-    let pools = definition.subnet.iter().map(|subnet| to_ipv4_ipam_config(subnet, definition));
-    network.ipam.config = Some(pools.chain(definition.ipv6.as_ref().map(to_ipv6_ipam_config)).collect());
+    let ipam_configs = definition.subnet.iter().map(|subnet| to_ipv4_ipam_config(subnet, definition));
+    network.ipam.config = Some(ipam_configs.chain(definition.ipv6.as_ref().map(to_ipv6_ipam_config)).collect());
     Network {
         enable_ipv4: Some(!definition.ipv6_only),
         enable_ipv6: definition.ipv6.is_some(),
@@ -93,51 +93,51 @@ fn collect_auxiliary_addresses<'a>(
 }
 
 /// Converts this host's view of a network. A swarm network on this host has no local definition.
-pub(crate) fn local_view_to_docker(view: &NetworkView) -> Network {
-    let network = match &view.definition {
+pub(crate) fn local_view_to_docker(network_view: &NetworkView) -> Network {
+    let network = match &network_view.definition {
         Some(definition) => network_definition_to_docker(definition),
         None => Network {
             created: rfc3339(None),
             scope: "swarm".to_owned(),
             driver: "overlay".to_owned(),
-            ingress: view.ingress,
+            ingress: network_view.ingress,
             options: Some(BTreeMap::new()),
             labels: Some(BTreeMap::new()),
             ..default_docker_network()
         },
     };
     Network {
-        name: view.name.clone(),
-        id: view.id.to_string(),
-        containers: Some(list_attached_containers(view)),
+        name: network_view.name.clone(),
+        id: network_view.id.to_string(),
+        containers: Some(list_attached_containers(network_view)),
         ..network
     }
 }
 
-fn list_attached_containers(view: &NetworkView) -> Named<NetworkContainer> {
+fn list_attached_containers(network_view: &NetworkView) -> Named<NetworkContainer> {
     let to_entry = |endpoint: &EndpointView| {
         let container = NetworkContainer {
             name: endpoint.name.clone(),
-            endpoint_id: format!("{}-{}", endpoint.sandbox, view.id).chars().take(64).collect(),
+            endpoint_id: format!("{}-{}", endpoint.sandbox, network_view.id).chars().take(64).collect(),
             mac_address: endpoint.mac.to_string(),
             ipv4_address: endpoint.address.map(|address| address.to_string()).unwrap_or_default(),
             ipv6_address: endpoint.ipv6_address.map(|address| address.to_string()).unwrap_or_default(),
         };
         (endpoint.sandbox.clone(), container)
     };
-    view.endpoints.iter().map(to_entry).collect()
+    network_view.endpoints.iter().map(to_entry).collect()
 }
 
 /// Converts a swarm network to an entry of the network list.
 pub(crate) fn swarm_network_to_list_entry(network: &SwarmNetwork) -> Network {
     let spec = network.spec.clone().unwrap_or_default();
     let annotations = spec.annotations.clone().unwrap_or_default();
-    let configs = if network.ipam.is_empty() { &spec.ipam } else { &network.ipam };
-    let non_empty = |text: &str| (!text.is_empty()).then(|| text.to_owned());
-    let pools = configs.iter().map(|config| IpamConfig {
+    let ipam_configs = if network.ipam.is_empty() { &spec.ipam } else { &network.ipam };
+    let none_if_empty = |text: &str| (!text.is_empty()).then(|| text.to_owned());
+    let address_pools = ipam_configs.iter().map(|config| IpamConfig {
         subnet: Some(config.subnet.clone()),
         gateway: Some(config.gateway.clone()),
-        ip_range: non_empty(&config.range),
+        ip_range: none_if_empty(&config.range),
         auxiliary_addresses: collect_auxiliary_addresses(
             config.reserved.iter().map(|(name, address)| (name, address.clone())),
         ),
@@ -146,9 +146,10 @@ pub(crate) fn swarm_network_to_list_entry(network: &SwarmNetwork) -> Network {
     if network.vni != 0 {
         options.insert(VXLAN_OPTION.to_owned(), network.vni.to_string());
     }
-    let ipv6 = non_empty(&spec.ipv6_subnet).map(|subnet| IpamConfig { subnet: Some(subnet), ..IpamConfig::default() });
+    let ipv6_pool =
+        none_if_empty(&spec.ipv6_subnet).map(|subnet| IpamConfig { subnet: Some(subnet), ..IpamConfig::default() });
     let mut entry = default_docker_network();
-    entry.ipam.config = Some(pools.chain(ipv6).collect());
+    entry.ipam.config = Some(address_pools.chain(ipv6_pool).collect());
     Network {
         enable_ipv6: !spec.ipv6_subnet.is_empty(),
         name: annotations.name,
@@ -162,13 +163,13 @@ pub(crate) fn swarm_network_to_list_entry(network: &SwarmNetwork) -> Network {
         ingress: spec.ingress,
         options: Some(options),
         labels: Some(annotations.labels.into_iter().collect()),
-        allocation_error: non_empty(&network.allocation_error),
+        allocation_error: none_if_empty(&network.allocation_error),
         ..entry
     }
 }
 
 /// A swarm network: the manager's view of it, plus its containers on this host.
-pub(crate) fn swarm_network_to_docker(response: &GetNetworkResponse, local: Option<&NetworkView>) -> Network {
+pub(crate) fn swarm_network_to_docker(response: &GetNetworkResponse, local_view: Option<&NetworkView>) -> Network {
     let id = response.network.as_ref().map_or("", |network| network.id.as_str());
     let peers = response.nodes.iter().map(|node| Peer {
         name: node.description.as_ref().map_or("", |description| description.hostname.as_str()).to_owned(),
@@ -176,7 +177,7 @@ pub(crate) fn swarm_network_to_docker(response: &GetNetworkResponse, local: Opti
         error: node.network_report.as_ref().and_then(|report| report.failures.get(id).cloned()),
     });
     Network {
-        containers: local.map(list_attached_containers),
+        containers: local_view.map(list_attached_containers),
         peers: Some(peers.collect()),
         ..swarm_network_to_list_entry(&response.network.clone().unwrap_or_default())
     }

@@ -39,8 +39,8 @@ pub(crate) fn to_security_options(security_opt: &[String], privileges: Option<&P
     Ok(normalize_security_options(options))
 }
 
-fn invalid_mode_error(feature: &str, mode: &str, supported: &str) -> Error {
-    Error::bad_argument(format!("invalid {feature} mode {mode:?}, only {supported} are supported"))
+fn invalid_mode_error(feature: &str, mode: &str, supported_modes: &str) -> Error {
+    Error::bad_argument(format!("invalid {feature} mode {mode:?}, only {supported_modes} are supported"))
 }
 
 fn to_selinux_label_options(context: &SelinuxContext) -> Vec<String> {
@@ -68,11 +68,11 @@ fn to_seccomp_option(seccomp: &Seccomp) -> Result<Option<String>> {
     }
 }
 
-/// Sorts the options and normalises their spelling. Of two with the same key, the last wins.
+/// Sorts the security options and normalises their spelling. Of two options with the same key, the last wins.
 pub(crate) fn normalize_security_options(options: Vec<String>) -> Vec<String> {
     let option_key = |option: &str| {
-        let end = if option.starts_with("label=") { ':' } else { '=' };
-        option.split_once(end).map_or(option, |(option_key, _)| option_key).to_owned()
+        let key_delimiter = if option.starts_with("label=") { ':' } else { '=' };
+        option.split_once(key_delimiter).map_or(option, |(option_key, _)| option_key).to_owned()
     };
     let canonicalize = |option: String| match option.as_str() {
         "no-new-privileges=true" => "no-new-privileges".to_owned(),
@@ -82,7 +82,7 @@ pub(crate) fn normalize_security_options(options: Vec<String>) -> Vec<String> {
     options.collect::<BTreeMap<_, _>>().into_values().collect()
 }
 
-/// Splits the options into Docker's `Privileges` and those that it has no field for.
+/// Splits security options into Docker's `Privileges` and the remaining options, for which `Privileges` has no field.
 pub(crate) fn to_docker_privileges(options: &[String]) -> (Option<Privileges>, Vec<String>) {
     let mut privileges = Privileges::default();
     let unmapped_options =
@@ -91,13 +91,13 @@ pub(crate) fn to_docker_privileges(options: &[String]) -> (Option<Privileges>, V
 }
 
 fn apply_security_option(privileges: &mut Privileges, option: &str) -> bool {
-    let seccomp = |mode: &str, profile| Some(Seccomp { mode: mode.to_owned(), profile });
+    let build_seccomp = |mode: &str, profile| Some(Seccomp { mode: mode.to_owned(), profile });
     match option.split_once('=').unwrap_or((option, "")) {
         ("no-new-privileges", "") => privileges.no_new_privileges = Some(true),
         ("apparmor", "unconfined") => privileges.apparmor = Some(AppArmor { mode: "disabled".to_owned() }),
-        ("seccomp", "unconfined") => privileges.seccomp = seccomp("unconfined", None),
+        ("seccomp", "unconfined") => privileges.seccomp = build_seccomp("unconfined", None),
         ("seccomp", profile) if profile != "builtin" => {
-            privileges.seccomp = seccomp("custom", Some(Data(profile.into())))
+            privileges.seccomp = build_seccomp("custom", Some(Data(profile.into())))
         }
         ("label", label) => return set_selinux_label(&mut privileges.selinux_context, label),
         _ => return false,
@@ -106,15 +106,15 @@ fn apply_security_option(privileges: &mut Privileges, option: &str) -> bool {
 }
 
 fn set_selinux_label(context: &mut Option<SelinuxContext>, label: &str) -> bool {
-    let (part, value) = label.split_once(':').unwrap_or((label, ""));
-    let current = context.clone().unwrap_or_default();
+    let (label_field, value) = label.split_once(':').unwrap_or((label, ""));
+    let current_context = context.clone().unwrap_or_default();
     let value = value.to_owned();
-    *context = Some(match part {
-        "disable" => SelinuxContext { disable: true, ..current },
-        "user" => SelinuxContext { user: value, ..current },
-        "role" => SelinuxContext { role: value, ..current },
-        "type" => SelinuxContext { kind: value, ..current },
-        "level" => SelinuxContext { level: value, ..current },
+    *context = Some(match label_field {
+        "disable" => SelinuxContext { disable: true, ..current_context },
+        "user" => SelinuxContext { user: value, ..current_context },
+        "role" => SelinuxContext { role: value, ..current_context },
+        "type" => SelinuxContext { kind: value, ..current_context },
+        "level" => SelinuxContext { level: value, ..current_context },
         _ => return false,
     });
     true

@@ -44,42 +44,53 @@ const PARTS: [Part; 10] = [
 ];
 
 impl Part {
-    /// Whether `spec` lacks this part. With `remove`, the part is first removed if it has its default value.
-    fn is_absent_from_spec(self, spec: &mut ServiceSpec, remove: bool) -> bool {
-        fn is_unset_or_removed<T: PartialEq>(field: Option<&mut Option<T>>, default: &T, remove: bool) -> bool {
+    /// Whether `spec` lacks this optional section. With `remove_if_default`, the section is first removed if it has its default value.
+    fn is_absent_from_spec(self, spec: &mut ServiceSpec, remove_if_default: bool) -> bool {
+        fn is_unset_or_removed<T: PartialEq>(
+            field: Option<&mut Option<T>>,
+            default_value: &T,
+            remove_if_default: bool,
+        ) -> bool {
             field.is_none_or(|field| {
-                field.take_if(|value| remove && value == default);
+                field.take_if(|value| remove_if_default && value == default_value);
                 field.is_none()
             })
         }
-        fn is_unset_or_removed_empty<T: PartialEq + Default>(field: Option<&mut Option<T>>, remove: bool) -> bool {
-            is_unset_or_removed(field, &T::default(), remove)
+        fn is_unset_or_removed_empty<T: PartialEq + Default>(
+            field: Option<&mut Option<T>>,
+            remove_if_default: bool,
+        ) -> bool {
+            is_unset_or_removed(field, &T::default(), remove_if_default)
         }
         let task = &mut spec.task_template;
         let container = task.container_spec.as_mut();
         match self {
-            Self::Init => is_unset_or_removed_empty(container.map(|it| &mut it.init), remove),
-            Self::DnsConfig => is_unset_or_removed_empty(container.map(|it| &mut it.dns_config), remove),
+            Self::Init => is_unset_or_removed_empty(container.map(|it| &mut it.init), remove_if_default),
+            Self::DnsConfig => is_unset_or_removed_empty(container.map(|it| &mut it.dns_config), remove_if_default),
             Self::StopGracePeriod => {
-                is_unset_or_removed(container.map(|it| &mut it.stop_grace_period), &GRACE_DEFAULT_NS, remove)
+                is_unset_or_removed(container.map(|it| &mut it.stop_grace_period), &GRACE_DEFAULT_NS, remove_if_default)
             }
-            Self::Limits => is_unset_or_removed_empty(task.resources.as_mut().map(|it| &mut it.limits), remove),
+            Self::Limits => {
+                is_unset_or_removed_empty(task.resources.as_mut().map(|it| &mut it.limits), remove_if_default)
+            }
             Self::Reservations => {
-                is_unset_or_removed_empty(task.resources.as_mut().map(|it| &mut it.reservations), remove)
+                is_unset_or_removed_empty(task.resources.as_mut().map(|it| &mut it.reservations), remove_if_default)
             }
-            Self::Resources => is_unset_or_removed_empty(Some(&mut task.resources), remove),
-            Self::Placement => is_unset_or_removed_empty(Some(&mut task.placement), remove),
-            Self::UpdateMonitor => {
-                is_unset_or_removed(spec.update_config.as_mut().map(|it| &mut it.monitor), &MONITOR_DEFAULT_NS, remove)
-            }
+            Self::Resources => is_unset_or_removed_empty(Some(&mut task.resources), remove_if_default),
+            Self::Placement => is_unset_or_removed_empty(Some(&mut task.placement), remove_if_default),
+            Self::UpdateMonitor => is_unset_or_removed(
+                spec.update_config.as_mut().map(|it| &mut it.monitor),
+                &MONITOR_DEFAULT_NS,
+                remove_if_default,
+            ),
             Self::RollbackMonitor => is_unset_or_removed(
                 spec.rollback_config.as_mut().map(|it| &mut it.monitor),
                 &MONITOR_DEFAULT_NS,
-                remove,
+                remove_if_default,
             ),
             Self::EndpointSpec => {
-                let default = EndpointSpec { mode: Some("vip".to_owned()), ..EndpointSpec::default() };
-                is_unset_or_removed(Some(&mut spec.endpoint_spec), &default, remove)
+                let default_value = EndpointSpec { mode: Some("vip".to_owned()), ..EndpointSpec::default() };
+                is_unset_or_removed(Some(&mut spec.endpoint_spec), &default_value, remove_if_default)
             }
         }
     }
@@ -93,8 +104,8 @@ struct Rewritten<T> {
 }
 
 impl<T: Clone + PartialEq> Rewritten<T> {
-    fn if_different(stored: Option<T>, requested: Option<T>) -> Option<Self> {
-        (stored != requested).then_some(Self { stored, requested })
+    fn if_different(stored_value: Option<T>, requested_value: Option<T>) -> Option<Self> {
+        (stored_value != requested_value).then_some(Self { stored: stored_value, requested: requested_value })
     }
 
     fn restore_requested_value(self, field: &mut Option<T>) {
@@ -109,27 +120,27 @@ impl<T: Clone + PartialEq> Rewritten<T> {
 #[serde(default)]
 struct RequestForm {
     omitted: BTreeSet<Part>,
-    /// A policy that only repeats defaults is stored as none, and a window of 0 as no window.
+    /// The restart policy, if storing changed it: a policy with only default values is stored as unset, and so is a window of 0.
     #[serde(skip_serializing_if = "Option::is_none")]
     restart_policy: Option<Rewritten<RestartPolicy>>,
-    /// Preferences without effect are not stored.
+    /// The placement preferences, if storing changed them: preferences without effect are not stored.
     #[serde(skip_serializing_if = "Option::is_none")]
     preferences: Option<Rewritten<Vec<Preference>>>,
 }
 
 impl RequestForm {
-    fn new(requested: &ServiceSpec, stored: &ServiceSpec) -> Self {
-        let (mut requested_copy, mut stored_copy) = (requested.clone(), stored.clone());
+    fn new(requested_spec: &ServiceSpec, stored_spec: &ServiceSpec) -> Self {
+        let (mut requested_copy, mut stored_copy) = (requested_spec.clone(), stored_spec.clone());
         let is_omitted = |part: &Part| {
             part.is_absent_from_spec(&mut requested_copy, false) && !part.is_absent_from_spec(&mut stored_copy, false)
         };
-        let omitted = PARTS.into_iter().filter(is_omitted).collect();
-        let stored_policy = stored.task_template.restart_policy.clone();
-        let policy = requested.task_template.restart_policy.as_ref().map(|policy| {
-            let base = stored_policy.clone().unwrap_or_else(self::default_restart_policy);
-            RestartPolicy { window: policy.window, ..base }
+        let omitted_parts = PARTS.into_iter().filter(is_omitted).collect();
+        let stored_policy = stored_spec.task_template.restart_policy.clone();
+        let policy = requested_spec.task_template.restart_policy.as_ref().map(|policy| {
+            let base_policy = stored_policy.clone().unwrap_or_else(self::default_restart_policy);
+            RestartPolicy { window: policy.window, ..base_policy }
         });
-        let preferences = |spec: &ServiceSpec| {
+        let get_preferences = |spec: &ServiceSpec| {
             spec.task_template
                 .placement
                 .as_ref()?
@@ -137,14 +148,14 @@ impl RequestForm {
                 .clone()
                 .filter(|preference_list| !preference_list.is_empty())
         };
-        // Docker's clients send an affinity back as an empty preference.
+        // Docker's clients do not know service affinities, and send each one back as an empty placement preference.
         let is_complete = |preference_list: &Vec<Preference>| !preference_list.contains(&Preference::default());
         Self {
-            omitted,
+            omitted: omitted_parts,
             restart_policy: policy.and_then(|policy| Rewritten::if_different(stored_policy, Some(policy))),
-            preferences: preferences(requested)
-                .filter(is_complete)
-                .and_then(|preference_list| Rewritten::if_different(preferences(stored), Some(preference_list))),
+            preferences: get_preferences(requested_spec).filter(is_complete).and_then(|preference_list| {
+                Rewritten::if_different(get_preferences(stored_spec), Some(preference_list))
+            }),
         }
     }
 
@@ -162,16 +173,20 @@ impl RequestForm {
     }
 }
 
-pub(crate) fn encode_request_form(requested: &ServiceSpec, spec: &api::ServiceSpec) -> String {
-    let form = RequestForm::new(requested, &service_to_docker::to_docker_spec(Some(spec)));
-    if form == RequestForm::default() { String::new() } else { serde_json::to_string(&form).unwrap_or_default() }
+pub(crate) fn encode_request_form(requested_spec: &ServiceSpec, spec: &api::ServiceSpec) -> String {
+    let request_form = RequestForm::new(requested_spec, &service_to_docker::to_docker_spec(Some(spec)));
+    if request_form == RequestForm::default() {
+        String::new()
+    } else {
+        serde_json::to_string(&request_form).unwrap_or_default()
+    }
 }
 
-/// The spec as its client wrote it; the normalised one if nothing was recorded.
+/// The service spec as the API client wrote it, or the normalised spec if the client's form was not recorded.
 pub(crate) fn restore_spec_as_requested(spec: Option<&api::ServiceSpec>) -> ServiceSpec {
     let mut docker_spec = service_to_docker::to_docker_spec(spec);
-    if let Some(form) = spec.and_then(|spec| serde_json::from_str::<RequestForm>(&spec.request_form).ok()) {
-        form.apply_to_spec(&mut docker_spec);
+    if let Some(request_form) = spec.and_then(|spec| serde_json::from_str::<RequestForm>(&spec.request_form).ok()) {
+        request_form.apply_to_spec(&mut docker_spec);
     }
     docker_spec
 }

@@ -20,7 +20,7 @@ pub(crate) fn to_canonical_routes(routes: &[String]) -> Result<Vec<String>> {
     let mut names = BTreeSet::new();
     let canonicalize = |text: &String| {
         let route = text.parse::<RouteSpec>().map_err(|error| {
-            // Only the name is shown: an option may hold a password.
+            // The error shows only the route's name, because a route option may hold a password.
             let name = skep_routes::route_name(text).map(|name| format!(" {name}")).unwrap_or_default();
             Error::bad_argument(format!("invalid route{name}: {error}"))
         })?;
@@ -53,29 +53,32 @@ pub(crate) fn resolve_own_routes(spec: &ServiceSpec, traefik_labels: bool) -> Re
     skep_routes::resolve(&[&Declaration::parse(&input, traefik_labels)])
 }
 
-/// Applies the settings that `change` has; the managers validate them. The defaults are stored as `None`, which older
+/// Applies the settings that `proxy_update` has; the managers validate them. The defaults are stored as `None`, which older
 /// managers can read.
 ///
 /// # Errors
 /// [`crate::ErrorKind::BadArgument`] for an unknown challenge type.
-pub(crate) fn merge_proxy_spec(current: Option<ProxySpec>, change: Option<&ProxyConfig>) -> Result<Option<ProxySpec>> {
-    let Some(change) = change.cloned() else { return Ok(current) };
-    let current = current.unwrap_or_default();
-    let challenge = change.acme_challenge.as_deref().map(parse_challenge).transpose()?;
-    let merged = ProxySpec {
-        enabled: change.enabled.unwrap_or(current.enabled),
-        constraints: change.constraints.unwrap_or(current.constraints),
-        http_port: change.http_port.unwrap_or(current.http_port),
-        https_port: change.https_port.unwrap_or(current.https_port),
-        proxy_protocol_from: change.proxy_protocol_from.unwrap_or(current.proxy_protocol_from),
-        traefik_labels: change.traefik_labels.unwrap_or(current.traefik_labels),
-        no_access_log: change.access_log.map_or(current.no_access_log, |is_on| !is_on),
-        acme_email: change.acme_email.unwrap_or(current.acme_email),
-        acme_directory: change.acme_directory.unwrap_or(current.acme_directory),
-        acme_ca_pem: change.acme_ca_cert.unwrap_or(current.acme_ca_pem),
-        acme_challenge: challenge.map_or(current.acme_challenge, i32::from),
+pub(crate) fn merge_proxy_spec(
+    current_spec: Option<ProxySpec>,
+    proxy_update: Option<&ProxyConfig>,
+) -> Result<Option<ProxySpec>> {
+    let Some(proxy_update) = proxy_update.cloned() else { return Ok(current_spec) };
+    let current_spec = current_spec.unwrap_or_default();
+    let acme_challenge = proxy_update.acme_challenge.as_deref().map(parse_challenge).transpose()?;
+    let merged_spec = ProxySpec {
+        enabled: proxy_update.enabled.unwrap_or(current_spec.enabled),
+        constraints: proxy_update.constraints.unwrap_or(current_spec.constraints),
+        http_port: proxy_update.http_port.unwrap_or(current_spec.http_port),
+        https_port: proxy_update.https_port.unwrap_or(current_spec.https_port),
+        proxy_protocol_from: proxy_update.proxy_protocol_from.unwrap_or(current_spec.proxy_protocol_from),
+        traefik_labels: proxy_update.traefik_labels.unwrap_or(current_spec.traefik_labels),
+        no_access_log: proxy_update.access_log.map_or(current_spec.no_access_log, |is_on| !is_on),
+        acme_email: proxy_update.acme_email.unwrap_or(current_spec.acme_email),
+        acme_directory: proxy_update.acme_directory.unwrap_or(current_spec.acme_directory),
+        acme_ca_pem: proxy_update.acme_ca_cert.unwrap_or(current_spec.acme_ca_pem),
+        acme_challenge: acme_challenge.map_or(current_spec.acme_challenge, i32::from),
     };
-    Ok(non_default(merged))
+    Ok(non_default(merged_spec))
 }
 
 fn parse_challenge(text: &str) -> Result<AcmeChallenge> {

@@ -60,7 +60,7 @@ fn format_time(nanoseconds: i64) -> String {
 }
 
 /// Converts a service, with its task counts if requested.
-pub(crate) fn to_docker_service(service: &Service, counts: Option<ServiceCounts>) -> docker::Service {
+pub(crate) fn to_docker_service(service: &Service, task_counts: Option<ServiceCounts>) -> docker::Service {
     let meta = service.meta.unwrap_or_default();
     let status = service.update_status.as_ref().filter(|status| status.state() != UpdateState::Unknown);
     let spec = restore_spec_as_requested(service.spec.as_ref());
@@ -82,10 +82,10 @@ pub(crate) fn to_docker_service(service: &Service, counts: Option<ServiceCounts>
             completed_at: (status.completed_at_ns != 0).then(|| format_time(status.completed_at_ns)),
             message: Some(status.message.clone()),
         }),
-        service_status: counts.map(|counts| docker::ServiceStatus {
-            running_tasks: counts.running,
-            desired_tasks: counts.desired,
-            completed_tasks: counts.completed,
+        service_status: task_counts.map(|task_counts| docker::ServiceStatus {
+            running_tasks: task_counts.running,
+            desired_tasks: task_counts.desired,
+            completed_tasks: task_counts.completed,
         }),
         job_status: service.job_status.map(|status| docker::JobStatus {
             job_iteration: docker::Version { index: status.iteration },
@@ -139,7 +139,7 @@ pub(crate) fn to_docker_spec(spec: Option<&ServiceSpec>) -> docker::ServiceSpec 
     let endpoint = spec.endpoint.unwrap_or_default();
     let mut task_template = to_docker_task_spec(&spec.task.unwrap_or_default());
     if spec.schedule.is_some() {
-        // For a cron job, an omitted policy would read back as `none`.
+        // For a cron job, an omitted restart policy would be parsed as `none` when a client sends the spec back.
         task_template.restart_policy.get_or_insert_with(default_restart_policy);
     }
     docker::ServiceSpec {
@@ -200,8 +200,11 @@ fn to_docker_backup(policy: &BackupPolicy) -> docker::VolumeBackup {
     }
 }
 
-fn to_docker_dependency(before: &Dependency) -> docker::Dependency {
-    docker::Dependency { service: before.service.clone(), condition: Some(before.condition().word().to_owned()) }
+fn to_docker_dependency(dependency: &Dependency) -> docker::Dependency {
+    docker::Dependency {
+        service: dependency.service.clone(),
+        condition: Some(dependency.condition().word().to_owned()),
+    }
 }
 
 fn to_docker_task_spec(task: &TaskSpec) -> docker::TaskSpec {
@@ -244,13 +247,13 @@ fn to_docker_task_spec(task: &TaskSpec) -> docker::TaskSpec {
 /// The restart policy as requested, without the default maximum delay that every service gets.
 fn to_docker_restart_policy(policy: &RestartPolicy) -> Option<docker::RestartPolicy> {
     let delay_max_ns = policy.delay_max_ns.filter(|delay| *delay != RESTART_DELAY_MAX_DEFAULT_NS);
-    let requested = RestartPolicy { delay_max_ns, ..*policy };
-    (requested != RestartPolicy::default()).then(|| docker::RestartPolicy {
-        condition: Some(requested.condition().word().to_owned()),
-        delay: requested.delay_ns,
-        max_attempts: Some(requested.max_attempts),
-        window: requested.window_ns.unless_empty(),
-        max_delay: requested.delay_max_ns,
+    let requested_policy = RestartPolicy { delay_max_ns, ..*policy };
+    (requested_policy != RestartPolicy::default()).then(|| docker::RestartPolicy {
+        condition: Some(requested_policy.condition().word().to_owned()),
+        delay: requested_policy.delay_ns,
+        max_attempts: Some(requested_policy.max_attempts),
+        window: requested_policy.window_ns.unless_empty(),
+        max_delay: requested_policy.delay_max_ns,
     })
 }
 
@@ -362,7 +365,7 @@ fn to_docker_hooks(hooks: &[Hook]) -> Vec<docker::Hook> {
 fn to_docker_file_references(kind: BlobKind, references: &[BlobReference]) -> Vec<docker::FileReference> {
     let convert_reference = |reference: &BlobReference| {
         let (id, name) = (Some(reference.blob_id.clone()), Some(reference.name.clone()));
-        let base = docker::FileReference {
+        let base_reference = docker::FileReference {
             file: Some(docker::FileTarget {
                 name: Some(reference.target.clone()),
                 uid: Some(reference.uid.to_string()),
@@ -375,8 +378,10 @@ fn to_docker_file_references(kind: BlobKind, references: &[BlobReference]) -> Ve
             ..docker::FileReference::default()
         };
         match kind {
-            BlobKind::Secret | BlobKind::Login => docker::FileReference { secret_id: id, secret_name: name, ..base },
-            BlobKind::Config => docker::FileReference { config_id: id, config_name: name, ..base },
+            BlobKind::Secret | BlobKind::Login => {
+                docker::FileReference { secret_id: id, secret_name: name, ..base_reference }
+            }
+            BlobKind::Config => docker::FileReference { config_id: id, config_name: name, ..base_reference },
         }
     };
     references.iter().map(convert_reference).collect()
@@ -451,7 +456,7 @@ fn to_docker_ports(ports: &[PortConfig]) -> Vec<docker::PortConfig> {
     ports.iter().map(convert_port).collect()
 }
 
-/// The name of the balancing method; `None` for the default, which is Docker's.
+/// The name of the load-balancing method; `None` for the default, round robin, which Docker also uses.
 fn balancing_method_name(endpoint: &EndpointSpec) -> Option<String> {
     none_if_default(endpoint.balance()).map(|balance| balance.word().to_owned())
 }
@@ -491,7 +496,7 @@ pub(crate) fn to_docker_conflicting_port(conflict: &KeptPort) -> docker::Conflic
 pub(crate) fn to_docker_attached_network(network: &Network) -> Map<String, Value> {
     let meta = network.meta.unwrap_or_default();
     let entry = super::network::swarm_network_to_list_entry(network);
-    let pools = entry.ipam.config.unwrap_or_default();
+    let ipam_configs = entry.ipam.config.unwrap_or_default();
     let driver = json!({ "Name": entry.ipam.driver });
     let mut spec = json!({
         "Name": entry.name,
@@ -512,7 +517,7 @@ pub(crate) fn to_docker_attached_network(network: &Network) -> Map<String, Value
         ("UpdatedAt", json!(format_time(meta.updated_at_ns))),
         ("Spec", spec),
         ("DriverState", json!({ "Name": entry.driver, "Options": entry.options })),
-        ("IPAMOptions", json!({ "Driver": driver, "Configs": pools })),
+        ("IPAMOptions", json!({ "Driver": driver, "Configs": ipam_configs })),
     ];
     fields.into_iter().map(|(name, value)| (name.to_owned(), value)).collect()
 }
@@ -532,8 +537,8 @@ pub(crate) fn to_docker_task(task: &Task) -> docker_task::Task {
         // Prometheus discovers no tasks at all if one has an invalid address.
         addresses: network.address.clone().unless_empty().map(|address| vec![address]),
     };
-    let model = ModelTask::from(task.clone());
-    let reason = model.reason().map(|it| (docker_task::Task::REASON_LABEL.to_owned(), it.name().to_owned()));
+    let model_task = ModelTask::from(task.clone());
+    let reason = model_task.reason().map(|it| (docker_task::Task::REASON_LABEL.to_owned(), it.name().to_owned()));
     docker_task::Task {
         id: task.id.clone(),
         version: docker::Version { index: meta.version },
@@ -555,7 +560,7 @@ pub(crate) fn to_docker_task(task: &Task) -> docker_task::Task {
                 exit_code: container.exit_code,
             }),
             port_status: docker_task::PortStatus { ports: to_docker_ports(&port_status.ports).unless_empty() },
-            next_start: model.crash_loop_until_ns().map(format_time),
+            next_start: model_task.crash_loop_until_ns().map(format_time),
             volume_warning: task.volume_warning.clone().unless_empty(),
             waits_for: task.waits_for.clone().unless_empty().or_else(|| task.waits_out.clone().unless_empty()),
         },

@@ -8,8 +8,8 @@ use crate::docker::service::{PortConfig, ServiceSpec};
 /// Converts a service's spec for the check of Traefik's labels. Configs and secrets are left out: see [`mounted_blobs`].
 pub(crate) fn to_checked_service(spec: &ServiceSpec) -> Service {
     let container = spec.task_template.container_spec.clone().unwrap_or_default();
-    let networks = || spec.task_template.networks.iter().flatten();
-    let ports = || spec.endpoint_spec.iter().flat_map(|endpoint| &endpoint.ports).flatten();
+    let iter_networks = || spec.task_template.networks.iter().flatten();
+    let iter_ports = || spec.endpoint_spec.iter().flat_map(|endpoint| &endpoint.ports).flatten();
     let to_port_numbers = |port: &PortConfig| {
         Some((u16::try_from(port.target_port?).ok()?, u16::try_from(port.published_port.unwrap_or(0)).ok()?))
     };
@@ -21,16 +21,17 @@ pub(crate) fn to_checked_service(spec: &ServiceSpec) -> Service {
     let routes = spec.routes.clone().unwrap_or_default();
     Service {
         name: spec.name.clone().unwrap_or_default(),
-        aliases: networks().flat_map(|network| &network.aliases).flatten().cloned().collect(),
+        aliases: iter_networks().flat_map(|network| &network.aliases).flatten().cloned().collect(),
         labels: spec.labels.clone().unwrap_or_default(),
         container_labels: container.labels.unwrap_or_default(),
-        ports: ports()
+        ports: iter_ports()
             .filter(|port| port.protocol.as_deref().is_none_or(|it| it == "tcp"))
             .filter_map(to_port_numbers)
             .collect(),
-        is_on_ingress: !routes.is_empty() || ports().any(|port| port.publish_mode.as_deref() != Some("host")),
+        is_on_ingress: !routes.is_empty() || iter_ports().any(|port| port.publish_mode.as_deref() != Some("host")),
         routes,
-        is_unroutable: spec.mode.is_job() || networks().any(|it| matches!(it.target.as_deref(), Some("host" | "none"))),
+        is_unroutable: spec.mode.is_job()
+            || iter_networks().any(|it| matches!(it.target.as_deref(), Some("host" | "none"))),
         image: container.image.unwrap_or_default(),
         command: container.command.into_iter().chain(container.args).flatten().collect(),
         environment: container.env.unwrap_or_default(),
@@ -42,18 +43,22 @@ pub(crate) fn to_checked_service(spec: &ServiceSpec) -> Service {
 /// The path in the container, the kind and the name of each config and secret that a service mounts.
 pub(crate) fn mounted_blobs(spec: &ServiceSpec) -> Vec<(String, BlobKind, &str)> {
     let Some(container) = &spec.task_template.container_spec else { return Vec::new() };
-    let mut mounted = Vec::new();
+    let mut mounted_files = Vec::new();
     for (kind, directory, references) in
         [(BlobKind::Config, "", &container.configs), (BlobKind::Secret, "/run/secrets", &container.secrets)]
     {
         for reference in references.iter().flatten() {
             let name = reference.config_name.as_deref().or(reference.secret_name.as_deref()).unwrap_or_default();
-            let target = reference.file.as_ref().and_then(|file| file.name.as_deref()).unwrap_or(name);
-            let path = if target.starts_with('/') { target.to_owned() } else { format!("{directory}/{target}") };
-            mounted.push((path, kind, name));
+            let target_path = reference.file.as_ref().and_then(|file| file.name.as_deref()).unwrap_or(name);
+            let path = if target_path.starts_with('/') {
+                target_path.to_owned()
+            } else {
+                format!("{directory}/{target_path}")
+            };
+            mounted_files.push((path, kind, name));
         }
     }
-    mounted
+    mounted_files
 }
 
 pub(crate) fn is_traefik_label(key: &str) -> bool {

@@ -14,9 +14,9 @@ use crate::reconnect::retry_request;
 /// A subscription to swarm events. Dropping it cancels the stream.
 pub(super) struct SwarmEventWatch {
     client: Client,
-    /// Sent again to the next leader if the current one is lost.
+    /// The watch request, which is sent again to the next leader if the current one is lost.
     request: WatchEventsRequest,
-    /// `None` before connecting and after the connection is lost.
+    /// The leader's response stream; `None` before connecting and after the connection is lost.
     responses: Option<Answers<WatchEventsResponse>>,
     /// Events of a batch that is not complete yet.
     partial_batch: Vec<SwarmEvent>,

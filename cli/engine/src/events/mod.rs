@@ -82,13 +82,13 @@ impl Engine {
     /// [`crate::ErrorKind::BadArgument`] for an invalid filter; the journal cannot be read.
     pub async fn events(&self, request: ReadEvents) -> Result<Events> {
         let (engine, local_request) = (self.clone(), request.clone());
-        let (mut history, reader) = blocking_read(move || {
+        let (mut past_events, reader) = blocking_read(move || {
             let mut reader = engine.open_event_reader(&local_request)?;
-            let mut history = Vec::new();
+            let mut past_events = Vec::new();
             while let Read::Entry(event) = reader.try_next()? {
-                history.push(EventItem::Event(to_docker_event(event)));
+                past_events.push(EventItem::Event(to_docker_event(event)));
             }
-            Ok((history, reader))
+            Ok((past_events, reader))
         })
         .await?;
         let local_events = streams::events(reader).map_ok(|event| EventItem::Event(to_docker_event(event)));
@@ -96,26 +96,25 @@ impl Engine {
             Ok(None) => None,
             Ok(Some(mut swarm_watch)) => {
                 match tokio::time::timeout(HISTORY_TIMEOUT, swarm_watch.read_history()).await {
-                    Ok(Ok(events)) => history.extend(events),
-                    Ok(Err(error)) => history.push(missing_events_notice(&error)),
-                    Err(_) => {
-                        history.push(EventItem::Notice("swarm events will follow once the managers respond".to_owned()))
-                    }
+                    Ok(Ok(events)) => past_events.extend(events),
+                    Ok(Err(error)) => past_events.push(missing_events_notice(&error)),
+                    Err(_) => past_events
+                        .push(EventItem::Notice("swarm events will follow once the managers respond".to_owned())),
                 }
                 Some(swarm_watch)
             }
             Err(error) => {
-                history.push(missing_events_notice(&error));
+                past_events.push(missing_events_notice(&error));
                 None
             }
         };
-        history.sort_by_key(|item| match item {
+        past_events.sort_by_key(|item| match item {
             EventItem::Event(event) => event.time_nano,
             EventItem::Notice(_) => 0,
         });
         let swarm_events = stream::iter(swarm).flat_map(stream_events_with_gap_notices);
         let live_events = stream::select(local_events, request.take_until_deadline(swarm_events));
-        Ok(request.filter_events(stream::iter(history.into_iter().map(Ok)).chain(live_events)))
+        Ok(request.filter_events(stream::iter(past_events.into_iter().map(Ok)).chain(live_events)))
     }
 
     /// The blocking form of [`Self::events`], for callers without an async runtime. Yields only this host's events.
@@ -176,12 +175,12 @@ impl Swarm {
         request.check()?;
         let mut swarm_watch = SwarmEventWatch::new(self.client().clone(), request.to_watch_request(scope, names));
         swarm_watch.connect().await?;
-        let history = swarm_watch.read_history().await?;
+        let past_events = swarm_watch.read_history().await?;
         let live_events = stream::try_unfold(swarm_watch, async |mut swarm_watch| {
             Ok(swarm_watch.next().await?.map(|item| (item, swarm_watch)))
         });
         let live_events = request.take_until_deadline(live_events);
-        Ok(request.filter_events(stream::iter(history.into_iter().map(Ok)).chain(live_events)))
+        Ok(request.filter_events(stream::iter(past_events.into_iter().map(Ok)).chain(live_events)))
     }
 }
 
@@ -203,8 +202,8 @@ impl ReadEvents {
         T: Send + 'static,
     {
         let Some(until) = self.until else { return live_events.boxed() };
-        let remaining = Duration::try_from(until.duration_since(Timestamp::now())).unwrap_or_default();
-        live_events.take_until(tokio::time::sleep(remaining)).boxed()
+        let remaining_time = Duration::try_from(until.duration_since(Timestamp::now())).unwrap_or_default();
+        live_events.take_until(tokio::time::sleep(remaining_time)).boxed()
     }
 
     /// Keeps the events that match the request.

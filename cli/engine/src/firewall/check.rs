@@ -45,8 +45,8 @@ impl Engine {
             )]);
         };
         let uses_esp = self.runtime()?.net().overlays()?.iter().any(|network| network.encrypted);
-        let mut flows = member.flows_on_host()?;
-        flows.retain(|flow| uses_esp || flow.port != Port::Esp);
+        let mut inbound_flows = member.flows_on_host()?;
+        inbound_flows.retain(|flow| uses_esp || flow.port != Port::Esp);
         let mut findings = Vec::from_iter(error.map(|error| {
             Finding::new(
                 format!("the agent cannot update the firewall: {error}"),
@@ -56,9 +56,9 @@ impl Engine {
         let recorded_rules = record::list_rules()?;
         for firewall in firewalls {
             let ruleset = firewall.read_rules()?;
-            findings.extend(find_closed_ports(&ruleset, &flows));
-            findings.extend(find_overridden_limits(&ruleset, &flows, &recorded_rules));
-            findings.extend(find_overridden_denials(&ruleset, &flows, &recorded_rules));
+            findings.extend(find_closed_ports(&ruleset, &inbound_flows));
+            findings.extend(find_overridden_limits(&ruleset, &inbound_flows, &recorded_rules));
+            findings.extend(find_overridden_denials(&ruleset, &inbound_flows, &recorded_rules));
             findings.extend(find_exposed_vxlan(&ruleset, &member, Net::find_route_link(UNKNOWN_PEER)));
         }
         Ok(findings)
@@ -72,8 +72,8 @@ pub(super) fn find_closed_ports(ruleset: &Ruleset, flows: &[Flow]) -> Vec<Findin
     let mut findings = Vec::new();
     for same_port_flows in closed_flows.chunk_by(|a, b| a.port == b.port) {
         findings.extend(same_port_flows.iter().take(LISTED_MAX).map(|flow| describe_closed_port(ruleset, flow)));
-        if let Some(unlisted_flows @ [first, ..]) = same_port_flows.get(LISTED_MAX..) {
-            let problem = format!("{} is closed to {} more nodes", first.port, unlisted_flows.len());
+        if let Some(unlisted_flows @ [first_flow, ..]) = same_port_flows.get(LISTED_MAX..) {
+            let problem = format!("{} is closed to {} more nodes", first_flow.port, unlisted_flows.len());
             findings.push(Finding::new(problem, "use the nodes' subnet in the command above"));
         }
     }
@@ -81,24 +81,24 @@ pub(super) fn find_closed_ports(ruleset: &Ruleset, flows: &[Flow]) -> Vec<Findin
 }
 
 fn describe_closed_port(ruleset: &Ruleset, flow: &Flow) -> Finding {
-    let source = if flow.is_from_anyone() { "new nodes".to_owned() } else { format_subnet(flow.source) };
-    let problem = format!("{} closes {} to {source}", name_scope(ruleset, ruleset.scope_of(flow)), flow.port);
+    let source_text = if flow.is_from_anyone() { "new nodes".to_owned() } else { format_subnet(flow.source) };
+    let problem = format!("{} closes {} to {source_text}", name_scope(ruleset, ruleset.scope_of(flow)), flow.port);
     let command = ruleset.rule_for(flow).command();
     match ruleset.first_match(flow) {
         None => Finding::new(problem, command),
-        Some(denial) => Finding::new(problem, format!("remove `{}`, and run: {command}", denial.text)),
+        Some(deny_rule) => Finding::new(problem, format!("remove `{}`, and run: {command}", deny_rule.text)),
     }
 }
 
 /// Reports skep's rules that admit a whole subnet or any source on a port whose sources the operator has since restricted. The agent does
 /// not remove them, because the operator's rules may be incomplete or temporary.
-fn find_overridden_limits(ruleset: &Ruleset, flows: &[Flow], recorded: &[Rule]) -> Vec<Finding> {
-    let operator_rules = ruleset.without(recorded);
+fn find_overridden_limits(ruleset: &Ruleset, flows: &[Flow], recorded_rules: &[Rule]) -> Vec<Finding> {
+    let operator_rules = ruleset.without(recorded_rules);
     let entries = [operator_rules.entries.clone(), operator_rules.entries_of_source_zones()].concat();
-    let describe = |flow: &Flow| {
-        let rule = Some(ruleset.rule_for(flow)).filter(|rule| recorded.contains(rule) && ruleset.has(rule))?;
-        let mut candidates = entries.iter().filter(|entry| entry.accepts && entry.names_port(flow.port));
-        let limit = candidates.find(|entry| !narrow_flow(&rule.scope, flow, entry).is_empty())?;
+    let to_finding = |flow: &Flow| {
+        let rule = Some(ruleset.rule_for(flow)).filter(|rule| recorded_rules.contains(rule) && ruleset.has(rule))?;
+        let mut accepting_entries = entries.iter().filter(|entry| entry.accepts && entry.names_port(flow.port));
+        let limit = accepting_entries.find(|entry| !narrow_flow(&rule.scope, flow, entry).is_empty())?;
         let removal_command = match rule.firewall {
             Firewall::Firewalld => rule.command().replace("--add-rich-rule", "--remove-rich-rule"),
             Firewall::Ufw => format!("ufw delete {}", rule.text()),
@@ -109,31 +109,31 @@ fn find_overridden_limits(ruleset: &Ruleset, flows: &[Flow], recorded: &[Rule]) 
         ))
     };
     let is_widened = |flow: &&Flow| !flow.is_from_one_node() && ruleset.accepts(flow) && !operator_rules.accepts(flow);
-    flows.iter().filter(is_widened).filter_map(describe).collect()
+    flows.iter().filter(is_widened).filter_map(to_finding).collect()
 }
 
 /// Reports deny rules that have no effect because ufw appended them after skep's rules. firewalld is not affected, because it evaluates
 /// deny rules first.
-fn find_overridden_denials(ruleset: &Ruleset, flows: &[Flow], recorded: &[Rule]) -> Vec<Finding> {
-    let operator_rules = ruleset.without(recorded);
-    let describe = |denial: &Entry| {
-        let mut denied_flows = flows.iter().flat_map(|flow| narrow_flow(&flow.interface, flow, denial));
+fn find_overridden_denials(ruleset: &Ruleset, flows: &[Flow], recorded_rules: &[Rule]) -> Vec<Finding> {
+    let operator_rules = ruleset.without(recorded_rules);
+    let to_finding = |deny_rule: &Entry| {
+        let mut denied_flows = flows.iter().flat_map(|flow| narrow_flow(&flow.interface, flow, deny_rule));
         let (port, text) =
-            (denied_flows.find(|flow| ruleset.accepts(flow) && !operator_rules.accepts(flow))?.port, &denial.text);
+            (denied_flows.find(|flow| ruleset.accepts(flow) && !operator_rules.accepts(flow))?.port, &deny_rule.text);
         Some(Finding::new(
             format!("`{text}` does not close {port}, because skep's rule comes first in ufw"),
             format!("ufw delete {text} && ufw prepend {text}"),
         ))
     };
-    let denials = operator_rules.entries.iter().filter(|entry| !entry.accepts && ruleset.firewall == Firewall::Ufw);
-    denials.filter_map(describe).take(LISTED_MAX).collect()
+    let deny_rules = operator_rules.entries.iter().filter(|entry| !entry.accepts && ruleset.firewall == Firewall::Ufw);
+    deny_rules.filter_map(to_finding).take(LISTED_MAX).collect()
 }
 
 /// Returns a copy of `flow` for each source subnet of the firewall rule `entry` that lies within the flow's source. Returns nothing if the
 /// rule applies to any source, or does not match the flow's other fields.
-fn narrow_flow(scope: &str, flow: &Flow, entry: &Entry) -> Vec<Flow> {
+fn narrow_flow(zone_or_interface: &str, flow: &Flow, entry: &Entry) -> Vec<Flow> {
     match &entry.source {
-        Addresses::In(sources) if entry.matches_except_source(scope, flow) => {
+        Addresses::In(sources) if entry.matches_except_source(zone_or_interface, flow) => {
             let contained_sources =
                 sources.iter().filter(|source| source.prefix_len() > 0 && flow.source.contains(*source));
             contained_sources.map(|source| Flow { source: *source, ..flow.clone() }).collect()
@@ -142,25 +142,29 @@ fn narrow_flow(scope: &str, flow: &Flow, entry: &Entry) -> Vec<Flow> {
     }
 }
 
-/// Reports a rule that opens the VXLAN port to everyone on `uplink`, the interface of the default route. A rule that applies only to a
+/// Reports a rule that opens the VXLAN port to everyone on `uplink_interface`, the interface of the default route. A rule that applies only to a
 /// private interface is not reported.
-pub(super) fn find_exposed_vxlan(ruleset: &Ruleset, member: &Member, uplink: Option<String>) -> Option<Finding> {
-    let (port, interface) = (Port::Udp(member.tunnels.as_ref()?.port), uplink.unwrap_or_default());
+pub(super) fn find_exposed_vxlan(
+    ruleset: &Ruleset,
+    member: &Member,
+    uplink_interface: Option<String>,
+) -> Option<Finding> {
+    let (port, interface) = (Port::Udp(member.tunnels.as_ref()?.port), uplink_interface.unwrap_or_default());
     let flow =
         Flow { port, source: anyone(UNKNOWN_PEER), destination: member.data_path, interface, is_required: false };
     let from_unknown_peer = Flow { source: UNKNOWN_PEER.into(), ..flow.clone() };
-    let scope = ruleset.scope_of(&from_unknown_peer);
-    let entry = ruleset.first_match_in(scope, &flow).filter(|entry| entry.accepts)?;
+    let zone_or_interface = ruleset.scope_of(&from_unknown_peer);
+    let entry = ruleset.first_match_in(zone_or_interface, &flow).filter(|entry| entry.accepts)?;
     let example_command = ruleset.rule_for(&from_unknown_peer).command().replace(&UNKNOWN_PEER.to_string(), "NODES");
     Some(Finding::new(
-        format!("{} opens {port} to everyone, and VXLAN has no authentication", name_scope(ruleset, scope)),
+        format!("{} opens {port} to everyone, and VXLAN has no authentication", name_scope(ruleset, zone_or_interface)),
         format!("replace `{}` with a rule for the nodes' subnet or addresses: {example_command}", entry.text),
     ))
 }
 
-fn name_scope(ruleset: &Ruleset, scope: &str) -> String {
+fn name_scope(ruleset: &Ruleset, zone_or_interface: &str) -> String {
     match ruleset.firewall {
-        Firewall::Firewalld => format!("firewalld's zone {scope}"),
+        Firewall::Firewalld => format!("firewalld's zone {zone_or_interface}"),
         Firewall::Ufw => "ufw".to_owned(),
     }
 }

@@ -21,16 +21,16 @@ const CONFIG: [&str; 3] = [NAME, "/org/fedoraproject/FirewallD1/config", "org.fe
 const CONFIG_ZONE: &str = "org.fedoraproject.FirewallD1.config.zone";
 const TIMEOUT: Duration = Duration::from_secs(60);
 const OFFLINE_TOOL: &str = "firewall-offline-cmd";
-/// The error codes for a rule that is not there.
+/// The error codes with which firewalld reports that a rule does not exist.
 const ABSENT: [&str; 2] = ["NOT_ENABLED", "INVALID_ZONE"];
 
 fn to_error(failure: Failure) -> Error {
     Error::new(ErrorKind::Unavailable, format!("a request to firewalld failed: {failure}"))
 }
 
-fn ignore_codes<T>(outcome: Result<T>, codes: &[&str]) -> Result<()> {
-    match outcome {
-        Err(error) if !codes.iter().any(|code| error.to_string().contains(code)) => Err(error),
+fn ignore_codes<T>(call_result: Result<T>, ignored_codes: &[&str]) -> Result<()> {
+    match call_result {
+        Err(error) if !ignored_codes.iter().any(|code| error.to_string().contains(code)) => Err(error),
         _ => Ok(()),
     }
 }
@@ -52,17 +52,17 @@ pub(super) fn is_in_panic_mode() -> Result<bool> {
 
 /// A rich rule in firewalld's canonical form, or a plain port.
 pub(super) fn rule_text(rule: &Rule) -> String {
-    let (side, subnet) = match (rule.source, rule.destination) {
+    let (address_keyword, subnet) = match (rule.source, rule.destination) {
         (Some(source), _) => ("source", source),
         (None, Some(destination)) => ("destination", destination.into()),
         (None, None) => return format!("port {}", rule.port),
     };
-    let traffic = match rule.port.number() {
-        Some(number) => format!(r#"port port="{number}" protocol="{}""#, rule.port.protocol()),
+    let traffic_clause = match rule.port.number() {
+        Some(port_number) => format!(r#"port port="{port_number}" protocol="{}""#, rule.port.protocol()),
         None => format!(r#"protocol value="{}""#, rule.port.protocol()),
     };
     let family = if subnet.addr().is_ipv4() { "ipv4" } else { "ipv6" };
-    format!(r#"rule family="{family}" {side} address="{}" {traffic} accept"#, format_subnet(subnet))
+    format!(r#"rule family="{family}" {address_keyword} address="{}" {traffic_clause} accept"#, format_subnet(subnet))
 }
 
 pub(super) fn command(rule: &Rule) -> String {
@@ -108,14 +108,16 @@ pub(super) fn read_rules() -> Result<Ruleset> {
     let read_zone = |reply: &mut Reply| Some((reply.read_string()?, reply.read_array(8, read_binding)?));
     let mut active_zones =
         BTreeMap::from_iter(client.query(ZONE, "getActiveZones", &[], |it| it.read_array(8, read_zone))?);
-    let default = client.query(MAIN, "getDefaultZone", &[], Reply::read_string)?;
-    active_zones.entry(default.clone()).or_default();
-    let (mut zones, mut entries) = (Zones { default, ..Zones::default() }, Vec::new());
-    for (zone, bindings) in active_zones {
-        let mut bindings = BTreeMap::from_iter(bindings);
-        zones.by_interface.extend(bindings.remove("interfaces").into_iter().flatten().map(|it| (it, zone.clone())));
+    let default_zone = client.query(MAIN, "getDefaultZone", &[], Reply::read_string)?;
+    active_zones.entry(default_zone.clone()).or_default();
+    let (mut zones, mut entries) = (Zones { default: default_zone, ..Zones::default() }, Vec::new());
+    for (zone, zone_bindings) in active_zones {
+        let mut zone_bindings = BTreeMap::from_iter(zone_bindings);
+        zones
+            .by_interface
+            .extend(zone_bindings.remove("interfaces").into_iter().flatten().map(|it| (it, zone.clone())));
         entries.extend(client.read_zone(&zone)?.into_iter().map(|entry| Entry { scope: zone.clone(), ..entry }));
-        for source in bindings.remove("sources").unwrap_or_default() {
+        for source in zone_bindings.remove("sources").unwrap_or_default() {
             let subnets = Client::resolve_addresses(&source)?;
             zones.by_source.extend(subnets.iter().map(|subnet| (*subnet, zone.clone())));
             // An operator bans a source by adding it to the `drop` or `block` zone.
@@ -137,14 +139,15 @@ impl Client {
 
     fn query<T>(
         &mut self,
-        target: [&str; 3],
+        dbus_target: [&str; 3],
         method: &str,
         arguments: &[&str],
-        read: impl FnOnce(&mut Reply) -> Option<T>,
+        parse_reply: impl FnOnce(&mut Reply) -> Option<T>,
     ) -> Result<T> {
         let malformed_reply_error =
             || Error::new(ErrorKind::Internal, format!("cannot parse firewalld's reply to {method}"));
-        read(&mut self.0.query(target, method, arguments).map_err(to_error)?).ok_or_else(malformed_reply_error)
+        parse_reply(&mut self.0.query(dbus_target, method, arguments).map_err(to_error)?)
+            .ok_or_else(malformed_reply_error)
     }
 
     fn change_permanently(&mut self, zone: &str, method: &str, arguments: &[&str]) -> Result<()> {
@@ -178,7 +181,8 @@ impl Client {
         let mut prioritized_entries: Vec<(i32, Entry)> = plain_entries.into_iter().map(|entry| (0, entry)).collect();
         for text in self.query(ZONE, "getRichRules", &[zone], Reply::read_strings)? {
             let fields = parse_rich_rule(&text);
-            let priority = fields.get("rule priority").and_then(|it| it.parse().ok()).unwrap_or(0);
+            let priority =
+                fields.get("rule priority").and_then(|priority_text| priority_text.parse().ok()).unwrap_or(0);
             prioritized_entries
                 .extend(self.expand_rich_rule(&text, &fields)?.into_iter().map(|entry| (priority, entry)));
         }
@@ -226,8 +230,8 @@ impl Client {
         }
     }
 
-    fn read_condition(fields: &BTreeMap<String, &str>, side: &str) -> Result<Addresses> {
-        let get_field = |name| fields.get(&format!("{side} {name}"));
+    fn read_condition(fields: &BTreeMap<String, &str>, address_keyword: &str) -> Result<Addresses> {
+        let get_field = |name| fields.get(&format!("{address_keyword} {name}"));
         let subnets = match (get_field("address").or(get_field("mac")), get_field("ipset")) {
             (Some(address), _) => Self::resolve_addresses(address)?,
             (None, Some(name)) => Self::resolve_addresses(&format!("ipset:{name}"))?,
@@ -237,7 +241,7 @@ impl Client {
     }
 }
 
-/// Skips the version, the short name and the description with which all settings begin.
+/// Skips the version, the short name and the description at the start of every firewalld settings reply.
 fn skip_description(reply: &mut Reply) -> Option<()> {
     (0..3).try_for_each(|_| reply.read_string().map(drop))
 }
@@ -256,13 +260,13 @@ pub(super) fn parse_rich_rule(text: &str) -> BTreeMap<String, &str> {
         is_quoted ^= character == '"';
         character == ' ' && !is_quoted
     });
-    let (mut fields, mut element) = (BTreeMap::new(), "");
+    let (mut fields, mut current_element) = (BTreeMap::new(), "");
     for token in tokens {
         match token.split_once('=') {
-            Some((name, value)) => fields.insert(format!("{element} {name}"), value.trim_matches('"')),
-            None if token.eq_ignore_ascii_case("not") => fields.insert(format!("{element} not"), ""),
+            Some((name, value)) => fields.insert(format!("{current_element} {name}"), value.trim_matches('"')),
+            None if token.eq_ignore_ascii_case("not") => fields.insert(format!("{current_element} not"), ""),
             None => {
-                element = token;
+                current_element = token;
                 fields.insert(token.to_owned(), "")
             }
         };

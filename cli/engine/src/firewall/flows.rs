@@ -21,7 +21,7 @@ pub(super) struct Member {
     pub control_peers: BTreeSet<IpAddr>,
     /// The VXLAN port and peers; `None` until the node has received the swarm's network tables.
     pub tunnels: Option<Tunnels>,
-    /// All peers are known, so that the rules for other addresses may be removed.
+    /// Whether all peer nodes are known, so that the firewall rules for other addresses may be removed.
     pub is_complete: bool,
 }
 
@@ -87,7 +87,11 @@ impl Member {
 
     /// Lists the incoming flows that this node needs. Flows from a subnet or from any source come first, because their rules make the rules
     /// for single nodes unnecessary.
-    pub(super) fn flows(&self, local: &[LocalAddress], route: impl Fn(IpAddr) -> Option<String>) -> Result<Vec<Flow>> {
+    pub(super) fn flows(
+        &self,
+        local: &[LocalAddress],
+        route_interface: impl Fn(IpAddr) -> Option<String>,
+    ) -> Result<Vec<Flow>> {
         if self.data_path.is_loopback() {
             return Ok(Vec::new());
         }
@@ -98,8 +102,10 @@ impl Member {
         };
         let data = find_local_address(self.data_path)?;
         let mut ports = vec![(Port::Tcp(self.node_port), data)];
-        ports.extend(self.tunnels.iter().flat_map(|it| [(Port::Udp(it.port), data), (Port::Esp, data)]));
-        let tunnel_peers = self.tunnels.as_ref().map(|it| it.peers.clone()).unwrap_or_default();
+        ports.extend(
+            self.tunnels.iter().flat_map(|local_address| [(Port::Udp(local_address.port), data), (Port::Esp, data)]),
+        );
+        let tunnel_peers = self.tunnels.as_ref().map(|local_address| local_address.peers.clone()).unwrap_or_default();
         let mut peers = &self.control_peers | &tunnel_peers;
         peers.retain(|peer| !peer.is_loopback() && !peer.is_unspecified() && find_local_address(*peer).is_err());
         let mut flows = Vec::new();
@@ -113,7 +119,10 @@ impl Member {
         flows.extend(ports.iter().filter_map(subnet_flow));
         for peer in peers {
             let on_link_port = ports.iter().find(|(_, local)| local.address.contains(&peer));
-            let Some(interface) = on_link_port.map(|(_, it)| it.interface.clone()).or_else(|| route(peer)) else {
+            let Some(interface) = on_link_port
+                .map(|(_, local_address)| local_address.interface.clone())
+                .or_else(|| route_interface(peer))
+            else {
                 continue;
             };
             for (port, local) in ports.iter().filter(|(_, local)| local.address.addr().is_ipv4() == peer.is_ipv4()) {

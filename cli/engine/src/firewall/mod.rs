@@ -4,7 +4,7 @@
 //! `rules`, and `record` applies the difference. `check` reports what is still closed.
 //!
 //! Invariants:
-//! - A rule is recorded before it is added, and only recorded rules are removed.
+//! - A firewall rule is written to skep's record before it is added, and only recorded rules are removed.
 //! - No rule is added for traffic that the operator's rules already accept or deny.
 //! - After an upgrade, the firewall never admits more traffic than before.
 //! - The firewall is never reloaded, which would drop the runtime rules of other programs.

@@ -23,7 +23,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// The recheck interval while firewalld runs, which is expensive to query.
 const FIREWALLD_RECHECK_INTERVAL: Duration = Duration::from_secs(30);
-/// How long `swarm init` and `swarm join` wait for the rules.
+/// How long `swarm init` and `swarm join` wait for the firewall rules to be applied.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// The outcome of the agent's last firewall reconciliation pass.
@@ -87,12 +87,12 @@ impl FirewallMonitor {
             return;
         }
         health.wait_until_started().await;
-        let mut changes = self.0.subscribe();
+        let mut network_changes = self.0.subscribe();
         let (mut status, mut next_check_at) = (Status { pid: std::process::id(), ..Status::default() }, Instant::now());
         loop {
             let member = self.member(&health);
             if member == status.member && Instant::now() < next_check_at {
-                tokio::time::timeout(POLL_INTERVAL, changes.changed()).await.ok();
+                tokio::time::timeout(POLL_INTERVAL, network_changes.changed()).await.ok();
                 continue;
             }
             status.is_settled &= member == status.member;
@@ -127,7 +127,7 @@ impl Engine {
         if !run_blocking(Firewall::list_active).await.is_ok_and(|firewalls| !firewalls.is_empty()) {
             return;
         }
-        let is_pending = |status: Status| !status.is_settled || status.member.is_none_or(|it| !it.is_complete);
+        let is_pending = |status: Status| !status.is_settled || status.member.is_none_or(|member| !member.is_complete);
         let deadline = Instant::now() + SETTLE_TIMEOUT;
         while Status::load(self).is_some_and(is_pending) && Instant::now() < deadline {
             tokio::time::sleep(POLL_INTERVAL / 20).await;

@@ -14,29 +14,31 @@ pub(super) struct Plan {
     pub exceeds_limit: bool,
 }
 
-/// Plans the rule changes for `flows`. `recorded` holds the rules that skep has added. If `ceiling` is set, a rule is added only if a rule
-/// in `ceiling` covers it.
-pub(super) fn plan(ruleset: &Ruleset, flows: &[Flow], recorded: &[Rule], ceiling: Option<&[Rule]>) -> Plan {
-    let recorded: Vec<Rule> = recorded.iter().filter(|rule| rule.firewall == ruleset.firewall).cloned().collect();
-    let operator_rules = ruleset.without(&recorded);
+/// Plans the rule changes for `flows`. `recorded_rules` holds the rules that skep has added. If `allowed_rules` is set, a rule is added only if a rule
+/// in `allowed_rules` covers it.
+pub(super) fn plan(ruleset: &Ruleset, flows: &[Flow], recorded_rules: &[Rule], allowed_rules: Option<&[Rule]>) -> Plan {
+    let recorded_rules: Vec<Rule> =
+        recorded_rules.iter().filter(|rule| rule.firewall == ruleset.firewall).cloned().collect();
+    let operator_rules = ruleset.without(&recorded_rules);
     let (mut to_keep, mut to_add) = (Vec::<Rule>::new(), Vec::new());
     for flow in flows {
         let rule = ruleset.rule_for(flow);
-        if to_keep.iter().chain(&to_add).any(|planned| planned.covers(&rule)) {
+        if to_keep.iter().chain(&to_add).any(|planned_rule| planned_rule.covers(&rule)) {
             continue;
         }
-        if recorded.contains(&rule) && ruleset.has(&rule) {
+        if recorded_rules.contains(&rule) && ruleset.has(&rule) {
             to_keep.push(rule);
         } else if operator_rules.first_match(flow).is_none()
             && (flow.is_from_one_node() || !operator_rules.limits_sources(flow, flows))
-            && ceiling.is_none_or(|ceiling| ceiling.iter().any(|ceiling_rule| ceiling_rule.covers(&rule)))
+            && allowed_rules
+                .is_none_or(|allowed_rules| allowed_rules.iter().any(|allowed_rule| allowed_rule.covers(&rule)))
         {
             to_add.push(rule);
         }
     }
     let exceeds_limit = to_keep.len() + to_add.len() > RULES_MAX;
     to_add.truncate(RULES_MAX.saturating_sub(to_keep.len()));
-    let mut to_remove = recorded;
+    let mut to_remove = recorded_rules;
     to_remove.retain(|rule| to_add.is_empty() && !to_keep.contains(rule));
     // Keep a rule that opens a port to everyone until the remaining rules admit every node.
     let remaining_rules = ruleset.without(&to_remove);

@@ -55,7 +55,7 @@ struct Record {
     /// The ports that an earlier version of skep had open, if that version joined the current swarm. New rules may not admit more than
     /// these.
     ceiling: Option<Vec<Rule>>,
-    /// The node that the rules are for. Another node on this host does not remove them.
+    /// The run directory of the node that the firewall rules are for. Another node on this host does not remove them.
     run_root: Option<PathBuf>,
 }
 
@@ -73,8 +73,8 @@ impl Record {
     /// Whether the rules serve another node on this host, which is still in its swarm.
     fn is_used_by_other_node(&self, engine: &Engine) -> bool {
         let run_root = self.run_root.clone().filter(|_| !self.rules.is_empty());
-        let other = run_root.and_then(|run_root| Roots { run_root, ..engine.roots().clone() }.conflicting_root());
-        other.is_some_and(|root| skep_cluster::node::is_joined(&root))
+        let other_root = run_root.and_then(|run_root| Roots { run_root, ..engine.roots().clone() }.conflicting_root());
+        other_root.is_some_and(|root| skep_cluster::node::is_joined(&root))
     }
 
     fn save(&self) -> Result<()> {
@@ -92,7 +92,7 @@ impl Record {
     fn remove(&mut self, rule: &Rule) -> Result<()> {
         rule.remove()?;
         tracing::info!(scope = rule.scope, rule = %rule.text(), "removed a firewall rule");
-        self.rules.retain(|other| other != rule);
+        self.rules.retain(|recorded_rule| recorded_rule != rule);
         self.save()
     }
 
@@ -103,11 +103,11 @@ impl Record {
     /// Reconciles one firewall's rules. Returns true if nothing had to change.
     fn reconcile(&mut self, firewall: Firewall, member: &Member) -> Result<bool> {
         let ruleset = firewall.read_rules()?;
-        if let Some(ceiling) = &mut self.ceiling {
+        if let Some(allowed_rules) = &mut self.ceiling {
             // A port that the earlier version opened, and the operator has since closed, stays closed.
-            let is_new = |rule: &&Rule| rule.is_open_to_all() && ruleset.has(rule) && !ceiling.contains(rule);
+            let is_new = |rule: &&Rule| rule.is_open_to_all() && ruleset.has(rule) && !allowed_rules.contains(rule);
             let open_to_all_rules: Vec<Rule> = self.rules.iter().filter(is_new).cloned().collect();
-            ceiling.extend(open_to_all_rules);
+            allowed_rules.extend(open_to_all_rules);
         }
         let mut plan = plan(&ruleset, &member.flows_on_host()?, &self.rules, self.ceiling.as_deref());
         if !member.is_complete {
@@ -115,12 +115,12 @@ impl Record {
         }
         plan.add.iter().take(BATCH).try_for_each(|rule| self.add(rule))?;
         plan.remove.iter().take(BATCH).try_for_each(|rule| self.remove(rule))?;
-        let is_settled = plan.add.is_empty() && plan.remove.is_empty();
-        if is_settled && plan.exceeds_limit {
+        let is_unchanged = plan.add.is_empty() && plan.remove.is_empty();
+        if is_unchanged && plan.exceeds_limit {
             let message = format!("the nodes need more than {RULES_MAX} rules: add rules for their subnets yourself");
             return Err(Error::new(ErrorKind::NotSupported, message));
         }
-        Ok(is_settled)
+        Ok(is_unchanged)
     }
 }
 
@@ -159,7 +159,9 @@ impl Engine {
             return Ok(());
         }
         let (_lock, mut record) = Record::lock_and_load(self)?;
-        if self.is_in_swarm() || record.run_root.as_ref().is_some_and(|owner| *owner != self.roots().run_root) {
+        if self.is_in_swarm()
+            || record.run_root.as_ref().is_some_and(|owner_run_root| *owner_run_root != self.roots().run_root)
+        {
             return Ok(());
         }
         record.ceiling = None;

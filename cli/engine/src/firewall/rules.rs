@@ -66,7 +66,9 @@ impl Rule {
     pub(super) fn covers(&self, other: &Self) -> bool {
         (self.firewall, self.port) == (other.firewall, other.port)
             && (self.scope.is_empty() || self.scope == other.scope)
-            && self.source.is_none_or(|wide| other.source.is_some_and(|narrow| wide.contains(&narrow)))
+            && self.source.is_none_or(|outer_subnet| {
+                other.source.is_some_and(|inner_subnet| outer_subnet.contains(&inner_subnet))
+            })
             && (self.destination.is_none() || self.destination == other.destination)
     }
 }
@@ -110,11 +112,11 @@ impl Entry {
         port.number().is_some_and(|number| self.ports == Some(number..=number))
     }
 
-    pub(super) fn matches_except_source(&self, scope: &str, flow: &Flow) -> bool {
-        let is_protocol = |name: &str| name == flow.port.protocol() || (name, flow.port) == ("50", Port::Esp);
-        (self.scope.is_empty() || matches_interface(&self.scope, scope))
+    pub(super) fn matches_except_source(&self, zone_or_interface: &str, flow: &Flow) -> bool {
+        let matches_protocol = |name: &str| name == flow.port.protocol() || (name, flow.port) == ("50", Port::Esp);
+        (self.scope.is_empty() || matches_interface(&self.scope, zone_or_interface))
             && self.is_ipv6.is_none_or(|is_ipv6| is_ipv6 == flow.source.addr().is_ipv6())
-            && self.protocol.as_deref().is_none_or(is_protocol)
+            && self.protocol.as_deref().is_none_or(matches_protocol)
             && self.ports.as_ref().is_none_or(|ports| flow.port.number().is_some_and(|port| ports.contains(&port)))
             && self.destination.contains(flow.destination.into())
     }
@@ -138,7 +140,7 @@ pub(super) struct Ruleset {
 }
 
 impl Ruleset {
-    /// The zone or interface that handles the flow.
+    /// The firewalld zone or ufw interface that handles this incoming traffic.
     pub(super) fn scope_of<'a>(&'a self, flow: &'a Flow) -> &'a str {
         let Some(zones) = &self.zones else { return &flow.interface };
         // New nodes are expected in the zone that has this node's address as a source.
@@ -148,7 +150,7 @@ impl Ruleset {
         by_source.map(|(_, zone)| zone).or(by_interface.map(|(_, zone)| zone)).unwrap_or(&zones.default)
     }
 
-    /// The rule that would accept the flow.
+    /// The firewall rule that would accept this incoming traffic.
     pub(super) fn rule_for(&self, flow: &Flow) -> Rule {
         Rule {
             firewall: self.firewall,
@@ -163,8 +165,10 @@ impl Ruleset {
         self.first_match_in(self.scope_of(flow), flow)
     }
 
-    pub(super) fn first_match_in(&self, scope: &str, flow: &Flow) -> Option<&Entry> {
-        self.entries.iter().find(|entry| entry.matches_except_source(scope, flow) && entry.source.contains(flow.source))
+    pub(super) fn first_match_in(&self, zone_or_interface: &str, flow: &Flow) -> Option<&Entry> {
+        self.entries
+            .iter()
+            .find(|entry| entry.matches_except_source(zone_or_interface, flow) && entry.source.contains(flow.source))
     }
 
     pub(super) fn accepts(&self, flow: &Flow) -> bool {
@@ -173,25 +177,27 @@ impl Ruleset {
 
     /// Whether a rule restricts the sources for the flow's port, by naming that port or by admitting one of the swarm's nodes.
     pub(super) fn limits_sources(&self, flow: &Flow, all_flows: &[Flow]) -> bool {
-        let scope = self.scope_of(flow);
-        let is_limit = |entry: &Entry, flows: &[Flow]| {
-            let mut node_addresses = flows.iter().map(|other| other.source).chain([flow.destination.into()]);
+        let zone_or_interface = self.scope_of(flow);
+        let is_source_limit = |entry: &Entry, flows: &[Flow]| {
+            let mut node_addresses = flows.iter().map(|other_flow| other_flow.source).chain([flow.destination.into()]);
             entry.accepts
-                && entry.matches_except_source(scope, flow)
+                && entry.matches_except_source(zone_or_interface, flow)
                 && (entry.names_port(flow.port) || node_addresses.any(|node| entry.source.contains(node)))
         };
         // A zone that holds the nodes' addresses on another interface does not restrict the sources on this flow's interface.
         let interface_flows =
-            Vec::from_iter(all_flows.iter().filter(|other| other.interface == flow.interface).cloned());
-        self.entries.iter().any(|entry| is_limit(entry, all_flows))
-            || self.entries_of_source_zones().iter().any(|entry| is_limit(entry, &interface_flows))
+            Vec::from_iter(all_flows.iter().filter(|other_flow| other_flow.interface == flow.interface).cloned());
+        self.entries.iter().any(|entry| is_source_limit(entry, all_flows))
+            || self.entries_of_source_zones().iter().any(|entry| is_source_limit(entry, &interface_flows))
     }
 
     /// The rules of firewalld's zones that have sources, each as a rule for those sources on all interfaces.
     pub(super) fn entries_of_source_zones(&self) -> Vec<Entry> {
-        let convert = |entry: &Entry| {
-            let bindings = self.zones.as_ref()?.by_source.iter().filter(|(_, zone)| *zone == entry.scope);
-            let sources = Vec::from_iter(bindings.map(|(subnet, _)| *subnet).filter(|it| entry.source.contains(*it)));
+        let to_source_entry = |entry: &Entry| {
+            let zone_sources = self.zones.as_ref()?.by_source.iter().filter(|(_, zone)| *zone == entry.scope);
+            let sources = Vec::from_iter(
+                zone_sources.map(|(subnet, _)| *subnet).filter(|zone_subnet| entry.source.contains(*zone_subnet)),
+            );
             (!sources.is_empty()).then(|| Entry {
                 text: format!("{} in zone {}", entry.text, entry.scope),
                 scope: String::new(),
@@ -199,7 +205,7 @@ impl Ruleset {
                 ..entry.clone()
             })
         };
-        self.entries.iter().filter_map(convert).collect()
+        self.entries.iter().filter_map(to_source_entry).collect()
     }
 
     pub(super) fn has(&self, rule: &Rule) -> bool {
@@ -233,6 +239,6 @@ pub(super) fn format_subnet(subnet: IpNet) -> String {
 }
 
 pub(super) fn parse_port_range(text: &str) -> Option<RangeInclusive<u16>> {
-    let (first, last) = text.split_once(['-', ':']).unwrap_or((text, text));
-    Some(first.parse().ok()?..=last.parse().ok()?)
+    let (first_port, last_port) = text.split_once(['-', ':']).unwrap_or((text, text));
+    Some(first_port.parse().ok()?..=last_port.parse().ok()?)
 }

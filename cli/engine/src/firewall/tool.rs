@@ -22,13 +22,13 @@ pub(super) fn is_installed(program: &str) -> bool {
 
 /// Runs a program and returns the beginning of its output. Fails if the program fails.
 pub(super) fn run(program: &str, arguments: &[&str]) -> Result<String> {
-    let reason = match run_with_timeout(program, arguments) {
+    let failure_reason = match run_with_timeout(program, arguments) {
         Ok((Some(status), output)) if status.success() => return Ok(output),
         Ok((Some(status), output)) => format!("{output} ({status})"),
         Ok((None, _)) => "it timed out".to_owned(),
         Err(error) => error.to_string(),
     };
-    Err(Error::new(ErrorKind::Unavailable, format!("`{program} {}` failed: {reason}", arguments.join(" "))))
+    Err(Error::new(ErrorKind::Unavailable, format!("`{program} {}` failed: {failure_reason}", arguments.join(" "))))
 }
 
 fn run_with_timeout(program: &str, arguments: &[&str]) -> io::Result<(Option<ExitStatus>, String)> {

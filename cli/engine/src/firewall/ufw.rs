@@ -45,8 +45,8 @@ pub(super) fn read_rules() -> Result<Ruleset> {
 }
 
 pub(super) fn parse_rules(text: &str) -> Ruleset {
-    let tuples = text.lines().filter_map(|line| line.strip_prefix("### tuple ###"));
-    Ruleset { firewall: Firewall::Ufw, zones: None, entries: tuples.filter_map(parse_tuple).flatten().collect() }
+    let rule_tuples = text.lines().filter_map(|line| line.strip_prefix("### tuple ###"));
+    Ruleset { firewall: Firewall::Ufw, zones: None, entries: rule_tuples.filter_map(parse_tuple).flatten().collect() }
 }
 
 /// Parses a `### tuple ###` line of ufw's rule files. Returns `None` for a rule on outgoing or routed traffic, or on a source port.
@@ -55,9 +55,10 @@ fn parse_tuple(tuple: &str) -> Option<Vec<Entry>> {
     let [action, protocol, ports, destination, "any", source, .., direction] = fields[..] else { return None };
     let interface = if direction == "in" { "" } else { direction.strip_prefix("in_")? };
     let action = action.split('_').next().filter(|action| !action.starts_with("route:"))?;
-    let [from, to] = [source, destination].map(|subnet| if subnet.ends_with("/0") { "any" } else { subnet });
+    let [source_text, destination_text] =
+        [source, destination].map(|subnet| if subnet.ends_with("/0") { "any" } else { subnet });
     let entry = Entry {
-        text: format_rule(action, interface, [from, to], ports, protocol),
+        text: format_rule(action, interface, [source_text, destination_text], ports, protocol),
         scope: interface.to_owned(),
         accepts: matches!(action, "allow" | "limit"),
         protocol: (protocol != "any").then(|| protocol.to_owned()),
@@ -71,19 +72,20 @@ fn parse_tuple(tuple: &str) -> Option<Vec<Entry>> {
     ports.split(',').map(|range| Some(Entry { ports: Some(parse_port_range(range)?), ..entry.clone() })).collect()
 }
 
-fn format_rule(action: &str, interface: &str, [from, to]: [&str; 2], ports: &str, protocol: &str) -> String {
+fn format_rule(action: &str, interface: &str, [source, destination]: [&str; 2], ports: &str, protocol: &str) -> String {
     let format_option =
         |name, value: &str| if matches!(value, "" | "any") { String::new() } else { format!(" {name} {value}") };
     let (interface, ports, protocol) =
         (format_option("in on", interface), format_option("port", ports), format_option("proto", protocol));
-    format!("{action}{interface} from {from} to {to}{ports}{protocol}")
+    format!("{action}{interface} from {source} to {destination}{ports}{protocol}")
 }
 
 /// The rule as arguments of `ufw`.
 pub(super) fn rule_text(rule: &Rule) -> String {
-    let [from, to] = [rule.source, rule.destination.map(Into::into)].map(|it| it.map_or("any".into(), format_subnet));
+    let [source_text, destination_text] =
+        [rule.source, rule.destination.map(Into::into)].map(|subnet| subnet.map_or("any".into(), format_subnet));
     let port = rule.port.number().map(|number| number.to_string()).unwrap_or_default();
-    format_rule("allow", &rule.scope, [&from, &to], &port, rule.port.protocol())
+    format_rule("allow", &rule.scope, [&source_text, &destination_text], &port, rule.port.protocol())
 }
 
 pub(super) fn add(rule: &Rule) -> Result<()> {

@@ -26,7 +26,7 @@ pub struct SaveImages {
 pub struct LoadImages {
     /// Load only images for this platform.
     pub platform: Option<String>,
-    /// The allowed local names; defaults to all names in the archive.
+    /// The names that loaded images may get in the local store; defaults to all names in the archive.
     pub names: Option<Vec<Reference>>,
 }
 
@@ -46,7 +46,7 @@ impl Engine {
     pub fn save_images_without_layers(
         &self,
         request: &SaveImages,
-        omitted: &[Digest],
+        omitted_layers: &[Digest],
         output: impl Write,
     ) -> Result<()> {
         let platform = PlatformChoice::read(request.platform.as_deref())?;
@@ -54,9 +54,9 @@ impl Engine {
         let mut images = Vec::new();
         for name in &request.names {
             images.extend(SavedImage::find(runtime.images(), name)?);
-            images.iter().try_for_each(|saved| platform.require_requested_platform(name, &saved.image))?;
+            images.iter().try_for_each(|saved_image| platform.require_requested_platform(name, &saved_image.image))?;
         }
-        skep_image::save_without_layers(runtime.images(), &images, omitted, output)?;
+        skep_image::save_without_layers(runtime.images(), &images, omitted_layers, output)?;
         for SavedImage { image, .. } in &images {
             let id = image.id.to_string();
             runtime.journal().record_image_event("save", &id, &id, &image.config.labels);
@@ -78,13 +78,13 @@ impl Engine {
         let runtime = self.runtime()?;
         let archive = decompress_bzip2_or_xz(archive).map_err(Error::Pipe)?;
         let names = request.names.as_deref();
-        let loaded = skep_image::load(runtime.images(), archive, platform.0.as_ref(), names, progress)?;
-        for Loaded { id, .. } in &loaded {
+        let loaded_images = skep_image::load(runtime.images(), archive, platform.0.as_ref(), names, progress)?;
+        for Loaded { id, .. } in &loaded_images {
             // The image may have been removed meanwhile.
             if let Ok(image) = runtime.images().image(id) {
                 runtime.journal().record_image_event("load", &id.to_string(), &id.to_string(), &image.config.labels);
             }
         }
-        Ok(loaded)
+        Ok(loaded_images)
     }
 }

@@ -157,7 +157,7 @@ struct BuildDir {
 impl BuildDir {
     /// Creates a build directory and removes those of builds that have ended.
     fn create(roots: &Roots) -> Result<BuildDir> {
-        let cache = Cache::new(roots);
+        let build_cache = Cache::new(roots);
         let parent = &roots.root.join("builds");
         make_directory(parent)?;
         // Ensures that a new directory is locked before the next build scans for stale ones.
@@ -170,11 +170,11 @@ impl BuildDir {
             }
         }
         let directory = tempfile::tempdir_in(parent).map_err(Error::file("create a directory in", parent))?.keep();
-        let locks = [FileLock::exclusive(&directory.join("lock"))?, cache.lock_shared()?];
+        let locks = [FileLock::exclusive(&directory.join("lock"))?, build_cache.lock_shared()?];
         let build_dir = BuildDir {
             steps: StepContainers::for_build(roots, &directory),
             directory,
-            cache,
+            cache: build_cache,
             logins: None,
             _locks: locks,
         };
@@ -191,7 +191,7 @@ impl BuildDir {
             std::os::unix::fs::symlink(entry.path(), &link).map_err(Error::file("create link", &link))?;
         }
         let registries = Registries::for_environment(&Environment::default()).map_err(PullError::Registries)?;
-        // The last file in name order takes precedence.
+        // Among the registry configuration files, the last one in name order takes precedence.
         let path = directory.join("zz-skep.conf");
         fs::write(&path, format!("{SHORT_NAMES}{}", registries.docker_settings_as_conf()))
             .map_err(Error::file("write", &path))
@@ -222,8 +222,8 @@ impl BuildDir {
     fn buildah_command(&self) -> Command {
         let mut command = self.cache.new_buildah_command();
         command.arg("--registries-conf-dir").arg(self.directory.join("registries"));
-        if let Some(logins) = &self.logins {
-            command.env("REGISTRY_AUTH_FILE", logins.path());
+        if let Some(auth_file) = &self.logins {
+            command.env("REGISTRY_AUTH_FILE", auth_file.path());
         }
         command
     }
@@ -243,12 +243,13 @@ impl BuildDir {
         let platform = PlatformChoice::read(request.values("platform").next())?;
         let Ok(name) = name.parse::<Reference>() else { return Ok(false) };
         let local_images = SavedImage::find(runtime.images(), &name.canonical()).unwrap_or_default();
-        let matches_platform =
-            local_images.iter().all(|saved| platform.check(&name.familiar_reference(), &saved.image).is_ok());
-        let Some(base) = local_images.first().filter(|_| matches_platform && name.digest().is_none()) else {
+        let matches_platform = local_images
+            .iter()
+            .all(|local_image| platform.check(&name.familiar_reference(), &local_image.image).is_ok());
+        let Some(base_image) = local_images.first().filter(|_| matches_platform && name.digest().is_none()) else {
             return Ok(false);
         };
-        let cached_name = cache::cached_base_image_name(&base.image.id);
+        let cached_name = cache::cached_base_image_name(&base_image.image.id);
         let tag_status =
             self.buildah_command().args(["tag", &cached_name, &name.canonical()]).stderr(Stdio::null()).status();
         if tag_status.is_ok_and(|status| status.success()) {
@@ -275,12 +276,12 @@ impl BuildDir {
         let id = self.directory.join("id");
         let mut command = self.buildah_command();
         command.args(buildah_arguments(request, Version::detect_installed()?)?).arg("--iidfile").arg(&id);
-        if let Some(program) = &request.runtime {
-            command.args(self.steps.runtime_flags(program, &self.directory)?);
+        if let Some(runtime_binary) = &request.runtime {
+            command.args(self.steps.runtime_flags(runtime_binary, &self.directory)?);
         }
-        if let Some(patterns) = ignore_file::normalised_ignore_patterns(request) {
+        if let Some(ignore_patterns) = ignore_file::normalised_ignore_patterns(request) {
             let path = self.directory.join("ignore");
-            fs::write(&path, patterns).map_err(Error::file("write", &path))?;
+            fs::write(&path, ignore_patterns).map_err(Error::file("write", &path))?;
             command.arg("--ignorefile").arg(path);
         }
         command.arg("--").arg(&request.context);
@@ -343,8 +344,8 @@ fn buildah_arguments(request: &BuildImage, version: Version) -> Result<Vec<Strin
     Ok(arguments)
 }
 
-fn check_exit_status(operation: &str, ended: io::Result<ExitStatus>) -> Result<()> {
-    match ended {
+fn check_exit_status(operation: &str, exit_result: io::Result<ExitStatus>) -> Result<()> {
+    match exit_result {
         Ok(status) if status.success() => Ok(()),
         Ok(status) => Err(Error::new(ErrorKind::BadArgument, format!("the {operation} failed ({BUILDAH}: {status})"))),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Err(Error::new(

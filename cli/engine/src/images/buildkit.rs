@@ -12,7 +12,7 @@ use crate::error::Result;
 impl ImageLoader for Engine {
     fn load_built_image(&self, archive: &mut dyn Read, names: &[Reference]) -> Result<Option<ImageId>> {
         let request = LoadImages { names: Some(names.to_vec()), ..LoadImages::default() };
-        Ok(self.load_images(&request, archive, &NoProgress)?.first().map(|loaded| loaded.id))
+        Ok(self.load_images(&request, archive, &NoProgress)?.first().map(|loaded_image| loaded_image.id))
     }
 }
 

@@ -80,28 +80,28 @@ impl Engine {
         let mut edited_config = EditedConfig { config: container_image_config(&record, &image), on_build: Vec::new() };
         merge_config(&mut edited_config, &request.config)?;
         edited_config.apply_instructions(&request.changes)?;
-        let mut draft = Draft::new(runtime.images(), Some(&base_image_id))?;
-        let has_layer = add_diff_layer(&runtime, &record.id, !request.no_pause, &mut draft)?;
+        let mut image_draft = Draft::new(runtime.images(), Some(&base_image_id))?;
+        let has_layer = add_diff_layer(&runtime, &record.id, !request.no_pause, &mut image_draft)?;
 
-        let mut document = runtime.images().configuration(&base_image_id)?;
+        let mut config_json = runtime.images().configuration(&base_image_id)?;
         let inherited_keys = ["architecture", "variant", "os", "os.version", "os.features", "history"];
-        document.retain(|name, _| inherited_keys.contains(&name.as_str()));
+        config_json.retain(|name, _| inherited_keys.contains(&name.as_str()));
         if !request.author.is_empty() {
-            document.insert("author".to_owned(), request.author.clone().into());
+            config_json.insert("author".to_owned(), request.author.clone().into());
         }
-        let mut step = new_history_entry(&request.comment);
-        step.insert("created_by".to_owned(), record.resolved.cmd.join(" ").into());
+        let mut history_entry = new_history_entry(&request.comment);
+        history_entry.insert("created_by".to_owned(), record.resolved.cmd.join(" ").into());
         if !request.author.is_empty() {
-            step.insert("author".to_owned(), request.author.clone().into());
+            history_entry.insert("author".to_owned(), request.author.clone().into());
         }
         if !has_layer {
-            step.insert("empty_layer".to_owned(), true.into());
+            history_entry.insert("empty_layer".to_owned(), true.into());
         }
-        let id = store_image(draft, document, step, &edited_config, request.reference.as_ref())?;
+        let id = store_image(image_draft, config_json, history_entry, &edited_config, request.reference.as_ref())?;
         log_new_image_events(&runtime, "create", &id, &edited_config, request.reference.as_ref());
         let name = request.reference.as_ref().map(Reference::familiar_reference).unwrap_or_default();
-        let attributes = [("comment", request.comment.as_str()), ("imageID", &id), ("imageRef", &name)];
-        runtime.journal().record_container_event(&record, "commit", &attributes);
+        let event_attributes = [("comment", request.comment.as_str()), ("imageID", &id), ("imageRef", &name)];
+        runtime.journal().record_container_event(&record, "commit", &event_attributes);
         Ok(id)
     }
 
@@ -118,16 +118,22 @@ impl Engine {
         if let Some(platform) = request.platform.0.as_ref().filter(|platform| platform.os != "linux") {
             return Err(Error::bad_argument(format!("operating system is not supported: {}", platform.os)));
         }
-        let mut draft = Draft::new(runtime.images(), None)?;
-        draft.add_layer(decompress_bzip2_or_xz(archive).map_err(Error::Pipe)?)?;
+        let mut image_draft = Draft::new(runtime.images(), None)?;
+        image_draft.add_layer(decompress_bzip2_or_xz(archive).map_err(Error::Pipe)?)?;
         // Omit the host's CPU variant, because it says nothing about which variant the imported binaries need.
         let platform = request.platform.0.clone().unwrap_or_else(|| Platform { variant: None, ..Platform::host() });
-        let mut document = Map::new();
-        document.insert("architecture".to_owned(), platform.architecture.into());
-        document.insert("os".to_owned(), platform.os.into());
-        document.extend(platform.variant.map(|variant| ("variant".to_owned(), variant.into())));
+        let mut config_json = Map::new();
+        config_json.insert("architecture".to_owned(), platform.architecture.into());
+        config_json.insert("os".to_owned(), platform.os.into());
+        config_json.extend(platform.variant.map(|variant| ("variant".to_owned(), variant.into())));
         let message = if request.message.is_empty() { "Imported from -" } else { &request.message };
-        let id = store_image(draft, document, new_history_entry(message), &edited_config, request.reference.as_ref())?;
+        let id = store_image(
+            image_draft,
+            config_json,
+            new_history_entry(message),
+            &edited_config,
+            request.reference.as_ref(),
+        )?;
         log_new_image_events(&runtime, "import", &id, &edited_config, request.reference.as_ref());
         Ok(id)
     }
@@ -147,11 +153,11 @@ impl Engine {
         if request.message.is_empty() {
             request.message = format!("Imported from {source_url}");
         }
-        let import = skep_image::download(url, settings, move |archive| {
+        let import_future = skep_image::download(url, settings, move |archive| {
             progress.message(&format!("Downloading from {source_url}"));
             engine.import_image(&request, archive)
         });
-        import.await?
+        import_future.await?
     }
 }
 
@@ -164,23 +170,25 @@ fn reject_digest_reference(reference: Option<&Reference>) -> Result<()> {
 
 /// Converts a container's configuration to an image configuration.
 fn container_image_config(record: &ContainerRecord, image: &Image) -> ImageConfig {
-    let resolved = &record.resolved;
+    let resolved_config = &record.resolved;
     let mut volumes = image.config.volumes.clone();
-    volumes.extend(record.mounts.iter().filter(|point| point.anonymous).map(|point| point.target.clone()));
+    volumes.extend(
+        record.mounts.iter().filter(|mount_point| mount_point.anonymous).map(|mount_point| mount_point.target.clone()),
+    );
     volumes.sort();
     volumes.dedup();
     ImageConfig {
-        user: resolved.user.clone(),
-        exposed_ports: resolved.exposed_ports.clone(),
-        env: resolved.env.clone(),
-        entrypoint: resolved.entrypoint.clone(),
-        cmd: resolved.cmd.clone(),
+        user: resolved_config.user.clone(),
+        exposed_ports: resolved_config.exposed_ports.clone(),
+        env: resolved_config.env.clone(),
+        entrypoint: resolved_config.entrypoint.clone(),
+        cmd: resolved_config.cmd.clone(),
         volumes,
-        working_dir: resolved.working_dir.clone(),
-        labels: resolved.labels.clone(),
+        working_dir: resolved_config.working_dir.clone(),
+        labels: resolved_config.labels.clone(),
         stop_signal: record.config.stop_signal.clone().or_else(|| image.config.stop_signal.clone()),
         // A disabled health check resolves to `None`, and must stay disabled in the new image.
-        healthcheck: resolved.health.clone().or_else(|| record.config.health.clone()),
+        healthcheck: resolved_config.health.clone().or_else(|| record.config.health.clone()),
         ..ImageConfig::default()
     }
 }
@@ -219,13 +227,13 @@ fn merge_config(edited_config: &mut EditedConfig, overrides: &Config) -> Result<
 }
 
 /// Adds the container's changes as a layer; returns false, and adds no layer, if there are none.
-fn add_diff_layer(runtime: &Runtime, id: &str, pause: bool, draft: &mut Draft) -> Result<bool> {
+fn add_diff_layer(runtime: &Runtime, id: &str, should_pause: bool, image_draft: &mut Draft) -> Result<bool> {
     let (reader, mut writer) = skep_runtime::archive_pipe().map_err(Error::Pipe)?;
     std::thread::scope(|scope| {
-        let pack = move || runtime.pack_changes(id, pause, &mut writer);
-        let pack_thread = std::thread::Builder::new().spawn_scoped(scope, pack).map_err(Error::Pipe)?;
+        let pack_diff = move || runtime.pack_changes(id, should_pause, &mut writer);
+        let pack_thread = std::thread::Builder::new().spawn_scoped(scope, pack_diff).map_err(Error::Pipe)?;
         // This call owns the pipe's only read end, so the packing thread gets `EPIPE` if the call returns early.
-        let add_result = add_layer_unless_empty(draft, reader);
+        let add_result = add_layer_unless_empty(image_draft, reader);
         match pack_thread.join() {
             Ok(Err(skep_runtime::Error::Copy { source, .. }))
                 if source.kind() == io::ErrorKind::BrokenPipe && add_result.is_err() =>
@@ -251,33 +259,39 @@ fn add_layer_unless_empty(draft: &mut Draft, mut archive: impl Read) -> Result<b
 
 /// A new entry for an image's history.
 fn new_history_entry(comment: &str) -> Map<String, Value> {
-    let mut step = Map::from_iter([("created".to_owned(), Timestamp::now().to_string().into())]);
-    step.extend((!comment.is_empty()).then(|| ("comment".to_owned(), comment.into())));
-    step
+    let mut history_entry = Map::from_iter([("created".to_owned(), Timestamp::now().to_string().into())]);
+    history_entry.extend((!comment.is_empty()).then(|| ("comment".to_owned(), comment.into())));
+    history_entry
 }
 
 fn store_image(
     draft: Draft,
-    mut document: Map<String, Value>,
-    step: Map<String, Value>,
-    changed: &EditedConfig,
+    mut config_json: Map<String, Value>,
+    history_entry: Map<String, Value>,
+    edited_config: &EditedConfig,
     name: Option<&Reference>,
 ) -> Result<String> {
-    let on_build = (!changed.on_build.is_empty()).then(|| Some(changed.on_build.clone()));
-    let config = docker::Config { on_build, ..to_docker_config(&changed.config) };
-    document.insert("config".to_owned(), json!(config));
-    document.extend(step.get("created").map(|created| ("created".to_owned(), created.clone())));
-    match document.get_mut("history") {
-        Some(Value::Array(history)) => history.push(step.into()),
-        _ => _ = document.insert("history".to_owned(), json!([step])),
+    let on_build = (!edited_config.on_build.is_empty()).then(|| Some(edited_config.on_build.clone()));
+    let config = docker::Config { on_build, ..to_docker_config(&edited_config.config) };
+    config_json.insert("config".to_owned(), json!(config));
+    config_json.extend(history_entry.get("created").map(|created_at| ("created".to_owned(), created_at.clone())));
+    match config_json.get_mut("history") {
+        Some(Value::Array(history)) => history.push(history_entry.into()),
+        _ => _ = config_json.insert("history".to_owned(), json!([history_entry])),
     }
-    Ok(draft.finish(document, name.map(std::slice::from_ref).unwrap_or_default())?.to_string())
+    Ok(draft.finish(config_json, name.map(std::slice::from_ref).unwrap_or_default())?.to_string())
 }
 
-fn log_new_image_events(runtime: &Runtime, action: &str, id: &str, changed: &EditedConfig, name: Option<&Reference>) {
-    runtime.journal().record_image_event(action, id, id, &changed.config.labels);
+fn log_new_image_events(
+    runtime: &Runtime,
+    action: &str,
+    id: &str,
+    edited_config: &EditedConfig,
+    name: Option<&Reference>,
+) {
+    runtime.journal().record_image_event(action, id, id, &edited_config.config.labels);
     if let Some(name) = name {
-        runtime.journal().record_image_event("tag", id, &name.familiar_reference(), &changed.config.labels);
+        runtime.journal().record_image_event("tag", id, &name.familiar_reference(), &edited_config.config.labels);
     }
 }
 

@@ -75,14 +75,14 @@ impl<R: BufRead> Read for XzReader<R> {
             if input.is_empty() {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
-            let step = self.decoder.decode(input, buffer).map_err(xz_to_io_error)?;
-            self.source.consume(step.input_consumed());
-            if step.is_end_of_stream() {
+            let decode_result = self.decoder.decode(input, buffer).map_err(xz_to_io_error)?;
+            self.source.consume(decode_result.input_consumed());
+            if decode_result.is_end_of_stream() {
                 self.decoder.reset();
                 self.is_between = true;
             }
-            if step.output_produced() > 0 {
-                return Ok(step.output_produced());
+            if decode_result.output_produced() > 0 {
+                return Ok(decode_result.output_produced());
             }
         }
         Ok(0)

@@ -12,7 +12,7 @@ use skep_image::ImageConfig;
 
 use crate::error::{Error, Result};
 
-/// The maximum nesting depth of variables in default values.
+/// The maximum nesting depth of variables in the default value of a Dockerfile `${NAME:-DEFAULT}` expression.
 const NESTED_MAX: usize = 16;
 
 /// An image configuration and its `ONBUILD` triggers.
@@ -28,7 +28,7 @@ impl EditedConfig {
     /// # Errors
     /// [`crate::ErrorKind::BadArgument`], with Docker's message, if an instruction is invalid.
     pub(super) fn apply_instructions(&mut self, changes: &[String]) -> Result<()> {
-        let has_command = self.config.cmd.clone();
+        let original_cmd = self.config.cmd.clone();
         let mut sets_command = false;
         for line in join_continuation_lines(changes) {
             let (name, arguments) = line.split_once(char::is_whitespace).unwrap_or((&line, ""));
@@ -41,7 +41,7 @@ impl EditedConfig {
             }
         }
         if self.config.entrypoint.is_empty() && self.config.cmd.is_empty() {
-            self.config.cmd = has_command;
+            self.config.cmd = original_cmd;
         }
         Ok(())
     }
@@ -159,10 +159,10 @@ fn parse_key_values(instruction: &str, text: &str, env: &[String]) -> Result<Vec
 }
 
 pub(super) fn set_env_var(env: &mut Vec<String>, name: &str, value: &str) {
-    let variable = format!("{name}={value}");
-    match env.iter_mut().find(|existing| existing.split('=').next() == Some(name)) {
-        Some(existing) => *existing = variable,
-        None => env.push(variable),
+    let env_entry = format!("{name}={value}");
+    match env.iter_mut().find(|existing_entry| existing_entry.split('=').next() == Some(name)) {
+        Some(existing_entry) => *existing_entry = env_entry,
+        None => env.push(env_entry),
     }
 }
 
@@ -172,16 +172,16 @@ pub(super) fn insert_sorted(names: &mut Vec<String>, name: String) {
     }
 }
 
-pub(super) fn add_exposed_ports(exposed: &mut Vec<String>, text: &str, env: &[String]) -> Result<(), String> {
+pub(super) fn add_exposed_ports(exposed_ports: &mut Vec<String>, text: &str, env: &[String]) -> Result<(), String> {
     let args = split_words(text);
     require_arguments("EXPOSE", &args)?;
     for arg in args {
         for ports in expand_quotes_and_variables(&arg, env, 0)?.split_whitespace() {
-            // The host part is ignored.
+            // The host address and host port in an `EXPOSE` argument are ignored.
             let ports = ports.rsplit(':').next().unwrap_or_default();
-            let (first, last, protocol) =
+            let (first_port, last_port, protocol) =
                 parse_exposed(ports).ok_or_else(|| format!("invalid containerPort: {ports}"))?;
-            (first..=last).for_each(|port| insert_sorted(exposed, format!("{port}/{protocol}")));
+            (first_port..=last_port).for_each(|port| insert_sorted(exposed_ports, format!("{port}/{protocol}")));
         }
     }
     Ok(())
@@ -189,40 +189,40 @@ pub(super) fn add_exposed_ports(exposed: &mut Vec<String>, text: &str, env: &[St
 
 /// Parses the arguments of `HEALTHCHECK`: `NONE`, or `[--FLAG=VALUE …] CMD COMMAND`.
 fn parse_health_check(text: &str) -> Result<HealthCheck, String> {
-    let mut check = HealthCheck::default();
-    let mut unparsed = text;
-    while let Some(flag) = unparsed.strip_prefix("--") {
+    let mut health_check = HealthCheck::default();
+    let mut remaining_text = text;
+    while let Some(flag) = remaining_text.strip_prefix("--") {
         let (flag, after_flag) = flag.split_once(char::is_whitespace).unwrap_or((flag, ""));
-        unparsed = after_flag.trim_start();
+        remaining_text = after_flag.trim_start();
         let (name, value) = flag.split_once('=').ok_or_else(|| format!("missing a value on flag: {flag}"))?;
         let time = || match duration::parse_positive_nanoseconds(value) {
             Ok(time) if time != 0 && time < 1_000_000 => Err(format!("interval {value:?} cannot be less than 1ms")),
             time => time.map_err(|error| error.to_string()),
         };
         match name {
-            "interval" => check.interval_ns = time()?,
-            "timeout" => check.timeout_ns = time()?,
-            "start-period" => check.start_period_ns = time()?,
-            "start-interval" => check.start_interval_ns = time()?,
+            "interval" => health_check.interval_ns = time()?,
+            "timeout" => health_check.timeout_ns = time()?,
+            "start-period" => health_check.start_period_ns = time()?,
+            "start-interval" => health_check.start_interval_ns = time()?,
             "retries" => {
                 let retries = value.parse().ok().filter(|retries| *retries >= 0);
-                check.retries = retries.ok_or_else(|| format!("--retries cannot be negative ({value})"))?;
+                health_check.retries = retries.ok_or_else(|| format!("--retries cannot be negative ({value})"))?;
             }
             _ => return Err(format!("unknown flag: {name}")),
         }
     }
-    let (kind, unparsed) = unparsed.split_once(char::is_whitespace).unwrap_or((unparsed, ""));
-    let unparsed = unparsed.trim();
-    check.test = match (kind.to_ascii_uppercase().as_str(), parse_json_array(unparsed)) {
+    let (check_type, remaining_text) = remaining_text.split_once(char::is_whitespace).unwrap_or((remaining_text, ""));
+    let remaining_text = remaining_text.trim();
+    health_check.test = match (check_type.to_ascii_uppercase().as_str(), parse_json_array(remaining_text)) {
         ("", _) => return Err("HEALTHCHECK requires at least one argument".to_owned()),
-        ("NONE", _) if unparsed.is_empty() => vec!["NONE".to_owned()],
+        ("NONE", _) if remaining_text.is_empty() => vec!["NONE".to_owned()],
         ("NONE", _) => return Err("HEALTHCHECK NONE takes no arguments".to_owned()),
         ("CMD", Some(args)) if !args.is_empty() => [vec!["CMD".to_owned()], args].concat(),
-        ("CMD", None) if !unparsed.is_empty() => vec!["CMD-SHELL".to_owned(), unparsed.to_owned()],
+        ("CMD", None) if !remaining_text.is_empty() => vec!["CMD-SHELL".to_owned(), remaining_text.to_owned()],
         ("CMD", _) => return Err("missing command after HEALTHCHECK CMD".to_owned()),
-        (kind, _) => return Err(format!("Unknown type {kind:?} in HEALTHCHECK (try CMD)")),
+        (check_type, _) => return Err(format!("Unknown type {check_type:?} in HEALTHCHECK (try CMD)")),
     };
-    Ok(check)
+    Ok(health_check)
 }
 
 /// Parses an `ONBUILD` trigger, which runs in builds that use this image as their base.
@@ -262,7 +262,7 @@ fn split_words(text: &str) -> Vec<String> {
 /// Removes quotes and backslashes, and expands variables.
 fn expand_quotes_and_variables(token: &str, env: &[String], depth: usize) -> Result<String, String> {
     let unclosed_quote_error =
-        |quote: &str| format!("unexpected end of statement while looking for matching {quote}-quote");
+        |quote_kind: &str| format!("unexpected end of statement while looking for matching {quote_kind}-quote");
     let mut characters = token.chars().peekable();
     let (mut text, mut is_quoted) = (String::new(), false);
     while let Some(character) = characters.next() {
@@ -270,17 +270,19 @@ fn expand_quotes_and_variables(token: &str, env: &[String], depth: usize) -> Res
             '\'' if !is_quoted => loop {
                 match characters.next() {
                     Some('\'') => break,
-                    Some(other) => text.push(other),
+                    Some(literal_char) => text.push(literal_char),
                     None => return Err(unclosed_quote_error("single")),
                 }
             },
             '"' => is_quoted = !is_quoted,
             '\\' => match characters.next() {
-                Some(next) if is_quoted && !matches!(next, '"' | '$' | '\\') => text.extend(['\\', next]),
-                next => text.push(next.unwrap_or('\\')),
+                Some(escaped_char) if is_quoted && !matches!(escaped_char, '"' | '$' | '\\') => {
+                    text.extend(['\\', escaped_char])
+                }
+                escaped_char => text.push(escaped_char.unwrap_or('\\')),
             },
             '$' => text.push_str(&expand_variable(&mut characters, env, depth)?),
-            other => text.push(other),
+            literal_char => text.push(literal_char),
         }
     }
     if is_quoted { Err(unclosed_quote_error("double")) } else { Ok(text) }
@@ -312,7 +314,7 @@ fn expand_variable(characters: &mut Peekable<Chars<'_>>, env: &[String], depth: 
     }
     let name_end = expression.find(|character| !is_name_char(&character)).unwrap_or(expression.len());
     let (name, modifier) = expression.split_at(name_end);
-    // With a colon, an empty variable counts as unset.
+    // With a colon in the modifier, as in `${NAME:-DEFAULT}`, an empty variable counts as unset.
     let (variable_value, rest) = match modifier.strip_prefix(':') {
         Some(rest) => (value(name).filter(|value| !value.is_empty()), rest),
         None => (value(name), modifier),

@@ -24,20 +24,20 @@ impl Engine {
 }
 
 fn build_history_items(image: &Image) -> Vec<HistoryItem> {
-    let mut sizes = image.layers.iter().map(|layer| i64::try_from(layer.size).unwrap_or(i64::MAX));
+    let mut layer_sizes = image.layers.iter().map(|layer| i64::try_from(layer.size).unwrap_or(i64::MAX));
     let placeholder_steps =
         vec![HistoryEntry::default(); if image.history.is_empty() { image.layers.len() } else { 0 }];
-    let to_item = |step: &HistoryEntry| HistoryItem {
+    let to_item = |history_entry: &HistoryEntry| HistoryItem {
         id: MISSING.to_owned(),
-        created: step
+        created: history_entry
             .created
             .as_ref()
             .and_then(|time| time.parse().ok())
             .map_or(NEVER_SECONDS, |time: jiff::Timestamp| time.as_second()),
-        created_by: step.created_by.clone().unwrap_or_default(),
+        created_by: history_entry.created_by.clone().unwrap_or_default(),
         tags: None,
-        size: if step.empty_layer { 0 } else { sizes.next().unwrap_or_default() },
-        comment: step.comment.clone().unwrap_or_default(),
+        size: if history_entry.empty_layer { 0 } else { layer_sizes.next().unwrap_or_default() },
+        comment: history_entry.comment.clone().unwrap_or_default(),
     };
     let mut items: Vec<HistoryItem> = image.history.iter().chain(&placeholder_steps).map(to_item).collect();
     items.reverse();

@@ -10,8 +10,8 @@ impl Layers {
     pub(crate) fn from_images(images: &[Image]) -> Self {
         let mut layers: BTreeMap<Digest, (u64, usize)> = BTreeMap::new();
         for image in images {
-            let mut seen = BTreeSet::new();
-            for layer in image.layers.iter().filter(|layer| seen.insert(layer.diff_id)) {
+            let mut seen_layers = BTreeSet::new();
+            for layer in image.layers.iter().filter(|layer| seen_layers.insert(layer.diff_id)) {
                 layers.entry(layer.diff_id).or_insert((layer.size, 0)).1 += 1;
             }
         }
@@ -24,8 +24,8 @@ impl Layers {
 
     /// The bytes that an image shares with other images.
     pub(crate) fn shared_size(&self, image: &Image) -> i64 {
-        let is_shared = |id: &Digest| self.0.get(id).is_some_and(|(_, images)| *images > 1);
-        let shared = image.layers.iter().filter(|layer| is_shared(&layer.diff_id)).map(|layer| layer.size);
-        i64::try_from(shared.sum::<u64>()).unwrap_or(i64::MAX)
+        let is_shared = |id: &Digest| self.0.get(id).is_some_and(|(_, image_count)| *image_count > 1);
+        let shared_sizes = image.layers.iter().filter(|layer| is_shared(&layer.diff_id)).map(|layer| layer.size);
+        i64::try_from(shared_sizes.sum::<u64>()).unwrap_or(i64::MAX)
     }
 }

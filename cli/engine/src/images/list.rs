@@ -40,27 +40,27 @@ impl Engine {
         let runtime = self.runtime()?;
         let filters = &request.filters;
         filters.reject_unknown_keys(&["dangling", "label", "label!", "before", "since", "until", "reference"])?;
-        let dangling = filters.flag("dangling")?;
+        let dangling_filter = filters.flag("dangling")?;
         let name_filter = NameFilter::from_request(request)?;
         let created = |key: &str| -> Result<Option<Timestamp>> {
             let Some(name) = filters.values(key).first() else { return Ok(None) };
             Ok(runtime.images().resolve(name)?.created)
         };
         let now = Timestamp::now();
-        let until = filters.values("until").first().map(|text| parse_time_arg(text, now)).transpose()?;
-        let (before, since) = (created("before")?, created("since")?);
-        let is_before = |image: &Image, limit: Option<Timestamp>| {
-            limit.is_none_or(|limit| image.created.is_some_and(|created| created < limit))
+        let until_time = filters.values("until").first().map(|text| parse_time_arg(text, now)).transpose()?;
+        let (before_time, since_time) = (created("before")?, created("since")?);
+        let is_before = |image: &Image, cutoff_time: Option<Timestamp>| {
+            cutoff_time.is_none_or(|cutoff_time| image.created.is_some_and(|created| created < cutoff_time))
         };
         let mut images = runtime.images().list()?;
-        let layers = request.shared_size.then(|| Layers::from_images(&images));
+        let layer_usage = request.shared_size.then(|| Layers::from_images(&images));
         images.sort_by(|a, b| b.created.cmp(&a.created).then_with(|| a.id.to_string().cmp(&b.id.to_string())));
         images.retain(|image| {
             filters.matches_label_filters(&image.config.labels)
-                && dangling.is_none_or(|dangling| dangling == image.references.is_empty())
-                && is_before(image, before)
-                && is_before(image, until)
-                && since.is_none_or(|since| image.created.is_some_and(|created| created > since))
+                && dangling_filter.is_none_or(|dangling_filter| dangling_filter == image.references.is_empty())
+                && is_before(image, before_time)
+                && is_before(image, until_time)
+                && since_time.is_none_or(|since_time| image.created.is_some_and(|created| created > since_time))
         });
         let all_containers = if request.containers { Some(runtime.list(true)?) } else { None };
         let summaries = images.iter().filter_map(|image| {
@@ -69,7 +69,7 @@ impl Engine {
                 let count = all_containers.iter().filter(|container| container.image_id == summary.id).count();
                 i64::try_from(count).unwrap_or(i64::MAX)
             });
-            let shared_size = layers.as_ref().map_or(-1, |layers| layers.shared_size(image));
+            let shared_size = layer_usage.as_ref().map_or(-1, |layer_usage| layer_usage.shared_size(image));
             let manifests = request.manifests.then(|| to_docker_manifests(&runtime, image));
             Some(Summary { containers, shared_size, manifests, ..summary })
         });
@@ -87,27 +87,33 @@ struct NameFilter {
 
 impl NameFilter {
     fn from_request(request: &ListImages) -> Result<Self> {
-        let exact = request.name.as_deref().and_then(|name| name.parse().ok());
-        let pattern = match (&request.name, &exact) {
+        let exact_reference = request.name.as_deref().and_then(|name| name.parse().ok());
+        let pattern = match (&request.name, &exact_reference) {
             (Some(name), None) => Some(glob_to_regex(name)?),
             _ => None,
         };
         let patterns = request.filters.values("reference").iter().map(|text| glob_to_regex(text));
-        Ok(Self { name: request.name.clone(), exact, pattern, patterns: patterns.collect::<Result<_>>()? })
+        Ok(Self {
+            name: request.name.clone(),
+            exact: exact_reference,
+            pattern,
+            patterns: patterns.collect::<Result<_>>()?,
+        })
     }
 
     fn matches(&self, name: &Reference) -> bool {
         let (repository, reference) = (name.familiar_name(), name.familiar_reference());
         let matches_name = match (&self.name, &self.exact, &self.pattern) {
-            (Some(text), Some(exact), _) => {
-                exact == name || (Reference::repository(text).is_some() && exact.name() == name.name())
+            (Some(text), Some(exact_reference), _) => {
+                exact_reference == name
+                    || (Reference::repository(text).is_some() && exact_reference.name() == name.name())
             }
             (_, _, Some(pattern)) => pattern.is_match(&repository),
             _ => true,
         };
         let name_forms = [repository, reference, name.name(), name.to_string()];
-        let matches = |pattern: &Regex| name_forms.iter().any(|form| pattern.is_match(form));
-        matches_name && (self.patterns.is_empty() || self.patterns.iter().any(matches))
+        let matches_pattern = |pattern: &Regex| name_forms.iter().any(|name_form| pattern.is_match(name_form));
+        matches_name && (self.patterns.is_empty() || self.patterns.iter().any(matches_pattern))
     }
 
     /// An image's matching tags and digests; `None` if the image does not match.
@@ -132,7 +138,7 @@ fn to_image_summary(image: &Image, name_filter: &NameFilter) -> Option<Summary> 
     let size = i64::try_from(image.size).unwrap_or(i64::MAX);
     Some(Summary {
         containers: -1,
-        created: image.created.map_or(NEVER_SECONDS, |created| created.as_second()),
+        created: image.created.map_or(NEVER_SECONDS, |created_at| created_at.as_second()),
         id: image.id.to_string(),
         labels: Some(image.config.labels.clone()),
         parent_id: image.parent.map(|id| id.to_string()).unwrap_or_default(),
@@ -157,7 +163,7 @@ fn glob_to_regex(text: &str) -> Result<Regex> {
             '?' => pattern.push_str("[^/]"),
             '[' => pattern.push_str(&parse_char_class(&mut characters).ok_or_else(syntax_error)?),
             '\\' => pattern.push_str(&regex::escape(&characters.next().ok_or_else(syntax_error)?.to_string())),
-            other => pattern.push_str(&regex::escape(&other.to_string())),
+            literal_char => pattern.push_str(&regex::escape(&literal_char.to_string())),
         }
     }
     pattern.push_str(r"\z");
@@ -167,34 +173,34 @@ fn glob_to_regex(text: &str) -> Result<Regex> {
 /// Parses a glob's character class after its opening bracket.
 fn parse_char_class(characters: &mut std::str::Chars<'_>) -> Option<String> {
     let escape_char = |character: char| format!("\\x{{{:x}}}", u32::from(character));
-    let mut class = String::from("[");
-    let mut next = characters.next()?;
-    if next == '^' {
-        class.push('^');
-        next = characters.next()?;
+    let mut regex_class = String::from("[");
+    let mut next_char = characters.next()?;
+    if next_char == '^' {
+        regex_class.push('^');
+        next_char = characters.next()?;
     }
     let mut is_first = true;
-    while is_first || next != ']' {
-        match next {
+    while is_first || next_char != ']' {
+        match next_char {
             '-' | ']' => return None,
-            '\\' => class.push_str(&escape_char(characters.next()?)),
-            other => class.push_str(&escape_char(other)),
+            '\\' => regex_class.push_str(&escape_char(characters.next()?)),
+            literal_char => regex_class.push_str(&escape_char(literal_char)),
         }
         is_first = false;
-        next = characters.next()?;
-        if next == '-' {
+        next_char = characters.next()?;
+        if next_char == '-' {
             let range_end = match characters.next()? {
                 '\\' => characters.next()?,
                 '-' | ']' => return None,
-                other => other,
+                literal_char => literal_char,
             };
-            class.push('-');
-            class.push_str(&escape_char(range_end));
-            next = characters.next()?;
+            regex_class.push('-');
+            regex_class.push_str(&escape_char(range_end));
+            next_char = characters.next()?;
         }
     }
-    class.push(']');
-    Some(class)
+    regex_class.push(']');
+    Some(regex_class)
 }
 
 #[cfg(test)]

@@ -48,7 +48,7 @@ pub(super) fn to_docker_manifests(runtime: &Runtime, image: &Image) -> Vec<docke
     let Ok(summary) = export_manifest_summary(runtime.images(), &image.id) else { return Vec::new() };
     let platform =
         Platform { os: image.os.clone(), architecture: image.architecture.clone(), variant: image.variant.clone() };
-    let users = runtime.image_users(&image.id).into_iter();
+    let image_users = runtime.image_users(&image.id).into_iter();
     vec![docker::Manifest {
         id: summary.digest.to_string(),
         descriptor: docker::Descriptor {
@@ -61,7 +61,7 @@ pub(super) fn to_docker_manifests(runtime: &Runtime, image: &Image) -> Vec<docke
         kind: "image".to_owned(),
         image_data: Some(docker::ImageData {
             platform: platform.into(),
-            containers: users.map(|user| user.container).collect(),
+            containers: image_users.map(|user| user.container).collect(),
             size: docker::UnpackedSize { unpacked: image.size },
         }),
     }]

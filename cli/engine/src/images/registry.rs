@@ -47,8 +47,8 @@ impl Engine {
             Ok(runtime)
         })
         .await?;
-        let pushed = skep_image::push(runtime.images(), reference, options, progress).await?;
-        let (reference, id) = (reference.clone(), pushed.id);
+        let pushed_image = skep_image::push(runtime.images(), reference, options, progress).await?;
+        let (reference, id) = (reference.clone(), pushed_image.id);
         let record_event = run_blocking(move || {
             let labels = runtime.images().image(&id)?.config.labels;
             runtime.journal().record_image_event(
@@ -61,7 +61,7 @@ impl Engine {
         });
         // The image may have been removed since the push.
         record_event.await.ok();
-        Ok(pushed)
+        Ok(pushed_image)
     }
 
     /// The local tags of a repository.
@@ -90,13 +90,13 @@ impl Engine {
     /// # Errors
     /// The registry returns an error.
     pub async fn image_distribution(&self, reference: &Reference, options: &PullOptions) -> Result<Distribution> {
-        let resolved = skep_image::resolve_digest(reference, options).await?;
+        let resolved_manifest = skep_image::resolve_digest(reference, options).await?;
         let descriptor = Descriptor {
-            media_type: Some(resolved.media_type),
-            digest: Some(resolved.digest.to_string()),
-            size: Some(resolved.size),
+            media_type: Some(resolved_manifest.media_type),
+            digest: Some(resolved_manifest.digest.to_string()),
+            size: Some(resolved_manifest.size),
         };
-        Ok(Distribution { descriptor, platforms: resolved.platforms.into_iter().map(Into::into).collect() })
+        Ok(Distribution { descriptor, platforms: resolved_manifest.platforms.into_iter().map(Into::into).collect() })
     }
 
     /// Searches a registry for repositories.
@@ -106,7 +106,7 @@ impl Engine {
     pub async fn search_images(&self, request: &SearchImages, options: &PullOptions) -> Result<Vec<SearchResult>> {
         let filters = &request.filters;
         filters.reject_unknown_keys(&["is-automated", "is-official", "stars"])?;
-        let (official, automated) = (filters.flag("is-official")?, filters.flag("is-automated")?);
+        let (official_filter, automated_filter) = (filters.flag("is-official")?, filters.flag("is-automated")?);
         let mut min_stars = 0;
         for text in filters.values("stars") {
             let invalid_filter_error = |_| Error::bad_argument(format!("invalid filter 'stars={text}'"));
@@ -120,8 +120,8 @@ impl Engine {
         let mut results = skep_image::search(&request.term, limit, options).await?;
         results.retain(|result| {
             result.star_count >= min_stars
-                && official.is_none_or(|official| official == result.is_official)
-                && automated.is_none_or(|automated| automated == result.is_automated)
+                && official_filter.is_none_or(|official_filter| official_filter == result.is_official)
+                && automated_filter.is_none_or(|automated_filter| automated_filter == result.is_automated)
         });
         Ok(results)
     }

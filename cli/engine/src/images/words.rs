@@ -25,7 +25,7 @@ pub fn layer_status(event: &LayerEvent) -> String {
         LayerEvent::Pushing { .. } => "Pushing".to_owned(),
         LayerEvent::Pushed => "Pushed".to_owned(),
         LayerEvent::LayerExists => "Layer already exists".to_owned(),
-        LayerEvent::Mounted { from } => format!("Mounted from {from}"),
+        LayerEvent::Mounted { from: source_repository } => format!("Mounted from {source_repository}"),
     }
 }
 
@@ -40,8 +40,8 @@ pub fn pull_started_message(reference: &Reference) -> (String, String) {
 
 /// The final message of a pull.
 pub fn pull_finished_message(name: &str, up_to_date: bool) -> String {
-    let state = if up_to_date { "Image is up to date" } else { "Downloaded newer image" };
-    format!("Status: {state} for {name}")
+    let status_text = if up_to_date { "Image is up to date" } else { "Downloaded newer image" };
+    format!("Status: {status_text} for {name}")
 }
 
 /// The first message of a push.
@@ -54,11 +54,11 @@ pub fn push_finished_message(tag: &str, pushed: &Pushed) -> String {
     format!("{tag}: digest: {} size: {}", pushed.digest, pushed.size)
 }
 
-/// The output for a loaded image.
+/// The lines that `image load` prints for one loaded image.
 pub fn loaded(image: &Loaded) -> Vec<String> {
-    let rename_messages = image.taken.iter().map(|(name, other)| {
+    let rename_messages = image.taken.iter().map(|(name, previous_image)| {
         let name = name.familiar_reference();
-        format!("The image {name} already exists, renaming the old one with ID {other} to empty string")
+        format!("The image {name} already exists, renaming the old one with ID {previous_image} to empty string")
     });
     let names = image.names.iter().map(|name| format!("Loaded image: {}", name.familiar_reference()));
     let id_message = image.names.is_empty().then(|| format!("Loaded image ID: {}", image.id));

@@ -31,28 +31,28 @@ impl Engine {
     }
 }
 
-/// [`super::version`] as reported by a daemon that serves Docker API versions `oldest` to `newest`.
-pub fn daemon_version(oldest: &str, newest: &str) -> Version {
+/// [`super::version`] as reported by a daemon that serves Docker API versions `min_api_version` to `max_api_version`.
+pub fn daemon_version(min_api_version: &str, max_api_version: &str) -> Version {
     let version = super::version();
     let text = str::to_owned;
-    let details = [
-        ("ApiVersion", text(newest)),
+    let version_details = [
+        ("ApiVersion", text(max_api_version)),
         ("Arch", version.arch.clone()),
         ("BuildTime", String::new()),
         ("Experimental", text("false")),
         ("GitCommit", String::new()),
         ("GoVersion", text(NOT_AVAILABLE)),
         ("KernelVersion", version.kernel_version.clone()),
-        ("MinAPIVersion", text(oldest)),
+        ("MinAPIVersion", text(min_api_version)),
         ("Os", version.os.clone()),
     ];
-    let details = details.into_iter().map(|(name, value)| (text(name), value)).collect();
-    let engine = Component { name: text("Engine"), version: text(DOCKER_VERSION), details: Some(details) };
+    let version_details = version_details.into_iter().map(|(name, value)| (text(name), value)).collect();
+    let engine = Component { name: text("Engine"), version: text(DOCKER_VERSION), details: Some(version_details) };
     Version {
         platform: Some(Named { name: text("skep") }),
         components: Some([engine].into_iter().chain(version.components.clone().into_iter().flatten()).collect()),
-        api_version: text(newest),
-        min_api_version: Some(text(oldest)),
+        api_version: text(max_api_version),
+        min_api_version: Some(text(min_api_version)),
         git_commit: Some(String::new()),
         go_version: Some(text(NOT_AVAILABLE)),
         build_time: Some(String::new()),
@@ -74,7 +74,7 @@ fn with_daemon_fields(info: Info, labels: &BTreeMap<String, String>) -> Info {
         cpu_set: Some(true),
         pids_limit: Some(true),
         oom_kill_disable: Some(!is_cgroup_v2),
-        // skep enables forwarding when the first network needs it.
+        // skep enables IPv4 forwarding when the first network needs it.
         ipv4_forwarding: Some(true),
         // skep does not want bridge netfilter enabled, but old clients warn if these fields are false.
         bridge_nf_iptables: Some(true),
@@ -107,7 +107,10 @@ fn with_daemon_fields(info: Info, labels: &BTreeMap<String, String>) -> Info {
         containerd_commit: unavailable_commit(),
         runc_commit: unavailable_commit(),
         init_commit: unavailable_commit(),
-        warnings: info.warnings.clone().map(|all| all.iter().map(|warning| format!("WARNING: {warning}")).collect()),
+        warnings: info
+            .warnings
+            .clone()
+            .map(|warnings| warnings.iter().map(|warning| format!("WARNING: {warning}")).collect()),
         ..info
     }
 }

@@ -71,13 +71,13 @@ impl Swarm {
     /// # Errors
     /// A filter is invalid, or the nodes or services cannot be listed. In these cases nothing has been removed.
     pub async fn prune_all_nodes(&self, selection: PruneSelection) -> Result<Vec<NodeResult<PruneReport>>> {
-        let results = self.prune_all_nodes_with_notes(selection).await?.into_iter();
+        let node_results = self.prune_all_nodes_with_notes(selection).await?.into_iter();
         let to_report = |node_result: NodeResult<NodePrune>| NodeResult {
             node_id: node_result.node_id,
             hostname: node_result.hostname,
-            result: node_result.result.map(|pruned| pruned.report),
+            result: node_result.result.map(|node_prune| node_prune.report),
         };
-        Ok(results.map(to_report).collect())
+        Ok(node_results.map(to_report).collect())
     }
 
     /// Prunes like [`Self::prune_all_nodes`], and also reports the volumes that were not removed.
@@ -94,10 +94,10 @@ impl Swarm {
             let mut spared_volumes = BTreeSet::new();
             if selection.volumes.is_some() {
                 // List the volumes again for each node, whose prune may start minutes after the first node's.
-                let state = self.client().list_volumes(ListVolumesRequest {}).await.map_err(|error| {
+                let volume_listing = self.client().list_volumes(ListVolumesRequest {}).await.map_err(|error| {
                     Error::from(error).because("nothing was pruned: cannot ask the leader which volumes services use")
                 })?;
-                spared_volumes = volumes_to_spare(&state, mounted_volumes, &node_id);
+                spared_volumes = volumes_to_spare(&volume_listing, mounted_volumes, &node_id);
             }
             let request = Request::Prune { selection: selection.clone(), spared_volumes };
             self.call_node(node_id, &request, PRUNE_TIMEOUT).await
@@ -124,12 +124,12 @@ impl Swarm {
     where
         F: Future<Output = Result<T>>,
     {
-        let mut calls = Vec::new();
+        let mut node_requests = Vec::new();
         for node in self.list_nodes(&ListNodes::default()).await? {
             let response = call(node.id.clone());
-            calls.push(await_unless_down(node, response));
+            node_requests.push(await_unless_down(node, response));
         }
-        let mut results: Vec<NodeResult<T>> = stream::iter(calls).buffer_unordered(CONCURRENCY).collect().await;
+        let mut results: Vec<NodeResult<T>> = stream::iter(node_requests).buffer_unordered(CONCURRENCY).collect().await;
         results.sort_by(|a, b| natural_order(&a.hostname, &b.hostname).then_with(|| a.node_id.cmp(&b.node_id)));
         Ok(results)
     }
@@ -172,28 +172,41 @@ pub(crate) async fn await_unless_down<T>(node: Node, response: impl Future<Outpu
     NodeResult { node_id: node.id, hostname, result }
 }
 
-/// The volumes that a prune must keep on a node. `mounted` has the names in services' current and previous mounts.
-fn volumes_to_spare(state: &ListVolumesResponse, mounted: &BTreeSet<String>, node_id: &str) -> BTreeSet<String> {
-    let used_copies =
-        state.volumes.iter().filter(|volume| !volume.users.is_empty()).filter_map(|volume| volume.copy.as_ref());
+/// The volumes that a prune must keep on a node. `mounted_names` has the volume names in services' current and previous mounts.
+fn volumes_to_spare(
+    volume_listing: &ListVolumesResponse,
+    mounted_names: &BTreeSet<String>,
+    node_id: &str,
+) -> BTreeSet<String> {
+    let used_copies = volume_listing
+        .volumes
+        .iter()
+        .filter(|volume| !volume.users.is_empty())
+        .filter_map(|volume| volume.copy.as_ref());
     // Start by keeping every copy, because the leader does not know which node has the data of a service that has run no task since the
     // upgrade.
-    let mut spared = mounted.clone();
-    for copy in used_copies.clone() {
-        spared.remove(&copy.name);
+    let mut spared_volumes = mounted_names.clone();
+    for volume_copy in used_copies.clone() {
+        spared_volumes.remove(&volume_copy.name);
     }
-    spared.extend(used_copies.filter(|copy| copy.node_id == node_id).map(|copy| copy.name.clone()));
+    spared_volumes.extend(
+        used_copies.filter(|volume_copy| volume_copy.node_id == node_id).map(|volume_copy| volume_copy.name.clone()),
+    );
     let protected_copies =
-        state.volumes.iter().filter(|volume| !volume.kept_for.is_empty()).filter_map(|it| it.copy.as_ref());
-    spared.extend(protected_copies.filter(|copy| copy.node_id == node_id).map(|copy| copy.name.clone()));
-    for operation in &state.operations {
+        volume_listing.volumes.iter().filter(|volume| !volume.kept_for.is_empty()).filter_map(|it| it.copy.as_ref());
+    spared_volumes.extend(
+        protected_copies
+            .filter(|volume_copy| volume_copy.node_id == node_id)
+            .map(|volume_copy| volume_copy.name.clone()),
+    );
+    for operation in &volume_listing.operations {
         let has_ended = matches!(operation.phase(), VolumePhase::Complete | VolumePhase::Failed);
         let involves_node = operation.source == node_id || operation.destination == node_id;
         if involves_node && !(has_ended && operation.cleanup_nodes.is_empty()) {
-            spared.extend(operation.volumes.iter().cloned());
+            spared_volumes.extend(operation.volumes.iter().cloned());
         }
     }
-    spared
+    spared_volumes
 }
 
 #[cfg(test)]
@@ -203,7 +216,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn prune_all_nodes_spares_volumes_of_slots_and_unfinished_operations() {
+    fn prune_all_nodes_keeps_volumes_used_by_services_or_unfinished_moves() {
         let copy = |node: &str, users| VolumeStatus {
             copy: Some(VolumeCopy { name: "data".into(), node_id: node.into(), ..VolumeCopy::default() }),
             users: vec![VolumeUser::default(); users],

@@ -10,7 +10,8 @@ use crate::engine::Engine;
 use crate::error::{Error, Result, chain_of};
 use crate::images::{PruneImages, PrunedImages};
 
-/// A full disk can be the reason why the managers do not answer, so a prune does not wait long for them.
+/// How long an image prune waits for the managers to list the images to keep. It is short because a full disk may be why they do not
+/// respond.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Engine {
@@ -19,11 +20,11 @@ impl Engine {
     /// # Errors
     /// [`crate::ErrorKind::BadArgument`] for an invalid filter.
     pub fn prune_images(&self, request: &PruneImages) -> Result<PrunedImages> {
-        let (pruned, warning) = self.prune_images_with_warning(request)?;
+        let (pruned_images, warning) = self.prune_images_with_warning(request)?;
         if let Some(warning) = warning {
             tracing::warn!("{warning}");
         }
-        Ok(pruned)
+        Ok(pruned_images)
     }
 
     /// As [`Self::prune_images`], with a warning if the managers could not say which images to keep.
@@ -44,35 +45,36 @@ impl Engine {
             }
             _ => (Vec::new(), None),
         };
-        let protected = ServiceImages::parse(&names);
-        let pruned = match names.is_empty() {
+        let protected_images = ServiceImages::parse(&names);
+        let prune_result = match names.is_empty() {
             true => self.prune_images_except(request, None),
-            false => self.prune_images_except(request, Some(&|image| protected.contains(image))),
+            false => self.prune_images_except(request, Some(&|image| protected_images.contains(image))),
         };
-        Ok((pruned?, warning))
+        Ok((prune_result?, warning))
     }
 
     /// Fetches the images of the stacks' recent releases. It uses a separate thread, because the caller may be inside an async runtime.
     fn fetch_release_images(&self) -> Result<Vec<String>> {
         let unavailable_error = |cause: &dyn std::fmt::Display| Error::new(ErrorKind::Unavailable, cause.to_string());
-        let fetch = || {
+        let fetch_images = || {
             let runtime = tokio::runtime::Builder::new_current_thread()
                 .enable_all()
                 .build()
                 .map_err(|it| unavailable_error(&it))?;
-            let call = async {
+            let list_request = async {
                 Ok(self.connect_to_local_agent().await?.list_release_images(ListReleaseImagesRequest {}).await?.images)
             };
-            let response = runtime.block_on(async { tokio::time::timeout(LOOKUP_TIMEOUT, call).await });
+            let response = runtime.block_on(async { tokio::time::timeout(LOOKUP_TIMEOUT, list_request).await });
             response.map_err(|_| unavailable_error(&"the managers do not answer"))?
         };
         std::thread::scope(|scope| {
-            let thread = std::thread::Builder::new().spawn_scoped(scope, fetch).map_err(|it| unavailable_error(&it))?;
-            thread.join().map_err(|_| unavailable_error(&"the lookup has panicked"))?
+            let fetch_thread =
+                std::thread::Builder::new().spawn_scoped(scope, fetch_images).map_err(|it| unavailable_error(&it))?;
+            fetch_thread.join().map_err(|_| unavailable_error(&"the lookup has panicked"))?
         })
     }
 
-    /// The IDs of the images that got their digest from a deploy, and not from a registry.
+    /// The IDs of the images whose digest was pinned locally by a deploy instead of coming from a registry.
     fn list_locally_pinned_images(&self) -> Result<Vec<String>> {
         let (runtime, mut ids) = (self.runtime()?, Vec::new());
         for image in runtime.images().list()? {

@@ -26,7 +26,7 @@ const TASK_REMOVAL_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 impl Engine {
-    /// Answers a request. `service_images` is awaited only if images are pruned, and just before that.
+    /// Executes a manager's maintenance request. `service_images` is awaited only if images are pruned, immediately before pruning them.
     pub(crate) async fn maintain(
         &self,
         request: &[u8],
@@ -42,8 +42,11 @@ impl Engine {
         let response = match request {
             Request::DiskUsage { verbose } => {
                 let usage = run_blocking(move || engine.disk_usage(&Kind::ALL)).await?;
-                let totals = Kind::ALL.map(|kind| kind.totals(&usage));
-                serde_json::to_vec(&NodeDiskUsage { totals, details: if verbose { usage } else { Default::default() } })
+                let usage_totals = Kind::ALL.map(|kind| kind.totals(&usage));
+                serde_json::to_vec(&NodeDiskUsage {
+                    totals: usage_totals,
+                    details: if verbose { usage } else { Default::default() },
+                })
             }
             Request::LogArchive(request) => {
                 serde_json::to_vec(&run_blocking(move || engine.manage_log_archive(&request)).await?)
@@ -74,8 +77,9 @@ impl Engine {
             let engine = self.clone();
             let mut tasks = run_blocking(move || Ok(engine.runtime()?.list(true)?)).await?;
             tasks.retain(|container| container.labels.contains_key(TASK_LABEL));
-            let is_volume = |kind: &MountType| matches!(kind, MountType::Volume { name, .. } if name == volume);
-            if !tasks.iter().flat_map(|container| &container.mounts).any(|mount| is_volume(&mount.kind)) {
+            let mounts_this_volume =
+                |mount_type: &MountType| matches!(mount_type, MountType::Volume { name, .. } if name == volume);
+            if !tasks.iter().flat_map(|container| &container.mounts).any(|mount| mounts_this_volume(&mount.kind)) {
                 break;
             }
             sleep(POLL_INTERVAL).await;
@@ -110,29 +114,29 @@ impl Engine {
         spared_volumes: BTreeSet<String>,
         service_images: impl Future<Output = Result<ServiceImages>>,
     ) -> NodePrune {
-        let (mut report, mut retained) = (PruneReport::default(), Vec::new());
+        let (mut report, mut retained_volumes) = (PruneReport::default(), Vec::new());
         if let Some(filters) = selection.containers {
             let engine = self.clone();
             let result = run_blocking(move || engine.prune_containers(&PruneContainers { filters })).await;
-            let pruned = report.record_error("containers", result);
-            report.containers = pruned.containers_deleted;
-            report.space_reclaimed += pruned.space_reclaimed;
+            let pruned_objects = report.record_error("containers", result);
+            report.containers = pruned_objects.containers_deleted;
+            report.space_reclaimed += pruned_objects.space_reclaimed;
         }
         if let Some(filters) = selection.networks {
-            let pruned = report.record_error("networks", self.prune_networks(&PruneNetworks { filters }).await);
-            report.networks = pruned.networks_deleted;
-            report.record_error("the swarm's networks", pruned.missing.map_or(Ok(()), Err));
+            let pruned_objects = report.record_error("networks", self.prune_networks(&PruneNetworks { filters }).await);
+            report.networks = pruned_objects.networks_deleted;
+            report.record_error("the swarm's networks", pruned_objects.missing.map_or(Ok(()), Err));
         }
         if let Some(filters) = selection.volumes {
             let (engine, request) = (self.clone(), PruneVolumes { filters });
             let result = run_blocking(move || {
-                let retained = engine.describe_kept_volumes(&request, &spared_volumes)?;
-                Ok((engine.prune_volumes_except(&request, &spared_volumes)?, retained))
+                let retained_volumes = engine.describe_kept_volumes(&request, &spared_volumes)?;
+                Ok((engine.prune_volumes_except(&request, &spared_volumes)?, retained_volumes))
             });
-            let (pruned, notes) = report.record_error("volumes", result.await);
-            retained = notes;
-            report.volumes = pruned.volumes_deleted;
-            report.space_reclaimed += pruned.space_reclaimed;
+            let (pruned_objects, volume_notes) = report.record_error("volumes", result.await);
+            retained_volumes = volume_notes;
+            report.volumes = pruned_objects.volumes_deleted;
+            report.space_reclaimed += pruned_objects.space_reclaimed;
         }
         if let Some(filters) = selection.images {
             let (engine, spared_images) = (self.clone(), service_images.await);
@@ -140,25 +144,25 @@ impl Engine {
                 let spared_images = spared_images?;
                 engine.prune_images_except(&PruneImages { filters }, Some(&|image| spared_images.contains(image)))
             });
-            let pruned = report.record_error("images", result.await);
-            report.images = pruned.images_deleted;
-            report.space_reclaimed += pruned.space_reclaimed;
+            let pruned_objects = report.record_error("images", result.await);
+            report.images = pruned_objects.images_deleted;
+            report.space_reclaimed += pruned_objects.space_reclaimed;
         }
         if selection.build_cache {
             let engine = self.clone();
             let result = run_blocking(move || engine.prune_builds(&Filters::default())).await;
-            let reclaimed = report.record_error("the build cache", result);
-            report.space_reclaimed += reclaimed;
+            let reclaimed_bytes = report.record_error("the build cache", result);
+            report.space_reclaimed += reclaimed_bytes;
         }
-        NodePrune { report, kept: retained }
+        NodePrune { report, kept: retained_volumes }
     }
 }
 
 impl PruneReport {
     /// Returns the value of one prune step. If the step failed, records its error and returns the default value.
-    fn record_error<T: Default>(&mut self, objects: &str, result: Result<T>) -> T {
+    fn record_error<T: Default>(&mut self, object_kind: &str, result: Result<T>) -> T {
         result.unwrap_or_else(|error| {
-            self.errors.push(format!("cannot prune {objects}: {}", chain_of(&error)));
+            self.errors.push(format!("cannot prune {object_kind}: {}", chain_of(&error)));
             T::default()
         })
     }

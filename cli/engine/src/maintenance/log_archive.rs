@@ -22,7 +22,7 @@ pub enum LogArchiveRequest {
     Remove(Vec<String>),
     /// Deletes all logs.
     RemoveAll,
-    /// Changes the limits that are given.
+    /// Changes the log archive limits that are not `None`.
     SetLimits {
         /// See [`LogArchiveLimits::max_age_seconds`].
         max_age_seconds: Option<u64>,
@@ -35,7 +35,7 @@ pub enum LogArchiveRequest {
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct LogArchiveReport {
-    /// The limits in force.
+    /// The log archive's current age and size limits.
     pub limits: LogArchiveLimits,
     /// The services that have logs in the archive.
     pub services: Vec<ArchivedService>,
@@ -52,42 +52,42 @@ impl Engine {
     /// The archive's files cannot be read or changed.
     pub fn manage_log_archive(&self, request: &LogArchiveRequest) -> Result<LogArchiveReport> {
         let archive = self.runtime()?.log_archive();
-        let (mut removed, mut matched) = (Vec::new(), BTreeSet::new());
+        let (mut removed_logs, mut matched_names) = (Vec::new(), BTreeSet::new());
         match request {
             LogArchiveRequest::List => {}
             LogArchiveRequest::Remove(names) => {
-                removed = archive.remove(|owner| {
-                    matched.extend(names.iter().filter(|name| owner.is_named(name)).cloned());
-                    names.iter().any(|name| owner.is_named(name))
+                removed_logs = archive.remove(|log_owner| {
+                    matched_names.extend(names.iter().filter(|name| log_owner.is_named(name)).cloned());
+                    names.iter().any(|name| log_owner.is_named(name))
                 })?;
             }
-            LogArchiveRequest::RemoveAll => removed = archive.remove(|_| true)?,
+            LogArchiveRequest::RemoveAll => removed_logs = archive.remove(|_| true)?,
             LogArchiveRequest::SetLimits { max_age_seconds, max_bytes } => {
                 archive.set_limits(*max_age_seconds, *max_bytes).map_err(|error| explain_limits_error(error, false))?
             }
         }
-        let limits = archive.limits().map_err(|error| explain_limits_error(error, !removed.is_empty()))?;
-        Ok(LogArchiveReport { limits, services: archive.list()?, removed, matched })
+        let limits = archive.limits().map_err(|error| explain_limits_error(error, !removed_logs.is_empty()))?;
+        Ok(LogArchiveReport { limits, services: archive.list()?, removed: removed_logs, matched: matched_names })
     }
 }
 
-fn explain_limits_error(error: skep_runtime::Error, has_removed: bool) -> Error {
+fn explain_limits_error(error: skep_runtime::Error, has_removed_logs: bool) -> Error {
     let skep_runtime::Error::Damaged { path, .. } = &error else { return error.into() };
-    let prefix = if has_removed { "the logs were deleted, but " } else { "" };
-    let remedy = "run `skep system log-archive limits` with both --max-age and --max-size";
-    Error::new(error.kind(), format!("{prefix}{} is damaged, so its limits do not apply: {remedy}", path.display()))
+    let prefix = if has_removed_logs { "the logs were deleted, but " } else { "" };
+    let fix_hint = "run `skep system log-archive limits` with both --max-age and --max-size";
+    Error::new(error.kind(), format!("{prefix}{} is damaged, so its limits do not apply: {fix_hint}", path.display()))
 }
 
-/// Keeps the archive within its limits. Never returns.
+/// Periodically enforces the log archive's age and size limits. Never returns.
 pub(crate) async fn sweep_periodically(archive: LogArchive) {
     let (mut cached_sweeper, mut last_error) = (None, None);
     loop {
         tokio::time::sleep(SWEEP_INTERVAL).await;
         let mut sweeper = cached_sweeper.take().unwrap_or_else(|| LogSweeper::new(archive.clone()));
-        let Ok((outcome, sweeper)) = crate::spawn_blocking(move || (sweeper.sweep_if_due(), sweeper)).await else {
+        let Ok((sweep_result, sweeper)) = crate::spawn_blocking(move || (sweeper.sweep_if_due(), sweeper)).await else {
             continue;
         };
-        let error = outcome.err().map(|error| chain_of(&error));
+        let error = sweep_result.err().map(|error| chain_of(&error));
         if error.is_some() && error != last_error {
             tracing::warn!(error, "cannot apply the limits of the log archive; retrying");
         }

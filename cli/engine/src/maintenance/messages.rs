@@ -86,13 +86,13 @@ impl PruneSelection {
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct PruneReport {
-    /// Container IDs.
+    /// The IDs of the removed containers.
     pub containers: Vec<String>,
-    /// Network names.
+    /// The names of the removed networks.
     pub networks: Vec<String>,
-    /// Volume names.
+    /// The names of the removed volumes.
     pub volumes: Vec<String>,
-    /// Image names, images and layers.
+    /// The removed image names, images and layers.
     pub images: Vec<Deleted>,
     /// The reclaimed disk space in bytes.
     pub space_reclaimed: u64,
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn prune_filters_are_validated_and_until_becomes_absolute() {
+    fn prune_validates_filters_and_converts_the_until_filter_to_a_timestamp() {
         let normalize = |key: &str, value: &str| {
             let mut filters = Filters::default();
             filters.add(key, value);

@@ -17,22 +17,22 @@ use crate::nodes::NodeChange;
 use crate::services::image::Pinning;
 
 impl Engine {
-    /// Applies one of a plan's steps and reports image layers to `progress`. Returns warnings for the user.
+    /// Applies one step of a migration plan and reports image layers to `progress`. Returns warnings for the user.
     ///
     /// # Errors
     /// The step failed. Other steps can still be applied.
     pub async fn apply_migration_step(
         &self,
         docker: &Docker,
-        step: &[&Item],
+        step_items: &[&Item],
         progress: Arc<dyn Progress>,
     ) -> Result<Vec<String>> {
         let add_step_context = |error: Error| {
-            let names: Vec<&str> = step.iter().map(|item| item.name.as_str()).collect();
-            let kind = step.first().map_or("", |item| item.kind.word());
-            error.because(format!("cannot migrate {kind} {}", names.join(", ")))
+            let names: Vec<&str> = step_items.iter().map(|item| item.name.as_str()).collect();
+            let kind_name = step_items.first().map_or("", |item| item.kind.word());
+            error.because(format!("cannot migrate {kind_name} {}", names.join(", ")))
         };
-        let result = match step {
+        let result = match step_items {
             [item] if !matches!(item.work, Some(MigrationWork::Image(..))) => self.migrate_item(item).await,
             images => self.migrate_images(docker, images, progress).await,
         };
@@ -71,20 +71,22 @@ impl Engine {
                 let request = request.clone();
                 run_blocking(move || engine.create_volume(&request)).await?;
             }
-            Some(MigrationWork::Files(VolumeCopy { from: source_dir, labels, anonymous })) => {
-                let (source_dir, labels, anonymous) = (source_dir.clone(), labels.clone(), *anonymous);
+            Some(MigrationWork::Files(VolumeCopy { from: source_dir, labels, anonymous: is_anonymous })) => {
+                let (source_dir, labels, is_anonymous) = (source_dir.clone(), labels.clone(), *is_anonymous);
                 run_blocking(move || {
-                    Ok(engine.runtime()?.volumes().create_copy(&name, &labels, anonymous, &source_dir)?)
+                    Ok(engine.runtime()?.volumes().create_copy(&name, &labels, is_anonymous, &source_dir)?)
                 })
                 .await?;
             }
             Some(MigrationWork::Network(request)) => _ = self.migrate_network(request).await?,
-            Some(MigrationWork::Container(creation)) => return self.migrate_container(creation).await,
+            Some(MigrationWork::Container(container_creation)) => {
+                return self.migrate_container(container_creation).await;
+            }
             Some(MigrationWork::Start) => return run_blocking(move || engine.start_container(&name)).await,
             Some(MigrationWork::Config(spec)) => _ = self.swarm().await?.create_blob(BlobKind::Config, spec).await?,
             Some(MigrationWork::Labels(labels)) => {
-                let change = NodeChange { labels_added: labels.clone(), ..NodeChange::default() };
-                self.swarm().await?.change_node(&name, &change).await?;
+                let node_change = NodeChange { labels_added: labels.clone(), ..NodeChange::default() };
+                self.swarm().await?.change_node(&name, &node_change).await?;
             }
             Some(MigrationWork::Service(spec, volumes)) => return self.migrate_service(spec, volumes).await,
             Some(MigrationWork::Image(..)) | None => {}
@@ -93,7 +95,7 @@ impl Engine {
     }
 
     async fn migrate_container(&self, creation: &ContainerCreation) -> Result<Vec<String>> {
-        let ContainerCreation { request, image, volumes, starts } = creation;
+        let ContainerCreation { request, image, volumes, starts: should_start } = creation;
         let (engine, mut request, image, volumes) = (self.clone(), (**request).clone(), image.clone(), volumes.clone());
         let request = run_blocking(move || {
             engine.require_volumes(&volumes)?;
@@ -101,11 +103,11 @@ impl Engine {
             *image_name = engine.local_image_name(image_name, &image)?;
             Ok(request)
         });
-        let created = self.create_container(request.await?).await?;
-        let mut warnings = created.warnings;
-        if *starts {
+        let created_container = self.create_container(request.await?).await?;
+        let mut warnings = created_container.warnings;
+        if *should_start {
             let engine = self.clone();
-            warnings.extend(run_blocking(move || engine.start_container(&created.id)).await?);
+            warnings.extend(run_blocking(move || engine.start_container(&created_container.id)).await?);
         }
         Ok(warnings)
     }
@@ -114,9 +116,9 @@ impl Engine {
         let (engine, volumes) = (self.clone(), volumes.to_vec());
         run_blocking(move || engine.require_volumes(&volumes)).await?;
         // Keep the image reference that Docker has pinned.
-        let pinning = Pinning { as_named: true, ..Pinning::default() };
-        let created = self.swarm().await?.create_service(spec, &PullOptions::default(), pinning).await?;
-        Ok(created.warnings.unwrap_or_default())
+        let digest_pinning = Pinning { as_named: true, ..Pinning::default() };
+        let created_service = self.swarm().await?.create_service(spec, &PullOptions::default(), digest_pinning).await?;
+        Ok(created_service.warnings.unwrap_or_default())
     }
 
     /// Fails if a volume was not migrated: an empty one would be created instead and mistaken for it afterwards.
@@ -125,11 +127,16 @@ impl Engine {
     }
 
     /// The local name of a container's image: the requested name, or the id if that name now refers to another image.
-    fn local_image_name(&self, requested: &str, image: &Image) -> Result<String> {
+    fn local_image_name(&self, requested_name: &str, image: &Image) -> Result<String> {
         let images = self.local_image_inventory()?;
-        let local_image = images.iter().find(|other| other.is_same_image(image));
-        let local_image = local_image.ok_or_else(|| Error::not_found(format!("No such image: {requested}")))?;
-        let has_requested_name = requested.parse::<Reference>().is_ok_and(|name| local_image.names.contains(&name));
-        Ok(if has_requested_name { requested.to_owned() } else { local_image.ids.first().cloned().unwrap_or_default() })
+        let local_image = images.iter().find(|candidate| candidate.is_same_image(image));
+        let local_image = local_image.ok_or_else(|| Error::not_found(format!("No such image: {requested_name}")))?;
+        let has_requested_name =
+            requested_name.parse::<Reference>().is_ok_and(|name| local_image.names.contains(&name));
+        Ok(if has_requested_name {
+            requested_name.to_owned()
+        } else {
+            local_image.ids.first().cloned().unwrap_or_default()
+        })
     }
 }

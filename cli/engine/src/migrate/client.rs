@@ -54,7 +54,7 @@ struct ErrorBody {
 }
 
 impl Docker {
-    /// The daemon at `unix://PATH`.
+    /// Connects to the Docker daemon at `unix://PATH`.
     ///
     /// # Errors
     /// [`ErrorKind::BadArgument`] for a remote daemon, [`ErrorKind::Unavailable`] if it does not respond.
@@ -138,8 +138,8 @@ impl DaemonResponse {
     async fn into_error(self, status: StatusCode) -> Error {
         let body = self.read_body().await.unwrap_or_default();
         let body: ErrorBody = serde_json::from_slice(&body).unwrap_or_default();
-        let kind = if status == StatusCode::NOT_FOUND { ErrorKind::NotFound } else { ErrorKind::Unavailable };
-        Error::new(kind, format!("Error response from daemon: {} ({status})", body.message))
+        let error_kind = if status == StatusCode::NOT_FOUND { ErrorKind::NotFound } else { ErrorKind::Unavailable };
+        Error::new(error_kind, format!("Error response from daemon: {} ({status})", body.message))
     }
 }
 
@@ -154,7 +154,7 @@ fn parse_socket_path(address: &str) -> Result<PathBuf> {
     }
 }
 
-/// The path prefix of the newest API version that both sides support.
+/// The URL path prefix of the newest API version that both skep and the Docker daemon support.
 fn negotiate_api_version(daemon_version: &str) -> Option<String> {
     let parse_minor = |version: &str| version.strip_prefix("1.")?.parse::<u32>().ok();
     Some(format!("/v1.{}", parse_minor(daemon_version)?.min(parse_minor(API_VERSION)?)))

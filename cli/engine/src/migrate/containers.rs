@@ -58,30 +58,34 @@ pub(super) fn user_network_names(container: &Container) -> impl Iterator<Item = 
 
 /// Sorts the containers so that each follows its dependencies.
 pub(super) fn sort_by_dependencies(docker: &DockerInventory) -> Vec<&Container> {
-    let mut pending: Vec<&Container> = docker.containers.iter().filter(|container| !is_swarm_task(container)).collect();
-    let mut ordered = Vec::new();
-    while !pending.is_empty() {
-        let names: BTreeSet<&str> = pending.iter().map(|container| container_name(container)).collect();
+    let mut pending_containers: Vec<&Container> =
+        docker.containers.iter().filter(|container| !is_swarm_task(container)).collect();
+    let mut sorted_containers = Vec::new();
+    while !pending_containers.is_empty() {
+        let names: BTreeSet<&str> = pending_containers.iter().map(|container| container_name(container)).collect();
         let has_pending_dependency = |container: &&Container| {
-            container_dependency_names(container, docker).iter().any(|other| names.contains(other.as_str()))
+            container_dependency_names(container, docker).iter().any(|dependency| names.contains(dependency.as_str()))
         };
-        let (blocked, ready): (Vec<_>, Vec<_>) = pending.iter().copied().partition(has_pending_dependency);
+        let (blocked_containers, ready_containers): (Vec<_>, Vec<_>) =
+            pending_containers.iter().copied().partition(has_pending_dependency);
         // Containers in a dependency cycle may be created in any order.
-        let is_stuck = ready.is_empty();
-        ordered.extend(if is_stuck { blocked.clone() } else { ready });
-        pending = if is_stuck { Vec::new() } else { blocked };
+        let has_cycle = ready_containers.is_empty();
+        sorted_containers.extend(if has_cycle { blocked_containers.clone() } else { ready_containers });
+        pending_containers = if has_cycle { Vec::new() } else { blocked_containers };
     }
-    ordered
+    sorted_containers
 }
 
 /// The names of the containers whose namespaces `container` shares, or to which it links.
 fn container_dependency_names(container: &Container, docker: &DockerInventory) -> Vec<String> {
-    let host = &container.host_config;
-    let modes = [&host.network_mode, &host.pid_mode, &host.ipc_mode].map(|mode| replace_id_with_name(mode, docker));
-    let namespace_owners = modes.iter().filter_map(|mode| mode.strip_prefix(CONTAINER_MODE_PREFIX).map(str::to_owned));
-    let links = host.links.iter().flatten().flatten();
+    let host_config = &container.host_config;
+    let namespace_modes = [&host_config.network_mode, &host_config.pid_mode, &host_config.ipc_mode]
+        .map(|mode| replace_id_with_name(mode, docker));
+    let namespace_owners =
+        namespace_modes.iter().filter_map(|mode| mode.strip_prefix(CONTAINER_MODE_PREFIX).map(str::to_owned));
+    let links = host_config.links.iter().flatten().flatten();
     let linked_names = links.map(|link| link.split(':').next().unwrap_or_default().trim_start_matches('/').to_owned());
-    namespace_owners.chain(linked_names).filter(|other| other != container_name(container)).collect()
+    namespace_owners.chain(linked_names).filter(|dependency| dependency != container_name(container)).collect()
 }
 
 /// The request that creates an equivalent of Docker's container.
@@ -122,44 +126,47 @@ fn to_migrated_config(container: &Container, docker: &DockerInventory) -> Config
 }
 
 fn to_migrated_host_config(container: &Container, docker: &DockerInventory) -> HostConfig {
-    let mut host = container.host_config.clone();
-    for mode in [&mut host.network_mode, &mut host.pid_mode, &mut host.ipc_mode] {
+    let mut host_config = container.host_config.clone();
+    for mode in [&mut host_config.network_mode, &mut host_config.pid_mode, &mut host_config.ipc_mode] {
         *mode = replace_id_with_name(mode, docker);
     }
-    // Docker reports its default lists if the user set none. Only empty lists are treated as explicit.
-    for paths in [&mut host.masked_paths, &mut host.readonly_paths] {
+    // Docker reports its default masked and read-only paths if the user set none. Only empty lists are treated as set by the user.
+    for paths in [&mut host_config.masked_paths, &mut host_config.readonly_paths] {
         *paths = paths.take().filter(|paths| paths.as_ref().is_some_and(Vec::is_empty));
     }
-    host.runtime = host.runtime.filter(|runtime| !runtime.starts_with("io.containerd.runc."));
-    name_anonymous_volumes(&mut host, &container.mounts);
+    host_config.runtime = host_config.runtime.filter(|runtime| !runtime.starts_with("io.containerd.runc."));
+    name_anonymous_volumes(&mut host_config, &container.mounts);
     let implicit_binds = container
         .mounts
         .iter()
-        .filter(|mount| mount.kind != "tmpfs" && !is_explicit_mount(&host, mount))
+        .filter(|mount| mount.kind != "tmpfs" && !is_explicit_mount(&host_config, mount))
         .map(format_bind_spec);
-    let binds: Vec<String> = host.binds.iter().flatten().flatten().cloned().chain(implicit_binds).collect();
-    host.binds = Some(Some(binds));
+    let binds: Vec<String> = host_config.binds.iter().flatten().flatten().cloned().chain(implicit_binds).collect();
+    host_config.binds = Some(Some(binds));
     // The mounts already include the volumes of `--volumes-from`.
-    host.volumes_from = None;
-    host
+    host_config.volumes_from = None;
+    host_config
 }
 
 /// Fills in the names that Docker generated for anonymous volumes.
-fn name_anonymous_volumes(host: &mut HostConfig, mounts: &[MountPoint]) {
-    for requested in
-        host.mounts.iter_mut().flatten().filter(|requested| requested.kind == "volume" && requested.source.is_empty())
+fn name_anonymous_volumes(host_config: &mut HostConfig, mounts: &[MountPoint]) {
+    for mount_spec in host_config
+        .mounts
+        .iter_mut()
+        .flatten()
+        .filter(|mount_spec| mount_spec.kind == "volume" && mount_spec.source.is_empty())
     {
-        let mount_point = mounts.iter().find(|mount| same_place(&mount.destination, &requested.target));
-        requested.source = mount_point.map(|mount| mount.name.clone()).unwrap_or_default();
+        let mount_point = mounts.iter().find(|mount| same_place(&mount.destination, &mount_spec.target));
+        mount_spec.source = mount_point.map(|mount| mount.name.clone()).unwrap_or_default();
     }
 }
 
 /// Whether a mount was requested when the container was created. The others are anonymous volumes and volumes of other
 /// containers.
-fn is_explicit_mount(host: &HostConfig, mount: &MountPoint) -> bool {
+fn is_explicit_mount(host_config: &HostConfig, mount: &MountPoint) -> bool {
     let bind_targets =
-        host.binds.iter().flatten().flatten().filter_map(|text| parse_bind(text).ok()).map(|spec| spec.target);
-    let mount_targets = host.mounts.iter().flatten().map(|requested| requested.target.clone());
+        host_config.binds.iter().flatten().flatten().filter_map(|text| parse_bind(text).ok()).map(|spec| spec.target);
+    let mount_targets = host_config.mounts.iter().flatten().map(|mount_spec| mount_spec.target.clone());
     bind_targets.chain(mount_targets).any(|target| same_place(&target, &mount.destination))
 }
 
@@ -169,10 +176,11 @@ fn format_bind_spec(mount: &MountPoint) -> String {
     format!("{source}:{}{options}", mount.destination)
 }
 
-/// Replaces the container or network id in a mode by its name, because ids differ after the migration.
+/// Replaces the container or network ID in a namespace mode, such as `container:ID`, with its name, because IDs differ after the migration.
 fn replace_id_with_name(mode: &str, docker: &DockerInventory) -> String {
     if let Some(id) = mode.strip_prefix(CONTAINER_MODE_PREFIX) {
-        let referenced_object = docker.containers.iter().find(|other| !id.is_empty() && other.id.starts_with(id));
+        let referenced_object =
+            docker.containers.iter().find(|candidate| !id.is_empty() && candidate.id.starts_with(id));
         return format!(
             "{CONTAINER_MODE_PREFIX}{}",
             referenced_object.map_or(id.trim_start_matches('/'), container_name)

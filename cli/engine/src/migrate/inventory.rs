@@ -75,7 +75,7 @@ pub(super) struct DockerSwarmInventory {
     pub(super) nodes: Vec<Node>,
 }
 
-/// The objects of this node.
+/// The objects that already exist on this skep node, for comparison with Docker's.
 #[derive(Debug, Default)]
 pub(super) struct LocalInventory {
     pub(super) images: Vec<Image>,
@@ -118,11 +118,11 @@ struct ListedManifest {
 }
 
 impl From<ListedImage> for Image {
-    fn from(listed: ListedImage) -> Self {
-        let manifests = listed.manifests.unwrap_or_default().into_iter().map(|manifest| manifest.id);
-        let names = listed.repo_tags.unwrap_or_default();
+    fn from(listed_image: ListedImage) -> Self {
+        let manifest_ids = listed_image.manifests.unwrap_or_default().into_iter().map(|manifest| manifest.id);
+        let names = listed_image.repo_tags.unwrap_or_default();
         Self {
-            ids: std::iter::once(listed.id).chain(manifests).collect(),
+            ids: std::iter::once(listed_image.id).chain(manifest_ids).collect(),
             // Older Docker versions list an untagged image as `<none>:<none>`.
             names: names.iter().filter_map(|name| name.parse().ok()).collect(),
         }
@@ -173,8 +173,8 @@ impl Docker {
 
 /// The name of a Docker network's bridge interface.
 pub(super) fn bridge_name(network: &Network) -> String {
-    let configured = network.options.as_ref().and_then(|options| options.get(BRIDGE_OPTION));
-    configured.cloned().unwrap_or_else(|| format!("br-{}", network.id.chars().take(12).collect::<String>()))
+    let configured_name = network.options.as_ref().and_then(|options| options.get(BRIDGE_OPTION));
+    configured_name.cloned().unwrap_or_else(|| format!("br-{}", network.id.chars().take(12).collect::<String>()))
 }
 
 impl Engine {
@@ -183,10 +183,10 @@ impl Engine {
         let network_list = self.list_networks(&ListNetworks::default()).await?;
         let swarm =
             if self.swarm_info().await.control_available { Some(self.local_swarm_inventory().await?) } else { None };
-        let bridges: Vec<String> = docker.networks.iter().map(bridge_name).collect();
-        let directories: Vec<String> = docker.volumes.iter().map(|volume| volume.mountpoint.clone()).collect();
+        let bridge_names: Vec<String> = docker.networks.iter().map(bridge_name).collect();
+        let volume_dirs: Vec<String> = docker.volumes.iter().map(|volume| volume.mountpoint.clone()).collect();
         let engine = self.clone();
-        let local = run_blocking(move || {
+        let local_inventory = run_blocking(move || {
             let containers = engine.list_containers(&ListContainers { all: true, ..ListContainers::default() })?;
             let name_and_state = |container: Summary| {
                 let name = container.names.first().map(|name| name.trim_start_matches('/').to_owned());
@@ -199,12 +199,12 @@ impl Engine {
                     .map(|volume| (volume.name, volume.options.is_empty().then_some(volume.created)))
                     .collect(),
                 containers: containers.into_iter().map(name_and_state).collect(),
-                directories: directories.into_iter().filter(|path| Path::new(path).is_dir()).collect(),
-                bridges: bridges.into_iter().filter(|name| network_interface_exists(name)).collect(),
+                directories: volume_dirs.into_iter().filter(|path| Path::new(path).is_dir()).collect(),
+                bridges: bridge_names.into_iter().filter(|name| network_interface_exists(name)).collect(),
                 ..LocalInventory::default()
             })
         });
-        Ok(LocalInventory { networks: network_list.networks, swarm, ..local.await? })
+        Ok(LocalInventory { networks: network_list.networks, swarm, ..local_inventory.await? })
     }
 
     /// The local images.

@@ -35,12 +35,13 @@ impl Engine {
     /// # Errors
     /// Docker or this node cannot be queried.
     pub async fn plan_migration(&self, docker: &Docker, options: &MigrationOptions) -> Result<Plan> {
-        let source = docker.collect_inventory().await?;
-        let local = self.collect_inventory(&source).await?;
-        let plan = plan::build_migration_plan(&source, &local, options);
+        let docker_inventory = docker.collect_inventory().await?;
+        let local_inventory = self.collect_inventory(&docker_inventory).await?;
+        let migration_plan = plan::build_migration_plan(&docker_inventory, &local_inventory, options);
         let engine = self.clone();
         run_blocking(move || {
-            Ok(plan.reject_containers(|request| engine.check_container(request).err().map(|error| chain_of(&error))))
+            Ok(migration_plan
+                .reject_containers(|request| engine.check_container(request).err().map(|error| chain_of(&error))))
         })
         .await
     }

@@ -31,19 +31,23 @@ pub(super) fn is_driver_supported(network: &Network) -> bool {
 }
 
 /// The Docker bridge that holds the same addresses on this host while Docker's network exists.
-pub(super) fn find_conflicting_bridge(network: &Network, local: &LocalInventory) -> Option<String> {
-    Some(bridge_name(network)).filter(|bridge| network.driver == "bridge" && local.bridges.contains(bridge))
+pub(super) fn find_conflicting_bridge(network: &Network, local_inventory: &LocalInventory) -> Option<String> {
+    Some(bridge_name(network)).filter(|bridge| network.driver == "bridge" && local_inventory.bridges.contains(bridge))
 }
 
 /// A local network that overlaps this one, and the overlapping subnet.
-pub(super) fn find_overlapping_subnet<'a>(network: &Network, local: &'a LocalInventory) -> Option<(&'a str, IpNet)> {
-    let others = local.networks.iter().filter(|other| !other.config_only && !is_swarm_scoped(other));
-    let mut others =
-        others.flat_map(|other| parse_network_subnets(other).map(move |subnet| (other.name.as_str(), subnet)));
-    let overlaps = |other: &IpNet| {
+pub(super) fn find_overlapping_subnet<'a>(
+    network: &Network,
+    local_inventory: &'a LocalInventory,
+) -> Option<(&'a str, IpNet)> {
+    let local_candidates =
+        local_inventory.networks.iter().filter(|other| !other.config_only && !is_swarm_scoped(other));
+    let mut local_candidates = local_candidates
+        .flat_map(|other| parse_network_subnets(other).map(move |subnet| (other.name.as_str(), subnet)));
+    let overlaps_network = |other: &IpNet| {
         parse_network_subnets(network).any(|candidate| candidate.contains(other) || other.contains(&candidate))
     };
-    others.find(|(_, subnet)| !network.config_only && overlaps(subnet))
+    local_candidates.find(|(_, subnet)| !network.config_only && overlaps_network(subnet))
 }
 
 fn parse_network_subnets(network: &Network) -> impl Iterator<Item = IpNet> {
@@ -52,8 +56,8 @@ fn parse_network_subnets(network: &Network) -> impl Iterator<Item = IpNet> {
 }
 
 /// The request that creates the network in skep.
-pub(super) fn to_create_request(network: &Network, local: &LocalInventory) -> CreateRequest {
-    let base = CreateRequest {
+pub(super) fn to_create_request(network: &Network, local_inventory: &LocalInventory) -> CreateRequest {
+    let base_request = CreateRequest {
         name: network.name.clone(),
         driver: if network.config_only { String::new() } else { network.driver.clone() },
         scope: is_swarm_scoped(network).then(|| network.scope.clone()),
@@ -64,10 +68,10 @@ pub(super) fn to_create_request(network: &Network, local: &LocalInventory) -> Cr
     };
     if !network.config_from.network.is_empty() {
         // Docker reports the settings inherited from the config network as the network's own.
-        return CreateRequest { config_from: Some(Some(network.config_from.clone())), ..base };
+        return CreateRequest { config_from: Some(Some(network.config_from.clone())), ..base_request };
     }
     let mut options = network.options.clone().unwrap_or_default();
-    let has_bridge_conflict = find_conflicting_bridge(network, local).is_some();
+    let has_bridge_conflict = find_conflicting_bridge(network, local_inventory).is_some();
     options
         .retain(|name, _| !(IMPLICIT_OPTIONS.contains(&name.as_str()) || has_bridge_conflict && name == BRIDGE_OPTION));
     let pools = network.ipam.config.iter().flatten().map(|pool| to_ipam_config(network, pool));
@@ -77,7 +81,7 @@ pub(super) fn to_create_request(network: &Network, local: &LocalInventory) -> Cr
         ipam: Some(Ipam { config: Some(pools.collect()), ..network.ipam.clone() }),
         internal: network.internal,
         options: Some(options),
-        ..base
+        ..base_request
     }
 }
 

@@ -121,7 +121,7 @@ pub enum Kind {
 }
 
 impl Kind {
-    /// The kind's name.
+    /// The name of the object kind.
     pub fn word(self) -> &'static str {
         match self {
             Self::Image => "image",
@@ -148,7 +148,7 @@ pub enum MigrationAction {
 }
 
 impl MigrationAction {
-    /// The action's name.
+    /// The name of the migration action.
     pub fn word(self) -> &'static str {
         match self {
             Self::Comes => "create",
@@ -205,7 +205,7 @@ pub(super) struct VolumeCopy {
 #[derive(Debug)]
 pub(super) struct ContainerCreation {
     pub(super) request: Box<CreateContainer>,
-    /// The container's image, regardless of the local name.
+    /// The container's image in Docker, whatever name that image has in skep.
     pub(super) image: Image,
     /// The volumes that must exist first.
     pub(super) volumes: Vec<String>,
@@ -221,28 +221,33 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// The items that need work, grouped into steps.
+    /// Groups the objects that still need to be migrated into execution steps.
     pub fn steps(&self) -> Vec<Vec<&Item>> {
-        let mut steps: Vec<Vec<&Item>> = Vec::new();
+        let mut migration_steps: Vec<Vec<&Item>> = Vec::new();
         let is_image = |item: &Item| matches!(item.work, Some(MigrationWork::Image(..)));
         for item in self.items.iter().filter(|item| item.fate == MigrationAction::Comes) {
-            match steps.last_mut() {
-                Some(step)
-                    if step.len() < IMAGE_BATCH_SIZE && is_image(item) && step.iter().all(|other| is_image(other)) =>
+            match migration_steps.last_mut() {
+                Some(last_step)
+                    if last_step.len() < IMAGE_BATCH_SIZE
+                        && is_image(item)
+                        && last_step.iter().all(|other| is_image(other)) =>
                 {
-                    step.push(item);
+                    last_step.push(item);
                 }
-                _ => steps.push(vec![item]),
+                _ => migration_steps.push(vec![item]),
             }
         }
-        steps
+        migration_steps
     }
 
-    /// Marks the containers for which `refuse` returns a reason as not migrated.
-    pub(super) fn reject_containers(mut self, refuse: impl Fn(&CreateContainer) -> Option<String>) -> Self {
+    /// Marks the containers for which `find_rejection_reason` returns a reason as not migrated.
+    pub(super) fn reject_containers(
+        mut self,
+        find_rejection_reason: impl Fn(&CreateContainer) -> Option<String>,
+    ) -> Self {
         for item in &mut self.items {
-            let Some(MigrationWork::Container(creation)) = &item.work else { continue };
-            if let Some(reason) = refuse(&creation.request) {
+            let Some(MigrationWork::Container(container_creation)) = &item.work else { continue };
+            if let Some(reason) = find_rejection_reason(&container_creation.request) {
                 *item = Item::not_migrated(item.kind, &item.name, reason);
             }
         }
@@ -251,7 +256,7 @@ impl Plan {
 }
 
 impl Item {
-    /// An item that is only reported and needs no work.
+    /// Creates a migration plan entry that is only reported to the user and needs no operation.
     pub fn without_work(kind: Kind, name: &str, action: MigrationAction, note: &str) -> Self {
         Self { kind, name: name.to_owned(), fate: action, note: note.to_owned(), work: None }
     }
@@ -280,7 +285,7 @@ pub(super) fn build_migration_plan(
     options: &MigrationOptions,
 ) -> Plan {
     let mut planner = Planner { docker, local, options, items: Vec::new() };
-    let is_selected = |part| options.only.is_empty() || options.only.contains(&part);
+    let is_selected = |category| options.only.is_empty() || options.only.contains(&category);
     if is_selected(Part::Images) {
         planner.items.extend(docker.images.iter().map(|image| planner.plan_image(image)).collect::<Vec<_>>());
     }
@@ -308,8 +313,8 @@ pub(super) fn build_migration_plan(
     }
     if is_selected(Part::Containers) {
         for container in containers::sort_by_dependencies(docker) {
-            let item = planner.plan_container(container);
-            planner.items.push(item);
+            let plan_item = planner.plan_container(container);
+            planner.items.push(plan_item);
         }
     }
     if is_selected(Part::Swarm) {
@@ -329,8 +334,8 @@ pub(super) struct Planner<'a> {
 impl Planner<'_> {
     /// Whether an object exists locally or will be migrated. Returns `exists_locally` if the object is not part of the plan.
     fn will_exist_after_migration(&self, kind: Kind, name: &str, exists_locally: bool) -> bool {
-        let planned = self.items.iter().find(|item| item.kind == kind && item.name == name);
-        planned.map_or(exists_locally, |item| item.fate != MigrationAction::Stays)
+        let planned_item = self.items.iter().find(|item| item.kind == kind && item.name == name);
+        planned_item.map_or(exists_locally, |item| item.fate != MigrationAction::Stays)
     }
 
     /// The first of these volumes that exists in Docker but would be missing after the migration.
@@ -352,13 +357,13 @@ impl Planner<'_> {
 
     fn plan_image(&self, image: &Image) -> Item {
         let (display_name, local_images) = (image.display_name(), &self.local.images);
-        let is_taken = |name: &Reference| {
+        let names_other_image = |name: &Reference| {
             local_images.iter().any(|other| other.names.contains(name) && !other.is_same_image(image))
         };
-        let (conflicting, free_names): (Vec<Reference>, Vec<Reference>) =
-            image.names.iter().cloned().partition(is_taken);
+        let (conflicting_names, free_names): (Vec<Reference>, Vec<Reference>) =
+            image.names.iter().cloned().partition(names_other_image);
         let is_used = self.docker.containers.iter().any(|container| image.ids.contains(&container.image));
-        let item = match local_images.iter().find(|other| other.is_same_image(image)) {
+        let plan_item = match local_images.iter().find(|other| other.is_same_image(image)) {
             Some(local_image) => {
                 let new_names: Vec<Reference> =
                     free_names.into_iter().filter(|name| !local_image.names.contains(name)).collect();
@@ -379,11 +384,11 @@ impl Planner<'_> {
                 Item::to_create(Kind::Image, &display_name, MigrationWork::Image(export_names, free_names))
             }
         };
-        match conflicting.as_slice() {
-            [] => item,
+        match conflicting_names.as_slice() {
+            [] => plan_item,
             names => {
                 let names = names.iter().map(Reference::familiar_reference).collect::<Vec<_>>().join(", ");
-                item.with_note(format!("another image is called {names} here, and keeps the name"))
+                plan_item.with_note(format!("another image is called {names} here, and keeps the name"))
             }
         }
     }
@@ -394,12 +399,12 @@ impl Planner<'_> {
         let (name, kind) = (volume.name.as_str(), Kind::Volume);
         let labels = volume.labels.clone().unwrap_or_default();
         let options = volume.options.clone().unwrap_or_default();
-        let anonymous = is_id(name) || labels.contains_key(ANONYMOUS_LABEL);
-        let mut users = self
+        let is_anonymous = is_id(name) || labels.contains_key(ANONYMOUS_LABEL);
+        let mut mounting_containers = self
             .docker
             .containers
             .iter()
-            .filter(|other| containers::mounted_volume_names(other).any(|used| used == name));
+            .filter(|other| containers::mounted_volume_names(other).any(|mounted_name| mounted_name == name));
         if self.local.volumes.contains_key(name) {
             return Item::already_present(kind, name);
         }
@@ -411,7 +416,7 @@ impl Planner<'_> {
                 format!("it uses the volume driver {driver}: skep does not support volume drivers"),
             );
         }
-        if anonymous && users.clone().next().is_none() {
+        if is_anonymous && mounting_containers.clone().next().is_none() {
             return Item::not_migrated(kind, name, "it has no name, and no container uses it");
         }
         let build_request = |options| {
@@ -439,7 +444,7 @@ impl Planner<'_> {
             let options = options.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
             return Item::to_create(kind, name, build_request(options)).with_note(format!("its files stay at {path}"));
         }
-        match users.find(|container| container.state.running) {
+        match mounting_containers.find(|container| container.state.running) {
             Some(user) if !self.options.live => {
                 let (user, stop_command) = (containers::container_name(user), containers::docker_stop_command(user));
                 let reason =
@@ -449,14 +454,14 @@ impl Planner<'_> {
             _ => Item::to_create(
                 kind,
                 name,
-                MigrationWork::Files(VolumeCopy { from: PathBuf::from(path), labels, anonymous }),
+                MigrationWork::Files(VolumeCopy { from: PathBuf::from(path), labels, anonymous: is_anonymous }),
             ),
         }
     }
 
     pub(super) fn plan_network(&self, network: &Network) -> Item {
         let (name, kind) = (network.name.as_str(), Kind::Network);
-        if self.local.networks.iter().any(|other| other.name == name) {
+        if self.local.networks.iter().any(|local_network| local_network.name == name) {
             return Item::already_present(kind, name);
         }
         if !networks::is_driver_supported(network) {
@@ -464,33 +469,33 @@ impl Planner<'_> {
             let reason = format!("its driver is {driver}: skep has bridge, macvlan, ipvlan and overlay");
             return Item::not_migrated(kind, name, reason);
         }
-        let overlapping =
+        let subnet_overlap =
             networks::find_overlapping_subnet(network, self.local).filter(|_| !networks::is_swarm_scoped(network));
-        if let Some((other, subnet)) = overlapping {
+        if let Some((local_network, subnet)) = subnet_overlap {
             let reason = format!(
-                "its subnet overlaps with network {other} ({subnet}): create it with another subnet using skep \
+                "its subnet overlaps with network {local_network} ({subnet}): create it with another subnet using skep \
                  network create, and its containers will be attached to that"
             );
             return Item::not_migrated(kind, name, reason);
         }
-        let item = Item::to_create(
+        let plan_item = Item::to_create(
             kind,
             name,
             MigrationWork::Network(Box::new(networks::to_create_request(network, self.local))),
         );
         match networks::find_conflicting_bridge(network, self.local) {
-            Some(bridge) => item.with_note(format!(
+            Some(bridge) => plan_item.with_note(format!(
                 "docker has the same addresses at {bridge}: docker network rm {name} before a container is started on it here"
             )),
-            None => item,
+            None => plan_item,
         }
     }
 
     fn plan_container(&self, container: &Container) -> Item {
         let (name, kind) = (containers::container_name(container), Kind::Container);
-        let (starts, reason) = self.decide_container_start(container);
+        let (should_start, reason) = self.decide_container_start(container);
         match self.local.containers.get(name).map(String::as_str) {
-            Some("created") if starts => {
+            Some("created") if should_start => {
                 return Item::to_create(kind, name, MigrationWork::Start).with_note("it is here, and is started");
             }
             Some("created") => return Item::already_present(kind, name).with_note(reason),
@@ -502,7 +507,7 @@ impl Planner<'_> {
         if !self.will_exist_after_migration(
             Kind::Image,
             &image.display_name(),
-            self.local.images.iter().any(|other| other.is_same_image(&image)),
+            self.local.images.iter().any(|local_image| local_image.is_same_image(&image)),
         ) {
             let message = format!("its image {} is missing and will not be migrated", container.config.image);
             return Item::not_migrated(kind, name, message);
@@ -519,13 +524,13 @@ impl Planner<'_> {
                 format!("its network {network} is missing and will not be migrated"),
             );
         }
-        let creation = ContainerCreation {
+        let container_creation = ContainerCreation {
             request: Box::new(containers::to_create_request(container, self.docker)),
             image,
             volumes: containers::mounted_volume_names(container).map(str::to_owned).collect(),
-            starts,
+            starts: should_start,
         };
-        Item::to_create(kind, name, MigrationWork::Container(creation)).with_note(reason)
+        Item::to_create(kind, name, MigrationWork::Container(container_creation)).with_note(reason)
     }
 
     /// Whether to start a container locally, and the reason if a requested start is skipped. Two instances would share
@@ -555,11 +560,11 @@ impl Planner<'_> {
             );
             return (false, note);
         }
-        let is_held = |name: &&str| {
-            let mut matching = self.docker.networks.iter().filter(|network| network.name == *name);
-            matching.any(|network| networks::find_conflicting_bridge(network, self.local).is_some())
+        let has_conflicting_bridge = |name: &&str| {
+            let mut matching_networks = self.docker.networks.iter().filter(|network| network.name == *name);
+            matching_networks.any(|network| networks::find_conflicting_bridge(network, self.local).is_some())
         };
-        match containers::user_network_names(container).find(is_held) {
+        match containers::user_network_names(container).find(has_conflicting_bridge) {
             Some(network) => {
                 (false, format!("docker has its addresses: docker network rm {network}, then skep start {name}"))
             }
@@ -578,8 +583,9 @@ impl Planner<'_> {
 
     /// The reason not to start anything on a volume's copy, if a running Docker container still uses the original.
     pub(super) fn volume_in_use_reason(&self, volume: &str) -> Option<String> {
-        let uses_volume = |other: &&Container| {
-            other.state.running && containers::mounted_volume_names(other).any(|used| used == volume)
+        let uses_volume = |container: &&Container| {
+            container.state.running
+                && containers::mounted_volume_names(container).any(|mounted_name| mounted_name == volume)
         };
         let user = self.docker.containers.iter().find(uses_volume).filter(|_| self.is_volume_copied(volume))?;
         let (user, stop_command) = (containers::container_name(user), containers::docker_stop_command(user));
@@ -589,9 +595,11 @@ impl Planner<'_> {
     /// Whether a Docker container may have written to a volume after it was copied.
     pub(super) fn is_volume_copy_stale(&self, volume: &str) -> bool {
         let Some(copied_at) = self.local.volumes.get(volume).copied().flatten() else { return false };
-        let uses_volume =
-            |container: &&Container| containers::mounted_volume_names(container).any(|used| used == volume);
-        let mut users = self.docker.containers.iter().filter(uses_volume);
-        users.any(|container| containers::finished_at(container).is_some_and(|exited_at| exited_at > copied_at))
+        let uses_volume = |container: &&Container| {
+            containers::mounted_volume_names(container).any(|mounted_name| mounted_name == volume)
+        };
+        let mut mounting_containers = self.docker.containers.iter().filter(uses_volume);
+        mounting_containers
+            .any(|container| containers::finished_at(container).is_some_and(|exited_at| exited_at > copied_at))
     }
 }

@@ -17,10 +17,10 @@ const NO_MANAGER: &str = "this node is not a swarm manager: run skep swarm init 
 impl Planner<'_> {
     /// Plans what services depend on: networks, configs, secrets and node labels.
     pub(super) fn plan_swarm_resources(&mut self) {
-        let (docker, local) = (self.docker, self.local);
+        let (docker, local_inventory) = (self.docker, self.local);
         let swarm_networks = docker.networks.iter().filter(|network| networks::is_swarm_scoped(network));
         for network in swarm_networks.filter(|network| !networks::is_builtin(network)) {
-            let item = match &docker.swarm {
+            let plan_item = match &docker.swarm {
                 Some(_) => self.plan_network(network),
                 None => Item::not_migrated(
                     Kind::Network,
@@ -28,10 +28,10 @@ impl Planner<'_> {
                     "it belongs to the swarm: run this on one of its managers",
                 ),
             };
-            self.push_swarm_item(item);
+            self.push_swarm_item(plan_item);
         }
         let (empty_local, empty_docker) = (LocalSwarmInventory::default(), DockerSwarmInventory::default());
-        let local_swarm = local.swarm.as_ref().unwrap_or(&empty_local);
+        let local_swarm = local_inventory.swarm.as_ref().unwrap_or(&empty_local);
         let docker_swarm = docker.swarm.as_ref().unwrap_or(&empty_docker);
         for config in &docker_swarm.configs {
             self.push_swarm_item(match local_swarm.configs.contains(config.name()) {
@@ -50,8 +50,8 @@ impl Planner<'_> {
             });
         }
         for node in &docker_swarm.nodes {
-            if let Some(item) = plan_node_labels(node, local_swarm) {
-                self.push_swarm_item(item);
+            if let Some(plan_item) = plan_node_labels(node, local_swarm) {
+                self.push_swarm_item(plan_item);
             }
         }
     }
@@ -60,12 +60,12 @@ impl Planner<'_> {
     pub(super) fn plan_services(&mut self) {
         let docker = self.docker;
         for service in docker.swarm.iter().flat_map(|swarm| &swarm.services) {
-            let item = self.plan_service(service);
-            self.push_swarm_item(item);
+            let plan_item = self.plan_service(service);
+            self.push_swarm_item(plan_item);
         }
     }
 
-    /// Adds an item; without a local swarm, it is marked as not migrated.
+    /// Adds a swarm object to the migration plan; without a local swarm, it is marked as not migrated.
     fn push_swarm_item(&mut self, item: Item) {
         self.items.push(match item.fate {
             MigrationAction::Comes if self.local.swarm.is_none() => {
@@ -98,8 +98,8 @@ impl Planner<'_> {
             );
             return Item::not_migrated(kind, name, message);
         }
-        let note = match self.plan_replica_count(service, &mut spec) {
-            Ok(note) => note,
+        let replica_note = match self.plan_replica_count(service, &mut spec) {
+            Ok(replica_note) => replica_note,
             Err(reason) => return Item::not_migrated(kind, name, reason),
         };
         let mut used_volumes = volumes.iter().filter(|_| self.options.start);
@@ -107,7 +107,9 @@ impl Planner<'_> {
             return Item::not_migrated(kind, name, reason);
         }
         match services::check(&spec) {
-            Ok(()) => Item::to_create(kind, name, MigrationWork::Service(Box::new(spec), volumes)).with_note(note),
+            Ok(()) => {
+                Item::to_create(kind, name, MigrationWork::Service(Box::new(spec), volumes)).with_note(replica_note)
+            }
             Err(error) => Item::not_migrated(kind, name, chain_of(&error)),
         }
     }
@@ -126,22 +128,23 @@ impl Planner<'_> {
 
     /// A dependency of the service that would be missing after the migration.
     fn find_missing_dependency(&self, spec: &ServiceSpec, volumes: &[String]) -> Option<String> {
-        let missing_message = |noun: &str, name: &str| format!("its {noun} {name} is missing and will not be migrated");
+        let format_missing =
+            |resource_kind: &str, name: &str| format!("its {resource_kind} {name} is missing and will not be migrated");
         let attachments = spec.task_template.networks.iter().chain(&spec.networks).flatten();
         let mut networks = attachments.filter_map(|attachment| attachment.target.as_deref());
         if let Some(network) =
             networks.find(|name| !matches!(*name, "host" | "bridge" | "none") && !self.will_have_network(name))
         {
-            return Some(missing_message("network", network));
+            return Some(format_missing("network", network));
         }
         if let Some(volume) = self.find_missing_volume(volumes.iter().map(String::as_str)) {
-            return Some(missing_message("volume", volume));
+            return Some(format_missing("volume", volume));
         }
         let secrets = spec.task_template.container_spec.iter().flat_map(|container| container.secrets.iter().flatten());
         let mut secrets = secrets.filter_map(|secret| secret.secret_name.as_deref());
         let exists_locally =
             |name: &str| self.local.swarm.as_ref().is_some_and(|local_swarm| local_swarm.secrets.contains(name));
-        secrets.find(|name| !exists_locally(name)).map(|secret| missing_message("secret", secret))
+        secrets.find(|name| !exists_locally(name)).map(|secret| format_missing("secret", secret))
     }
 
     /// Scales a service to zero, unless it is to be started and Docker is not running it; returns a note for the user.
@@ -162,7 +165,7 @@ impl Planner<'_> {
                 false => Err("its tasks would start at once: add --start".to_owned()),
             };
         };
-        // If the user scaled it down for the migration, use the previous replica count.
+        // If the user scaled the service down for the migration, use its previous replica count.
         let previous = service.previous_spec.as_ref().and_then(|previous| previous.mode.replicated.as_ref()?.replicas);
         let desired = mode.replicas.filter(|replicas| *replicas > 0).or(previous).or(mode.replicas).unwrap_or(1);
         if desired == 0 || self.options.start && !runs_in_docker {
@@ -219,7 +222,7 @@ fn global_service_hint(name: &str) -> String {
 fn plan_node_labels(node: &Node, local_swarm: &LocalSwarmInventory) -> Option<Item> {
     let docker_labels: BTreeMap<String, String> = node.spec.labels.clone().filter(|labels| !labels.is_empty())?;
     let name = node.hostname();
-    let Some(local_node) = local_swarm.nodes.iter().find(|other| other.hostname() == name) else {
+    let Some(local_node) = local_swarm.nodes.iter().find(|candidate| candidate.hostname() == name) else {
         return Some(Item::not_migrated(
             Kind::Node,
             name,
@@ -232,9 +235,10 @@ fn plan_node_labels(node: &Node, local_swarm: &LocalSwarmInventory) -> Option<It
     Some(match docker_labels.iter().all(has_label) {
         true => Item::already_present(Kind::Node, name),
         false => {
-            let formatted: Vec<String> = docker_labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
+            let formatted_labels: Vec<String> =
+                docker_labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
             Item::to_create(Kind::Node, name, MigrationWork::Labels(docker_labels))
-                .with_note(format!("gets labels: {}", formatted.join(", ")))
+                .with_note(format!("gets labels: {}", formatted_labels.join(", ")))
         }
     })
 }

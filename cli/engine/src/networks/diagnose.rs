@@ -22,7 +22,7 @@ const NODE_DIAGNOSIS_TIMEOUT: Duration = Duration::from_secs(30);
 /// The timeout for listing nodes. It is short because a diagnosis is needed most when the managers do not respond.
 const NODE_LIST_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The diagnosis of one node.
+/// The result of diagnosing one node's networking.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Examined {
@@ -33,20 +33,20 @@ pub struct Examined {
 }
 
 impl Engine {
-    /// Diagnoses this host's networking. Blocks. With `repair`, also fixes the problems found.
+    /// Diagnoses this host's networking. Blocks. With `should_repair`, also fixes the problems found.
     ///
     /// # Errors
     /// The kernel or the state on disk cannot be read.
-    pub fn examine_network(&self, repair: bool) -> Result<Examined> {
-        let mut findings = self.runtime()?.examine_network(repair)?;
+    pub fn examine_network(&self, should_repair: bool) -> Result<Examined> {
+        let mut findings = self.runtime()?.examine_network(should_repair)?;
         findings.extend(self.diagnose_firewall());
         Ok(Examined { node: hostname(), findings })
     }
 
     /// Omits findings about tunnels to nodes that are known to be down. A worker cannot know which nodes are down.
     pub async fn ignore_findings_for_down_nodes(&self, diagnosis: &mut Examined) {
-        let query = async { self.swarm().await.ok()?.client().list_nodes(ListNodesRequest {}).await.ok() };
-        if let Ok(Some(response)) = tokio::time::timeout(NODE_LIST_TIMEOUT, query).await {
+        let list_nodes = async { self.swarm().await.ok()?.client().list_nodes(ListNodesRequest {}).await.ok() };
+        if let Ok(Some(response)) = tokio::time::timeout(NODE_LIST_TIMEOUT, list_nodes).await {
             let nodes: Vec<Node> = response.nodes.into_iter().map(Node::from).collect();
             drop_findings_for_down_nodes(std::slice::from_mut(diagnosis), &nodes);
             explain_address_mismatches(std::slice::from_mut(diagnosis), &nodes);

@@ -64,9 +64,9 @@ impl Engine {
     pub async fn list_networks(&self, request: &ListNetworks) -> Result<ListedNetworks> {
         let names = request.validate_filters()?;
         let (entries, swarm_error) = self.list_local_and_swarm_networks().await?;
-        let (engine, list_request, listed) =
+        let (engine, list_request, listed_networks) =
             (self.clone(), request.clone(), request.apply_filters(&names, entries, swarm_error));
-        run_blocking(move || engine.apply_dangling_filter(&list_request, listed)).await
+        run_blocking(move || engine.apply_dangling_filter(&list_request, listed_networks)).await
     }
 
     /// [`Self::list_networks`] without an async runtime: blocks. Returns `None` if this node is in a swarm, which must
@@ -116,7 +116,7 @@ impl Engine {
             Err(error) => (Vec::new(), Some(error)),
         };
         // Drop the local instances of swarm networks that are not overlays.
-        entries.retain(|local| swarm_networks.iter().all(|network| network.id != local.network.id));
+        entries.retain(|local_entry| swarm_networks.iter().all(|network| network.id != local_entry.network.id));
         entries.extend(swarm_networks.iter().map(|network| Entry {
             network: network::swarm_network_to_list_entry(network),
             created: network::swarm_network_creation_time(network),
@@ -166,6 +166,6 @@ fn matches_filters(network: &Network, filters: &Filters, names: &Names) -> bool 
         && (names.has(&network.name)
             || filters.any_value_matches("name", |name| network.name == skep_net::name_of_network(name)))
         && filters.any_value_matches("scope", |scope| scope == network.scope)
-        && filters.any_value_matches("type", |kind| (kind == "builtin") == is_builtin(network))
+        && filters.any_value_matches("type", |network_type| (network_type == "builtin") == is_builtin(network))
         && filters.all_labels_match("label", &labels)
 }

@@ -54,7 +54,7 @@ impl PruneNetworks {
             && !network.config_only
             && !network.ingress
             && !matches!(network.name.as_str(), "ingress" | skep_net::GATEWAY_BRIDGE)
-            && until.is_none_or(|until| entry.created.is_some_and(|created| created < until))
+            && until.is_none_or(|until| entry.created.is_some_and(|created_at| created_at < until))
             && self.filters.matches_label_filters(network.labels.as_ref().unwrap_or(&no_labels))
     }
 }
@@ -84,8 +84,8 @@ impl Engine {
             Ok(network)
                 if !self.is_in_swarm() || (super::is_unambiguously_local(&network, name) && !network.is_swarms) =>
             {
-                let removed = runtime.net().remove_network(network.id.as_str())?;
-                runtime.journal().network("destroy", &removed);
+                let removed_network = runtime.net().remove_network(network.id.as_str())?;
+                runtime.journal().network("destroy", &removed_network);
                 Ok(true)
             }
             Ok(_) => Ok(false),
@@ -119,18 +119,18 @@ impl Engine {
     /// # Errors
     /// [`crate::ErrorKind::BadArgument`] for an invalid filter, or this host's networks cannot be read.
     pub async fn prune_networks(&self, request: &PruneNetworks) -> Result<PrunedNetworks> {
-        let until = request.parse_until_filter()?;
+        let created_before = request.parse_until_filter()?;
         let (entries, swarm_error) = self.list_local_and_swarm_networks().await?;
-        let mut pruned = PrunedNetworks { networks_deleted: Vec::new(), missing: swarm_error };
-        for Entry { network, .. } in entries.into_iter().filter(|entry| request.matches(entry, until)) {
+        let mut pruned_networks = PrunedNetworks { networks_deleted: Vec::new(), missing: swarm_error };
+        for Entry { network, .. } in entries.into_iter().filter(|entry| request.matches(entry, created_before)) {
             // Removal fails for a network that is in use, which is then skipped.
             if self.remove_network(&network.id).await.is_ok() {
-                pruned.networks_deleted.push(network.name);
+                pruned_networks.networks_deleted.push(network.name);
             }
         }
         let engine = self.clone();
         run_blocking(move || engine.log_network_prune_event()).await?;
-        Ok(pruned)
+        Ok(pruned_networks)
     }
 
     /// [`Self::prune_networks`] without an async runtime: blocks. Returns `None` and does nothing if this node is in a
@@ -139,19 +139,19 @@ impl Engine {
     /// # Errors
     /// As [`Self::prune_networks`].
     pub fn prune_networks_blocking(&self, request: &PruneNetworks) -> Result<Option<PrunedNetworks>> {
-        let until = request.parse_until_filter()?;
+        let created_before = request.parse_until_filter()?;
         let entries = self.list_local_networks()?;
         if self.is_in_swarm() {
             return Ok(None);
         }
-        let mut pruned = PrunedNetworks::default();
-        for Entry { network, .. } in entries.into_iter().filter(|entry| request.matches(entry, until)) {
+        let mut pruned_networks = PrunedNetworks::default();
+        for Entry { network, .. } in entries.into_iter().filter(|entry| request.matches(entry, created_before)) {
             if self.remove_network_blocking(&network.id).is_ok() {
-                pruned.networks_deleted.push(network.name);
+                pruned_networks.networks_deleted.push(network.name);
             }
         }
         self.log_network_prune_event()?;
-        Ok(Some(pruned))
+        Ok(Some(pruned_networks))
     }
 
     fn log_network_prune_event(&self) -> Result<()> {

@@ -47,12 +47,13 @@ pub fn status(network: &Network) -> Status {
 }
 
 fn subnet_usage(subnet: IpNet, config: &IpamConfig, network: &Network) -> Subnet {
-    let range = config.ip_range.as_deref().and_then(|range| range.parse().ok()).unwrap_or(subnet);
-    let used = used_addresses(subnet, config, network);
-    let used_in_range = used.iter().filter(|address| range.contains(*address)).count() as u128;
-    let range_size = 1_u128.checked_shl(u32::from(range.max_prefix_len() - range.prefix_len())).unwrap_or(u128::MAX);
+    let ip_range = config.ip_range.as_deref().and_then(|ip_range| ip_range.parse().ok()).unwrap_or(subnet);
+    let addresses_in_use = used_addresses(subnet, config, network);
+    let used_in_range = addresses_in_use.iter().filter(|address| ip_range.contains(*address)).count() as u128;
+    let range_size =
+        1_u128.checked_shl(u32::from(ip_range.max_prefix_len() - ip_range.prefix_len())).unwrap_or(u128::MAX);
     Subnet {
-        taken: used.len() as u64,
+        taken: addresses_in_use.len() as u64,
         free: u64::try_from(range_size.saturating_sub(used_in_range)).unwrap_or(u64::MAX),
     }
 }
@@ -60,11 +61,11 @@ fn subnet_usage(subnet: IpNet, config: &IpamConfig, network: &Network) -> Subnet
 fn used_addresses(subnet: IpNet, config: &IpamConfig, network: &Network) -> BTreeSet<IpAddr> {
     // IPv6 has no broadcast address.
     let broadcast = subnet.addr().is_ipv4().then(|| subnet.broadcast());
-    let auxiliary = config.auxiliary_addresses.iter().flat_map(BTreeMap::values);
+    let auxiliary_addresses = config.auxiliary_addresses.iter().flat_map(BTreeMap::values);
     let containers = network.containers.iter().flat_map(Named::iter);
     let containers = containers.flat_map(|(_, container)| [&container.ipv4_address, &container.ipv6_address]);
-    let assigned = config.gateway.iter().chain(auxiliary).chain(containers);
-    let addresses = assigned.filter_map(|text| text.split('/').next()?.parse().ok());
+    let assigned_addresses = config.gateway.iter().chain(auxiliary_addresses).chain(containers);
+    let addresses = assigned_addresses.filter_map(|text| text.split('/').next()?.parse().ok());
     addresses.chain([subnet.network()]).chain(broadcast).filter(|address| subnet.contains(address)).collect()
 }
 

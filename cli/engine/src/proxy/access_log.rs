@@ -40,8 +40,8 @@ impl Engine {
 /// Returns the last lines with control characters removed, so that a compromised proxy cannot send escape sequences to root's terminal.
 fn printable_tail(lines: &[u8], tail: Option<usize>) -> String {
     let last_lines = lines.split_inclusive(|byte| *byte == b'\n').rev().take(tail.unwrap_or(usize::MAX));
-    let start = lines.len() - last_lines.map(<[u8]>::len).sum::<usize>();
-    String::from_utf8_lossy(&lines[start..]).replace(|it: char| it.is_control() && it != '\n', "\u{fffd}")
+    let start_offset = lines.len() - last_lines.map(<[u8]>::len).sum::<usize>();
+    String::from_utf8_lossy(&lines[start_offset..]).replace(|it: char| it.is_control() && it != '\n', "\u{fffd}")
 }
 
 #[cfg(test)]

@@ -48,10 +48,10 @@ impl ReleaseKey {
     /// # Errors
     /// The file cannot be read, holds something other than public keys, or has an update appended to a key.
     pub fn load(path: Option<&Path>) -> Result<Option<Self>> {
-        let is_missing = || {
+        let is_default_key_missing = || {
             fs::symlink_metadata(RELEASE_KEY_PATH).is_err_and(|stat_error| stat_error.kind() == io::ErrorKind::NotFound)
         };
-        if path.is_none() && is_missing() {
+        if path.is_none() && is_default_key_missing() {
             return Ok(None);
         }
         let path = path.unwrap_or(Path::new(RELEASE_KEY_PATH));
@@ -85,16 +85,16 @@ impl ReleaseKey {
         let content = read_small_file(signature)
             .map_err(|error| signature_error(&format!("{error}. Download the signature with the release")))?;
         // Give gpgv copies in a private directory, so that it verifies the same bytes that the caller parses and sees no other keyring.
-        let home = tempfile::Builder::new().permissions(Permissions::from_mode(0o700)).tempdir();
-        let home = home.map_err(|error| signature_error(&error.to_string()))?;
+        let gpg_home = tempfile::Builder::new().permissions(Permissions::from_mode(0o700)).tempdir();
+        let gpg_home = gpg_home.map_err(|error| signature_error(&error.to_string()))?;
         for (name, content) in [("keyring.gpg", &self.keyring[..]), ("signature", &content), ("data", data)] {
-            let path = home.path().join(name);
+            let path = gpg_home.path().join(name);
             files::replace(&path, content, 0o600, Durability::Volatile)?;
         }
         let output = Command::new("gpgv")
             .args(["--homedir", ".", "--keyring", "./keyring.gpg", "--weak-digest", "SHA1", "--status-fd", "1"])
             .args(["signature", "data"])
-            .current_dir(home.path())
+            .current_dir(gpg_home.path())
             .stdin(Stdio::null())
             .output()
             .map_err(|error| {
@@ -124,7 +124,7 @@ fn decode_public_keys(content: &[u8]) -> Option<Vec<u8>> {
     if is_public_key_packet(content) {
         return Some(content.to_vec());
     }
-    // A binary key after an armoured one would be skipped.
+    // Reject binary data in an ASCII-armoured file, because a binary key after an armoured key would be silently skipped.
     if content.contains(&0) {
         return None;
     }
@@ -132,8 +132,8 @@ fn decode_public_keys(content: &[u8]) -> Option<Vec<u8>> {
     for block in text.split("-----BEGIN PGP ").skip(1) {
         let (body, _) = block.strip_prefix("PUBLIC KEY BLOCK-----")?.split_once("-----END PGP ")?;
         let is_header_or_checksum = |line: &str| line.contains(':') || line.starts_with('=');
-        let encoded: String = body.lines().map(str::trim).filter(|line| !is_header_or_checksum(line)).collect();
-        keyring.extend(STANDARD.decode(encoded).ok()?);
+        let base64_body: String = body.lines().map(str::trim).filter(|line| !is_header_or_checksum(line)).collect();
+        keyring.extend(STANDARD.decode(base64_body).ok()?);
     }
     is_public_key_packet(&keyring).then_some(keyring)
 }
@@ -156,8 +156,8 @@ fn has_appended_update(mut keyring: &[u8]) -> Option<bool> {
 /// Removes the first packet (RFC 4880, 4.2), and returns its tag and body. Keys have no partial or indeterminate lengths.
 fn take_packet<'a>(input: &mut &'a [u8]) -> Option<(u8, &'a [u8])> {
     let header = *input.split_off_first()?;
-    let mut read_be_number = |bytes: usize| {
-        Some(input.split_off(..bytes)?.iter().fold(0, |sum: usize, byte| sum * 256 + usize::from(*byte)))
+    let mut read_be_number = |byte_count: usize| {
+        Some(input.split_off(..byte_count)?.iter().fold(0, |sum: usize, byte| sum * 256 + usize::from(*byte)))
     };
     let (tag, length) = match header {
         0x80..0xc0 if header & 3 != 3 => ((header >> 2) & 0x0f, read_be_number(1 << (header & 3))?),

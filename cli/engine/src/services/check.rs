@@ -20,9 +20,9 @@ pub(super) fn validate_service_spec(spec: &ServiceSpec) -> Result<()> {
     }
     let bytes = spec.encoded_len() as u64;
     if bytes > SPEC_BYTES_MAX {
-        let subject = if name.is_empty() { "the new service".to_owned() } else { format!("service {name:?}") };
+        let error_subject = if name.is_empty() { "the new service".to_owned() } else { format!("service {name:?}") };
         return Err(Error::bad_argument(format!(
-            "{subject}: its specification has {bytes} bytes, and may have at most {SPEC_BYTES_MAX}: keep what is large in \
+            "{error_subject}: its specification has {bytes} bytes, and may have at most {SPEC_BYTES_MAX}: keep what is large in \
              a config, and use that"
         )));
     }
@@ -74,12 +74,12 @@ pub(super) fn start_first_warning(spec: &ServiceSpec) -> Option<String> {
 pub(super) fn least_connections_warning(nodes: &[Node]) -> Option<String> {
     let descriptions = nodes.iter().filter_map(|node| node.description.as_ref());
     let nftables_nodes = descriptions.filter(|description| description.load_balancer == "nftables");
-    let names: Vec<&str> = nftables_nodes.map(|description| description.hostname.as_str()).collect();
-    (!names.is_empty()).then(|| {
+    let hostnames: Vec<&str> = nftables_nodes.map(|description| description.hostname.as_str()).collect();
+    (!hostnames.is_empty()).then(|| {
         format!(
             "least-connections requires IPVS, which these nodes do not use: {}. Connections that arrive there are \
              balanced round-robin",
-            names.join(", ")
+            hostnames.join(", ")
         )
     })
 }
@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn least_connections_warning_names_nftables_nodes() {
+    fn least_connections_balancing_warns_about_nodes_that_use_nftables() {
         let node = |hostname: &str, load_balancer: &str| Node {
             description: Some(NodeDescription {
                 hostname: hostname.to_owned(),

@@ -29,17 +29,17 @@ pub(crate) struct Comparison {
 impl Comparison {
     /// # Errors
     /// [`crate::ErrorKind::BadArgument`] for an invalid specification, or [`crate::ErrorKind::NotSupported`] for an unsupported setting.
-    pub(crate) fn new(inspected: &docker::ServiceSpec, requested: &docker::ServiceSpec) -> Result<Self> {
-        let current = service_from_docker::to_proto_spec(inspected)?;
-        let desired = merge_replacement_spec(&current, requested)?;
+    pub(crate) fn new(inspected_spec: &docker::ServiceSpec, requested_spec: &docker::ServiceSpec) -> Result<Self> {
+        let current_spec = service_from_docker::to_proto_spec(inspected_spec)?;
+        let desired = merge_replacement_spec(&current_spec, requested_spec)?;
         check::validate_service_spec(&desired)?;
-        Ok(Self::from_specs(&current, &desired))
+        Ok(Self::from_specs(&current_spec, &desired))
     }
 
-    fn from_specs(current: &api::ServiceSpec, desired: &api::ServiceSpec) -> Self {
+    fn from_specs(current_spec: &api::ServiceSpec, desired_spec: &api::ServiceSpec) -> Self {
         Self {
-            before: service_to_docker::to_docker_spec(Some(current)),
-            after: service_to_docker::to_docker_spec(Some(desired)),
+            before: service_to_docker::to_docker_spec(Some(current_spec)),
+            after: service_to_docker::to_docker_spec(Some(desired_spec)),
         }
     }
 }
@@ -62,7 +62,7 @@ pub(crate) fn to_service_change(id: Option<&str>, desired: &docker::ServiceSpec)
     })
 }
 
-/// An image pinned for a service, reusable for several services that name it.
+/// An image resolved to a digest for a service. Several services that name the same image can reuse the result.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct PinnedImage {
     pub(crate) name: String,
@@ -88,14 +88,14 @@ impl Swarm {
         &self,
         name: &str,
         edit: &Edit,
-        registries: impl Fn() -> Result<PullOptions, PullError>,
+        load_pull_options: impl Fn() -> Result<PullOptions, PullError>,
         pinning: Pinning,
     ) -> Result<(String, Comparison, Vec<String>)> {
         let service = self.find_service(name).await?;
-        let current = service.spec.clone().unwrap_or_default();
-        let mut desired = current.clone();
-        let warnings = self.edit_spec_and_pin_image(&service, &mut desired, edit, &registries, pinning).await?;
-        Ok((service.id, Comparison::from_specs(&current, &desired), warnings))
+        let current_spec = service.spec.clone().unwrap_or_default();
+        let mut desired = current_spec.clone();
+        let warnings = self.edit_spec_and_pin_image(&service, &mut desired, edit, &load_pull_options, pinning).await?;
+        Ok((service.id, Comparison::from_specs(&current_spec, &desired), warnings))
     }
 
     /// Previews the result of [`super::Step::RollBack`] for the service with this ID.
@@ -109,14 +109,14 @@ impl Swarm {
         Ok((service.id, comparison))
     }
 
-    /// Pins an image in the same way as for a new service.
+    /// Resolves an image to a digest in the same way as for a new service.
     ///
     /// # Errors
     /// [`crate::ErrorKind::BadArgument`] for an invalid name.
-    pub(crate) async fn resolve_pinned_image(&self, name: &str, registries: &PullOptions) -> Result<PinnedImage> {
+    pub(crate) async fn resolve_pinned_image(&self, name: &str, pull_options: &PullOptions) -> Result<PinnedImage> {
         let container = api::ContainerSpec { image: name.to_owned(), ..api::ContainerSpec::default() };
         let mut task = api::TaskSpec { container: Some(container), ..api::TaskSpec::default() };
-        let warning = self.pin_service_image(&mut task, registries, Pinning::default()).await?;
+        let warning = self.pin_service_image(&mut task, pull_options, Pinning::default()).await?;
         let platform = |platform: api::Platform| docker::Platform {
             architecture: Some(platform.architecture),
             os: Some(platform.os),
@@ -134,9 +134,9 @@ impl Swarm {
         &self,
         desired: &BTreeMap<String, docker::ServiceSpec>,
     ) -> Result<BTreeMap<String, Vec<String>>> {
-        let mut replaced = BTreeMap::new();
+        let mut replaced_tasks = BTreeMap::new();
         if desired.is_empty() {
-            return Ok(replaced);
+            return Ok(replaced_tasks);
         }
         let tasks_request =
             ListTasksRequest { service_ids: desired.keys().cloned().collect(), ..ListTasksRequest::default() };
@@ -153,11 +153,11 @@ impl Swarm {
         let mut label_preview = label_preview.unwrap_or_default();
         for (id, spec) in desired {
             // Adding a service's first route replaces its tasks that are not on the ingress network.
-            let served = spec.name.as_ref().filter(|name| label_preview.served_targets.contains(*name));
+            let served_name = spec.name.as_ref().filter(|name| label_preview.served_targets.contains(*name));
             let route_ports = resolve_own_routes(spec, false)
                 .ports
                 .into_values()
-                .chain(served.and_then(|name| label_preview.ports.remove(name)))
+                .chain(served_name.and_then(|name| label_preview.ports.remove(name)))
                 .flatten()
                 .map(api::RoutePort::from)
                 .collect();
@@ -168,32 +168,34 @@ impl Swarm {
                 api::Service { id: id.clone(), spec: new_spec, spec_version, endpoint, ..api::Service::default() }
                     .into();
             let service_tasks = by_service.remove(id.as_str()).unwrap_or_default();
-            let models =
+            let model_tasks =
                 service_tasks.iter().map(|task| with_defaults_filled_in(task, spec)).collect::<Result<Vec<_>>>()?;
-            let retained =
-                model::within_new_limit(&service, &Vec::from_iter(&models), |task| nodes.get(task.node_id.as_str()));
+            let retained_tasks = model::within_new_limit(&service, &Vec::from_iter(&model_tasks), |task| {
+                nodes.get(task.node_id.as_str())
+            });
             let name = spec.name.as_deref().unwrap_or_default();
             let unretained_tasks = service_tasks
                 .into_iter()
-                .zip(&models)
-                .filter(|(_, task)| retained.iter().all(|retained_task| retained_task.id != task.id));
-            let dirty = unretained_tasks.filter_map(|(proto_task, task)| {
+                .zip(&model_tasks)
+                .filter(|(_, task)| retained_tasks.iter().all(|retained_task| retained_task.id != task.id));
+            let outdated_tasks = unretained_tasks.filter_map(|(proto_task, task)| {
                 let sort_key = (task.state() == TaskState::Running, task.task_slot());
                 is_dirty(&service, task, nodes.get(&proto_task.node_id))
                     .then(|| (sort_key, service_to_docker::to_docker_task(proto_task).name_in(name)))
             });
             // Tasks that are not running are replaced first.
-            let dirty: BTreeMap<_, _> = dirty.collect();
-            replaced.insert(name.to_owned(), dirty.into_values().collect());
+            let outdated_tasks: BTreeMap<_, _> = outdated_tasks.collect();
+            replaced_tasks.insert(name.to_owned(), outdated_tasks.into_values().collect());
         }
-        Ok(replaced)
+        Ok(replaced_tasks)
     }
 }
 
-/// The task with the defaults that Docker's format fills in, as `service` has them. Otherwise they would look like changes.
+/// Returns the task with the default values of Docker's spec format filled in, as they are in `service`. Otherwise a comparison of the two
+/// would report the defaults as changes.
 fn with_defaults_filled_in(task: &api::Task, service: &docker::ServiceSpec) -> Result<model::Task> {
-    let stored = api::ServiceSpec { task: task.spec.clone(), ..api::ServiceSpec::default() };
-    let task_template = service_to_docker::to_docker_spec(Some(&stored)).task_template;
+    let stored_spec = api::ServiceSpec { task: task.spec.clone(), ..api::ServiceSpec::default() };
+    let task_template = service_to_docker::to_docker_spec(Some(&stored_spec)).task_template;
     let spec = service_from_docker::to_proto_spec(&docker::ServiceSpec { task_template, ..service.clone() })?.task;
     Ok(api::Task { spec, ..task.clone() }.into())
 }
@@ -206,7 +208,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pinned_image_is_unresolved_only_with_warning_and_no_digest() {
+    fn service_image_counts_as_unresolved_only_if_lookup_failed_and_it_has_no_digest() {
         let silent = || Some("no registry answers".to_owned());
         for (name, warning, is_certain) in
             [("a@sha256:1", None, true), ("a@sha256:1", silent(), true), ("a", silent(), false)]

@@ -39,10 +39,11 @@ pub fn drop_ignored_settings(spec: &mut ServiceSpec) -> Vec<String> {
         if is_global && placement.max_replicas.take().is_some_and(|max| max > 0) {
             warnings.push("max_replicas_per_node is left out: each node has one task of a global service".to_owned());
         }
-        let is_unknown = |spread: &&Spread| check_spread(std::slice::from_ref(&spread.spread_descriptor)).is_err();
+        let is_invalid_spread =
+            |spread: &&Spread| check_spread(std::slice::from_ref(&spread.spread_descriptor)).is_err();
         if let Some(preferences) = &mut placement.preferences {
             preferences.retain(|preference| {
-                let Some(spread) = preference.spread.as_ref().filter(is_unknown) else { return true };
+                let Some(spread) = preference.spread.as_ref().filter(is_invalid_spread) else { return true };
                 warnings.push(format!(
                     "the preference spread={} has no effect: use node.labels.NAME or engine.labels.NAME",
                     spread.spread_descriptor
@@ -68,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn service_insert_defaults_preserves_explicit_values() {
+    fn filling_in_service_defaults_preserves_explicit_values() {
         let explicit = json!({
             "TaskTemplate": {"RestartPolicy": {"Condition": "none"}}, "UpdateConfig": {"Parallelism": 3},
         });

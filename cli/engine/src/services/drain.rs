@@ -19,9 +19,9 @@ const BLOCKED_TIMEOUT: Duration = Duration::from_secs(10);
 /// If the caller sets no timeout, waiting for a drain fails once no task has finished moving and no volume has been in transfer for this
 /// long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(600);
-/// After this many failures in a row, a slot counts as blocked.
+/// After this many consecutive task failures, the drain treats a replica slot as blocked.
 const FAILURES_MAX: u32 = 3;
-/// A replacement is watched for its service's monitor period, but no longer than this.
+/// A replacement task is watched for its service's monitor period, but no longer than this.
 const MONITOR_MAX: Duration = Duration::from_secs(30);
 
 /// The tasks that a drain has to move.
@@ -30,7 +30,7 @@ pub struct DrainWatch {
     node_id: String,
     /// The slots that were on the node, by service ID. The swarm may delete their old tasks at any time.
     slots: BTreeMap<String, BTreeSet<u64>>,
-    /// When each replacement was first seen running, by task ID.
+    /// When each replacement task was first seen running, by task ID.
     running_since: BTreeMap<String, Instant>,
 }
 
@@ -57,13 +57,13 @@ impl Swarm {
     /// # Errors
     /// [`ErrorKind::NotFound`] if there is no such node. Also fails if the managers are unreachable.
     pub async fn watch_drain(&self, node: &str) -> Result<DrainWatch> {
-        let mut watch = DrainWatch { node_id: self.node(node).await?.id, ..DrainWatch::default() };
-        let snapshot = self.read_drain_snapshot(&watch.node_id).await?;
-        watch.assess(&snapshot);
-        Ok(watch)
+        let mut drain_watch = DrainWatch { node_id: self.node(node).await?.id, ..DrainWatch::default() };
+        let snapshot = self.read_drain_snapshot(&drain_watch.node_id).await?;
+        drain_watch.assess(&snapshot);
+        Ok(drain_watch)
     }
 
-    /// Waits until the node's tasks have stopped, their replacements run, and its volumes have moved. `report` receives
+    /// Waits until the node's tasks have stopped, their replacements run, and its volumes have moved. `report_progress` receives
     /// each new reason for waiting.
     ///
     /// # Errors
@@ -73,21 +73,25 @@ impl Swarm {
         &self,
         mut watch: DrainWatch,
         timeout: Option<Duration>,
-        report: &mut (dyn FnMut(&str) + Send),
+        report_progress: &mut (dyn FnMut(&str) + Send),
     ) -> Result<()> {
         let mut lines = Vec::new();
-        let polling = async {
+        let poll_loop = async {
             let (mut unblocked_at, mut progressed_at) = (Instant::now(), Instant::now());
             loop {
-                let remaining = self.poll_drain(&mut watch).await?;
-                remaining.lines.iter().filter(|line| !lines.contains(*line)).for_each(|line| report(line));
-                if remaining.can_progress {
+                let remaining_tasks = self.poll_drain(&mut watch).await?;
+                remaining_tasks
+                    .lines
+                    .iter()
+                    .filter(|line| !lines.contains(*line))
+                    .for_each(|line| report_progress(line));
+                if remaining_tasks.can_progress {
                     unblocked_at = Instant::now();
                 }
-                if remaining.is_moving_volumes || remaining.lines.len() < lines.len() || timeout.is_some() {
+                if remaining_tasks.is_moving_volumes || remaining_tasks.lines.len() < lines.len() || timeout.is_some() {
                     progressed_at = Instant::now();
                 }
-                lines = remaining.lines;
+                lines = remaining_tasks.lines;
                 if lines.is_empty()
                     || unblocked_at.elapsed() > BLOCKED_TIMEOUT
                     || progressed_at.elapsed() > STALL_TIMEOUT
@@ -97,13 +101,13 @@ impl Swarm {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
         };
-        let (kind, cause) = match tokio::time::timeout(timeout.unwrap_or(Duration::MAX), polling).await {
+        let (error_kind, cause) = match tokio::time::timeout(timeout.unwrap_or(Duration::MAX), poll_loop).await {
             Ok(Ok(())) if !lines.is_empty() => (ErrorKind::Conflict, "some tasks cannot move"),
             Ok(outcome) => return outcome,
             Err(_) => (ErrorKind::Timeout, "the drain did not finish within --timeout"),
         };
         lines.insert(0, format!("{cause}; the node stays drained"));
-        Err(Error::new(kind, lines.join("\n  ")))
+        Err(Error::new(error_kind, lines.join("\n  ")))
     }
 
     async fn poll_drain(&self, watch: &mut DrainWatch) -> Result<Remaining> {
@@ -139,18 +143,18 @@ impl DrainWatch {
     fn assess(&mut self, snapshot: &Snapshot) -> Remaining {
         let mut by_service: BTreeMap<&str, Vec<&Task>> = BTreeMap::new();
         snapshot.tasks.iter().for_each(|task| by_service.entry(task.service_id.as_str()).or_default().push(task));
-        let mut remaining = Remaining::default();
+        let mut remaining_tasks = Remaining::default();
         for service in &snapshot.services {
             let mut tasks = by_service.get(service.id.as_str()).cloned().unwrap_or_default();
             tasks.sort_by_key(|task| task.made_at_version);
-            self.assess_service(service, &tasks, &mut remaining);
+            self.assess_service(service, &tasks, &mut remaining_tasks);
         }
         // Do not wait for tasks to stop on a node that is down, because it reports nothing and the swarm has given up on its tasks.
         for task in snapshot.tasks.iter().filter(|task| self.is_here(task) && !snapshot.node.is_down()) {
             let is_tracked = self.slots.get(task.service_id.as_str()).is_some_and(|slots| slots.contains(&task.slot));
             if task.is_on_its_node() && !(is_tracked && task.is_desired_to_run()) {
-                remaining.lines.push(format!("{}: a task is stopping", task.service_annotations.name));
-                remaining.can_progress = true;
+                remaining_tasks.lines.push(format!("{}: a task is stopping", task.service_annotations.name));
+                remaining_tasks.can_progress = true;
             }
         }
         let moves = snapshot
@@ -158,10 +162,10 @@ impl DrainWatch {
             .iter()
             .filter(|volume_op| volume_op.kind() == VolumeOperationKind::Move && !volume_op.has_ended());
         for operation in moves.filter(|operation| operation.nodes().any(|node| node == self.node_id)) {
-            remaining.lines.push(format!("volume {}: moving", operation.volumes.join(", ")));
-            (remaining.can_progress, remaining.is_moving_volumes) = (true, true);
+            remaining_tasks.lines.push(format!("volume {}: moving", operation.volumes.join(", ")));
+            (remaining_tasks.can_progress, remaining_tasks.is_moving_volumes) = (true, true);
         }
-        remaining
+        remaining_tasks
     }
 
     fn is_here(&self, task: &Task) -> bool {
@@ -170,39 +174,40 @@ impl DrainWatch {
 
     /// Whether a running replacement has lasted for the monitor period. A task that crashes at its start runs briefly too.
     fn has_lasted(&mut self, service: &Service, task: &Task) -> bool {
-        let period = Duration::from_nanos(service.monitor_period_ns(false).unsigned_abs()).min(MONITOR_MAX);
-        self.running_since.entry(task.id.to_string()).or_insert_with(Instant::now).elapsed() >= period
+        let monitor_period = Duration::from_nanos(service.monitor_period_ns(false).unsigned_abs()).min(MONITOR_MAX);
+        self.running_since.entry(task.id.to_string()).or_insert_with(Instant::now).elapsed() >= monitor_period
     }
 
-    /// Adds to `remaining` the service's slots that were on the node and do not run elsewhere yet. `tasks` is sorted oldest first.
-    fn assess_service(&mut self, service: &Service, tasks: &[&Task], remaining: &mut Remaining) {
+    /// Adds to `remaining_tasks` the service's slots that were on the node and do not run elsewhere yet. `tasks` is sorted oldest first.
+    fn assess_service(&mut self, service: &Service, tasks: &[&Task], remaining_tasks: &mut Remaining) {
         let Mode::Replicated(replicas) = service.spec.mode else { return };
-        let mut slots: BTreeMap<u64, Vec<&Task>> = BTreeMap::new();
-        tasks.iter().for_each(|task| slots.entry(task.slot).or_default().push(task));
-        let is_filled = |tasks: &[&Task]| tasks.iter().any(|task| task.is_desired_to_run());
+        let mut tasks_by_slot: BTreeMap<u64, Vec<&Task>> = BTreeMap::new();
+        tasks.iter().for_each(|task| tasks_by_slot.entry(task.slot).or_default().push(task));
+        let is_slot_filled = |tasks: &[&Task]| tasks.iter().any(|task| task.is_desired_to_run());
         let mut tracked_slots = self.slots.remove(service.id.as_str()).unwrap_or_default();
-        for (slot, tasks) in slots.iter().filter(|(_, tasks)| is_filled(tasks)) {
+        for (slot, tasks) in tasks_by_slot.iter().filter(|(_, tasks)| is_slot_filled(tasks)) {
             // If the node was already drained, only the task history and the volume locations show that the slot was on it.
             let is_failing = |task: &Task| task.failures > 0 || task.state() == TaskState::Failed;
             let mut started_tasks = tasks.iter().filter(|task| task.status.running_at_ns != 0);
             let ran_here =
                 started_tasks.rfind(|it| self.is_here(it) || !is_failing(it)).is_some_and(|it| self.is_here(it));
-            let is_pinned = service.volume_nodes.get(slot).is_some_and(|node| node.as_str() == self.node_id);
-            if ran_here || is_pinned || tasks.iter().any(|task| self.is_here(task) && task.is_desired_to_run()) {
+            let has_volume_on_node = service.volume_nodes.get(slot).is_some_and(|node| node.as_str() == self.node_id);
+            if ran_here || has_volume_on_node || tasks.iter().any(|task| self.is_here(task) && task.is_desired_to_run())
+            {
                 tracked_slots.insert(*slot);
             }
         }
-        let has_vacancy = (slots.values().filter(|tasks| is_filled(tasks)).count() as u64) < replicas;
+        let has_vacancy = (tasks_by_slot.values().filter(|tasks| is_slot_filled(tasks)).count() as u64) < replicas;
         // One blocked slot blocks the others, because only a limited number of slots may be unavailable at once.
         let is_service_blocked = tasks.iter().any(|task| is_blocked(task));
         for slot in &tracked_slots {
-            let tasks = slots.get(slot).map_or(&[][..], Vec::as_slice);
+            let tasks = tasks_by_slot.get(slot).map_or(&[][..], Vec::as_slice);
             let reason = match tasks.iter().rfind(|task| task.is_desired_to_run()) {
                 Some(task) if task.state() == TaskState::Running && !self.is_here(task) => {
                     if self.has_lasted(service, task) {
                         continue;
                     }
-                    remaining.can_progress = true;
+                    remaining_tasks.can_progress = true;
                     "its replacement is being monitored"
                 }
                 Some(task) => describe_wait(task, tasks),
@@ -211,8 +216,8 @@ impl DrainWatch {
                 }
                 None => "has no replacement; see its restart policy",
             };
-            remaining.lines.push(format!("{}.{slot}: {reason}", service.spec.annotations.name));
-            remaining.can_progress |= is_filled(tasks) && !is_service_blocked;
+            remaining_tasks.lines.push(format!("{}.{slot}: {reason}", service.spec.annotations.name));
+            remaining_tasks.can_progress |= is_slot_filled(tasks) && !is_service_blocked;
         }
         self.slots.insert(service.id.to_string(), tracked_slots);
     }
@@ -233,8 +238,8 @@ fn is_blocked(task: &Task) -> bool {
         }
 }
 
-fn describe_wait<'a>(task: &'a Task, slot: &[&'a Task]) -> &'a str {
-    let last_error = slot.iter().map(|it| &it.status.err).rfind(|error| task.failures > 0 && !error.is_empty());
+fn describe_wait<'a>(task: &'a Task, slot_tasks: &[&'a Task]) -> &'a str {
+    let last_error = slot_tasks.iter().map(|it| &it.status.err).rfind(|error| task.failures > 0 && !error.is_empty());
     let mut reasons = [&task.status.err, &task.waits_for, &task.waits_out].into_iter().chain(last_error);
     let default_reason =
         if task.state() == TaskState::Running { "waits for its turn" } else { "its replacement is starting" };
@@ -275,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn drain_waits_until_slot_runs_elsewhere_even_without_task_history() {
+    fn node_drain_waits_until_a_replacement_task_runs_even_without_task_history() {
         let mut watch = DrainWatch { node_id: "a".into(), ..DrainWatch::default() };
         watch.running_since.insert(Task::default().id.to_string(), Instant::now() - MONITOR_MAX);
         for (replicas, tasks, line, can_progress) in [

@@ -1,6 +1,6 @@
 //! `service update`: applies incremental edits to a service's specification. Removals are applied before additions.
 //!
-//! For callers that have a list of changes rather than a whole new specification.
+//! This module is for callers that have a list of changes rather than a whole new service specification.
 
 use std::collections::BTreeMap;
 use std::mem;
@@ -50,14 +50,14 @@ impl<Removed, Added> Default for Change<Removed, Added> {
 pub struct Host {
     /// The host name.
     pub name: String,
-    /// The address; empty for any.
+    /// The host's IP address. In a removal, an empty address matches any.
     pub address: String,
 }
 
 /// Changes to a service; the default value changes nothing.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Edit {
-    /// Values that replace the current ones; lists are replaced whole.
+    /// Spec fields that replace the service's current values; lists are replaced whole.
     pub set: docker::ServiceSpec,
     /// Labels of the service, by key.
     pub labels: Change<String, (String, String)>,
@@ -133,8 +133,8 @@ impl Swarm {
         service: &Service,
         spec: &mut ServiceSpec,
     ) -> Result<Vec<String>> {
-        if let (Some(requested), Some(allocated)) = (&mut spec.endpoint, &service.endpoint) {
-            edit.resolve_removed_ports(&mut requested.ports, &allocated.ports)?;
+        if let (Some(endpoint_spec), Some(allocated_endpoint)) = (&mut spec.endpoint, &service.endpoint) {
+            edit.resolve_removed_ports(&mut endpoint_spec.ports, &allocated_endpoint.ports)?;
         }
         let mut edit = edit.clone();
         let mut unmatched_removals = Vec::new();
@@ -175,10 +175,10 @@ impl Edit {
     /// Fills in the swarm-allocated number of each port that is to be removed, because the user may name a port by that number, as shown in
     /// lists.
     fn resolve_removed_ports(&self, requested: &mut [PortConfig], allocated: &[PortConfig]) -> Result<()> {
-        for removed in &self.ports.removed {
-            let removed = service_from_docker::to_proto_port(removed)?;
+        for removed_port in &self.ports.removed {
+            let removed_port = service_from_docker::to_proto_port(removed_port)?;
             for (requested, allocated) in requested.iter_mut().zip(allocated) {
-                if matches_port(requested, allocated) && matches_port(&removed, allocated) {
+                if matches_port(requested, allocated) && matches_port(&removed_port, allocated) {
                     requested.published_port = allocated.published_port;
                 }
             }
@@ -235,21 +235,22 @@ impl Edit {
             strip_spaces(key) == strip_spaces(old)
         });
         append_missing_items(&mut placement.constraints, self.constraints.added.iter().cloned());
-        let (removed_spread, fewer_affinities) = service_from_docker::split_preferences(&self.preferences.removed);
-        let (added_spread, more_affinities) = service_from_docker::split_preferences(&self.preferences.added);
+        let (removed_spread, removed_affinities) = service_from_docker::split_preferences(&self.preferences.removed);
+        let (added_spread, added_affinities) = service_from_docker::split_preferences(&self.preferences.added);
         editor.edit_list(
             "spread over",
             &mut placement.spread,
             &Change { removed: removed_spread, added: added_spread },
         );
-        let services: Vec<String> = fewer_affinities.into_iter().map(|affinity| affinity.service).collect();
-        editor.remove_by_key("affinity to", &mut placement.affinities, &services, |key, old| old.service == key);
-        upsert_in_place(&mut placement.affinities, more_affinities, |old, new| old.service == new.service);
+        let affinity_services: Vec<String> = removed_affinities.into_iter().map(|affinity| affinity.service).collect();
+        editor
+            .remove_by_key("affinity to", &mut placement.affinities, &affinity_services, |key, old| old.service == key);
+        upsert_in_place(&mut placement.affinities, added_affinities, |old, new| old.service == new.service);
         self.apply_generic_resources(task)?;
         if let Some(resources) = task.resources.as_mut().filter(|_| self.unset_swap) {
             resources.swap_bytes = None;
         }
-        task.networks.retain(|attached| !self.networks.removed.contains(&attached.target));
+        task.networks.retain(|attachment| !self.networks.removed.contains(&attachment.target));
         let networks = self.networks.added.iter().map(service_from_docker::to_proto_network).collect();
         upsert_in_place(&mut task.networks, networks, |old, new| old.target == new.target);
         if self.force {
@@ -259,18 +260,22 @@ impl Edit {
     }
 
     fn apply_generic_resources(&self, task: &mut TaskSpec) -> Result<()> {
-        let Change { removed, added } = &self.generic_resources;
-        if removed.is_empty() && added.is_empty() {
+        let Change { removed: removed_kinds, added: added_resources } = &self.generic_resources;
+        if removed_kinds.is_empty() && added_resources.is_empty() {
             return Ok(());
         }
-        let reserved = task.resources.get_or_insert_default().reservations.get_or_insert_default();
-        for kind in removed {
-            if reserved.generic.remove(kind).is_none() {
-                return Err(Error::bad_argument(format!("could not find generic-resource {kind} to remove it")));
+        let reserved_resources = task.resources.get_or_insert_default().reservations.get_or_insert_default();
+        for resource_kind in removed_kinds {
+            if reserved_resources.generic.remove(resource_kind).is_none() {
+                return Err(Error::bad_argument(format!(
+                    "could not find generic-resource {resource_kind} to remove it"
+                )));
             }
         }
-        for (kind, count) in added {
-            reserved.generic.insert(crate::convert::generic_resources::parse_resource_kind(Some(kind))?, *count);
+        for (resource_kind, count) in added_resources {
+            reserved_resources
+                .generic
+                .insert(crate::convert::generic_resources::parse_resource_kind(Some(resource_kind))?, *count);
         }
         Ok(())
     }
@@ -317,18 +322,21 @@ impl Edit {
     }
 
     fn apply_capabilities(&self, container: &mut ContainerSpec) {
-        let (added, dropped) = (capabilities(&self.cap_add), capabilities(&self.cap_drop));
-        if added.is_empty() && dropped.is_empty() {
-            // Do not normalize the names: a change of spelling alone would replace the tasks.
+        let (added_caps, dropped_caps) = (capabilities(&self.cap_add), capabilities(&self.cap_drop));
+        if added_caps.is_empty() && dropped_caps.is_empty() {
+            // Do not normalize the capability names: a change of spelling alone would replace the service's tasks.
             return;
         }
-        for (current, requested) in [(&mut container.cap_add, &added), (&mut container.cap_drop, &dropped)] {
-            *current = if requested.iter().any(|name| name == RESET) { Vec::new() } else { capabilities(current) };
+        for (current_caps, requested_caps) in
+            [(&mut container.cap_add, &added_caps), (&mut container.cap_drop, &dropped_caps)]
+        {
+            *current_caps =
+                if requested_caps.iter().any(|name| name == RESET) { Vec::new() } else { capabilities(current_caps) };
         }
-        for name in dropped.iter().filter(|&name| name != RESET && !added.contains(name)) {
+        for name in dropped_caps.iter().filter(|&name| name != RESET && !added_caps.contains(name)) {
             move_capability(name, &mut container.cap_add, &mut container.cap_drop);
         }
-        for name in added.iter().filter(|&name| name != RESET) {
+        for name in added_caps.iter().filter(|&name| name != RESET) {
             move_capability(name, &mut container.cap_drop, &mut container.cap_add);
         }
     }
@@ -370,12 +378,17 @@ struct Editor {
 impl Editor {
     fn remove_by_key<T>(
         &mut self,
-        noun: &str,
+        item_kind: &str,
         list: &mut Vec<T>,
         keys: &[String],
         is_match: impl Fn(&str, &T) -> bool,
     ) {
-        self.remove_matching_items(list, keys, |key, old| is_match(key.as_str(), old), |key| format!("{noun} {key}"));
+        self.remove_matching_items(
+            list,
+            keys,
+            |key, old| is_match(key.as_str(), old),
+            |key| format!("{item_kind} {key}"),
+        );
     }
 
     fn remove_matching_items<K, T>(
@@ -383,47 +396,48 @@ impl Editor {
         list: &mut Vec<T>,
         keys: &[K],
         is_match: impl Fn(&K, &T) -> bool,
-        describe: impl Fn(&K) -> String,
+        describe_key: impl Fn(&K) -> String,
     ) {
-        self.missing.extend(keys.iter().filter(|&key| !list.iter().any(|old| is_match(key, old))).map(describe));
+        self.missing.extend(keys.iter().filter(|&key| !list.iter().any(|old| is_match(key, old))).map(describe_key));
         list.retain(|old| !keys.iter().any(|key| is_match(key, old)));
     }
 
-    fn edit_list(&mut self, noun: &str, list: &mut Vec<String>, change: &Change<String, String>) {
-        self.remove_by_key(noun, list, &change.removed, |key, old| old == key);
+    fn edit_list(&mut self, item_kind: &str, list: &mut Vec<String>, change: &Change<String, String>) {
+        self.remove_by_key(item_kind, list, &change.removed, |key, old| old == key);
         append_missing_items(list, change.added.iter().cloned());
     }
 
     fn edit_map(
         &mut self,
-        noun: &str,
+        item_kind: &str,
         pairs: &mut BTreeMap<String, String>,
         change: &Change<String, (String, String)>,
     ) {
-        let mut remaining: Vec<(String, String)> = mem::take(pairs).into_iter().collect();
-        self.remove_by_key(noun, &mut remaining, &change.removed, |key, old| old.0 == key);
-        pairs.extend(remaining.into_iter().chain(change.added.iter().cloned()));
+        let mut remaining_pairs: Vec<(String, String)> = mem::take(pairs).into_iter().collect();
+        self.remove_by_key(item_kind, &mut remaining_pairs, &change.removed, |key, old| old.0 == key);
+        pairs.extend(remaining_pairs.into_iter().chain(change.added.iter().cloned()));
     }
 
     fn edit_file_references(
         &mut self,
-        noun: &str,
+        item_kind: &str,
         files: &mut Vec<BlobReference>,
         change: &Change<String, docker::FileReference>,
         to_proto: impl Fn(&docker::FileReference) -> Result<BlobReference>,
     ) -> Result<()> {
-        self.remove_by_key(noun, files, &change.removed, |key, old| old.name == key);
-        let added = change.added.iter().map(to_proto).collect::<Result<Vec<_>>>()?;
-        // Adding the same reference again updates its owner and permissions. Two different references with one target are rejected.
-        upsert_in_place(files, added, |old, new| old.name == new.name && old.target == new.target);
+        self.remove_by_key(item_kind, files, &change.removed, |key, old| old.name == key);
+        let added_files = change.added.iter().map(to_proto).collect::<Result<Vec<_>>>()?;
+        // Adding the same secret or config reference again updates its owner and permissions. Two different references with one target are
+        // rejected.
+        upsert_in_place(files, added_files, |old, new| old.name == new.name && old.target == new.target);
         Ok(())
     }
 
-    fn edit_hosts(&mut self, lines: &mut Vec<String>, change: &Change<Host, Host>) {
-        let describe = |host: &Host| format!("host {} {}", host.name, host.address).trim_end().to_owned();
-        *lines = lines.iter().flat_map(|line| split_aliases_if_removed(line, &change.removed)).collect();
-        self.remove_matching_items(lines, &change.removed, |host, line| matches_host(host, line), describe);
-        append_missing_items(lines, change.added.iter().map(|host| format!("{} {}", host.address, host.name)));
+    fn edit_hosts(&mut self, hosts_lines: &mut Vec<String>, change: &Change<Host, Host>) {
+        let describe_host = |host: &Host| format!("host {} {}", host.name, host.address).trim_end().to_owned();
+        *hosts_lines = hosts_lines.iter().flat_map(|line| split_aliases_if_removed(line, &change.removed)).collect();
+        self.remove_matching_items(hosts_lines, &change.removed, |host, line| matches_host(host, line), describe_host);
+        append_missing_items(hosts_lines, change.added.iter().map(|host| format!("{} {}", host.address, host.name)));
     }
 
     fn edit_ports(
@@ -434,8 +448,8 @@ impl Editor {
         let to_proto_ports = |ports: &[docker::PortConfig]| {
             ports.iter().map(service_from_docker::to_proto_port).collect::<Result<Vec<_>>>()
         };
-        let removed = to_proto_ports(&change.removed)?;
-        self.remove_matching_items(ports, &removed, matches_port, describe_port);
+        let removed_ports = to_proto_ports(&change.removed)?;
+        self.remove_matching_items(ports, &removed_ports, matches_port, describe_port);
         let port_key = |port: &PortConfig| (port.protocol, port.target_port, port.published_port);
         upsert_in_place(ports, to_proto_ports(&change.added)?, |old, new| port_key(old) == port_key(new));
         Ok(())
@@ -443,11 +457,11 @@ impl Editor {
 }
 
 /// Moves a capability one step in the sequence dropped, unspecified, added (or the reverse), as Docker does.
-fn move_capability(name: &str, from: &mut Vec<String>, to: &mut Vec<String>) {
-    let was_listed = from.iter().any(|it| it == name);
-    from.retain(|it| it != name);
-    if !was_listed || from.iter().any(|it| it == "ALL") {
-        append_missing_items(to, std::iter::once(name.to_owned()));
+fn move_capability(name: &str, source_list: &mut Vec<String>, target_list: &mut Vec<String>) {
+    let was_listed = source_list.iter().any(|it| it == name);
+    source_list.retain(|it| it != name);
+    if !was_listed || source_list.iter().any(|it| it == "ALL") {
+        append_missing_items(target_list, std::iter::once(name.to_owned()));
     }
 }
 
@@ -456,30 +470,33 @@ fn strip_spaces(rule: &str) -> String {
     rule.replace(' ', "")
 }
 
-fn matches_host(removed: &Host, line: &str) -> bool {
+fn matches_host(removed_host: &Host, line: &str) -> bool {
     let mut fields = line.split_whitespace();
     let (address, name) = (fields.next().unwrap_or_default(), fields.next().unwrap_or_default());
-    name == removed.name && (removed.address.is_empty() || address == removed.address)
+    name == removed_host.name && (removed_host.address.is_empty() || address == removed_host.address)
 }
 
 /// Splits `ADDRESS NAME ALIAS…` into a line for each name if one of them is to be removed, so that the others stay.
-fn split_aliases_if_removed(line: &str, removed: &[Host]) -> Vec<String> {
+fn split_aliases_if_removed(line: &str, removed_hosts: &[Host]) -> Vec<String> {
     let mut fields = line.split_whitespace();
     let address = fields.next().unwrap_or_default();
     let lines: Vec<String> = fields.map(|name| format!("{address} {name}")).collect();
-    let is_affected = lines.iter().any(|line| removed.iter().any(|host| matches_host(host, line)));
-    if is_affected { lines } else { vec![line.to_owned()] }
+    let has_removed_name = lines.iter().any(|line| removed_hosts.iter().any(|host| matches_host(host, line)));
+    if has_removed_name { lines } else { vec![line.to_owned()] }
 }
 
-fn matches_port(removed: &PortConfig, port: &PortConfig) -> bool {
-    removed.target_port == port.target_port
-        && removed.protocol == port.protocol
-        && (removed.published_port == 0 || removed.published_port == port.published_port)
+fn matches_port(removed_port: &PortConfig, port: &PortConfig) -> bool {
+    removed_port.target_port == port.target_port
+        && removed_port.protocol == port.protocol
+        && (removed_port.published_port == 0 || removed_port.published_port == port.published_port)
 }
 
-fn matches_security_option(removed: &str, option: &str) -> bool {
-    let as_stored = privileges::normalize_security_options(parse_security_option(removed).into_iter().collect());
-    removed == option || removed == security_option_key(option) || as_stored.iter().any(|it| it == option)
+fn matches_security_option(removed_option: &str, option: &str) -> bool {
+    let normalized_options =
+        privileges::normalize_security_options(parse_security_option(removed_option).into_iter().collect());
+    removed_option == option
+        || removed_option == security_option_key(option)
+        || normalized_options.iter().any(|it| it == option)
 }
 
 /// A security option's key: the part before `=`.
@@ -487,9 +504,9 @@ fn security_option_key(option: &str) -> &str {
     option.split_once(['=', ':']).map_or(option, |(key, _)| key)
 }
 
-/// Appends missing items and keeps the existing order: reordering would replace the tasks.
-fn append_missing_items(list: &mut Vec<String>, added: impl Iterator<Item = String>) {
-    for item in added {
+/// Appends missing items and keeps the existing order, because reordering a list in the spec would replace the service's tasks.
+fn append_missing_items(list: &mut Vec<String>, new_items: impl Iterator<Item = String>) {
+    for item in new_items {
         if !list.contains(&item) {
             list.push(item);
         }
@@ -497,11 +514,11 @@ fn append_missing_items(list: &mut Vec<String>, added: impl Iterator<Item = Stri
 }
 
 /// Inserts items at the position of those they replace, because reordering would replace the tasks.
-pub(super) fn upsert_in_place<T>(list: &mut Vec<T>, added: Vec<T>, is_same: impl Fn(&T, &T) -> bool) {
-    for new in added {
-        let index = list.iter().position(|old| is_same(old, &new)).unwrap_or(list.len());
-        list.retain(|old| !is_same(old, &new));
-        list.insert(index, new);
+pub(super) fn upsert_in_place<T>(list: &mut Vec<T>, new_items: Vec<T>, has_same_key: impl Fn(&T, &T) -> bool) {
+    for new_item in new_items {
+        let index = list.iter().position(|old_item| has_same_key(old_item, &new_item)).unwrap_or(list.len());
+        list.retain(|old_item| !has_same_key(old_item, &new_item));
+        list.insert(index, new_item);
     }
 }
 
@@ -512,16 +529,16 @@ fn env_var_name(variable: &str) -> &str {
 
 /// Keeps the last value of each variable, at the position of its first occurrence.
 pub fn dedup_env(variables: impl IntoIterator<Item = String>) -> Vec<String> {
-    let mut unique: Vec<String> = Vec::new();
-    let mut indexes = BTreeMap::new();
+    let mut unique_variables: Vec<String> = Vec::new();
+    let mut index_by_name = BTreeMap::new();
     for variable in variables {
-        let index = *indexes.entry(env_var_name(&variable).to_owned()).or_insert(unique.len());
-        match unique.get_mut(index) {
-            Some(other) => *other = variable,
-            None => unique.push(variable),
+        let index = *index_by_name.entry(env_var_name(&variable).to_owned()).or_insert(unique_variables.len());
+        match unique_variables.get_mut(index) {
+            Some(earlier_variable) => *earlier_variable = variable,
+            None => unique_variables.push(variable),
         }
     }
-    unique
+    unique_variables
 }
 
 fn describe_port(port: &PortConfig) -> String {
@@ -694,7 +711,7 @@ mod tests {
     }
 
     #[test]
-    fn cap_add_and_cap_drop_first_cancel_the_opposite_entry() {
+    fn service_cap_add_cancels_an_earlier_cap_drop_and_vice_versa() {
         let mut container = ContainerSpec::default();
         for (add, drop, expected) in [
             ("", "all", "/ALL"),

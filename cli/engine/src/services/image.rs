@@ -19,7 +19,7 @@ use crate::error::{Error, Result, chain_of};
 /// How to pin the image of a service that is created or updated.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Pinning {
-    /// Leave the tag for the nodes to resolve.
+    /// Do not resolve the image tag to a digest; each node resolves the tag itself.
     pub no_resolve: bool,
     /// Like `no_resolve`, but also leaves the image name as written.
     pub as_named: bool,
@@ -48,40 +48,40 @@ impl Swarm {
     pub(super) async fn pin_service_image(
         &self,
         task: &mut TaskSpec,
-        registries: &PullOptions,
+        pull_options: &PullOptions,
         pinning: Pinning,
     ) -> Result<Option<String>> {
         let container = task.container.get_or_insert_default();
         let Some(reference) = parse_image_reference(container)? else { return Ok(None) };
         if pinning.with_auth {
-            attach_credentials(container, &reference, registries).await?;
+            attach_credentials(container, &reference, pull_options).await?;
         }
         if !pinning.as_named {
             container.image = reference.familiar_reference();
         }
         if pinning.as_named || pinning.no_resolve {
-            self.check_credentials_refused(container, &reference, registries).await;
+            self.check_credentials_refused(container, &reference, pull_options).await;
             return Ok(None);
         }
-        let resolved = match skep_image::resolve_digest(&reference, registries).await {
-            Ok(resolved) => resolved,
+        let resolved_image = match skep_image::resolve_digest(&reference, pull_options).await {
+            Ok(resolved_image) => resolved_image,
             Err(error) => {
                 let name = reference.familiar_reference();
                 tracing::info!(image = name, error = chain_of(&error), "cannot resolve the image at a registry");
                 mark_credentials_refused(container, &error);
                 let (peer_image, warning) = self.find_image_on_nodes(&reference, error.is_retryable()).await;
-                if let Some((pinned, platforms)) = peer_image {
-                    container.image = pinned.familiar_reference();
+                if let Some((pinned_reference, platforms)) = peer_image {
+                    container.image = pinned_reference.familiar_reference();
                     task.placement.get_or_insert_default().platforms = platforms;
                 }
                 return Ok(Some(warning));
             }
         };
         if reference.digest().is_none() {
-            container.image = reference.with_digest(resolved.digest).familiar_reference();
+            container.image = reference.with_digest(resolved_image.digest).familiar_reference();
         }
         task.placement.get_or_insert_default().platforms =
-            resolved.platforms.into_iter().map(to_proto_platform).collect();
+            resolved_image.platforms.into_iter().map(to_proto_platform).collect();
         Ok(None)
     }
 
@@ -92,14 +92,14 @@ impl Swarm {
     pub(super) async fn attach_and_verify_credentials(
         &self,
         task: &mut TaskSpec,
-        registries: &PullOptions,
+        pull_options: &PullOptions,
     ) -> Result<Option<String>> {
         let container = task.container.get_or_insert_default();
         let Some(reference) = parse_image_reference(container)? else { return Ok(None) };
-        attach_credentials(container, &reference, registries).await?;
-        let is_refused = self.check_credentials_refused(container, &reference, registries).await;
+        attach_credentials(container, &reference, pull_options).await?;
+        let credentials_rejected = self.check_credentials_refused(container, &reference, pull_options).await;
         let name = reference.familiar_name();
-        Ok(is_refused.then(|| {
+        Ok(credentials_rejected.then(|| {
             format!(
                 "the registry denied access to {name} for these credentials: run `skep login` to renew \
                          them\n"
@@ -112,12 +112,13 @@ impl Swarm {
         &self,
         container: &mut ContainerSpec,
         reference: &Reference,
-        registries: &PullOptions,
+        pull_options: &PullOptions,
     ) -> bool {
         if container.registry_auth.is_empty() || self.lock_timed_out_registries().contains(reference.domain()) {
             return false;
         }
-        match tokio::time::timeout(CREDENTIAL_CHECK_TIMEOUT, skep_image::resolve_digest(reference, registries)).await {
+        match tokio::time::timeout(CREDENTIAL_CHECK_TIMEOUT, skep_image::resolve_digest(reference, pull_options)).await
+        {
             Ok(outcome) => outcome.is_err_and(|error| mark_credentials_refused(container, &error)),
             Err(_) => {
                 self.lock_timed_out_registries().insert(reference.domain().to_owned());
@@ -126,21 +127,25 @@ impl Swarm {
         }
     }
 
-    /// Finds an image on the nodes that no registry provides; returns it and a warning. With `is_unreachable`, a local image
+    /// Finds an image on the nodes that no registry provides; returns it and a warning. With `is_registry_unreachable`, a local image
     /// pulled from the tag's registry is not used: the registry will soon tell the nodes whether there is a newer one.
-    async fn find_image_on_nodes(&self, reference: &Reference, is_unreachable: bool) -> (Option<PeerImage>, String) {
+    async fn find_image_on_nodes(
+        &self,
+        reference: &Reference,
+        is_registry_unreachable: bool,
+    ) -> (Option<PeerImage>, String) {
         let (engine, tag) = (self.engine().clone(), reference.clone());
         let from_registry = run_blocking(move || Ok(engine.runtime()?.images().is_from_registry(&tag)?));
-        if is_unreachable && reference.digest().is_none() && from_registry.await.unwrap_or_default() {
+        if is_registry_unreachable && reference.digest().is_none() && from_registry.await.unwrap_or_default() {
             return (None, unpinned_image_warning(&reference.familiar_reference()));
         }
         if let Some(peer_image) = self.offer_local_image(reference).await {
             return (Some(peer_image), shared_image_warning(&reference.familiar_reference(), "this node"));
         }
-        let found = self.client().seek_image(reference.canonical()).await.map_err(Error::from);
-        let found = found
+        let search_result = self.client().seek_image(reference.canonical()).await.map_err(Error::from);
+        let search_result = search_result
             .inspect_err(|error| tracing::debug!(error = chain_of(error), "cannot search other nodes for the image"));
-        choose_peer_image(reference, found.unwrap_or_default())
+        choose_peer_image(reference, search_result.unwrap_or_default())
     }
 
     /// Lets the other nodes copy this node's image with this ID. Returns each of `tags` with the image's digest,
@@ -150,38 +155,39 @@ impl Swarm {
     /// [`crate::ErrorKind::NotFound`] if this node lacks the image. Also fails if the leader cannot be reached.
     pub async fn share_image(&self, id: ImageId, tags: Vec<Reference>) -> Result<Vec<Reference>> {
         let engine = self.engine().clone();
-        let pinned: Vec<Reference> = run_blocking(move || {
+        let pinned_references: Vec<Reference> = run_blocking(move || {
             let runtime = engine.runtime()?;
             tags.iter().map(|tag| Ok(pin_image_to_digest(runtime.images(), &id, tag)?)).collect()
         })
         .await?;
-        for digest in pinned.iter().filter_map(Reference::digest).collect::<BTreeSet<_>>() {
+        for digest in pinned_references.iter().filter_map(Reference::digest).collect::<BTreeSet<_>>() {
             self.client().offer_image(digest.to_string()).await?;
         }
-        Ok(pinned)
+        Ok(pinned_references)
     }
 
     /// Advertises a local image to the other nodes. `None` if it is not local, or the leader runs an earlier release.
     async fn offer_local_image(&self, reference: &Reference) -> Option<PeerImage> {
         let (engine, name) = (self.engine().clone(), reference.clone());
-        let lookup = run_blocking(move || {
+        let image_lookup = run_blocking(move || {
             let runtime = engine.runtime()?;
             let images = runtime.images();
-            let pinned = match name.digest() {
+            let pinned_reference = match name.digest() {
                 Some(_) => Some(name),
                 None => pin_tag_to_digest(images, &name)?,
             };
-            let Some(pinned) = pinned else { return Ok(None) };
-            let image = images.resolve(&pinned.familiar_reference())?;
-            let platforms = pinned.digest().map(|digest| image_platforms(images, &image, digest)).transpose()?;
-            Ok(Some((pinned, platforms.into_iter().flatten().map(to_proto_platform).collect())))
+            let Some(pinned_reference) = pinned_reference else { return Ok(None) };
+            let image = images.resolve(&pinned_reference.familiar_reference())?;
+            let platforms =
+                pinned_reference.digest().map(|digest| image_platforms(images, &image, digest)).transpose()?;
+            Ok(Some((pinned_reference, platforms.into_iter().flatten().map(to_proto_platform).collect())))
         });
         let log_failure =
             |error: &Error| tracing::debug!(error = chain_of(error), "the image is not offered to other nodes");
-        let (pinned, platforms) = lookup.await.inspect_err(log_failure).ok().flatten()?;
-        let offer_result = self.client().offer_image(pinned.digest()?.to_string()).await.map_err(Error::from);
+        let (pinned_reference, platforms) = image_lookup.await.inspect_err(log_failure).ok().flatten()?;
+        let offer_result = self.client().offer_image(pinned_reference.digest()?.to_string()).await.map_err(Error::from);
         offer_result.inspect_err(log_failure).ok()?;
-        Some((pinned, platforms))
+        Some((pinned_reference, platforms))
     }
 }
 
@@ -198,10 +204,11 @@ fn choose_peer_image(reference: &Reference, candidates: Vec<ImagePlaces>) -> (Op
     let trusted_count = candidates.iter().filter(|(_, locations)| is_trusted(locations)).count();
     let warning = match candidates.as_slice() {
         [] => return (None, unpinned_image_warning(&name)),
-        [(pinned, locations), others @ ..] if trusted_count == 1 => {
+        [(pinned, locations), other_candidates @ ..] if trusted_count == 1 => {
             let mut warning = shared_image_warning(&name, &holder_node_name(locations));
-            if !others.is_empty() {
-                warning += &format!("Other nodes have other images of that name:\n{}", format_image_choices(others));
+            if !other_candidates.is_empty() {
+                warning +=
+                    &format!("Other nodes have other images of that name:\n{}", format_image_choices(other_candidates));
             }
             return (Some((pinned.clone(), locations.platforms.clone())), warning);
         }
@@ -211,10 +218,10 @@ fn choose_peer_image(reference: &Reference, candidates: Vec<ImagePlaces>) -> (Op
             holder_node_name(locations),
             pinned.familiar_reference()
         ),
-        several => format!(
+        all_candidates => format!(
             "image {name} could not be accessed on a registry, and\nnodes have different images of that name: to run one of \
              them\non all nodes, name it as one of\n{}",
-            format_image_choices(several)
+            format_image_choices(all_candidates)
         ),
     };
     (None, warning)
@@ -228,8 +235,8 @@ fn holder_node_name(locations: &ImagePlaces) -> String {
 
 /// Formats the first few images, one per line.
 fn format_image_choices(images: &[(Reference, ImagePlaces)]) -> String {
-    let format_line = |(pinned, locations): &(Reference, ImagePlaces)| {
-        format!("{} on {}\n", pinned.familiar_reference(), holder_node_name(locations))
+    let format_line = |(pinned_reference, locations): &(Reference, ImagePlaces)| {
+        format!("{} on {}\n", pinned_reference.familiar_reference(), holder_node_name(locations))
     };
     images.iter().take(CHOICES_MAX).map(format_line).collect()
 }
@@ -276,12 +283,12 @@ fn mark_credentials_refused(container: &mut ContainerSpec, failure: &PullError) 
 async fn attach_credentials(
     container: &mut ContainerSpec,
     reference: &Reference,
-    registries: &PullOptions,
+    pull_options: &PullOptions,
 ) -> Result<()> {
-    let explicit_credentials = registries.credentials.as_ref().or(registries.registry_credentials.as_ref());
+    let explicit_credentials = pull_options.credentials.as_ref().or(pull_options.registry_credentials.as_ref());
     let credentials_to_send = match explicit_credentials {
         Some(explicit_credentials) => Some(explicit_credentials.clone()),
-        None => registries.stored_credentials(reference).await?,
+        None => pull_options.stored_credentials(reference).await?,
     };
     container.registry_login.clear();
     container.registry_auth =
@@ -296,13 +303,13 @@ pub(super) fn keep_previous_image_digest(
     current_spec: Option<&TaskSpec>,
     warning: String,
 ) -> String {
-    let Some((previous, container)) = current_spec.zip(task.container.as_mut()) else { return warning };
-    let pinned_image = previous.container.as_ref().map_or("", |previous| &previous.image);
+    let Some((previous_spec, container)) = current_spec.zip(task.container.as_mut()) else { return warning };
+    let pinned_image = previous_spec.container.as_ref().map_or("", |previous_spec| &previous_spec.image);
     if pinned_image.split_once('@').is_none_or(|(name, _)| name != container.image) {
         return warning;
     }
     pinned_image.clone_into(&mut container.image);
-    let platforms = previous.placement.as_ref().map(|placement| placement.platforms.clone());
+    let platforms = previous_spec.placement.as_ref().map(|placement| placement.platforms.clone());
     task.placement.get_or_insert_default().platforms = platforms.unwrap_or_default();
     format!("the image could not be accessed on a registry: the service keeps {pinned_image}\n")
 }
@@ -330,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn peer_image_tag_is_trusted_only_from_managers() {
+    fn image_tag_found_on_other_nodes_is_trusted_only_from_managers() {
         let [a, b] = ["a", "b"].map(|content| format!("web:1@{}", digest(content)));
         let (shared, warning) = judged("web:1", &[("a", &["w1", "m2", "m3"])]);
         assert!(shared.as_ref() == Some(&a) && warning.ends_with("copy it from m2.\n"), "{shared:?} {warning}");
@@ -346,14 +353,14 @@ mod tests {
     }
 
     #[test]
-    fn peer_image_pinned_by_digest_may_come_from_worker() {
+    fn image_pinned_by_digest_may_be_copied_from_a_worker() {
         let pinned = format!("web:1@{}", digest("a"));
         let (shared, warning) = judged(&pinned, &[("a", &["w1"])]);
         assert!(shared == Some(pinned) && warning.contains("from w1."), "{shared:?} {warning}");
     }
 
     #[test]
-    fn ambiguous_peer_image_warning_lists_at_most_three_choices() {
+    fn warning_about_different_images_with_one_tag_lists_at_most_three_digests() {
         let workers: [(&str, &[&str]); 4] = [("a", &["w1"]), ("b", &["w2"]), ("c", &["w3"]), ("d", &["w4", "w\n5"])];
         let (shared, warning) = judged("web", &workers);
         assert!(shared.is_none() && warning.contains("different images"), "{warning}");

@@ -69,13 +69,13 @@ pub struct SearchLogs {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct FoundLog {
-    /// A line or a notice.
+    /// A log line, or a notice about missing lines.
     pub item: ServiceLog,
     /// The service name and slot of the line's task. Always present if the task has been removed.
     pub origin: Option<LogOrigin>,
 }
 
-/// Names a task that the swarm may no longer list.
+/// Identifies the task that wrote a log line, even if the swarm no longer lists that task.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct LogOrigin {
@@ -105,7 +105,7 @@ pub struct ServiceLogLine {
     pub node_id: String,
     /// When the line was written, by the clock of the task's node.
     pub time: Option<Timestamp>,
-    /// The stream that it was written to.
+    /// The output stream (stdout or stderr) that the line was written to.
     pub stream: LogStream,
     /// The line, including its newline if it has one.
     pub line: Vec<u8>,
@@ -121,7 +121,7 @@ impl Swarm {
     /// # Errors
     /// [`crate::ErrorKind::NotFound`] if there is no such service or task. The stream yields an error if the logs end up incomplete.
     pub async fn service_logs(&self, name: &str, options: &ReadServiceLogs) -> Result<ServiceLogs> {
-        Ok(self.read_logs(to_request(name, options)).await?.map_ok(|found| found.item).boxed())
+        Ok(self.read_logs(to_request(name, options)).await?.map_ok(|log_entry| log_entry.item).boxed())
     }
 
     /// Streams logs like [`Self::service_logs`], but the nodes filter the lines and add those of removed tasks.
@@ -159,14 +159,14 @@ impl Swarm {
             Err(error) if error.kind() == ErrorKind::NotFound && matches!(target, LogTarget::Stack(_)) => {
                 Err(old_leader_error())
             }
-            found => found,
+            result => result,
         }
     }
 
     async fn read_logs(&self, request: ServiceLogsRequest) -> Result<BoxStream<'static, Result<FoundLog>>> {
         let responses = self.client().service_logs(request.clone()).await;
-        let not_found = || format!("no such task or service: {}", request.r#ref);
-        let responses = responses.map_err(|error| replace_not_found_message(error, not_found))?;
+        let format_not_found = || format!("no such task or service: {}", request.r#ref);
+        let responses = responses.map_err(|error| replace_not_found_message(error, format_not_found))?;
         let reader = ServiceLogReader {
             client: self.client().clone(),
             request,
@@ -201,9 +201,9 @@ fn old_leader_error() -> Error {
 
 struct ServiceLogReader {
     client: Client,
-    /// Sent again to the next leader if the current one is lost.
+    /// The log request, which is sent again to the next leader if the current leader is lost.
     request: ServiceLogsRequest,
-    /// `None` once the stream has ended.
+    /// The stream of log responses; `None` once it has ended.
     responses: Option<Answers<ServiceLogsResponse>>,
     is_first_response: bool,
     queued: VecDeque<FoundLog>,
@@ -214,13 +214,13 @@ struct ServiceLogReader {
 impl ServiceLogReader {
     async fn next_log_item(&mut self) -> Option<Result<FoundLog>> {
         loop {
-            if let Some(queued) = self.queued.pop_front() {
-                return Some(Ok(queued));
+            if let Some(queued_item) = self.queued.pop_front() {
+                return Some(Ok(queued_item));
             }
             let response = self.responses.as_mut()?.next().await;
-            let is_unsearched = matches!(response, None | Some(Ok(ServiceLogsResponse { searches: false, .. })));
+            let is_search_ignored = matches!(response, None | Some(Ok(ServiceLogsResponse { searches: false, .. })));
             if std::mem::take(&mut self.is_first_response)
-                && is_unsearched
+                && is_search_ignored
                 && let Some(search) = &self.request.search
             {
                 if search.pattern.is_some() || search.until_ns.is_some() && self.request.tail >= 0 {
@@ -254,9 +254,9 @@ impl ServiceLogReader {
     }
 
     fn queue_response_lines(&mut self, response: ServiceLogsResponse) {
-        // Apply `until` here as well, because a leader of an older release ignores it.
-        let until = self.request.search.as_ref().and_then(|search| search.until_ns).unwrap_or(i64::MAX);
-        for message in response.messages.into_iter().filter(|message| message.timestamp_ns <= until) {
+        // Apply `cutoff_ns` here as well, because a leader of an older release ignores it.
+        let cutoff_ns = self.request.search.as_ref().and_then(|search| search.until_ns).unwrap_or(i64::MAX);
+        for message in response.messages.into_iter().filter(|message| message.timestamp_ns <= cutoff_ns) {
             if self.request.last_ns.is_empty() {
                 self.report_short_id_match(&message);
             }

@@ -51,7 +51,7 @@ pub use skep_cluster::model::{GRACE_DEFAULT_NS, RESTART_DELAY_DEFAULT_NS};
 #[allow(deprecated)]
 pub use crate::compat::drop_unheeded;
 
-/// How many generated names are tried if they are taken.
+/// How many generated service names are tried when the names turn out to be in use.
 const NAME_ATTEMPTS_MAX: usize = 10;
 
 /// How many times an update is attempted if it conflicts with concurrent updates.
@@ -75,12 +75,12 @@ impl ListServices {
     }
 
     fn matches(&self, service: &docker::Service) -> bool {
-        let (filters, spec, empty) = (&self.filters, &service.spec, BTreeMap::new());
+        let (filters, spec, empty_labels) = (&self.filters, &service.spec, BTreeMap::new());
         filters.any_value_matches("id", |id| service.id.starts_with(id))
             && filters.any_value_matches("name", |name| service.name().starts_with(name))
             && filters.any_value_matches("mode", |mode| mode == spec.mode_word().replace(' ', "-"))
             && filters.any_value_matches("runtime", |runtime| runtime == RUNTIME)
-            && filters.all_labels_match("label", spec.labels.as_ref().unwrap_or(&empty))
+            && filters.all_labels_match("label", spec.labels.as_ref().unwrap_or(&empty_labels))
     }
 }
 
@@ -135,7 +135,7 @@ enum UpdatePurpose {
     Edit,
     /// The update sets a replica count.
     Scale,
-    /// The update only supplies credentials.
+    /// The update only supplies registry credentials.
     LogIn,
 }
 
@@ -148,10 +148,10 @@ impl Swarm {
     pub async fn create_service(
         &self,
         request: &docker::ServiceSpec,
-        registries: &PullOptions,
-        pinning: Pinning,
+        pull_options: &PullOptions,
+        digest_pinning: Pinning,
     ) -> Result<docker::CreateResponse> {
-        self.create_validated_service(ValidatedSpec::new(request)?, registries, pinning).await
+        self.create_validated_service(ValidatedSpec::new(request)?, pull_options, digest_pinning).await
     }
 
     /// [`Self::create_service`] for the Engine API: accepts the settings that Docker ignores, with a warning, and records the form of
@@ -162,18 +162,18 @@ impl Swarm {
     pub async fn create_service_as_written(
         &self,
         request: &docker::ServiceSpec,
-        registries: &PullOptions,
-        pinning: Pinning,
+        pull_options: &PullOptions,
+        digest_pinning: Pinning,
     ) -> Result<docker::CreateResponse> {
         let mut effective_spec = request.clone();
         let ignored_warnings = drop_ignored_settings(&mut effective_spec);
         let mut spec = ValidatedSpec::new(&effective_spec)?;
         self.record_request_form(&mut spec.0, request).await?;
-        let mut created = self.create_validated_service(spec, registries, pinning).await?;
+        let mut created_service = self.create_validated_service(spec, pull_options, digest_pinning).await?;
         if !ignored_warnings.is_empty() {
-            created.warnings.get_or_insert_default().extend(ignored_warnings);
+            created_service.warnings.get_or_insert_default().extend(ignored_warnings);
         }
-        Ok(created)
+        Ok(created_service)
     }
 
     /// [`Self::create_service`] for a caller that has validated the spec before it connected.
@@ -183,16 +183,16 @@ impl Swarm {
     pub async fn create_validated_service(
         &self,
         spec: ValidatedSpec,
-        registries: &PullOptions,
-        pinning: Pinning,
+        pull_options: &PullOptions,
+        digest_pinning: Pinning,
     ) -> Result<docker::CreateResponse> {
         let mut warnings = self.volume_warnings_for_change(None, &spec.0).await?;
         warnings.extend(self.changed_label_warnings(None, &spec.0).await?);
-        let mut created = self.create_without_volume_warnings(spec, registries, pinning).await?;
+        let mut created_service = self.create_without_volume_warnings(spec, pull_options, digest_pinning).await?;
         if !warnings.is_empty() {
-            created.warnings.get_or_insert_default().extend(warnings);
+            created_service.warnings.get_or_insert_default().extend(warnings);
         }
-        Ok(created)
+        Ok(created_service)
     }
 
     /// Like [`Self::create_validated_service`], but omits the warnings about volumes and Traefik labels, which a stack's deployment plan
@@ -200,10 +200,10 @@ impl Swarm {
     pub(crate) async fn create_without_volume_warnings(
         &self,
         spec: ValidatedSpec,
-        registries: &PullOptions,
-        pinning: Pinning,
+        pull_options: &PullOptions,
+        digest_pinning: Pinning,
     ) -> Result<docker::CreateResponse> {
-        let (spec, warnings) = self.prepare_creation(spec, registries, pinning).await?;
+        let (spec, warnings) = self.prepare_creation(spec, pull_options, digest_pinning).await?;
         let id = self.create_service_with_default_name(spec).await?.id;
         Ok(docker::CreateResponse { id, warnings: (!warnings.is_empty()).then_some(warnings) })
     }
@@ -212,10 +212,10 @@ impl Swarm {
     pub(crate) async fn prepare_creation(
         &self,
         ValidatedSpec(mut spec): ValidatedSpec,
-        registries: &PullOptions,
-        pinning: Pinning,
+        pull_options: &PullOptions,
+        digest_pinning: Pinning,
     ) -> Result<(ServiceSpec, Vec<String>)> {
-        let warning = self.pin_service_image(spec.task.get_or_insert_default(), registries, pinning).await?;
+        let warning = self.pin_service_image(spec.task.get_or_insert_default(), pull_options, digest_pinning).await?;
         let balancing_warning = self.load_balancing_warning(&ServiceSpec::default(), &spec).await?;
         let routing_warning = self.route_warning(&ServiceSpec::default(), &spec).await?;
         let warnings: Vec<String> = check::start_first_warning(&spec)
@@ -229,11 +229,11 @@ impl Swarm {
     }
 
     /// The warning for a service that switches to least-connections, which not every node supports.
-    async fn load_balancing_warning(&self, previous: &ServiceSpec, spec: &ServiceSpec) -> Result<Option<String>> {
+    async fn load_balancing_warning(&self, previous_spec: &ServiceSpec, spec: &ServiceSpec) -> Result<Option<String>> {
         let uses_least_connections = |spec: &ServiceSpec| {
             spec.endpoint.as_ref().is_some_and(|endpoint| endpoint.balance() == Balance::LeastConnections)
         };
-        if uses_least_connections(previous) || !uses_least_connections(spec) {
+        if uses_least_connections(previous_spec) || !uses_least_connections(spec) {
             return Ok(None);
         }
         Ok(check::least_connections_warning(&self.client().list_nodes(ListNodesRequest {}).await?.nodes))
@@ -267,8 +267,9 @@ impl Swarm {
             status.runs = Some(response.runs.iter().map(service_to_docker::to_docker_job_run).collect())
                 .filter(|runs: &Vec<_>| !runs.is_empty());
         }
-        let conflicts: Vec<_> = response.kept_ports.iter().map(service_to_docker::to_docker_conflicting_port).collect();
-        service.endpoint.kept_ports = Some(conflicts).filter(|conflicts| !conflicts.is_empty());
+        let port_conflicts: Vec<_> =
+            response.kept_ports.iter().map(service_to_docker::to_docker_conflicting_port).collect();
+        service.endpoint.kept_ports = Some(port_conflicts).filter(|port_conflicts| !port_conflicts.is_empty());
         Ok(service)
     }
 
@@ -289,17 +290,19 @@ impl Swarm {
     pub async fn list_services(&self, request: &ListServices) -> Result<Vec<docker::Service>> {
         request.check()?;
         let response = self.client().list_services(ListServicesRequest {}).await?;
-        let counts = response.counts.into_iter().map(Some).chain(std::iter::repeat(None));
-        let services_with_counts = response.services.iter().zip(counts);
+        let task_counts = response.counts.into_iter().map(Some).chain(std::iter::repeat(None));
+        let services_with_counts = response.services.iter().zip(task_counts);
         let mut services: Vec<docker::Service> = services_with_counts
-            .map(|(service, counts)| service_to_docker::to_docker_service(service, Some(counts.unwrap_or_default())))
+            .map(|(service, task_counts)| {
+                service_to_docker::to_docker_service(service, Some(task_counts.unwrap_or_default()))
+            })
             .collect();
         services.retain(|service| request.matches(service));
         services.sort_by(|a, b| natural_order(a.name(), b.name()));
         Ok(services)
     }
 
-    /// Applies a partial edit to a service, and pins its image if that changes. `registries` supplies the registry
+    /// Applies a partial edit to a service, and pins its image if that changes. `load_pull_options` supplies the registry
     /// options if a lookup is needed.
     ///
     /// # Errors
@@ -309,13 +312,13 @@ impl Swarm {
         &self,
         name: &str,
         edit: &Edit,
-        registries: impl Fn() -> Result<PullOptions, PullError>,
-        pinning: Pinning,
+        load_pull_options: impl Fn() -> Result<PullOptions, PullError>,
+        digest_pinning: Pinning,
     ) -> Result<Changed> {
         let mut warnings = Vec::new();
         let purpose = if edit.sets_replica_count() { UpdatePurpose::Scale } else { UpdatePurpose::Edit };
         let update = self.update_service_with_retry(name, purpose, async |service, spec| {
-            warnings = self.edit_spec_and_pin_image(service, spec, edit, &registries, pinning).await?;
+            warnings = self.edit_spec_and_pin_image(service, spec, edit, &load_pull_options, digest_pinning).await?;
             Ok(())
         });
         let id = update.await?.id;
@@ -323,9 +326,9 @@ impl Swarm {
     }
 
     /// Replaces a service's registry credentials with the caller's, and changes nothing else.
-    pub(crate) async fn renew_credentials(&self, name: &str, registries: &PullOptions) -> Result<()> {
+    pub(crate) async fn renew_credentials(&self, name: &str, pull_options: &PullOptions) -> Result<()> {
         let update = self.update_service_with_retry(name, UpdatePurpose::LogIn, async |_, spec| {
-            self.attach_and_verify_credentials(spec.task.get_or_insert_default(), registries).await.map(drop)
+            self.attach_and_verify_credentials(spec.task.get_or_insert_default(), pull_options).await.map(drop)
         });
         update.await.map(drop)
     }
@@ -336,8 +339,8 @@ impl Swarm {
         service: &Service,
         spec: &mut ServiceSpec,
         edit: &Edit,
-        registries: &impl Fn() -> Result<PullOptions, PullError>,
-        pinning: Pinning,
+        load_pull_options: &impl Fn() -> Result<PullOptions, PullError>,
+        digest_pinning: Pinning,
     ) -> Result<Vec<String>> {
         let current_spec = spec.clone();
         let removal_warnings = self.apply_edit(edit, service, spec).await?;
@@ -352,17 +355,17 @@ impl Swarm {
             check::start_first_warning(spec).filter(|_| check::start_first_warning(&current_spec).is_none());
         let balancing_warning = self.load_balancing_warning(&current_spec, spec).await?;
         let routing_warning = self.route_warning(&current_spec, spec).await?;
-        if pinning.with_previous_auth && !pinning.with_auth {
+        if digest_pinning.with_previous_auth && !digest_pinning.with_auth {
             let name = current_spec.annotations.clone().unwrap_or_default().name;
             copy_registry_auth(spec, require_previous_spec(service, &name)?);
         }
         let (task, mut warning) = (spec.task.get_or_insert_default(), None);
         if edit.image().is_some() {
-            let image_warning = self.pin_service_image(task, &registries()?, pinning).await?;
+            let image_warning = self.pin_service_image(task, &load_pull_options()?, digest_pinning).await?;
             warning = image_warning
                 .map(|warning| image::keep_previous_image_digest(task, current_spec.task.as_ref(), warning));
-        } else if pinning.with_auth {
-            warning = self.attach_and_verify_credentials(task, &registries()?).await?;
+        } else if digest_pinning.with_auth {
+            warning = self.attach_and_verify_credentials(task, &load_pull_options()?).await?;
         }
         let volumes = self.volume_warnings_for_change(Some(service), spec).await?;
         let label_warnings = self.changed_label_warnings(Some(&current_spec), spec).await?;
@@ -383,17 +386,21 @@ impl Swarm {
         &self,
         name: &str,
         purpose: UpdatePurpose,
-        mut edit: impl AsyncFnMut(&Service, &mut ServiceSpec) -> Result<()>,
+        mut edit_spec: impl AsyncFnMut(&Service, &mut ServiceSpec) -> Result<()>,
     ) -> Result<Service> {
         let mut attempt = 0;
         loop {
             let service = self.find_service(name).await?;
             let mut spec = service.spec.clone().unwrap_or_default();
-            edit(&service, &mut spec).await?;
+            edit_spec(&service, &mut spec).await?;
             attempt += 1;
-            let (scales, only_logs_in) = (purpose == UpdatePurpose::Scale, purpose == UpdatePurpose::LogIn);
-            let request =
-                UpdateServiceRequest { spec: Some(spec), scales, only_logs_in, ..versioned_update_request(&service) };
+            let (is_scaling, is_credentials_only) = (purpose == UpdatePurpose::Scale, purpose == UpdatePurpose::LogIn);
+            let request = UpdateServiceRequest {
+                spec: Some(spec),
+                scales: is_scaling,
+                only_logs_in: is_credentials_only,
+                ..versioned_update_request(&service)
+            };
             match self.client().update_service(request).await {
                 Err(error) if attempt < UPDATE_ATTEMPTS_MAX && error.kind() == ErrorKind::OutOfSequence => {}
                 result => return Ok(result?.service.unwrap_or_default()),
@@ -406,27 +413,28 @@ impl Swarm {
     /// # Errors
     /// [`ErrorKind::NotFound`] if there is no such service, or [`ErrorKind::BadArgument`] for a global service.
     pub async fn scale_service(&self, name: &str, replicas: u64) -> Result<Changed> {
-        let scaled = self.update_service_with_retry(name, UpdatePurpose::Scale, async |_, spec| match &mut spec.mode {
-            Some(service_spec::Mode::Replicated(mode)) => {
-                mode.replicas = replicas;
-                Ok(())
-            }
-            Some(service_spec::Mode::ReplicatedJob(job)) => {
-                job.total_completions = replicas;
-                Ok(())
-            }
-            _ => Err(Error::bad_argument(format!(
-                "{name}: scale can only be used with replicated or replicated-job mode"
-            ))),
-        });
-        let scaled = scaled.await?;
+        let scaled_service =
+            self.update_service_with_retry(name, UpdatePurpose::Scale, async |_, spec| match &mut spec.mode {
+                Some(service_spec::Mode::Replicated(mode)) => {
+                    mode.replicas = replicas;
+                    Ok(())
+                }
+                Some(service_spec::Mode::ReplicatedJob(job)) => {
+                    job.total_completions = replicas;
+                    Ok(())
+                }
+                _ => Err(Error::bad_argument(format!(
+                    "{name}: scale can only be used with replicated or replicated-job mode"
+                ))),
+            });
+        let scaled_service = scaled_service.await?;
         let limits =
-            scaled.spec.and_then(|spec| spec.autoscale).map(|limits| limits.min_replicas..=limits.max_replicas);
+            scaled_service.spec.and_then(|spec| spec.autoscale).map(|limits| limits.min_replicas..=limits.max_replicas);
         let warning = limits.filter(|limits| !limits.contains(&replicas)).map(|limits| {
-            let (min, max) = limits.into_inner();
-            format!("{name} keeps between {min} and {max} tasks: change that by --autoscale-min and --autoscale-max")
+            let (min_replicas, max_replicas) = limits.into_inner();
+            format!("{name} keeps between {min_replicas} and {max_replicas} tasks: change that by --autoscale-min and --autoscale-max")
         });
-        Ok(Changed { id: scaled.id, warnings: warning.into_iter().collect() })
+        Ok(Changed { id: scaled_service.id, warnings: warning.into_iter().collect() })
     }
 
     /// Promotes, aborts or rolls back a service's last update.
@@ -494,8 +502,8 @@ impl Swarm {
         let name = &service.spec.annotations.name;
         let aborted_error =
             |reason: String| Err(Error::conflict(format!("service {name}: no more tasks are moved, as {reason}")));
-        let state = service.update_status.as_ref().map(|status| status.state);
-        if matches!(state, Some(UpdateState::Paused | UpdateState::RollbackPaused | UpdateState::Canary)) {
+        let update_state = service.update_status.as_ref().map(|status| status.state);
+        if matches!(update_state, Some(UpdateState::Paused | UpdateState::RollbackPaused | UpdateState::Canary)) {
             return aborted_error("its update is paused: promote it, update it again or roll it back first".to_owned());
         }
         let request = ListTasksRequest { service_ids: vec![service.id.to_string()], ..ListTasksRequest::default() };
@@ -531,10 +539,11 @@ fn require_previous_spec<'a>(service: &'a Service, name: &str) -> Result<&'a Ser
 }
 
 /// Copies the registry credentials from another specification.
-fn copy_registry_auth(spec: &mut ServiceSpec, other: &ServiceSpec) {
-    let other = other.task.as_ref().and_then(|task| task.container.as_ref());
-    let (auth, login) =
-        other.map(|other| (other.registry_auth.clone(), other.registry_login.clone())).unwrap_or_default();
+fn copy_registry_auth(spec: &mut ServiceSpec, source_spec: &ServiceSpec) {
+    let source_spec = source_spec.task.as_ref().and_then(|task| task.container.as_ref());
+    let (auth, login) = source_spec
+        .map(|source_spec| (source_spec.registry_auth.clone(), source_spec.registry_login.clone()))
+        .unwrap_or_default();
     let container = spec.task.get_or_insert_default().container.get_or_insert_default();
     (container.registry_auth, container.registry_login) = (auth, login);
 }

@@ -49,8 +49,10 @@ fn network_services_to_json(
 ) -> Map<String, Value> {
     let mut services_by_name = Map::new();
     for service in services {
-        let service_tasks =
-            tasks.iter().map(|listed| &listed.task).filter(|task| task.service_id.as_ref() == Some(&service.id));
+        let service_tasks = tasks
+            .iter()
+            .map(|listed_task| &listed_task.task)
+            .filter(|task| task.service_id.as_ref() == Some(&service.id));
         let service_tasks = service_tasks.filter_map(|task| Some((task, task_address_on_network(network, task)?)));
         let task_entries: Vec<Value> =
             service_tasks.map(|(task, address)| network_task_to_json(service.name(), task, address, nodes)).collect();

@@ -45,7 +45,7 @@ pub struct OneOffOptions {
     pub entrypoint: Option<String>,
     /// Additional variables, as `NAME=value`.
     pub env: Vec<String>,
-    /// Replaces the user.
+    /// Overrides the user that the service's containers run as.
     pub user: Option<String>,
     /// Replaces the working directory.
     pub working_dir: Option<String>,
@@ -53,7 +53,7 @@ pub struct OneOffOptions {
     pub tty: bool,
     /// Whether the task reads the session's input.
     pub stdin: bool,
-    /// Access to the service's data.
+    /// The one-off task's access to the service's volumes and bind mounts.
     pub volumes: VolumeAccess,
     /// The time limit for scheduling the task and pulling its image.
     pub start_timeout: Option<Duration>,
@@ -87,12 +87,12 @@ impl Swarm {
         let is_spec_withheld = self.try_check_service(&service.id).await?.is_some_and(|check| check.is_spec_withheld);
         let (spec, read_only_targets) =
             spec::Source { service, is_spec_withheld, tasks, nodes, volumes }.derive_job(options)?;
-        let created = client.create_service(CreateServiceRequest { spec: Some(spec) }).await?;
-        Ok(OneOffJob { id: created.service.unwrap_or_default().id, read_only_targets })
+        let create_response = client.create_service(CreateServiceRequest { spec: Some(spec) }).await?;
+        Ok(OneOffJob { id: create_response.service.unwrap_or_default().id, read_only_targets })
     }
 
     /// Starts the job's task, and returns a session with all of its output. The task is stopped when the session ends.
-    /// `report` receives each reason for which the task cannot start yet.
+    /// `report_progress` receives each reason for which the task cannot start yet.
     ///
     /// # Errors
     /// [`Error::InTask`] if the command cannot be run. It also fails if the task failed before its command started, or did not start in
@@ -101,15 +101,19 @@ impl Swarm {
         &self,
         job: &OneOffJob,
         options: &OneOffOptions,
-        report: &mut (dyn FnMut(&str) + Send),
+        report_progress: &mut (dyn FnMut(&str) + Send),
     ) -> Result<TaskSession> {
-        let container_wait = self.wait_for_one_off_container(&job.id, report);
+        let container_wait = self.wait_for_one_off_container(&job.id, report_progress);
         let task = tokio::time::timeout(options.start_timeout.unwrap_or(Duration::MAX), container_wait).await;
         let task = task.map_err(|_| Error::new(ErrorKind::Timeout, "the task did not start within --timeout"))??;
         self.attach_to_task(task.id.as_str(), options.stdin).await
     }
 
-    async fn wait_for_one_off_container(&self, job_id: &str, report: &mut (dyn FnMut(&str) + Send)) -> Result<Task> {
+    async fn wait_for_one_off_container(
+        &self,
+        job_id: &str,
+        report_progress: &mut (dyn FnMut(&str) + Send),
+    ) -> Result<Task> {
         let start_error = |reason: &str| Error::conflict(format!("the task did not start: {reason}"));
         let (mut reason, mut last_progress) = (String::new(), Instant::now());
         loop {
@@ -127,7 +131,7 @@ impl Swarm {
                 Some(task) if task.status.err.is_empty() && task.is_on_its_node() => last_progress = Instant::now(),
                 Some(task) if !task.status.err.is_empty() && task.status.err != reason => {
                     reason = task.status.err;
-                    report(&reason);
+                    report_progress(&reason);
                 }
                 _ => {}
             }
@@ -156,14 +160,20 @@ impl Swarm {
 
     /// Removes the one-off jobs of the services with these IDs, and returns the jobs' IDs.
     pub(crate) async fn remove_one_off_jobs(&self, service_ids: &[String]) -> Result<Vec<String>> {
-        let mut removed = Vec::new();
+        let mut removed_job_ids = Vec::new();
         for job in self.client().list_services(ListServicesRequest {}).await?.services.into_iter().map(Service::from) {
-            if job.spec.annotations.labels.get(LABEL).is_some_and(|source| service_ids.contains(source)) {
+            if job
+                .spec
+                .annotations
+                .labels
+                .get(LABEL)
+                .is_some_and(|source_service_id| service_ids.contains(source_service_id))
+            {
                 self.remove_one_off_job(job.id.as_str()).await?;
-                removed.push(job.id.to_string());
+                removed_job_ids.push(job.id.to_string());
             }
         }
-        Ok(removed)
+        Ok(removed_job_ids)
     }
 }
 

@@ -1,6 +1,6 @@
 //! Tracks a service's convergence as a stream of progress events for a waiting client to display.
 //!
-//! Tasks are judged by the managers' own logic ([`skep_cluster::model`]). No I/O except in the methods of [`Swarm`].
+//! Task states are evaluated with the same code that the managers use ([`skep_cluster::model`]). No I/O except in the methods of [`Swarm`].
 
 mod checks;
 
@@ -24,7 +24,7 @@ use crate::error::{Error, Result};
 use crate::reconnect::retry_request;
 use crate::time::{rfc3339, timestamp};
 
-/// How often the remaining seconds are reported.
+/// How often the remaining seconds of the monitor period are reported.
 const TICK: Duration = Duration::from_millis(200);
 
 /// The number of progress steps until a task is running.
@@ -92,7 +92,7 @@ pub struct Tasks {
     pub on_nodes: bool,
     /// The number of progress steps until a task reaches its desired state.
     pub steps: usize,
-    /// Ordered by slot or node.
+    /// The progress of each task, ordered by slot or node.
     pub tasks: Vec<Progress>,
 }
 
@@ -121,7 +121,7 @@ impl Swarm {
     /// [`ErrorKind::NotFound`] if there is no such service. The stream ends with an error when the update is paused, a job has failed
     /// permanently, the service is removed or the managers become unreachable.
     pub async fn follow_service(&self, service: &str) -> Result<Progresses> {
-        let follower = ProgressStream {
+        let progress_stream = ProgressStream {
             swarm: Some(self.clone()),
             service: service.to_owned(),
             watched: self.watch_service_changes(service).await?,
@@ -133,9 +133,9 @@ impl Swarm {
             failure: None,
             ended: false,
         };
-        Ok(stream::unfold(follower, |mut follower| async move {
-            let event = follower.next_progress_event().await?;
-            Some((event, follower))
+        Ok(stream::unfold(progress_stream, |mut progress_stream| async move {
+            let event = progress_stream.next_progress_event().await?;
+            Some((event, progress_stream))
         })
         .boxed())
     }
@@ -151,18 +151,18 @@ impl Swarm {
         let request =
             WatchServiceRequest { r#ref: service.to_owned(), changes: true, ..WatchServiceRequest::default() };
         let initial_stream = self.client().watch_service(request.clone()).await?;
-        let state = Some((self.client().clone(), request, initial_stream));
-        let messages = stream::unfold(state, async |state| {
-            let (client, request, mut responses) = state?;
+        let stream_state = Some((self.client().clone(), request, initial_stream));
+        let messages = stream::unfold(stream_state, async |stream_state| {
+            let (client, request, mut responses) = stream_state?;
             loop {
-                let reconnected = match responses.next().await? {
+                let reconnect_result = match responses.next().await? {
                     Ok(message) => return Some((Ok(message), Some((client, request, responses)))),
                     Err(error) if error.is_retryable() => {
                         retry_request(error, || client.watch_service(request.clone())).await
                     }
                     Err(error) => Err(error),
                 };
-                match reconnected {
+                match reconnect_result {
                     Ok(new_stream) => responses = new_stream,
                     Err(error) => return Some((Err(error.into()), None)),
                 }
@@ -177,7 +177,7 @@ impl Swarm {
     /// # Errors
     /// [`ErrorKind::NotFound`] if a service does not exist, or [`ErrorKind::NotAManager`] if this node is not a manager.
     pub async fn unsettled_services(&self, services: &[String]) -> Result<Vec<String>> {
-        let mut unsettled = Vec::new();
+        let mut unconverged_services = Vec::new();
         for service in services {
             let request = WatchServiceRequest { r#ref: service.clone(), ..WatchServiceRequest::default() };
             let mut snapshot = ServiceSnapshot::default();
@@ -185,17 +185,17 @@ impl Swarm {
                 snapshot.apply_watch_message(message?);
             }
             if !snapshot.has_converged(Timestamp::now()) {
-                unsettled.push(service.clone());
+                unconverged_services.push(service.clone());
             }
         }
-        Ok(unsettled)
+        Ok(unconverged_services)
     }
 }
 
 /// The observed state of a service, as model types.
 #[derive(Debug, Default)]
 struct ServiceSnapshot {
-    /// `None` before the first message, and after the service is removed.
+    /// The watched service; `None` before the first watch message, and after the service is removed.
     service: Option<Service>,
     tasks: BTreeMap<TaskId, Task>,
     nodes: BTreeMap<NodeId, Node>,
@@ -218,7 +218,7 @@ impl ServiceSnapshot {
         ServiceTasks::new(service, self.tasks.values().map(|task| (task, self.nodes.get(&task.node_id))))
     }
 
-    /// Whether there is nothing left to wait for.
+    /// Whether the service has converged, so that a client has nothing left to wait for.
     fn has_converged(&self, now: Timestamp) -> bool {
         let (Some(service), mut convergence) = (&self.service, Convergence::default()) else { return false };
         let Ok(has_ended) = convergence.evaluate_snapshot(self, Instant::now(), &mut VecDeque::new()) else {
@@ -228,7 +228,7 @@ impl ServiceSnapshot {
         // Require a minimum uptime, because a task in a crash loop is also running at times.
         let has_run_long_enough = |task: &&Task| {
             timestamp(task.status.applied_at_ns)
-                .is_some_and(|since| now.duration_since(since).unsigned_abs() >= monitor_duration)
+                .is_some_and(|applied_at| now.duration_since(applied_at).unsigned_abs() >= monitor_duration)
         };
         let may_end = service.spec.task.restart.is_some_and(|policy| policy.condition != RestartCondition::Any);
         let is_stable = |task: &&Task| match task.state() {
@@ -251,7 +251,7 @@ impl ServiceSnapshot {
 
 /// The state of a progress stream between events.
 struct ProgressStream {
-    /// `None` in tests, which have no leader.
+    /// The connection to the swarm; `None` in tests, which have no leader.
     swarm: Option<Swarm>,
     service: String,
     watched: BoxStream<'static, Result<WatchServiceResponse>>,
@@ -366,8 +366,8 @@ impl Convergence {
             return Ok(canary_ready);
         }
         let monitor_duration = monitor_period(service, self.rolling_back);
-        if let Some(since) = self.converged_at
-            && now.duration_since(since) >= monitor_duration
+        if let Some(converged_since) = self.converged_at
+            && now.duration_since(converged_since) >= monitor_duration
         {
             if let Some((cause, _)) = snapshot.tasks_of(service).final_failure() {
                 return Err(Error::conflict(cause));
@@ -377,10 +377,10 @@ impl Convergence {
             return Ok(true);
         }
         match (self.push_task_events(service, snapshot, events), self.converged_at) {
-            (true, since) => {
-                let since = *self.converged_at.insert(since.unwrap_or(now));
+            (true, converged_since) => {
+                let converged_since = *self.converged_at.insert(converged_since.unwrap_or(now));
                 events.push_back(Event::Verifying(ceil_seconds(
-                    monitor_duration.saturating_sub(now.duration_since(since)),
+                    monitor_duration.saturating_sub(now.duration_since(converged_since)),
                 )));
             }
             (false, Some(_)) => {
@@ -434,8 +434,9 @@ impl Convergence {
             _ => None,
         };
         // Only the orchestrator knows which nodes should have a task; it creates all of them at once.
-        let expected = replicas.map_or(newest_tasks.len(), |replicas| usize::try_from(replicas).unwrap_or(usize::MAX));
-        let running =
+        let expected_count =
+            replicas.map_or(newest_tasks.len(), |replicas| usize::try_from(replicas).unwrap_or(usize::MAX));
+        let running_count =
             newest_tasks.values().filter(|task| task.is_desired_to_run() && task.state() == TaskState::Running).count();
         let on_nodes = replicas.is_none();
         if on_nodes && newest_tasks.is_empty() {
@@ -443,41 +444,46 @@ impl Convergence {
             return service_tasks.are_all_outdated() && !service.phase().is_active();
         }
         let tasks = newest_tasks.iter().map(|(slot, task)| task_progress(slot, task, &snapshot.nodes)).collect();
-        events.push_back(Event::Tasks(Tasks { expected, on_nodes, steps: STEPS, tasks }));
-        events.push_back(Event::Overall { running, expected, rolling_back: self.rolling_back });
+        events.push_back(Event::Tasks(Tasks { expected: expected_count, on_nodes, steps: STEPS, tasks }));
+        events.push_back(Event::Overall {
+            running: running_count,
+            expected: expected_count,
+            rolling_back: self.rolling_back,
+        });
         let finished_count =
             newest_tasks.values().filter(|task| service_tasks.is_finished_without_restart(task)).count();
-        running + finished_count == expected && !service.phase().is_active()
+        running_count + finished_count == expected_count && !service.phase().is_active()
     }
 }
 
 /// Why a task that should run is not running, if any task reports a reason.
 fn pending_task_reason(snapshot: &ServiceSnapshot) -> Option<String> {
-    let pending = snapshot.tasks.values().filter(|task| task.is_desired_to_run() && task.state() < TaskState::Running);
-    pending.flat_map(|task| [&task.status.err, &task.waits_for]).find(|reason| !reason.is_empty()).cloned()
+    let pending_tasks =
+        snapshot.tasks.values().filter(|task| task.is_desired_to_run() && task.state() < TaskState::Running);
+    pending_tasks.flat_map(|task| [&task.status.err, &task.waits_for]).find(|reason| !reason.is_empty()).cloned()
 }
 
 /// Reports a job's current iteration; returns true when it is done.
 fn report_job_progress(service: &Service, snapshot: &ServiceSnapshot, events: &mut VecDeque<Event>) -> Result<bool> {
     let by_slot = snapshot.tasks_of(service).job_tasks();
     let has_failed = |task: &Task| matches!(task.state(), TaskState::Failed | TaskState::Rejected);
-    let completed = by_slot.values().filter(|task| task.has_completed()).count();
-    let active = by_slot.values().filter(|task| task.is_desired_to_run() && !task.has_completed()).count();
+    let completed_count = by_slot.values().filter(|task| task.has_completed()).count();
+    let active_count = by_slot.values().filter(|task| task.is_desired_to_run() && !task.has_completed()).count();
     let to_usize = |number| usize::try_from(number).unwrap_or(usize::MAX);
     // A stack's rollback restores a job's spec without running it.
-    let is_skipped = by_slot.is_empty()
+    let is_run_skipped = by_slot.is_empty()
         && service.job_iteration().is_some()
         && service.job_status.is_some_and(|it| it.completions == 0);
-    let (expected, active_max) = match service.spec.mode {
-        Mode::ReplicatedJob(_) if is_skipped => (0, Some(0)),
+    let (expected_count, active_max) = match service.spec.mode {
+        Mode::ReplicatedJob(_) if is_run_skipped => (0, Some(0)),
         Mode::ReplicatedJob(job) => (to_usize(job.total_completions), Some(to_usize(job.max_concurrent))),
         _ => (by_slot.len(), None),
     };
-    let concurrency_limit = active_max.map(|limit| limit.min(expected.saturating_sub(completed)));
+    let concurrency_limit = active_max.map(|limit| limit.min(expected_count.saturating_sub(completed_count)));
     events.push_back(Event::Job(JobProgress {
-        completed,
-        expected,
-        active: concurrency_limit.map(|limit| (active, limit)),
+        completed: completed_count,
+        expected: expected_count,
+        active: concurrency_limit.map(|limit| (active_count, limit)),
     }));
     if by_slot.is_empty() && concurrency_limit.is_none() {
         return Ok(false);
@@ -488,26 +494,28 @@ fn report_job_progress(service: &Service, snapshot: &ServiceSnapshot, events: &m
         ..task_progress(slot, task, &snapshot.nodes)
     });
     events.push_back(Event::Tasks(Tasks {
-        expected,
+        expected: expected_count,
         on_nodes: concurrency_limit.is_none(),
         steps: JOB_STEPS,
         tasks: tasks.collect(),
     }));
-    if completed == expected {
+    if completed_count == expected_count {
         events.push_back(Event::JobComplete);
         return Ok(true);
     }
     // A slot's replacement task is created atomically with the end of its predecessor.
     let has_failed_permanently = |task: &&Task| has_failed(task) || task.slot > 0 && !task.has_completed();
-    if active == 0 && by_slot.len() == expected && by_slot.values().any(has_failed_permanently) {
-        let incomplete = expected - completed;
-        return Err(Error::conflict(format!("the job failed: {incomplete} out of {expected} tasks did not complete")));
+    if active_count == 0 && by_slot.len() == expected_count && by_slot.values().any(has_failed_permanently) {
+        let incomplete_count = expected_count - completed_count;
+        return Err(Error::conflict(format!(
+            "the job failed: {incomplete_count} out of {expected_count} tasks did not complete"
+        )));
     }
     Ok(false)
 }
 
-fn task_progress(position: &TaskSlot, task: &Task, nodes: &BTreeMap<NodeId, Node>) -> Progress {
-    let (position, node) = match position {
+fn task_progress(task_slot: &TaskSlot, task: &Task, nodes: &BTreeMap<NodeId, Node>) -> Progress {
+    let (task_slot, node) = match task_slot {
         TaskSlot::Slot(slot) => (format!("{slot:020}"), None),
         TaskSlot::Node(id) => {
             let node = nodes.get(id).filter(|node| node.description.is_some());
@@ -516,7 +524,7 @@ fn task_progress(position: &TaskSlot, task: &Task, nodes: &BTreeMap<NodeId, Node
     };
     let is_active = task.is_desired_to_run() && task.state() <= TaskState::Running;
     Progress {
-        place: position,
+        place: task_slot,
         node,
         state: is_active.then(|| task.state().word().to_owned()),
         step: task_state_to_step(task.state()),
@@ -533,8 +541,8 @@ fn monitor_period(service: &Service, rolling_back: bool) -> Duration {
 }
 
 /// Whole seconds, rounded up, at least one.
-fn ceil_seconds(remaining: Duration) -> u64 {
-    (remaining.as_secs() + u64::from(remaining.subsec_nanos() > 0)).max(1)
+fn ceil_seconds(duration: Duration) -> u64 {
+    (duration.as_secs() + u64::from(duration.subsec_nanos() > 0)).max(1)
 }
 
 fn task_state_to_step(state: TaskState) -> usize {

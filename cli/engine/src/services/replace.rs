@@ -27,12 +27,12 @@ impl Swarm {
         &self,
         name: &str,
         version: u64,
-        requested: &docker::ServiceSpec,
-        registries: &PullOptions,
+        requested_spec: &docker::ServiceSpec,
+        pull_options: &PullOptions,
         pinning: Pinning,
     ) -> Result<Changed> {
         let service = self.find_service(name).await?;
-        let (spec, mut warnings) = self.prepare_replacement(&service, requested, registries, pinning).await?;
+        let (spec, mut warnings) = self.prepare_replacement(&service, requested_spec, pull_options, pinning).await?;
         warnings.extend(self.volume_warnings_for_change(Some(&service), &spec).await?);
         warnings.extend(self.changed_label_warnings(service.spec.as_ref(), &spec).await?);
         self.submit_replacement(&service, version, spec).await?;
@@ -43,23 +43,23 @@ impl Swarm {
     pub(crate) async fn prepare_replacement(
         &self,
         service: &Service,
-        requested: &docker::ServiceSpec,
-        registries: &PullOptions,
+        requested_spec: &docker::ServiceSpec,
+        pull_options: &PullOptions,
         pinning: Pinning,
     ) -> Result<(ServiceSpec, Vec<String>)> {
         let current_spec = service.spec.clone().unwrap_or_default();
         let name = current_spec.annotations.as_ref().map_or("", |annotations| annotations.name.as_str());
-        let mut effective_spec = requested.clone();
+        let mut effective_spec = requested_spec.clone();
         let mut warnings = super::drop_ignored_settings(&mut effective_spec);
         let mut spec = merge_replacement_spec(&current_spec, &effective_spec)?;
-        self.record_request_form(&mut spec, requested).await?;
+        self.record_request_form(&mut spec, requested_spec).await?;
         check::validate_service_spec(&spec)?;
         copy_registry_auth(
             &mut spec,
             if pinning.with_previous_auth { require_previous_spec(service, name)? } else { &current_spec },
         );
         let task = spec.task.get_or_insert_default();
-        let image_warning = self.pin_service_image(task, registries, pinning).await?;
+        let image_warning = self.pin_service_image(task, pull_options, pinning).await?;
         let warning = image_warning
             .map(|warning| super::image::keep_previous_image_digest(task, current_spec.task.as_ref(), warning));
         let turned_round =
@@ -106,14 +106,17 @@ impl Swarm {
     }
 }
 
-/// The specification that results when a client writes back what it has read.
-pub(super) fn merge_replacement_spec(stored: &ServiceSpec, requested: &docker::ServiceSpec) -> Result<ServiceSpec> {
-    let mut requested = requested.clone();
-    let stored = &stack_keys::reset_removed_keys(stored, &mut requested);
-    let current = service_to_docker::to_docker_spec(Some(stored));
-    keep_extension_fields(&mut requested, &current);
-    let mut spec = service_from_docker::to_proto_spec(&requested)?;
-    keep_unchanged_parts(&mut spec, stored, &current);
+/// Returns the service specification that results when a client submits a spec that it has read from `inspect`.
+pub(super) fn merge_replacement_spec(
+    stored_spec: &ServiceSpec,
+    requested_spec: &docker::ServiceSpec,
+) -> Result<ServiceSpec> {
+    let mut requested_spec = requested_spec.clone();
+    let stored_spec = &stack_keys::reset_removed_keys(stored_spec, &mut requested_spec);
+    let current_spec = service_to_docker::to_docker_spec(Some(stored_spec));
+    keep_extension_fields(&mut requested_spec, &current_spec);
+    let mut spec = service_from_docker::to_proto_spec(&requested_spec)?;
+    keep_unchanged_parts(&mut spec, stored_spec, &current_spec);
     Ok(spec)
 }
 
@@ -190,9 +193,9 @@ fn keep_task_extension_fields(requested: &mut docker::TaskSpec, current: &docker
     let preferences = requested.placement.as_mut().and_then(|placement| placement.preferences.as_mut());
     if let (Some(requested), Some(current)) = (preferences, &current.placement) {
         // A Docker client sends an affinity back as an empty preference.
-        let empty = docker::Preference::default();
-        if requested.contains(&empty) {
-            requested.retain(|preference| *preference != empty);
+        let empty_preference = docker::Preference::default();
+        if requested.contains(&empty_preference) {
+            requested.retain(|preference| *preference != empty_preference);
             let affinities = current.preferences.iter().flatten().filter(|preference| preference.affinity.is_some());
             requested.extend(affinities.cloned());
         }
@@ -201,17 +204,17 @@ fn keep_task_extension_fields(requested: &mut docker::TaskSpec, current: &docker
 
 /// Preserves `content_version` and `on_change` of secret and config references.
 fn keep_secret_and_config_versions(
-    requested: &mut Option<Vec<docker::FileReference>>,
+    requested_files: &mut Option<Vec<docker::FileReference>>,
     current: &Option<Vec<docker::FileReference>>,
 ) {
-    for file in requested.iter_mut().flatten() {
-        let is_same = |current: &&docker::FileReference| {
+    for file in requested_files.iter_mut().flatten() {
+        let is_same_reference = |current: &&docker::FileReference| {
             (&current.secret_id, &current.config_id, &current.file) == (&file.secret_id, &file.config_id, &file.file)
         };
-        if let Some(current) = current.iter().flatten().find(is_same) {
+        if let Some(current) = current.iter().flatten().find(is_same_reference) {
             keep!(file, current, content_version on_change);
         }
-        // A secret that is rotated by name remains an environment variable.
+        // A secret that is exposed as an environment variable stays one when a secret of another name replaces it.
         let target_name = |reference: &docker::FileReference| reference.file.as_ref().and_then(|it| it.name.clone());
         if let Some(current) =
             current.iter().flatten().find(|current| current.kind.is_some() && target_name(current) == target_name(file))
@@ -221,20 +224,20 @@ fn keep_secret_and_config_versions(
     }
 }
 
-/// Keeps the stored form of the parts whose Docker form is unchanged.
-fn keep_unchanged_parts(spec: &mut ServiceSpec, stored: &ServiceSpec, current: &docker::ServiceSpec) {
-    let now = service_to_docker::to_docker_spec(Some(spec));
-    if now.update_config == current.update_config {
-        spec.update = stored.update;
+/// For each part of the spec that is unchanged in Docker's format, keeps the representation that the swarm has stored.
+fn keep_unchanged_parts(spec: &mut ServiceSpec, stored_spec: &ServiceSpec, current_docker_spec: &docker::ServiceSpec) {
+    let new_docker_spec = service_to_docker::to_docker_spec(Some(spec));
+    if new_docker_spec.update_config == current_docker_spec.update_config {
+        spec.update = stored_spec.update;
     }
-    if now.rollback_config == current.rollback_config {
-        spec.rollback = stored.rollback;
+    if new_docker_spec.rollback_config == current_docker_spec.rollback_config {
+        spec.rollback = stored_spec.rollback;
     }
-    let (task, stored_task) = (spec.task.get_or_insert_default(), stored.task.clone().unwrap_or_default());
-    if now.task_template.container_spec == current.task_template.container_spec {
+    let (task, stored_task) = (spec.task.get_or_insert_default(), stored_spec.task.clone().unwrap_or_default());
+    if new_docker_spec.task_template.container_spec == current_docker_spec.task_template.container_spec {
         task.container = stored_task.container;
     }
-    if now.task_template.restart_policy == current.task_template.restart_policy {
+    if new_docker_spec.task_template.restart_policy == current_docker_spec.task_template.restart_policy {
         task.restart = stored_task.restart;
     } else if let Some(limit) = stored_task.restart.and_then(|policy| policy.delay_max_ns) {
         task.restart.get_or_insert_default().delay_max_ns.get_or_insert(limit);
@@ -242,13 +245,13 @@ fn keep_unchanged_parts(spec: &mut ServiceSpec, stored: &ServiceSpec, current: &
 }
 
 impl Swarm {
-    /// Records in `spec` how `requested` was written, once every manager can store that.
+    /// Records in `spec` the form in which the client wrote `requested_spec`, once every manager can store that form.
     pub(super) async fn record_request_form(
         &self,
         spec: &mut ServiceSpec,
-        requested: &docker::ServiceSpec,
+        requested_spec: &docker::ServiceSpec,
     ) -> Result<()> {
-        spec.request_form = crate::convert::request_form::encode_request_form(requested, spec);
+        spec.request_form = crate::convert::request_form::encode_request_form(requested_spec, spec);
         if !spec.request_form.is_empty() && self.fetch_cluster_object().await?.level < REQUEST_FORM_LEVEL {
             spec.request_form.clear();
         }

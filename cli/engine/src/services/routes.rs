@@ -23,12 +23,18 @@ impl Swarm {
     }
 
     /// Warns if a service gains a route that the swarm's settings keep from being served.
-    pub(super) async fn route_warning(&self, before: &ServiceSpec, spec: &ServiceSpec) -> Result<Option<String>> {
-        let has_new_route = spec.routes.iter().any(|route| !before.routes.contains(route));
-        let [before, spec] = [before, spec].map(|spec| to_docker_spec(Some(spec)));
+    pub(super) async fn route_warning(
+        &self,
+        previous_spec: &ServiceSpec,
+        spec: &ServiceSpec,
+    ) -> Result<Option<String>> {
+        let has_new_route = spec.routes.iter().any(|route| !previous_spec.routes.contains(route));
+        let [previous_spec, spec] = [previous_spec, spec].map(|spec| to_docker_spec(Some(spec)));
         let count_routes =
             |spec| resolve_own_routes(spec, true).services.iter().map(|it| it.routes.len()).sum::<usize>();
-        if !has_new_route && (before.labels == spec.labels || count_routes(&spec) <= count_routes(&before)) {
+        if !has_new_route
+            && (previous_spec.labels == spec.labels || count_routes(&spec) <= count_routes(&previous_spec))
+        {
             return Ok(None);
         }
         let proxy = self.fetch_cluster_object().await?.spec.and_then(|spec| spec.proxy).unwrap_or_default();
@@ -50,13 +56,18 @@ impl Swarm {
 
     /// Warns about each Traefik router in these services' labels that skep will not serve, and each label that works differently than in
     /// Traefik.
-    pub(crate) async fn label_warnings(&self, specs: &[&docker::ServiceSpec], pruned: &[&str]) -> Result<Vec<String>> {
-        let differences = self.preview_labels(specs, pruned).await?.unwrap_or_default().differences;
+    pub(crate) async fn label_warnings(
+        &self,
+        specs: &[&docker::ServiceSpec],
+        pruned_services: &[&str],
+    ) -> Result<Vec<String>> {
+        let differences = self.preview_labels(specs, pruned_services).await?.unwrap_or_default().differences;
         let is_requested = |name: &String| specs.iter().any(|spec| spec.name.as_ref() == Some(name));
-        let relevant = differences.iter().filter(|it| it.severity > Severity::Note && is_requested(&it.service_id));
-        let warnings = relevant.map(|difference| {
-            let effect = if difference.severity == Severity::Refused { " is not served" } else { "" };
-            format!("service {}: {}{effect}: {}", difference.service_id, difference.subject, difference.message)
+        let relevant_differences =
+            differences.iter().filter(|it| it.severity > Severity::Note && is_requested(&it.service_id));
+        let warnings = relevant_differences.map(|difference| {
+            let effect_suffix = if difference.severity == Severity::Refused { " is not served" } else { "" };
+            format!("service {}: {}{effect_suffix}: {}", difference.service_id, difference.subject, difference.message)
         });
         Ok(warnings.collect())
     }
@@ -64,10 +75,10 @@ impl Swarm {
     /// Returns the `label_warnings` of one service, if its labels change.
     pub(super) async fn changed_label_warnings(
         &self,
-        before: Option<&ServiceSpec>,
+        previous_spec: Option<&ServiceSpec>,
         spec: &ServiceSpec,
     ) -> Result<Vec<String>> {
-        if before.is_some_and(|before| before.annotations == spec.annotations) {
+        if previous_spec.is_some_and(|previous_spec| previous_spec.annotations == spec.annotations) {
             return Ok(Vec::new());
         }
         let mut spec = to_docker_spec(Some(spec));
@@ -77,11 +88,11 @@ impl Swarm {
 
     /// Removes the routes of these names if the service has them, and changes nothing else.
     pub(crate) async fn release_routes(&self, service: &str, names: &[String]) -> Result<()> {
-        let updated = self.update_service_with_retry(service, UpdatePurpose::Edit, async |_, spec| {
+        let update_future = self.update_service_with_retry(service, UpdatePurpose::Edit, async |_, spec| {
             spec.routes.retain(|route| !names.contains(&route_name(route)));
             Ok(())
         });
-        updated.await.map(drop)
+        update_future.await.map(drop)
     }
 }
 
@@ -89,18 +100,18 @@ impl Swarm {
 /// route public.
 pub(super) fn edit_routes(routes: &mut Vec<String>, change: &Change<String, String>) -> Result<()> {
     let route_names = |routes: &[String]| routes.iter().map(|route| route_name(route)).collect::<Vec<_>>();
-    let (existing, removed) = (route_names(routes), route_names(&change.removed));
-    if let Some(unknown) = removed.iter().find(|name| !existing.contains(name)) {
-        let existing_description = if existing.is_empty() {
+    let (existing_names, removed_names) = (route_names(routes), route_names(&change.removed));
+    if let Some(unknown_name) = removed_names.iter().find(|name| !existing_names.contains(name)) {
+        let existing_description = if existing_names.is_empty() {
             "no routes; those from Traefik's labels go with --label-rm".to_owned()
         } else {
-            format!("only {}", existing.join(", "))
+            format!("only {}", existing_names.join(", "))
         };
         return Err(Error::bad_argument(format!(
-            "cannot remove route {unknown:?}: the service's spec has {existing_description}"
+            "cannot remove route {unknown_name:?}: the service's spec has {existing_description}"
         )));
     }
-    routes.retain(|route| !removed.contains(&route_name(route)));
+    routes.retain(|route| !removed_names.contains(&route_name(route)));
     upsert_in_place(routes, to_canonical_routes(&change.added)?, |old, new| route_name(old) == route_name(new));
     Ok(())
 }

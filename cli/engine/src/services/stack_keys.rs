@@ -20,12 +20,12 @@ pub(crate) fn listed_keys(labels: Option<&BTreeMap<String, String>>) -> impl Ite
 
 /// Returns the current spec after resetting each setting whose key is no longer in the `skep.stack.keys` label of `request`. Also
 /// normalizes that label.
-pub(super) fn reset_removed_keys(current: &ServiceSpec, request: &mut docker::ServiceSpec) -> ServiceSpec {
-    let mut spec = current.clone();
-    let Some(old_keys) = current.annotations.as_ref().and_then(|it| it.labels.get(LABEL)) else { return spec };
+pub(super) fn reset_removed_keys(current_spec: &ServiceSpec, request: &mut docker::ServiceSpec) -> ServiceSpec {
+    let mut spec = current_spec.clone();
+    let Some(old_keys) = current_spec.annotations.as_ref().and_then(|it| it.labels.get(LABEL)) else { return spec };
     let labels = request.labels.get_or_insert_default();
     let new_keys = labels.entry(LABEL.to_owned()).or_insert_with(|| old_keys.clone());
-    for key in old_keys.split(',').filter(|key| !new_keys.split(',').any(|remaining| remaining == *key)) {
+    for key in old_keys.split(',').filter(|key| !new_keys.split(',').any(|new_key| new_key == *key)) {
         reset_setting(&mut spec, key);
     }
     if new_keys.is_empty() {

@@ -48,9 +48,10 @@ impl ListTasks {
     /// [`crate::ErrorKind::BadArgument`] for an invalid filter.
     fn validate_filters(&self) -> Result<()> {
         self.filters.reject_unknown_keys(&["id", "name", "label", "node", "runtime", "service", "desired-state"])?;
-        let states = ["running", "ready", "shutdown", "accepted"];
-        self.filters
-            .validate_values_with("desired-state", |value| states.iter().any(|state| state.eq_ignore_ascii_case(value)))
+        let valid_states = ["running", "ready", "shutdown", "accepted"];
+        self.filters.validate_values_with("desired-state", |value| {
+            valid_states.iter().any(|state| state.eq_ignore_ascii_case(value))
+        })
     }
 
     /// Builds the list of matching tasks.
@@ -59,9 +60,9 @@ impl ListTasks {
         listed.filter(|(task, listed)| self.matches(task, listed)).map(|(_, listed)| listed).collect()
     }
 
-    fn matches(&self, task: &api::Task, listed: &ListedTask) -> bool {
-        let empty = BTreeMap::new();
-        let labels = task.service_annotations.as_ref().map_or(&empty, |annotations| &annotations.labels);
+    fn matches(&self, task: &api::Task, listed_task: &ListedTask) -> bool {
+        let empty_labels = BTreeMap::new();
+        let labels = task.service_annotations.as_ref().map_or(&empty_labels, |annotations| &annotations.labels);
         let desired = match task.desired_state() {
             TaskState::Running | TaskState::Ready => "running",
             state if state > TaskState::Running => "shutdown",
@@ -71,12 +72,13 @@ impl ListTasks {
         let matches_desired_state = |value: &str| {
             value.eq_ignore_ascii_case(desired) || is_desired_ready && value.eq_ignore_ascii_case("ready")
         };
-        let name = format!("{}.{}", listed.task.name_in(&listed.service), task.id);
+        let name = format!("{}.{}", listed_task.task.name_in(&listed_task.service), task.id);
         let filters = &self.filters;
         filters.any_value_matches("id", |id| task.id.starts_with(id))
             && filters.any_value_matches("name", |prefix| name.starts_with(prefix))
-            && filters.any_value_matches("node", |node| task.node_id == node || listed.node == node)
-            && filters.any_value_matches("service", |service| task.service_id == service || listed.service == service)
+            && filters.any_value_matches("node", |node| task.node_id == node || listed_task.node == node)
+            && filters
+                .any_value_matches("service", |service| task.service_id == service || listed_task.service == service)
             && filters.any_value_matches("desired-state", matches_desired_state)
             && filters.any_value_matches("runtime", |runtime| runtime == RUNTIME)
             && filters.all_labels_match("label", labels)
@@ -148,7 +150,7 @@ impl Swarm {
             services.into_iter().map(|service| (service.id.clone(), service.into())).collect();
         let nodes = self.client().list_nodes(ListNodesRequest {}).await?.nodes.into_iter();
         let nodes: BTreeMap<String, model::Node> = nodes.map(|node| (node.id.clone(), node.into())).collect();
-        let is_current = |task: &api::Task| {
+        let is_up_to_date = |task: &api::Task| {
             let Some(service) = services.get(&task.service_id) else { return false };
             let node = nodes.get(&task.node_id);
             // Exclude global tasks on drained or down nodes. Otherwise Docker's client would wait for them after a change that replaces no
@@ -157,7 +159,7 @@ impl Swarm {
                 service.spec.mode == model::Mode::Global && node.is_some_and(|node| !node.may_keep_tasks());
             !is_on_unavailable_node && !is_dirty(service, &task.clone().into(), node)
         };
-        Ok(tasks.into_iter().filter(is_current).collect())
+        Ok(tasks.into_iter().filter(is_up_to_date).collect())
     }
 
     /// Replaces the network ids in tasks by full network objects.
@@ -271,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn desired_state_filter_groups_running_accepted_and_shutdown() {
+    fn task_desired_state_filter_treats_ready_as_running_and_remove_as_shutdown() {
         for (state, filter) in [
             (TaskState::Running, "running"),
             (TaskState::Ready, "running"),

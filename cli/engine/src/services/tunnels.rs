@@ -21,7 +21,7 @@ use crate::error::{Error, Result};
 
 /// A session with a process in a task's container.
 pub struct TaskSession {
-    /// The session, used like that of a local process.
+    /// The exec or attach session, which has the same interface as a session with a local container.
     pub session: Session,
     /// Warnings from starting the process.
     pub warnings: Vec<String>,
@@ -36,17 +36,17 @@ impl Swarm {
     /// [`Error::InTask`] with Docker's message and exit code; [`ErrorKind::NotFound`], [`ErrorKind::Conflict`] if no
     /// such task is running, [`ErrorKind::Unavailable`] if its node is unreachable.
     pub async fn exec_in_task(&self, task: &str, options: ExecOptions) -> Result<TaskSession> {
-        let program = to_tunnel_program(options, false);
-        session_over_tunnel(self.client().open_tunnel(task, TunnelEnd::Program(program)).await?)
+        let process_spec = to_tunnel_program(options, false);
+        session_over_tunnel(self.client().open_tunnel(task, TunnelEnd::Program(process_spec)).await?)
     }
 
     /// Runs a detached process in a task's container.
     ///
     /// # Errors
-    /// As [`Swarm::exec_in_task`].
+    /// Same errors as [`Swarm::exec_in_task`].
     pub async fn exec_in_task_detached(&self, task: &str, options: ExecOptions) -> Result<()> {
-        let program = to_tunnel_program(options, true);
-        let tunnel = self.client().open_tunnel(task, TunnelEnd::Program(program)).await?;
+        let process_spec = to_tunnel_program(options, true);
+        let tunnel = self.client().open_tunnel(task, TunnelEnd::Program(process_spec)).await?;
         Ok(tunnel.relay_bytes(tokio::io::empty()).await?)
     }
 
@@ -66,60 +66,60 @@ impl Swarm {
         Ok(self.client().open_tunnel(task, TunnelEnd::Port(port)).await?)
     }
 
-    /// Copies files out of a task's container: `unpack` gets a tar archive whose first entry is `path`. With
+    /// Copies files out of a task's container: `unpack_archive` gets a tar archive whose first entry is `path`. With
     /// `follow_link`, a symbolic link at `path` is followed.
     ///
     /// # Errors
-    /// The errors of [`Swarm::exec_in_task`] and of `unpack`.
+    /// The errors of [`Swarm::exec_in_task`] and of `unpack_archive`.
     pub async fn copy_from_task<T: Send + 'static>(
         &self,
         task: &str,
         path: &str,
         follow_link: bool,
-        unpack: impl FnOnce(UnixStream) -> std::io::Result<T> + Send + 'static,
+        unpack_archive: impl FnOnce(UnixStream) -> std::io::Result<T> + Send + 'static,
     ) -> Result<T> {
         let remote_end = TunnelEnd::CopyOut { path: path.to_owned(), follow_link };
-        copy_over_tunnel(self.client().open_tunnel(task, remote_end).await?, unpack).await
+        copy_over_tunnel(self.client().open_tunnel(task, remote_end).await?, unpack_archive).await
     }
 
-    /// Copies files into a task's container: `pack` writes a tar archive. Its first entry is extracted as `path`; with
+    /// Copies files into a task's container: `pack_archive` writes a tar archive. Its first entry is extracted as `path`; with
     /// `within`, everything is extracted into that directory.
     ///
     /// # Errors
-    /// The errors of [`Swarm::exec_in_task`] and of `pack`.
+    /// The errors of [`Swarm::exec_in_task`] and of `pack_archive`.
     pub async fn copy_to_task<T: Send + 'static>(
         &self,
         task: &str,
         path: &str,
         within: bool,
-        pack: impl FnOnce(UnixStream) -> std::io::Result<T> + Send + 'static,
+        pack_archive: impl FnOnce(UnixStream) -> std::io::Result<T> + Send + 'static,
     ) -> Result<T> {
         let remote_end = TunnelEnd::CopyIn { path: path.to_owned(), within };
-        copy_over_tunnel(self.client().open_tunnel(task, remote_end).await?, pack).await
+        copy_over_tunnel(self.client().open_tunnel(task, remote_end).await?, pack_archive).await
     }
 }
 
 /// Reads or writes an archive on a thread at the local end of a tunnel.
 async fn copy_over_tunnel<T: Send + 'static>(
     tunnel: Tunnel,
-    work: impl FnOnce(UnixStream) -> std::io::Result<T> + Send + 'static,
+    transfer_archive: impl FnOnce(UnixStream) -> std::io::Result<T> + Send + 'static,
 ) -> Result<T> {
     let (blocking_socket, async_socket) = blocking_and_async_socket_pair()?;
     let mut archive_task = pin!(run_blocking(move || {
-        let archive_result = work(blocking_socket);
+        let archive_result = transfer_archive(blocking_socket);
         archive_result.map_err(|error| Error::new(ErrorKind::Internal, error.to_string()))
     }));
-    let mut relay = pin!(tunnel.relay_bytes(async_socket));
+    let mut relay_future = pin!(tunnel.relay_bytes(async_socket));
     // Cancel safe: the other future is still polled afterwards, unless it has no work left.
     tokio::select! {
-        carried = &mut relay => {
+        carried = &mut relay_future => {
             // A remote error is the cause of any local one, so report it first.
             carried?;
             archive_task.await
         }
         archive_result = &mut archive_task => {
             let archive_result = archive_result?;
-            relay.await?;
+            relay_future.await?;
             Ok(archive_result)
         }
     }
@@ -151,16 +151,17 @@ fn to_tunnel_program(options: ExecOptions, detached: bool) -> TunnelProgram {
 fn session_over_tunnel(tunnel: Tunnel) -> Result<TaskSession> {
     let (blocking_socket, async_socket) = blocking_and_async_socket_pair()?;
     let (error_sender, error_receiver) = channel();
-    let remote = RemoteTaskEnd { signals: tunnel.signals(), broken: Mutex::new(error_receiver) };
-    let opened = tunnel.opened.clone();
-    let session = Session::remote(blocking_socket, Arc::new(remote), opened.terminal, opened.takes_input)?;
-    let relay = async move {
+    let remote_end = RemoteTaskEnd { signals: tunnel.signals(), broken: Mutex::new(error_receiver) };
+    let open_response = tunnel.opened.clone();
+    let session =
+        Session::remote(blocking_socket, Arc::new(remote_end), open_response.terminal, open_response.takes_input)?;
+    let relay_future = async move {
         if let Err(error) = tunnel.relay_bytes(async_socket).await {
             // The session may already have ended.
             let _ = error_sender.send(error.to_string());
         }
     };
-    Ok(TaskSession { session, warnings: opened.warnings, carrying: relay.boxed() })
+    Ok(TaskSession { session, warnings: open_response.warnings, carrying: relay_future.boxed() })
 }
 
 /// The session's remote end, on the task's node.

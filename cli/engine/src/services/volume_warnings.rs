@@ -15,33 +15,35 @@ use crate::error::Result;
 const ENABLE_AFFINITY: &str = "Use --volume-affinity, or `x-skep: {volume_affinity: true}` in a stack file";
 
 impl Swarm {
-    /// The warnings for a new service, or those that an update of `current` introduces.
+    /// The volume warnings for a new service, or those that an update of `current_service` introduces.
     pub(super) async fn volume_warnings_for_change(
         &self,
-        current: Option<&api::Service>,
+        current_service: Option<&api::Service>,
         spec: &api::ServiceSpec,
     ) -> Result<Vec<String>> {
-        let mut after = with_spec(current.cloned().unwrap_or_default(), spec.clone());
-        let before = current.cloned().map(Service::from);
-        let mut warnings = self.backup_target_warnings(new_backup_targets(before.as_ref(), &after)).await?;
-        warnings.extend(before.iter().flat_map(|before| removed_policy_warnings(before, &after)));
-        let is_unaffected = before.as_ref().is_some_and(|before| {
-            writable_volumes(before) == writable_volumes(&after)
-                && before.has_volume_affinity() == after.has_volume_affinity()
-                && before.spec.no_volume_affinity == after.spec.no_volume_affinity
-                && before.spec.task.placement.constraints == after.spec.task.placement.constraints
+        let mut new_service = with_spec(current_service.cloned().unwrap_or_default(), spec.clone());
+        let old_service = current_service.cloned().map(Service::from);
+        let mut warnings = self.backup_target_warnings(new_backup_targets(old_service.as_ref(), &new_service)).await?;
+        warnings.extend(old_service.iter().flat_map(|old_service| removed_policy_warnings(old_service, &new_service)));
+        let is_unaffected = old_service.as_ref().is_some_and(|old_service| {
+            writable_volumes(old_service) == writable_volumes(&new_service)
+                && old_service.has_volume_affinity() == new_service.has_volume_affinity()
+                && old_service.spec.no_volume_affinity == new_service.spec.no_volume_affinity
+                && old_service.spec.task.placement.constraints == new_service.spec.task.placement.constraints
         });
-        if (is_unaffected || writable_volumes(&after).is_empty()) && overlap_warning(&after).is_none() {
+        if (is_unaffected || writable_volumes(&new_service).is_empty()) && overlap_warning(&new_service).is_none() {
             return Ok(warnings);
         }
-        let locations = self.fetch_data_locations().await?;
-        after.default_volume_affinity = locations.default_affinity;
-        let before = before.map(|before| Service { default_volume_affinity: locations.default_affinity, ..before });
-        warnings.extend(locations.warnings(before.as_ref(), &after));
+        let data_locations = self.fetch_data_locations().await?;
+        new_service.default_volume_affinity = data_locations.default_affinity;
+        let old_service = old_service
+            .map(|old_service| Service { default_volume_affinity: data_locations.default_affinity, ..old_service });
+        warnings.extend(data_locations.warnings(old_service.as_ref(), &new_service));
         Ok(warnings)
     }
 
-    /// The warnings for services that will have these specs, whether or not they change. It makes no request per service.
+    /// The volume warnings for services that will have these specs, whether or not the specs change. Does not query the managers once per
+    /// service.
     pub(crate) async fn volume_warnings_for_specs(&self, specs: &[&docker::ServiceSpec]) -> Result<Vec<String>> {
         // Skip invalid specs, which the stack plan reports.
         let specs = specs.iter().filter_map(|spec| to_proto_spec(spec).ok());
@@ -50,24 +52,29 @@ impl Swarm {
         if services.is_empty() {
             return Ok(Vec::new());
         }
-        let locations = self.fetch_data_locations().await?;
-        let stored = self.client().list_services(ListServicesRequest {}).await?.services.into_iter().map(Service::from);
-        let mut stored: BTreeMap<_, _> = stored.map(|it| (it.spec.annotations.name.clone(), it)).collect();
-        let targets =
-            services.iter().flat_map(|it| new_backup_targets(stored.get(&it.spec.annotations.name), it)).collect();
-        let mut warnings = self.backup_target_warnings(targets).await?;
+        let data_locations = self.fetch_data_locations().await?;
+        let stored_services =
+            self.client().list_services(ListServicesRequest {}).await?.services.into_iter().map(Service::from);
+        let mut stored_services: BTreeMap<_, _> =
+            stored_services.map(|it| (it.spec.annotations.name.clone(), it)).collect();
+        let backup_targets = services
+            .iter()
+            .flat_map(|it| new_backup_targets(stored_services.get(&it.spec.annotations.name), it))
+            .collect();
+        let mut warnings = self.backup_target_warnings(backup_targets).await?;
         for Service { spec, .. } in services {
-            let current = stored.remove(&spec.annotations.name).unwrap_or_default();
-            let service = Service { spec, default_volume_affinity: locations.default_affinity, ..current.clone() };
-            warnings.extend(removed_policy_warnings(&current, &service));
-            warnings.extend(locations.warnings(None, &service));
+            let current_service = stored_services.remove(&spec.annotations.name).unwrap_or_default();
+            let service =
+                Service { spec, default_volume_affinity: data_locations.default_affinity, ..current_service.clone() };
+            warnings.extend(removed_policy_warnings(&current_service, &service));
+            warnings.extend(data_locations.warnings(None, &service));
         }
         Ok(warnings)
     }
 
-    async fn backup_target_warnings(&self, targets: BTreeSet<String>) -> Result<Vec<String>> {
+    async fn backup_target_warnings(&self, backup_targets: BTreeSet<String>) -> Result<Vec<String>> {
         let mut warnings = Vec::new();
-        for target in targets {
+        for target in backup_targets {
             warnings.extend(self.volume_backup_warning(&target).await?);
         }
         Ok(warnings)
@@ -79,31 +86,35 @@ impl Swarm {
         let volumes = match self.client().list_volumes(ListVolumesRequest {}).await {
             // A leader of an earlier release does not record volumes.
             Err(error) if error.kind() == ErrorKind::NotSupported => Vec::new(),
-            listed => listed?.volumes,
+            list_result => list_result?.volumes,
         };
-        let copies = volumes.into_iter().filter_map(|volume| volume.copy);
-        Ok(DataLocations::new(default_affinity, nodes, copies))
+        let volume_copies = volumes.into_iter().filter_map(|volume| volume.copy);
+        Ok(DataLocations::new(default_affinity, nodes, volume_copies))
     }
 }
 
-fn new_backup_targets(before: Option<&Service>, after: &Service) -> BTreeSet<String> {
+fn new_backup_targets(old_service: Option<&Service>, new_service: &Service) -> BTreeSet<String> {
     let targets_of = |service: &Service| BTreeSet::from_iter(service.spec.backups.iter().map(|it| it.target.clone()));
-    &targets_of(after) - &before.map(targets_of).unwrap_or_default()
+    &targets_of(new_service) - &old_service.map(targets_of).unwrap_or_default()
 }
 
 /// One warning for each volume that stays mounted but loses its last backup policy. A rollback or an older stack file can cause this.
-fn removed_policy_warnings(before: &Service, after: &Service) -> Vec<String> {
+fn removed_policy_warnings(old_service: &Service, new_service: &Service) -> Vec<String> {
     let backed_up_volumes =
         |service: &Service| BTreeSet::from_iter(service.spec.backups.iter().map(|it| it.volume.clone()));
-    let is_mounted = |volume: &&String| after.spec.task.data_mounts().any(|mount| mount.source == **volume);
+    let is_mounted = |volume: &&String| new_service.spec.task.data_mounts().any(|mount| mount.source == **volume);
     let format_warning = |volume: &String| {
         format!(
             "{}: this removes the backup schedule of volume {volume}. To keep it, use --volume-backup-add, or \
              `x-skep: {{backup: ...}}` on the volume in a stack file",
-            after.spec.annotations.name
+            new_service.spec.annotations.name
         )
     };
-    backed_up_volumes(before).difference(&backed_up_volumes(after)).filter(is_mounted).map(format_warning).collect()
+    backed_up_volumes(old_service)
+        .difference(&backed_up_volumes(new_service))
+        .filter(is_mounted)
+        .map(format_warning)
+        .collect()
 }
 
 fn with_spec(service: api::Service, spec: api::ServiceSpec) -> Service {
@@ -156,36 +167,42 @@ struct DataLocations {
 }
 
 impl DataLocations {
-    fn new(default_affinity: bool, nodes: Vec<api::Node>, copies: impl IntoIterator<Item = VolumeCopy>) -> Self {
-        let mut slots = BTreeMap::<String, Vec<SlotVolume>>::new();
-        for copy in copies {
-            for (service, slot) in copy.slots.iter().filter_map(|slot| slot.rsplit_once('.')) {
+    fn new(default_affinity: bool, nodes: Vec<api::Node>, volume_copies: impl IntoIterator<Item = VolumeCopy>) -> Self {
+        let mut volumes_by_service = BTreeMap::<String, Vec<SlotVolume>>::new();
+        for volume_copy in volume_copies {
+            for (service, slot) in volume_copy.slots.iter().filter_map(|slot| slot.rsplit_once('.')) {
                 let Ok(slot @ 1..) = slot.parse::<u64>() else { continue };
-                let slot_volume = SlotVolume { slot, volume: copy.name.clone(), node_id: copy.node_id.clone() };
-                slots.entry(service.to_owned()).or_default().push(slot_volume);
+                let slot_volume =
+                    SlotVolume { slot, volume: volume_copy.name.clone(), node_id: volume_copy.node_id.clone() };
+                volumes_by_service.entry(service.to_owned()).or_default().push(slot_volume);
             }
         }
-        Self { default_affinity, nodes: nodes.into_iter().map(|node| (node.id.clone(), node.into())).collect(), slots }
+        Self {
+            default_affinity,
+            nodes: nodes.into_iter().map(|node| (node.id.clone(), node.into())).collect(),
+            slots: volumes_by_service,
+        }
     }
 
-    /// The warnings for `service`, without those that already applied to it `before`.
-    fn warnings(&self, before: Option<&Service>, service: &Service) -> Vec<String> {
-        let is_new = |warning: &String| {
-            before.is_none_or(|before| {
-                before.spec.task != service.spec.task || overlap_warning(before).as_ref() != Some(warning)
+    /// The volume warnings for `service`, without those that already applied to `old_service`.
+    fn warnings(&self, old_service: Option<&Service>, service: &Service) -> Vec<String> {
+        let is_new_warning = |warning: &String| {
+            old_service.is_none_or(|old_service| {
+                old_service.spec.task != service.spec.task || overlap_warning(old_service).as_ref() != Some(warning)
             })
         };
-        let mut warnings = Vec::from_iter(overlap_warning(service).filter(is_new));
+        let mut warnings = Vec::from_iter(overlap_warning(service).filter(is_new_warning));
         let Mode::Replicated(replicas) = service.spec.mode else { return warnings };
-        warnings.extend(self.excluded_node_warnings(before, service));
-        let previously_unprotected = before.map(|before| self.unprotected_volumes(before)).unwrap_or_default();
+        warnings.extend(self.excluded_node_warnings(old_service, service));
+        let previously_unprotected =
+            old_service.map(|old_service| self.unprotected_volumes(old_service)).unwrap_or_default();
         let volumes = &self.unprotected_volumes(service) - &previously_unprotected;
         if !volumes.is_empty() {
-            let slots = format_slot_range(service, 1, service.effective_replicas(replicas).max(1));
+            let slot_range = format_slot_range(service, 1, service.effective_replicas(replicas).max(1));
             let default_hint =
                 if service.spec.no_volume_affinity { "" } else { ", or `skep swarm update --default-volume-affinity`" };
             warnings.push(format!(
-                "{slots}: the data in {} is left behind if a task moves to another node, where it starts with an \
+                "{slot_range}: the data in {} is left behind if a task moves to another node, where it starts with an \
                  empty volume. {ENABLE_AFFINITY}{default_hint}",
                 format_volumes(&volumes)
             ));
@@ -193,7 +210,7 @@ impl DataLocations {
         warnings
     }
 
-    /// The volumes that neither affinity nor constraints keep with their tasks.
+    /// The volumes whose tasks can move to another node, because neither volume affinity nor placement constraints prevent it.
     fn unprotected_volumes<'a>(&self, service: &'a Service) -> BTreeSet<&'a str> {
         let allows_node = service.spec.task.constraint_filter();
         let can_move =
@@ -202,16 +219,17 @@ impl DataLocations {
     }
 
     /// One warning for each node that has data of the service and that its constraints exclude.
-    fn excluded_node_warnings(&self, before: Option<&Service>, service: &Service) -> Vec<String> {
+    fn excluded_node_warnings(&self, old_service: Option<&Service>, service: &Service) -> Vec<String> {
         let allows_node = service.spec.task.constraint_filter();
-        // A task that was waiting for an excluded node leaves its data when affinity is turned off.
-        let before = before.filter(|before| before.has_volume_affinity() == service.has_volume_affinity());
-        let previous_filter = before.map(|before| before.spec.task.constraint_filter());
-        let sources = writable_volumes(service);
+        // When volume affinity is turned off, a task that was waiting for an excluded node starts elsewhere, without its data.
+        let old_service =
+            old_service.filter(|old_service| old_service.has_volume_affinity() == service.has_volume_affinity());
+        let previous_filter = old_service.map(|old_service| old_service.spec.task.constraint_filter());
+        let volume_sources = writable_volumes(service);
         let mut data_by_excluded_node = BTreeMap::<&str, (BTreeSet<u64>, BTreeSet<&str>)>::new();
         for slot_volume in self.slots.get(&service.spec.annotations.name).into_iter().flatten() {
             let Some(node) = self.nodes.get(&slot_volume.node_id) else { continue };
-            let is_mounted = sources.iter().any(|source| may_expand_to(source, &slot_volume.volume));
+            let is_mounted = volume_sources.iter().any(|source| may_expand_to(source, &slot_volume.volume));
             if is_mounted
                 && !allows_node(node)
                 && previous_filter.as_ref().is_none_or(|previous_filter| previous_filter(node))
@@ -221,7 +239,7 @@ impl DataLocations {
                 volumes.insert(&slot_volume.volume);
             }
         }
-        // A new service has no slots that are pinned yet.
+        // A new service does not yet have task slots that volume affinity pins to a node.
         let (outcome, replace_flag) = match service.has_volume_affinity() && !service.id.is_empty() {
             true => ("would be left behind, so the tasks wait", ""),
             false => ("is left behind", " --replace"),
@@ -256,18 +274,21 @@ fn format_volumes(volumes: &BTreeSet<&str>) -> String {
 /// Formats slots as ranges, such as `db.1 to db.3, db.7`.
 fn format_slots(service: &Service, slots: &BTreeSet<u64>) -> String {
     let slots = Vec::from_iter(slots.iter().copied());
-    let runs = slots.chunk_by(|slot, next| next - slot == 1);
-    runs.map(|run| format_slot_range(service, run[0], run[run.len() - 1])).collect::<Vec<_>>().join(", ")
+    let consecutive_ranges = slots.chunk_by(|slot, next| next - slot == 1);
+    consecutive_ranges
+        .map(|slot_range| format_slot_range(service, slot_range[0], slot_range[slot_range.len() - 1]))
+        .collect::<Vec<_>>()
+        .join(", ")
 }
 
-fn format_slot_range(service: &Service, first: u64, last: u64) -> String {
+fn format_slot_range(service: &Service, first_slot: u64, last_slot: u64) -> String {
     let name = &service.spec.annotations.name;
     // The name is empty if it has yet to be generated.
     let prefix = if name.is_empty() { "replica ".to_owned() } else { format!("{name}.") };
-    match last - first {
-        0 => format!("{prefix}{first}"),
-        1 => format!("{prefix}{first}, {prefix}{last}"),
-        _ => format!("{prefix}{first} to {prefix}{last}"),
+    match last_slot - first_slot {
+        0 => format!("{prefix}{first_slot}"),
+        1 => format!("{prefix}{first_slot}, {prefix}{last_slot}"),
+        _ => format!("{prefix}{first_slot} to {prefix}{last_slot}"),
     }
 }
 
@@ -303,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn volume_left_behind_warning_is_only_for_unprotected_volumes() {
+    fn service_warns_of_data_left_behind_only_if_tasks_can_move_away_from_a_writable_volume() {
         let unprotected = database(|it| it.spec.mode = Mode::Replicated(50));
         let warnings = locations().warnings(None, &unprotected);
         assert!(warnings[0].starts_with("db.1 to db.50: the data in volume data is left behind"), "{warnings:?}");

@@ -20,14 +20,14 @@ use crate::error::Result;
 /// # Errors
 /// [`crate::ErrorKind::BadArgument`] for such an address, with its line in the Compose file.
 pub(super) fn validate_static_addresses(project: &Project) -> Result<()> {
-    let mut owners = BTreeMap::new();
+    let mut address_owners = BTreeMap::new();
     for (key, service) in &project.services {
         for (name, attachment) in &service.networks {
             let address = attachment.as_ref().and_then(|settings| settings.ipv4_address.as_ref());
             let (Some(address), Some(network)) = (address, project.networks.get(name)) else { continue };
             let is_in_subnet = network.ipam.config.iter().any(|pool| subnet_contains(pool.subnet.as_deref(), address));
-            let message = match owners.insert((name, address), key) {
-                Some(other) => format!("service {other} has {address} already"),
+            let message = match address_owners.insert((name, address), key) {
+                Some(other_service) => format!("service {other_service} has {address} already"),
                 None if is_in_subnet || network.external => continue,
                 None => format!("{address} is in no subnet of network {name}: name one below its ipam"),
             };
@@ -46,8 +46,8 @@ pub(super) fn reserve_static_addresses(request: &mut CreateRequest, services: &[
         let attachment = attachments.find(|attachment| attachment.target.as_ref() == Some(&request.name));
         let address = attachment.and_then(|attachment| attachment.virtual_address.as_ref());
         let (Some(name), Some(address)) = (&service.name, address) else { continue };
-        let mut pools = request.ipam.iter_mut().flat_map(|ipam| &mut ipam.config).flatten();
-        if let Some(pool) = pools.find(|pool| subnet_contains(pool.subnet.as_deref(), address)) {
+        let mut ipam_pools = request.ipam.iter_mut().flat_map(|ipam| &mut ipam.config).flatten();
+        if let Some(pool) = ipam_pools.find(|pool| subnet_contains(pool.subnet.as_deref(), address)) {
             pool.auxiliary_addresses.get_or_insert_default().insert(name.clone(), address.clone());
         }
     }

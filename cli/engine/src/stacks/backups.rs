@@ -19,18 +19,19 @@ type Users<'a> = BTreeMap<&'a str, bool>;
 /// # Errors
 /// [`crate::ErrorKind::BadArgument`], with the line of a backup that has no service or repeats a target.
 pub(super) fn backups_by_service(project: &Project) -> Result<BTreeMap<&str, Vec<VolumeBackup>>> {
-    let mut users = BTreeMap::<&str, Users<'_>>::new();
+    let mut volume_users = BTreeMap::<&str, Users<'_>>::new();
     let references = References::collect(project);
     let services = project.services.iter().chain(&project.inactive);
     for (key, service) in services.filter(|(key, service)| !is_job(project, &references, key, service)) {
         for mount in service.volumes.iter().filter(|mount| mount.r#type == "volume") {
-            let volume = users.entry(mount.source.as_deref().unwrap_or_default()).or_default();
+            let volume = volume_users.entry(mount.source.as_deref().unwrap_or_default()).or_default();
             *volume.entry(key).or_default() |= !mount.read_only;
         }
     }
-    let mut policies = BTreeMap::<&str, Vec<VolumeBackup>>::new();
+    let mut policies_by_service = BTreeMap::<&str, Vec<VolumeBackup>>::new();
     for (key, volume) in &project.volumes {
-        let (users, mut targets) = (users.remove(key.as_str()).unwrap_or_default(), BTreeSet::new());
+        let (volume_users, mut backup_targets) =
+            (volume_users.remove(key.as_str()).unwrap_or_default(), BTreeSet::new());
         for (index, backup) in volume.extensions.backup.iter().enumerate() {
             let backup_error = |reason: String| {
                 invalid_project_error(project.key_error(&["volumes", key, KEY, "backup", &index.to_string()], reason))
@@ -40,49 +41,59 @@ pub(super) fn backups_by_service(project: &Project) -> Result<BTreeMap<&str, Vec
             {
                 return Err(backup_error(reason));
             }
-            let service = choose_service(project, backup, &users).map_err(backup_error)?;
-            if !targets.insert((service, &backup.target)) {
+            let service = choose_service(project, backup, &volume_users).map_err(backup_error)?;
+            if !backup_targets.insert((service, &backup.target)) {
                 return Err(backup_error(format!("the volume already has a backup to {}: remove one", backup.target)));
             }
-            policies.entry(service).or_default().push(to_policy(&volume.name, backup));
+            policies_by_service.entry(service).or_default().push(to_policy(&volume.name, backup));
         }
     }
-    Ok(policies)
+    Ok(policies_by_service)
 }
 
 /// Chooses the service that owns a backup policy. It may be in an inactive profile if the policy names it, or if only inactive services
 /// write to the volume.
-fn choose_service<'a>(project: &Project, backup: &'a Backup, users: &Users<'a>) -> Result<&'a str, String> {
-    if users.is_empty() {
+fn choose_service<'a>(project: &Project, backup: &'a Backup, volume_users: &Users<'a>) -> Result<&'a str, String> {
+    if volume_users.is_empty() {
         return Err("no service other than a job mounts this volume: mount it, or remove its backup".to_owned());
     }
     let ambiguity_error = |reason: &str| {
-        Err(format!("{reason}: set `service` to one of {}", Vec::from_iter(users.keys().copied()).join(", ")))
+        Err(format!("{reason}: set `service` to one of {}", Vec::from_iter(volume_users.keys().copied()).join(", ")))
     };
     if let Some(service) = backup.service.as_deref() {
-        return if users.contains_key(service) {
+        return if volume_users.contains_key(service) {
             Ok(service)
         } else {
             ambiguity_error(&format!("service {service:?} is a job or does not mount this volume"))
         };
     }
-    let writers = users.iter().filter(|(_, writes)| **writes).map(|(key, _)| *key);
-    let (active, inactive): (Vec<&str>, Vec<&str>) = writers.partition(|key| project.services.contains_key(*key));
-    if active.len() > 1 && (backup.pre_hook.is_some() || backup.post_hook.is_some()) {
+    let writing_services = volume_users.iter().filter(|(_, writes)| **writes).map(|(key, _)| *key);
+    let (active_writers, inactive_writers): (Vec<&str>, Vec<&str>) =
+        writing_services.partition(|key| project.services.contains_key(*key));
+    if active_writers.len() > 1 && (backup.pre_hook.is_some() || backup.post_hook.is_some()) {
         return ambiguity_error("several services write to this volume, and the hooks run in one");
     }
-    active.into_iter().chain(inactive).next().map_or_else(|| ambiguity_error("no service writes to this volume"), Ok)
+    active_writers
+        .into_iter()
+        .chain(inactive_writers)
+        .next()
+        .map_or_else(|| ambiguity_error("no service writes to this volume"), Ok)
 }
 
-/// One warning for each volume that stays in use, and whose backup policies all end with the `removed` services.
-pub(super) fn ended_backup_warnings(removed: &[&ServiceSpec], remaining: &[&ServiceSpec]) -> Vec<String> {
+/// One warning for each volume that stays in use but loses all its backup policies, because they belong to `removed_services`.
+pub(super) fn ended_backup_warnings(
+    removed_services: &[&ServiceSpec],
+    remaining_services: &[&ServiceSpec],
+) -> Vec<String> {
     let backed_up_volumes = |services: &[&ServiceSpec]| -> BTreeSet<String> {
         services.iter().flat_map(|spec| &spec.volume_backups).flatten().map(|policy| policy.volume.clone()).collect()
     };
-    let containers = remaining.iter().flat_map(|spec| &spec.task_template.container_spec);
-    let mounted: BTreeSet<_> = containers.flat_map(|it| &it.mounts).flatten().map(|mount| &mount.source).collect();
-    let unprotected_volumes =
-        (&backed_up_volumes(removed) - &backed_up_volumes(remaining)).into_iter().filter(|name| mounted.contains(name));
+    let containers = remaining_services.iter().flat_map(|spec| &spec.task_template.container_spec);
+    let mounted_volumes: BTreeSet<_> =
+        containers.flat_map(|it| &it.mounts).flatten().map(|mount| &mount.source).collect();
+    let unprotected_volumes = (&backed_up_volumes(removed_services) - &backed_up_volumes(remaining_services))
+        .into_iter()
+        .filter(|name| mounted_volumes.contains(name));
     unprotected_volumes
         .map(|name| format!("volume {name} loses its backup policy: to keep it, declare it in the stack file"))
         .collect()
@@ -122,7 +133,7 @@ mod tests {
 ";
 
     #[test]
-    fn stack_backup_policy_belongs_to_named_service_or_first_writer() {
+    fn stack_backup_policy_goes_to_the_named_service_or_the_first_that_writes_the_volume() {
         let owner = |backup: &str| {
             let backup = backup.replace("target: t", "target: t, schedule: '@daily'");
             let project = project(&format!("{SERVICES}volumes:\n  data:\n    x-skep:\n      backup: {backup}\n"));

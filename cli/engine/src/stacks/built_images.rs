@@ -11,12 +11,12 @@ use super::{BuiltImage, spec};
 use crate::docker::service::ServiceSpec;
 use crate::services::compare::PinnedImage;
 
-/// Marks a service whose image was made by `--build` and has no name in the file.
+/// The label of a service whose image was built by `--build` and has no name in the Compose file.
 const BUILT: &str = "skep.stack.built";
 
 /// The images that an earlier `--build` made for services without `image`, by service key.
 ///
-/// All stacks from one directory share the default name, so its tag may by now refer to the build of another stack.
+/// All stacks deployed from one directory share the default image name, so that tag may by now refer to another stack's build.
 pub(super) fn earlier_builds(project: &Project, state: &State) -> BTreeMap<String, BuiltImage> {
     let find_built_image = |key: &String| {
         let name = format!("{}_{key}", project.name);
@@ -43,12 +43,12 @@ pub(super) fn assign(
     images: &BTreeMap<String, BuiltImage>,
     desired: &mut DesiredStack,
 ) -> BTreeMap<String, PinnedImage> {
-    let (mut pinned, mut by_reference) = (BTreeMap::new(), BTreeMap::new());
+    let (mut pinned_images, mut images_by_reference) = (BTreeMap::new(), BTreeMap::new());
     for (key, service) in &project.services {
         let Some(BuiltImage(image)) = images.get(key) else { continue };
         let name = spec::image_name(project, key, service);
-        by_reference.extend(name.parse::<Reference>().ok().map(|reference| (reference, image)));
-        pinned.insert(name, image.clone());
+        images_by_reference.extend(name.parse::<Reference>().ok().map(|reference| (reference, image)));
+        pinned_images.insert(name, image.clone());
         let unbuilt_warning = spec::unbuilt_image_warning(project, key).to_string();
         desired.warnings.retain(|warning| *warning != unbuilt_warning);
         let service_name = Some(format!("{}_{key}", project.name));
@@ -59,11 +59,11 @@ pub(super) fn assign(
         }
     }
     for name in project.services.values().filter_map(|service| service.image.as_ref()) {
-        if let Some(&image) = name.parse::<Reference>().ok().and_then(|reference| by_reference.get(&reference)) {
-            pinned.entry(name.clone()).or_insert_with(|| image.clone());
+        if let Some(&image) = name.parse::<Reference>().ok().and_then(|reference| images_by_reference.get(&reference)) {
+            pinned_images.entry(name.clone()).or_insert_with(|| image.clone());
         }
     }
-    pinned
+    pinned_images
 }
 
 /// Warns of each service with `build` that was not built now, and whose unchanged image name refers to another image.

@@ -77,13 +77,16 @@ impl Swarm {
         &self,
         plan: Plan,
         deploy_options: DeployStack,
-        registries: &PullOptions,
-        report: &mut dyn FnMut(StepNotice),
+        pull_options: &PullOptions,
+        report_step: &mut dyn FnMut(StepNotice),
     ) -> Result<Deployed> {
-        Ok(self.release_stack(plan, deploy_options, &ReleaseOptions::default(), registries, report).await?.deployed)
+        Ok(self
+            .release_stack(plan, deploy_options, &ReleaseOptions::default(), pull_options, report_step)
+            .await?
+            .deployed)
     }
 
-    /// Submits a deployment plan to the leader as a stack release, and calls `report` for each step. The leader updates each service once
+    /// Submits a deployment plan to the leader as a stack release, and calls `report_step` for each step. The leader updates each service once
     /// its dependencies are met. The plan, not `options`, determines whether the release is a rollback.
     ///
     /// # Errors
@@ -94,33 +97,35 @@ impl Swarm {
         plan: Plan,
         deploy_options: DeployStack,
         options: &ReleaseOptions,
-        registries: &PullOptions,
-        report: &mut dyn FnMut(StepNotice),
+        pull_options: &PullOptions,
+        report_step: &mut dyn FnMut(StepNotice),
     ) -> Result<StartedRelease> {
         if let Some((step, reason)) = plan.steps.iter().find_map(|step| Some((step, step.refused.clone()?))) {
             return Err(add_step_context_to_error(Error::bad_argument(reason), step));
         }
-        let unsupported_reason = match self.try_release(&plan, deploy_options, options, registries).await? {
-            Ok(started) => {
-                plan.steps.iter().filter_map(notice_of).for_each(report);
-                return Ok(started);
+        let unsupported_reason = match self.try_release(&plan, deploy_options, options, pull_options).await? {
+            Ok(started_release) => {
+                plan.steps.iter().filter_map(notice_of).for_each(report_step);
+                return Ok(started_release);
             }
             Err(unsupported_reason) => unsupported_reason,
         };
-        let features = [
+        let release_features = [
             ("a rollback", plan.rollback.is_some()),
             ("--atomic", options.atomic),
             ("--message", !options.message.is_empty()),
         ];
-        if let Some((feature, _)) = features.iter().find(|(_, is_used)| *is_used) {
+        if let Some((feature, _)) = release_features.iter().find(|(_, is_used)| *is_used) {
             return Err(Error::new(
                 ErrorKind::NotSupported,
                 format!("{feature} is not possible, because {unsupported_reason}"),
             ));
         }
-        let mut deployed = self.deploy_stepwise(plan, deploy_options, registries, report).await?;
-        deployed.warnings.push(format!("this deploy is not in the stack's history, because {unsupported_reason}"));
-        Ok(StartedRelease { release: None, deployed })
+        let mut deployed_stack = self.deploy_stepwise(plan, deploy_options, pull_options, report_step).await?;
+        deployed_stack
+            .warnings
+            .push(format!("this deploy is not in the stack's history, because {unsupported_reason}"));
+        Ok(StartedRelease { release: None, deployed: deployed_stack })
     }
 
     /// Tries to start the deployment plan as a stack release. The inner error says why the swarm cannot store the release.
@@ -129,24 +134,24 @@ impl Swarm {
         plan: &Plan,
         deploy_options: DeployStack,
         options: &ReleaseOptions,
-        registries: &PullOptions,
+        pull_options: &PullOptions,
     ) -> Result<Result<StartedRelease, &'static str>> {
-        let Some(document) = &plan.document else { return Ok(Err("its plan does not describe a whole stack")) };
-        let history = match self.list_releases(&plan.stack).await {
+        let Some(stack_document) = &plan.document else { return Ok(Err("its plan does not describe a whole stack")) };
+        let release_history = match self.list_releases(&plan.stack).await {
             Err(error) if error.kind() == ErrorKind::NotSupported => return Ok(Err(OLD_MANAGERS)),
-            listed => listed?,
+            list_result => list_result?,
         };
-        // Renew credentials first, or the release would mistake these updates for another client's.
+        // Renew registry credentials before the release starts, or it would mistake these service updates for another client's.
         for name in plan.unchanged.iter().filter(|_| deploy_options.with_registry_auth) {
-            self.renew_credentials(name, registries).await?;
+            self.renew_credentials(name, pull_options).await?;
         }
         let (mut request, warnings) =
-            self.build_release_request(plan, options, deploy_options.with_registry_auth, registries).await?;
-        request.document = document.encode()?;
-        if history.is_empty() {
-            let state = self.fetch_stack_state(&plan.stack).await?;
-            if !state.services.is_empty() {
-                request.baseline_document = Document::new(&DesiredStack::default(), &state, &[]).encode()?;
+            self.build_release_request(plan, options, deploy_options.with_registry_auth, pull_options).await?;
+        request.document = stack_document.encode()?;
+        if release_history.is_empty() {
+            let stack_state = self.fetch_stack_state(&plan.stack).await?;
+            if !stack_state.services.is_empty() {
+                request.baseline_document = Document::new(&DesiredStack::default(), &stack_state, &[]).encode()?;
             }
         }
         if request.encoded_len() > REQUEST_BYTES_MAX {
@@ -156,8 +161,8 @@ impl Swarm {
         let changed_services =
             release.services.iter().filter(|it| matches!(it.action(), ReleaseAction::Create | ReleaseAction::Update));
         let services = changed_services.map(|service| service.service_id.clone()).collect();
-        let deployed = Deployed { services, unchanged: plan.unchanged.clone(), warnings };
-        Ok(Ok(StartedRelease { release: Some(release), deployed }))
+        let deployed_stack = Deployed { services, unchanged: plan.unchanged.clone(), warnings };
+        Ok(Ok(StartedRelease { release: Some(release), deployed: deployed_stack }))
     }
 
     /// Retries while a network that is being removed still holds the addresses of a new one.

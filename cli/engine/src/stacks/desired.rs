@@ -37,11 +37,11 @@ pub(super) fn build_desired_stack(project: &Project) -> Result<DesiredStack> {
     let route_secrets: Vec<String> = routes.values().flatten().flat_map(|route| route.secrets()).collect();
     add_secrets_and_configs(project, &route_secrets, &mut desired)?;
     let references = spec::References::collect(project);
-    let mut backups = backups::backups_by_service(project)?;
+    let mut service_backups = backups::backups_by_service(project)?;
     for key in project.services_in_dependency_order() {
         if let Some(service) = project.services.get(key) {
             let mut spec = spec::to_service_spec(project, &references, key, service, &mut warnings)?;
-            spec.volume_backups = backups.remove(key);
+            spec.volume_backups = service_backups.remove(key);
             spec.routes = routes.get(key).map(|routes| routes.iter().map(ToString::to_string).collect());
             extensions::apply_extensions(project, key, service, &mut spec)?;
             desired.services.push(spec);
@@ -51,9 +51,9 @@ pub(super) fn build_desired_stack(project: &Project) -> Result<DesiredStack> {
     Ok(desired)
 }
 
-fn add_networks(project: &Project, desired: &mut DesiredStack) {
-    let is_used = |key: &String| project.services.values().any(|service| service.networks.contains_key(key));
-    for (key, definition) in project.networks.iter().filter(|(key, _)| is_used(key)) {
+fn add_networks(project: &Project, desired_stack: &mut DesiredStack) {
+    let is_network_used = |key: &String| project.services.values().any(|service| service.networks.contains_key(key));
+    for (key, definition) in project.networks.iter().filter(|(key, _)| is_network_used(key)) {
         if !definition.external {
             let labels = with_labels(&definition.labels, [(NAMESPACE, project.name.as_str())]);
             // Without swarm scope, a bridge would be created on this host only.
@@ -65,20 +65,24 @@ fn add_networks(project: &Project, desired: &mut DesiredStack) {
                 let is_bridge_option = |option: &String| option.starts_with("com.docker.network.bridge.");
                 request.options.get_or_insert_default().retain(|option, _| !is_bridge_option(option));
                 let message = "not in a swarm: it is an overlay, which spans nodes, without a bridge's options";
-                desired.warnings.push(project.warning(&["networks", key, "driver"], message).to_string());
+                desired_stack.warnings.push(project.warning(&["networks", key, "driver"], message).to_string());
             }
-            desired.networks.push(request);
+            desired_stack.networks.push(request);
         } else if !PREDEFINED_NETWORKS.contains(&definition.name.as_str()) {
-            desired.external_networks.push(definition.name.clone());
+            desired_stack.external_networks.push(definition.name.clone());
         }
     }
     // Create networks with explicit subnets first, because an automatic allocation could otherwise take one of those subnets.
-    desired
+    desired_stack
         .networks
         .sort_by_key(|request| request.ipam.iter().flat_map(|ipam| &ipam.config).flatten().next().is_none());
 }
 
-fn add_secrets_and_configs(project: &Project, route_secrets: &[String], desired: &mut DesiredStack) -> Result<()> {
+fn add_secrets_and_configs(
+    project: &Project,
+    route_secrets: &[String],
+    desired_stack: &mut DesiredStack,
+) -> Result<()> {
     for (kind, section, definitions) in
         [(BlobKind::Secret, "secrets", &project.secrets), (BlobKind::Config, "configs", &project.configs)]
     {
@@ -96,8 +100,8 @@ fn add_secrets_and_configs(project: &Project, route_secrets: &[String], desired:
                 || (kind == BlobKind::Secret && route_secrets.contains(&definition.name));
             match contents.remove(key) {
                 None if !is_used => {}
-                None => desired.external_blobs.push((kind, definition.name.clone())),
-                Some(data) => desired.secrets_and_configs.push((
+                None => desired_stack.external_blobs.push((kind, definition.name.clone())),
+                Some(data) => desired_stack.secrets_and_configs.push((
                     kind,
                     BlobSpec {
                         name: Some(definition.name.clone()),

@@ -12,7 +12,7 @@ use crate::error::Result;
 /// The cap on a requested GPU count. No node has this many GPUs.
 const GPU_COUNT_MAX: i64 = 1024;
 
-/// Warns about the parts of a request other than device names, which tasks do not support.
+/// Warns about the options of a device request that swarm tasks do not support: everything except device names.
 pub(super) fn warn_unsupported_device_options(
     project: &Project,
     key: &str,
@@ -25,9 +25,11 @@ pub(super) fn warn_unsupported_device_options(
                 request.options.keys().map(|option| format!("not in a swarm: devices have no option {option:?}"));
             warnings.extend(options.map(|message| project.warning(&path, message)));
             // With explicit CDI names, the user has already chosen suitable devices.
-            let unknown = unknown_capabilities(request).filter(|_| requested_driver_name(request) != "cdi");
-            let unknown = unknown.map(|capability| format!("the GPU capability {capability:?} is not checked"));
-            warnings.extend(unknown.map(|message| project.warning(&path, message)));
+            let unchecked_capabilities =
+                unknown_capabilities(request).filter(|_| requested_driver_name(request) != "cdi");
+            let unchecked_capabilities =
+                unchecked_capabilities.map(|capability| format!("the GPU capability {capability:?} is not checked"));
+            warnings.extend(unchecked_capabilities.map(|message| project.warning(&path, message)));
         }
     }
 }
@@ -51,11 +53,11 @@ pub(super) fn to_device_mappings(project: &Project, key: &str, service: &Service
 
 /// The devices requested by capability, from both Compose keys that can request them.
 fn device_requests<'a>(key: &'a str, service: &'a Service) -> [(Vec<&'a str>, &'a [DeviceRequest]); 2] {
-    let reserved = service.deploy.as_ref().and_then(|deploy| deploy.resources.reservations.as_ref());
-    let reserved = reserved.map(|reserved| reserved.devices.as_slice()).unwrap_or_default();
+    let reservations = service.deploy.as_ref().and_then(|deploy| deploy.resources.reservations.as_ref());
+    let reservations = reservations.map(|reservations| reservations.devices.as_slice()).unwrap_or_default();
     [
         (vec!["services", key, "gpus"], service.gpus.as_slice()),
-        (vec!["services", key, "deploy", "resources", "reservations", "devices"], reserved),
+        (vec!["services", key, "deploy", "resources", "reservations", "devices"], reservations),
     ]
 }
 
@@ -76,7 +78,7 @@ fn to_cdi_device_names(request: &DeviceRequest) -> Result<Vec<String>, String> {
         }
         ("", None) => "nvidia",
         (vendor @ ("amd" | "cdi" | "nvidia"), _) => vendor,
-        (other, _) => return Err(format!("unknown driver {other:?}: use amd, cdi or nvidia")),
+        (unknown_driver, _) => return Err(format!("unknown driver {unknown_driver:?}: use amd, cdi or nvidia")),
     };
     let ids = match (request.device_ids.as_slice(), request.count) {
         ([], _) if vendor == "cdi" => return Err("the driver cdi needs the devices' names, in device_ids".to_owned()),

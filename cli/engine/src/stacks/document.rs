@@ -1,6 +1,7 @@
 //! The description of a whole stack that each release stores, for `stack diff` and `stack rollback`. No I/O.
 //!
-//! It refers to networks, secrets and configs by name, as a Compose file does. **It never has the value of a secret.**
+//! The stack description refers to networks, secrets and configs by name, as a Compose file does. **It never contains the value of a
+//! secret.**
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -38,32 +39,35 @@ pub(super) struct Document {
 }
 
 impl Document {
-    /// The stack after a deploy. It includes the services that the file does not list, unless they are `removed`.
-    pub(super) fn new(desired: &DesiredStack, state: &State, removed: &[String]) -> Self {
-        let mut document = Self {
+    /// Describes the stack after a deploy. Includes the services that the Compose file does not list, unless they are in
+    /// `removed_services`.
+    pub(super) fn new(desired_stack: &DesiredStack, state: &State, removed_services: &[String]) -> Self {
+        let mut stack_document = Self {
             format: FORMAT,
-            networks: desired.networks.clone(),
-            secrets: filter_by_blob_kind(&desired.secrets_and_configs, BlobKind::Secret),
-            configs: filter_by_blob_kind(&desired.secrets_and_configs, BlobKind::Config),
-            services: desired.services.clone(),
-            external_networks: desired.external_networks.clone(),
-            external_secrets: filter_by_blob_kind(&desired.external_blobs, BlobKind::Secret),
-            external_configs: filter_by_blob_kind(&desired.external_blobs, BlobKind::Config),
+            networks: desired_stack.networks.clone(),
+            secrets: filter_by_blob_kind(&desired_stack.secrets_and_configs, BlobKind::Secret),
+            configs: filter_by_blob_kind(&desired_stack.secrets_and_configs, BlobKind::Config),
+            services: desired_stack.services.clone(),
+            external_networks: desired_stack.external_networks.clone(),
+            external_secrets: filter_by_blob_kind(&desired_stack.external_blobs, BlobKind::Secret),
+            external_configs: filter_by_blob_kind(&desired_stack.external_blobs, BlobKind::Config),
         };
-        document.secrets.iter_mut().for_each(|secret| secret.data = None);
-        let mut capacity = CONTENT_BYTES_MAX;
-        for config in &mut document.configs {
-            match capacity.checked_sub(config.data.as_ref().map_or(0, |data| data.0.len())) {
-                Some(remaining_capacity) => capacity = remaining_capacity,
+        stack_document.secrets.iter_mut().for_each(|secret| secret.data = None);
+        let mut remaining_bytes = CONTENT_BYTES_MAX;
+        for config in &mut stack_document.configs {
+            match remaining_bytes.checked_sub(config.data.as_ref().map_or(0, |data| data.0.len())) {
+                Some(remaining_capacity) => remaining_bytes = remaining_capacity,
                 None => config.data = None,
             }
         }
         let listed_names: BTreeSet<&String> =
-            desired.services.iter().flat_map(|spec| &spec.name).chain(removed).collect();
+            desired_stack.services.iter().flat_map(|spec| &spec.name).chain(removed_services).collect();
         let networks = state.networks.values().map(|network| (network.id.as_str(), network.name.as_str())).collect();
         let unlisted_services = state.services.iter().filter(|(name, _)| !listed_names.contains(name));
-        document.services.extend(unlisted_services.map(|(_, service)| to_file_form(service.spec.clone(), &networks)));
-        document
+        stack_document
+            .services
+            .extend(unlisted_services.map(|(_, service)| to_file_form(service.spec.clone(), &networks)));
+        stack_document
     }
 
     pub(super) fn encode(&self) -> Result<Vec<u8>> {

@@ -45,11 +45,13 @@ impl Swarm {
         let route_releases = early_releases(plan);
         // Only a service step can produce several trials. Secret and config steps come earlier, so their trial indexes equal their step
         // indexes.
-        let (mut trials, mut step_of_trial) = (Vec::new(), Vec::new());
+        let (mut dry_run_changes, mut step_indexes) = (Vec::new(), Vec::new());
         for (index, (step, change)) in plan.steps.iter_mut().zip(changes).enumerate() {
-            for release in route_releases.get(&step.name).filter(|_| step.kind == Kind::Service).into_iter().flatten() {
-                let change = compare::to_service_change(Some(&release.service.id), &release.service.spec)?;
-                trials.push(Trial { change: Some(change) });
+            for route_release in
+                route_releases.get(&step.name).filter(|_| step.kind == Kind::Service).into_iter().flatten()
+            {
+                let change = compare::to_service_change(Some(&route_release.service.id), &route_release.service.spec)?;
+                dry_run_changes.push(Trial { change: Some(change) });
             }
             let change = change.unwrap_or_else(|error| {
                 step.record_rejection(error.to_string());
@@ -63,13 +65,13 @@ impl Swarm {
             if let Err(error) = name_check {
                 step.record_rejection(error.to_string());
             }
-            trials.push(Trial { change });
-            step_of_trial.resize(trials.len(), index);
+            dry_run_changes.push(Trial { change });
+            step_indexes.resize(dry_run_changes.len(), index);
         }
-        if trials.iter().all(|trial| trial.change.is_none()) {
+        if dry_run_changes.iter().all(|trial| trial.change.is_none()) {
             return Ok(());
         }
-        let request = TryChangesRequest { trials };
+        let request = TryChangesRequest { trials: dry_run_changes };
         if request.encoded_len() > REQUEST_BYTES_MAX {
             let message = "the plan is too large to be tried: rejected steps and changed secrets and configs will only \
                          show when it is applied";
@@ -83,7 +85,7 @@ impl Swarm {
             Err(error) => return Err(error.into()),
         };
         for (index, rejection) in
-            step_of_trial.into_iter().zip(response.refusals).filter(|(_, rejection)| !rejection.is_empty())
+            step_indexes.into_iter().zip(response.refusals).filter(|(_, rejection)| !rejection.is_empty())
         {
             plan.steps[index].record_rejection(rejection);
         }
@@ -117,8 +119,12 @@ impl Swarm {
 ///
 /// # Errors
 /// [`ErrorKind::BadArgument`] for empty content, an invalid template or a changed template driver.
-pub(super) fn blob_update_request(kind: BlobKind, present: &Blob, spec: &BlobSpec) -> Result<UpdateBlobRequest> {
-    let request = blobs::to_update_request(kind, present, present.version.index, spec)?;
+pub(super) fn blob_update_request(
+    kind: BlobKind,
+    existing_object: &Blob,
+    spec: &BlobSpec,
+) -> Result<UpdateBlobRequest> {
+    let request = blobs::to_update_request(kind, existing_object, existing_object.version.index, spec)?;
     // Empty data would mean "keep the current content", which only a rollback requests.
     match request.data.is_empty() && spec.data.is_some() {
         true => Err(Error::bad_argument(format!("{kind} data must be larger than 0 bytes"))),
@@ -147,8 +153,8 @@ fn step_to_change(
             request.data.truncate(usize::from(has_valid_size));
             Some(Change::CreateBlob(request))
         }
-        StepRequest::Blob(kind, spec, Some(existing)) => {
-            Some(Change::UpdateBlob(blob_update_request(*kind, existing, spec)?))
+        StepRequest::Blob(kind, spec, Some(existing_object)) => {
+            Some(Change::UpdateBlob(blob_update_request(*kind, existing_object, spec)?))
         }
         StepRequest::Service(spec, None) => Some(compare::to_service_change(None, spec)?),
         StepRequest::Removal(id) => Some(Change::RemoveService(RemoveServiceRequest { r#ref: id.clone() })),

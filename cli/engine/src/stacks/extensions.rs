@@ -16,9 +16,14 @@ use crate::services::stack_keys;
 ///
 /// # Errors
 /// [`crate::ErrorKind::BadArgument`], with the line of a key that does not fit the service.
-pub(super) fn apply_extensions(project: &Project, key: &str, service: &Service, spec: &mut ServiceSpec) -> Result<()> {
+pub(super) fn apply_extensions(
+    project: &Project,
+    service_key: &str,
+    service: &Service,
+    spec: &mut ServiceSpec,
+) -> Result<()> {
     let invalid_key_error = |path: &[&str], reason: &str| {
-        invalid_project_error(project.key_error(&[&["services", key], path].concat(), reason))
+        invalid_project_error(project.key_error(&[&["services", service_key], path].concat(), reason))
     };
     let extensions = &service.extensions;
     if let Some((field, reason)) = find_conflict(service, spec) {
@@ -30,7 +35,7 @@ pub(super) fn apply_extensions(project: &Project, key: &str, service: &Service, 
         return Err(invalid_key_error(&[KEY, "cron"], &reason));
     }
     apply_settings(extensions, spec);
-    for (field, sign, affinities) in
+    for (field, weight_sign, affinities) in
         [("affinity", 1, &extensions.affinity), ("anti_affinity", -1, &extensions.anti_affinity)]
     {
         for (index, affinity) in affinities.iter().enumerate() {
@@ -39,7 +44,7 @@ pub(super) fn apply_extensions(project: &Project, key: &str, service: &Service, 
                 false => stack_service_name(project, &affinity.service)
                     .map_err(|reason| invalid_key_error(&[KEY, field, &index.to_string()], &reason))?,
             };
-            let affinity = Some(Affinity { service, weight: sign * i64::from(affinity.weight.unwrap_or(1)) });
+            let affinity = Some(Affinity { service, weight: weight_sign * i64::from(affinity.weight.unwrap_or(1)) });
             let placement = spec.task_template.placement.get_or_insert_default();
             placement.preferences.get_or_insert_default().push(Preference { affinity, spread: None });
         }
@@ -109,9 +114,9 @@ fn apply_settings(extensions: &ServiceExtensions, spec: &mut ServiceSpec) {
         cpu_percent: it.cpu,
         memory_percent: it.memory,
     });
-    let after =
+    let dependencies =
         extensions.after.iter().map(|it| Dependency { service: it.service.clone(), condition: it.condition.clone() });
-    spec.after.get_or_insert_default().extend(after);
+    spec.after.get_or_insert_default().extend(dependencies);
     let endpoint = spec.endpoint_spec.get_or_insert_default();
     endpoint.balance.clone_from(&extensions.endpoint_balance);
     endpoint.idle_timeout = extensions.endpoint_idle_timeout.map(|time| time.0);
@@ -167,7 +172,7 @@ fn stack_service_name(project: &Project, key: &str) -> Result<String, String> {
         return Ok(format!("{}_{key}", project.name));
     }
     Err(match closest_match(key, project.services.keys().map(String::as_str)) {
-        Some(other) => format!("undefined service {key}: did you mean '{other}'?"),
+        Some(similar_name) => format!("undefined service {key}: did you mean '{similar_name}'?"),
         None => format!("undefined service {key}: add `external: true` if it is not in this stack"),
     })
 }

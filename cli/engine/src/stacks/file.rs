@@ -17,7 +17,7 @@ use crate::error::{Error, Result};
 /// The format version. Increment it for any change that older or newer releases would read differently.
 const FORMAT: u32 = 1;
 
-/// The header common to all format versions.
+/// The plan file's header, which is the same in all format versions.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct FormatHeader {

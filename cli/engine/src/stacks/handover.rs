@@ -9,7 +9,7 @@ use super::plan::{Plan, StepRequest};
 use crate::convert::routes::route_name;
 use crate::docker::service::{Service, ServiceSpec};
 
-/// An additional update, which only removes routes from a service.
+/// An extra service update that only removes proxy routes, so that another service can take them over.
 pub(super) struct Release {
     /// The names of the routes.
     pub(super) routes: Vec<String>,
@@ -24,27 +24,27 @@ pub(super) fn early_releases(plan: &Plan) -> BTreeMap<String, Vec<Release>> {
     let (mut old_owners, mut services) = (BTreeMap::new(), BTreeMap::<usize, Service>::new());
     for (index, step) in plan.steps.iter().enumerate() {
         let StepRequest::Service(_, Some(existing_service)) = &step.request else { continue };
-        let retained = route_names(plan.changed.get(&existing_service.id).unwrap_or(&existing_service.spec));
-        for name in route_names(&existing_service.spec).into_iter().filter(|name| !retained.contains(name)) {
+        let retained_routes = route_names(plan.changed.get(&existing_service.id).unwrap_or(&existing_service.spec));
+        for name in route_names(&existing_service.spec).into_iter().filter(|name| !retained_routes.contains(name)) {
             old_owners.insert(name, index);
             services.entry(index).or_insert_with(|| (**existing_service).clone());
         }
     }
-    let mut releases = BTreeMap::<String, Vec<Release>>::new();
+    let mut route_releases = BTreeMap::<String, Vec<Release>>::new();
     for (index, step) in plan.steps.iter().enumerate() {
         let StepRequest::Service(spec, _) = &step.request else { continue };
         let mut routes_by_old_owner = BTreeMap::<usize, Vec<String>>::new();
         for name in route_names(spec) {
-            if let Some(owner) = old_owners.remove(&name).filter(|owner| *owner > index) {
-                routes_by_old_owner.entry(owner).or_default().push(name);
+            if let Some(owner_index) = old_owners.remove(&name).filter(|owner_index| *owner_index > index) {
+                routes_by_old_owner.entry(owner_index).or_default().push(name);
             }
         }
-        for (owner, routes) in routes_by_old_owner {
-            let Some(service) = services.get_mut(&owner) else { continue };
+        for (owner_index, routes) in routes_by_old_owner {
+            let Some(service) = services.get_mut(&owner_index) else { continue };
             service.spec.routes.get_or_insert_default().retain(|route| !routes.contains(&route_name(route)));
             service.spec.routes.take_if(|remaining| remaining.is_empty());
-            releases.entry(step.name.clone()).or_default().push(Release { routes, service: service.clone() });
+            route_releases.entry(step.name.clone()).or_default().push(Release { routes, service: service.clone() });
         }
     }
-    releases
+    route_releases
 }

@@ -27,7 +27,7 @@ impl Swarm {
     /// # Errors
     /// [`ErrorKind::NotSupported`] until all managers are newer than 0.2.0.
     pub async fn list_releases(&self, stack: &str) -> Result<Vec<Release>> {
-        // An empty name would select all stacks.
+        // An empty stack name would select the releases of all stacks.
         check_name(stack)?;
         if self.fetch_cluster_object().await?.level < RELEASES_LEVEL {
             return Err(Error::new(ErrorKind::NotSupported, OLD_MANAGERS));
@@ -47,17 +47,17 @@ impl Swarm {
             .ok_or_else(|| Error::not_found(missing_message))
     }
 
-    /// The names of the services that something other than a release has updated, created or removed since `latest`.
+    /// The names of the services that were updated, created or removed outside a stack release since `latest_release`.
     ///
     /// # Errors
     /// [`ErrorKind::NotAManager`] if this node is not a manager.
-    pub async fn services_changed_since(&self, latest: &Release) -> Result<Vec<String>> {
-        Ok(find_changed_services(latest, &self.list_stored_services(&latest.stack).await?))
+    pub async fn services_changed_since(&self, latest_release: &Release) -> Result<Vec<String>> {
+        Ok(find_changed_services(latest_release, &self.list_stored_services(&latest_release.stack).await?))
     }
 
     /// The stack's services by name, as the managers store them rather than as Docker API types.
     pub(super) async fn list_stored_services(&self, stack: &str) -> Result<BTreeMap<String, Service>> {
-        let with_name = |service: Service| {
+        let pair_with_name = |service: Service| {
             let annotations = service.spec.as_ref()?.annotations.as_ref()?;
             let name = belongs_to_stack(Some(&annotations.labels), stack).then(|| annotations.name.clone())?;
             Some((name, service))
@@ -68,21 +68,23 @@ impl Swarm {
             .await?
             .services
             .into_iter()
-            .filter_map(with_name)
+            .filter_map(pair_with_name)
             .collect())
     }
 
     /// A release, and the stack that it describes.
-    pub(super) async fn read_release(&self, stack: &str, number: u64) -> Result<(Release, DesiredStack)> {
-        let missing_message = || format!("stack {stack} has no release {number}: see `skep stack history {stack}`");
-        let request = GetReleaseRequest { stack: stack.to_owned(), number, with_document: true };
+    pub(super) async fn read_release(&self, stack: &str, release_number: u64) -> Result<(Release, DesiredStack)> {
+        let missing_message =
+            || format!("stack {stack} has no release {release_number}: see `skep stack history {stack}`");
+        let request = GetReleaseRequest { stack: stack.to_owned(), number: release_number, with_document: true };
         let response = self
             .client()
             .get_release(request)
             .await
             .map_err(|error| replace_not_found_message(error, missing_message))?;
         let desired = Document::decode(&response.document);
-        let desired = desired.map_err(|error| error.because(format!("cannot read release {number} of {stack}")))?;
+        let desired =
+            desired.map_err(|error| error.because(format!("cannot read release {release_number} of {stack}")))?;
         Ok((response.release.unwrap_or_default(), desired))
     }
 }
@@ -102,12 +104,12 @@ pub fn release_state_name(state: ReleaseState) -> &'static str {
 /// Why a release and its rollback have failed; empty if neither has.
 pub fn describe_release_failures(release: &Release) -> String {
     let failures = [("", &release.failure), ("the rollback failed: ", &release.rollback_failure)];
-    let texts = failures.into_iter().filter_map(|(prefix, failure)| {
+    let failure_messages = failures.into_iter().filter_map(|(prefix, failure)| {
         let failure = failure.as_ref()?;
         let separator = if failure.service.is_empty() { "" } else { ": " };
         Some(format!("{prefix}{}{separator}{}", failure.service, failure.cause))
     });
-    Vec::from_iter(texts).join("; ")
+    Vec::from_iter(failure_messages).join("; ")
 }
 
 /// Whether the release is still in progress: the leader is still changing services for it.
@@ -115,12 +117,12 @@ fn is_unfinished(release: &Release) -> bool {
     matches!(release.state(), ReleaseState::Running | ReleaseState::RollingBack)
 }
 
-fn find_changed_services(latest: &Release, services: &BTreeMap<String, Service>) -> Vec<String> {
-    if is_unfinished(latest) {
+fn find_changed_services(latest_release: &Release, services: &BTreeMap<String, Service>) -> Vec<String> {
+    if is_unfinished(latest_release) {
         return Vec::new();
     }
     let mut changed_names = Vec::new();
-    for entry in latest.services.iter().filter(|entry| !entry.is_external) {
+    for entry in latest_release.services.iter().filter(|entry| !entry.is_external) {
         let is_changed = match services.get(&entry.name) {
             // A failed service does not count as changed, because the swarm itself rolls back a failed update.
             Some(_) if entry.stage() == ReleaseStage::Failed => false,
@@ -133,9 +135,10 @@ fn find_changed_services(latest: &Release, services: &BTreeMap<String, Service>)
         };
         changed_names.extend(is_changed.then(|| entry.name.clone()));
     }
-    let unlisted = services.iter().filter(|(name, _)| latest.services.iter().all(|entry| entry.name != **name));
-    let created_since =
-        unlisted.filter(|(_, service)| service.meta.unwrap_or_default().created_at_ns > latest.ended_at_ns);
+    let unlisted_services =
+        services.iter().filter(|(name, _)| latest_release.services.iter().all(|entry| entry.name != **name));
+    let created_since = unlisted_services
+        .filter(|(_, service)| service.meta.unwrap_or_default().created_at_ns > latest_release.ended_at_ns);
     changed_names.extend(created_since.map(|(name, _)| name.clone()));
     changed_names
 }

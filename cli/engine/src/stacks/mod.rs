@@ -86,17 +86,17 @@ const IMAGE: &str = "com.docker.stack.image";
 /// When to resolve an image tag at its registry.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum ResolveImage {
-    /// On every deploy.
+    /// Resolve image tags on every deploy.
     #[default]
     Always,
-    /// When the file names another image.
+    /// Resolve an image tag only when the Compose file names a different image than the service has.
     Changed,
     /// Never: each node resolves the tag itself.
     Never,
 }
 
 impl ResolveImage {
-    /// Parses Docker's name for the mode.
+    /// Parses a value of Docker's `--resolve-image` option.
     ///
     /// # Errors
     /// [`crate::ErrorKind::BadArgument`] for an unknown mode.
@@ -142,9 +142,9 @@ impl Prepared {
 pub struct BuiltImage(PinnedImage);
 
 impl BuiltImage {
-    /// `pinned` is the image's name including its digest.
-    pub fn new(pinned: String, platforms: Vec<Platform>) -> Self {
-        Self(PinnedImage { name: pinned, platforms, warning: None })
+    /// `pinned_reference` is the image's name including its digest.
+    pub fn new(pinned_reference: String, platforms: Vec<Platform>) -> Self {
+        Self(PinnedImage { name: pinned_reference, platforms, warning: None })
     }
 }
 
@@ -202,9 +202,9 @@ impl Swarm {
         &self,
         project: &skep_compose::Project,
         options: DeployStack,
-        registries: &PullOptions,
+        pull_options: &PullOptions,
     ) -> Result<Prepared> {
-        self.prepare_stack_with_images(project, options, registries, &BTreeMap::new()).await
+        self.prepare_stack_with_images(project, options, pull_options, &BTreeMap::new()).await
     }
 
     /// Like [`Self::prepare_stack`], but uses the entries of `images` without resolving them. They are keyed by the service's name in the
@@ -216,28 +216,29 @@ impl Swarm {
         &self,
         project: &skep_compose::Project,
         options: DeployStack,
-        registries: &PullOptions,
+        pull_options: &PullOptions,
         images: &BTreeMap<String, BuiltImage>,
     ) -> Result<Prepared> {
         check_name(&project.name)?;
         let mut desired = desired::build_desired_stack(project)?;
-        let state = self.fetch_stack_state(&project.name).await?;
-        // Fail before waiting for a registry.
-        state.require_external_objects_exist(&desired)?;
-        self.check_renamed_volumes(project, &mut desired, &state, options.prune).await?;
-        let mut built = built_images::earlier_builds(project, &state);
-        built.extend(images.clone());
-        self.require_built_images_exist(project, &built).await?;
-        let pinned = built_images::assign(project, &built, &mut desired);
+        let stack_state = self.fetch_stack_state(&project.name).await?;
+        // Check that the stack's external objects exist first, so that this error does not wait for registry lookups.
+        stack_state.require_external_objects_exist(&desired)?;
+        self.check_renamed_volumes(project, &mut desired, &stack_state, options.prune).await?;
+        let mut images_by_service = built_images::earlier_builds(project, &stack_state);
+        images_by_service.extend(images.clone());
+        self.require_built_images_exist(project, &images_by_service).await?;
+        let pinned_images = built_images::assign(project, &images_by_service, &mut desired);
         let misplaced_warnings = routes::misplaced_label_warnings(project);
         if !misplaced_warnings.is_empty() && self.reads_traefik_labels().await? {
             desired.warnings.extend(misplaced_warnings);
         }
-        let pruned_services = state.services.keys().filter(|_| options.prune).map(String::as_str).collect::<Vec<_>>();
-        let differences = self.label_warnings(&Vec::from_iter(&desired.services), &pruned_services).await?;
-        desired.warnings.extend(differences);
-        self.pin_stack_images(&mut desired, &state, options.resolve, pinned, registries).await?;
-        built_images::warn_of_moved_tags(project, &built, &state, &mut desired);
+        let pruned_services =
+            stack_state.services.keys().filter(|_| options.prune).map(String::as_str).collect::<Vec<_>>();
+        let label_warnings = self.label_warnings(&Vec::from_iter(&desired.services), &pruned_services).await?;
+        desired.warnings.extend(label_warnings);
+        self.pin_stack_images(&mut desired, &stack_state, options.resolve, pinned_images, pull_options).await?;
+        built_images::warn_of_moved_tags(project, &images_by_service, &stack_state, &mut desired);
         Ok(Prepared { stack: project.name.clone(), prune: options.prune, desired, rollback: None })
     }
 
@@ -252,7 +253,7 @@ impl Swarm {
         let build_only_services: Vec<(String, String)> =
             build_only_services.map(|(key, service)| (key.clone(), spec::image_name(project, key, service))).collect();
         let engine = self.engine().clone();
-        let missing = run_blocking(move || {
+        let missing_image = run_blocking(move || {
             for (key, image) in build_only_services {
                 if !engine.has_image(&image, &PlatformChoice::default(), PullPolicy::Missing)? {
                     return Ok(Some((key, image)));
@@ -260,7 +261,7 @@ impl Swarm {
             }
             Ok(None)
         });
-        match missing.await? {
+        match missing_image.await? {
             None => Ok(()),
             Some((key, image)) => {
                 let message = format!(
@@ -276,11 +277,11 @@ impl Swarm {
     /// # Errors
     /// [`crate::ErrorKind::NotFound`] for a missing external resource. Steps that the managers would reject are
     /// recorded in the plan.
-    pub async fn plan_stack(&self, prepared: &Prepared) -> Result<Plan> {
-        let mut state = self.fetch_stack_state(&prepared.stack).await?;
-        state.require_external_objects_exist(&prepared.desired)?;
-        let mut plan = plan::build_release_plan(prepared, &mut state)?;
-        if prepared.rollback.is_none() {
+    pub async fn plan_stack(&self, prepared_stack: &Prepared) -> Result<Plan> {
+        let mut stack_state = self.fetch_stack_state(&prepared_stack.stack).await?;
+        stack_state.require_external_objects_exist(&prepared_stack.desired)?;
+        let mut plan = plan::build_release_plan(prepared_stack, &mut stack_state)?;
+        if prepared_stack.rollback.is_none() {
             self.plan_retries(&mut plan).await?;
         }
         // A changed secret or config also replaces tasks.
@@ -288,8 +289,9 @@ impl Swarm {
         plan.set_replaced_tasks(self.tasks_replaced_by(&plan.changed).await?);
         plan.add_job_warnings();
         for step in &plan.steps {
-            let is_ignored_by_docker =
-                |grant: &&String| privileges::IGNORED_BY_DOCKER.contains(&grant.split(':').next().unwrap_or_default());
+            let is_ignored_by_docker = |privilege: &&String| {
+                privileges::IGNORED_BY_DOCKER.contains(&privilege.split(':').next().unwrap_or_default())
+            };
             let ignored_by_docker: Vec<&str> =
                 step.grants.iter().filter(is_ignored_by_docker).map(String::as_str).collect();
             if !ignored_by_docker.is_empty() {
@@ -301,12 +303,14 @@ impl Swarm {
             }
         }
         let paths: BTreeSet<String> =
-            prepared.desired.services.iter().flat_map(|spec| self.engine().docker_path_warnings(spec)).collect();
+            prepared_stack.desired.services.iter().flat_map(|spec| self.engine().docker_path_warnings(spec)).collect();
         plan.warnings.extend(paths);
         let mut deployed_specs = Vec::new();
-        for spec in &prepared.desired.services {
-            let current = spec.name.as_ref().and_then(|name| state.services.get(name));
-            deployed_specs.push(current.map_or(spec, |current| plan.changed.get(&current.id).unwrap_or(&current.spec)));
+        for spec in &prepared_stack.desired.services {
+            let current_service = spec.name.as_ref().and_then(|name| stack_state.services.get(name));
+            deployed_specs.push(current_service.map_or(spec, |current_service| {
+                plan.changed.get(&current_service.id).unwrap_or(&current_service.spec)
+            }));
         }
         let volumes = self.volume_warnings_for_specs(&deployed_specs).await?;
         plan.warnings.extend(volumes);

@@ -7,31 +7,39 @@ use skep_compose::{Project, Warning};
 
 /// The aliases of a service on a network. A link alias is visible to the whole network, so it is added only if it names
 /// no other service.
-pub(super) fn service_aliases_on_network(project: &Project, key: &str, network: &str) -> Vec<String> {
-    let service = project.services.get(key).filter(|service| service.networks.contains_key(network));
+pub(super) fn service_aliases_on_network(project: &Project, service_key: &str, network: &str) -> Vec<String> {
+    let service = project.services.get(service_key).filter(|service| service.networks.contains_key(network));
     let Some(service) = service else { return Vec::new() };
-    let mut names = aliases_without_links(key, service, network);
+    let mut names = aliases_without_links(service_key, service, network);
     let services_on_network = project.services.values().filter(|other| other.networks.contains_key(network));
-    for (_, name) in services_on_network.flat_map(parse_service_links).filter(|(linked, _)| *linked == key) {
-        if !contains_name(&names, name) && !is_alias_taken(project, key, network, name) {
+    for (_, name) in
+        services_on_network.flat_map(parse_service_links).filter(|(linked_service, _)| *linked_service == service_key)
+    {
+        if !contains_name(&names, name) && !is_alias_taken(project, service_key, network, name) {
             names.push(name.to_owned());
         }
     }
     names
 }
 
-/// Warns of links to services that are not found by the link's name.
-pub(super) fn warn_unresolvable_links(project: &Project, key: &str, service: &Service, warnings: &mut Vec<Warning>) {
+/// Warns about each Compose `links` entry whose name will not resolve to the linked service.
+pub(super) fn warn_unresolvable_links(
+    project: &Project,
+    service_key: &str,
+    service: &Service,
+    warnings: &mut Vec<Warning>,
+) {
     let is_user_defined = |network: &str| {
         let definition = project.networks.get(network);
         definition.is_some_and(|network| !PREDEFINED_NETWORKS.contains(&network.name.as_str()))
     };
-    for (linked, name) in parse_service_links(service) {
+    for (linked_service, name) in parse_service_links(service) {
         let mut networks = service.networks.keys().filter(|network| is_user_defined(network));
-        if !networks.any(|network| contains_name(&service_aliases_on_network(project, linked, network), name)) {
-            let message =
-                format!("not in a swarm: no network of both can have {name:?} for {linked} alone: use an alias there");
-            warnings.push(project.warning(&["services", key, "links"], message));
+        if !networks.any(|network| contains_name(&service_aliases_on_network(project, linked_service, network), name)) {
+            let message = format!(
+                "not in a swarm: no network of both can have {name:?} for {linked_service} alone: use an alias there"
+            );
+            warnings.push(project.warning(&["services", service_key, "links"], message));
         }
     }
 }
@@ -54,15 +62,15 @@ pub(super) fn parse_service_links(service: &Service) -> impl Iterator<Item = (&s
 }
 
 fn contains_name(names: &[String], name: &str) -> bool {
-    names.iter().any(|known| known == name)
+    names.iter().any(|existing_name| existing_name == name)
 }
 
 /// Whether another service uses this name on the network.
 fn is_alias_taken(project: &Project, key: &str, network: &str, name: &str) -> bool {
     let mut services_on_network = project.services.iter().filter(|(_, service)| service.networks.contains_key(network));
-    services_on_network.any(|(other, service)| {
-        let has_alias = other != key && contains_name(&aliases_without_links(other, service, network), name);
-        has_alias || parse_service_links(service).any(|(linked, alias)| alias == name && linked != key)
+    services_on_network.any(|(other_key, service)| {
+        let has_alias = other_key != key && contains_name(&aliases_without_links(other_key, service, network), name);
+        has_alias || parse_service_links(service).any(|(linked_service, alias)| alias == name && linked_service != key)
     })
 }
 

@@ -44,10 +44,10 @@ fn exclusive_routes(spec: &ServiceSpec) -> BTreeSet<ExclusiveResource<'_>> {
 /// when two services swap ports, only dependencies decide the order, and the managers' dry run reports the rejection.
 /// A cycle of routes is left to [`super::handover`].
 pub(super) fn sort_plan_steps(plan: &mut Plan) {
-    let is_first = |step: &Step| step.kind != Kind::Service || step.action == Action::Remove;
+    let runs_first = |step: &Step| step.kind != Kind::Service || step.action == Action::Remove;
     let (leading_steps, services): (Vec<Step>, Vec<Step>) =
-        std::mem::take(&mut plan.steps).into_iter().partition(is_first);
-    let order = {
+        std::mem::take(&mut plan.steps).into_iter().partition(runs_first);
+    let sorted_indexes = {
         // Unchanged services are graph nodes too, because transitive dependencies pass through them.
         let steps = services.iter().map(|step| (step.name.as_str(), &step.request));
         let nodes: Vec<(&str, &StepRequest)> =
@@ -66,18 +66,18 @@ pub(super) fn sort_plan_steps(plan: &mut Plan) {
     let mut services: Vec<Option<Step>> = services.into_iter().map(Some).collect();
     plan.steps = leading_steps
         .into_iter()
-        .chain(order.into_iter().filter_map(|index| services.get_mut(index)?.take()))
+        .chain(sorted_indexes.into_iter().filter_map(|index| services.get_mut(index)?.take()))
         .collect();
 }
 
 /// Edges from a service to those that depend on it.
 fn dependency_edges(nodes: &[(&str, &StepRequest)]) -> Vec<(usize, usize)> {
-    let indexes: BTreeMap<&str, usize> = nodes.iter().map(|(name, _)| *name).zip(0..).collect();
+    let index_by_name: BTreeMap<&str, usize> = nodes.iter().map(|(name, _)| *name).zip(0..).collect();
     let mut edges = Vec::new();
     for (index, (_, request)) in nodes.iter().enumerate() {
         let StepRequest::Service(spec, _) = request else { continue };
         let prerequisite =
-            spec.after.iter().flatten().filter_map(|dependency| indexes.get(dependency.service.as_str()));
+            spec.after.iter().flatten().filter_map(|dependency| index_by_name.get(dependency.service.as_str()));
         edges.extend(prerequisite.map(|prerequisite| (*prerequisite, index)));
     }
     edges
@@ -88,18 +88,19 @@ fn resource_handover_edges(
     nodes: &[(&str, &StepRequest)],
     resources: fn(&ServiceSpec) -> BTreeSet<ExclusiveResource<'_>>,
 ) -> Vec<(usize, usize)> {
-    let (mut freed, mut new_owners) = (Vec::new(), BTreeMap::<ExclusiveResource<'_>, Vec<usize>>::new());
+    let (mut freed_resources, mut new_owners) = (Vec::new(), BTreeMap::<ExclusiveResource<'_>, Vec<usize>>::new());
     for (index, (_, request)) in nodes.iter().enumerate() {
-        let StepRequest::Service(spec, existing) = request else { continue };
-        let mut old_resources = existing.as_ref().map(|existing| resources(&existing.spec)).unwrap_or_default();
+        let StepRequest::Service(spec, existing_service) = request else { continue };
+        let mut old_resources =
+            existing_service.as_ref().map(|existing_service| resources(&existing_service.spec)).unwrap_or_default();
         for resource in resources(spec) {
             if !old_resources.remove(&resource) {
                 new_owners.entry(resource).or_default().push(index);
             }
         }
-        freed.extend(old_resources.into_iter().map(|resource| (resource, index)));
+        freed_resources.extend(old_resources.into_iter().map(|resource| (resource, index)));
     }
-    freed
+    freed_resources
         .iter()
         .flat_map(|(resource, old_owner)| {
             new_owners.get(resource).into_iter().flatten().map(|new_owner| (*old_owner, *new_owner))
@@ -108,20 +109,20 @@ fn resource_handover_edges(
 }
 
 /// Sorts the graph nodes topologically, preferring the lowest index where there is a choice. Returns `None` if there is a cycle.
-fn topological_sort(count: usize, edges: &[(usize, usize)]) -> Option<Vec<usize>> {
-    let (mut in_degree, mut successors) = (vec![0_usize; count], vec![Vec::new(); count]);
+fn topological_sort(node_count: usize, edges: &[(usize, usize)]) -> Option<Vec<usize>> {
+    let (mut in_degree, mut successors) = (vec![0_usize; node_count], vec![Vec::new(); node_count]);
     for &(from, to) in edges {
         in_degree[to] += 1;
         successors[from].push(to);
     }
-    let mut ready: BTreeSet<usize> = (0..count).filter(|node| in_degree[*node] == 0).collect();
-    let mut order = Vec::with_capacity(count);
-    while let Some(node) = ready.pop_first() {
-        order.push(node);
-        for &next in &successors[node] {
-            in_degree[next] -= 1;
-            ready.extend((in_degree[next] == 0).then_some(next));
+    let mut ready_nodes: BTreeSet<usize> = (0..node_count).filter(|node| in_degree[*node] == 0).collect();
+    let mut sorted_nodes = Vec::with_capacity(node_count);
+    while let Some(node) = ready_nodes.pop_first() {
+        sorted_nodes.push(node);
+        for &successor in &successors[node] {
+            in_degree[successor] -= 1;
+            ready_nodes.extend((in_degree[successor] == 0).then_some(successor));
         }
     }
-    (order.len() == count).then_some(order)
+    (sorted_nodes.len() == node_count).then_some(sorted_nodes)
 }

@@ -45,7 +45,7 @@ pub struct Plan {
     pub unchanged: Vec<String>,
     /// Warnings for the user.
     pub warnings: Vec<String>,
-    /// The new specifications of the changed services, by ID.
+    /// The new specs of the changed services, by service ID.
     #[serde(skip)]
     pub(super) changed: BTreeMap<String, ServiceSpec>,
     /// The requests for the `unchanged` services, in case a secret or a config changes them after all.
@@ -62,7 +62,7 @@ pub struct Plan {
 #[derive(Debug, Clone, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Step {
-    /// The object's kind.
+    /// The type of the affected object: network, secret, config or service.
     pub kind: Kind,
     /// The object's name.
     pub name: String,
@@ -83,7 +83,7 @@ pub struct Step {
     /// The host privileges that a service gains.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub grants: Vec<String>,
-    /// Why the swarm will reject the step.
+    /// Why the swarm's managers will reject this step of the deployment plan.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub refused: Option<String>,
     #[serde(skip)]
@@ -105,7 +105,7 @@ pub enum Kind {
 }
 
 impl Kind {
-    /// The kind's name.
+    /// The name of the object type, for display.
     pub fn word(self) -> &'static str {
         match self {
             Self::Network => "network",
@@ -178,12 +178,12 @@ impl Plan {
         let (mut versions, mut services) = (versions.into_iter(), BTreeSet::new());
         self.steps.retain_mut(|step| {
             let versions = versions.next().unwrap_or_default();
-            let StepRequest::Blob(kind, spec, Some(existing)) = &step.request else { return true };
-            // Rejected steps have no result, and leaders of earlier releases return none.
+            let StepRequest::Blob(kind, spec, Some(existing_object)) = &step.request else { return true };
+            // Version 0 means that the dry run gave no result: the step was rejected, or the leader runs an older skep version.
             if versions.number == 0 {
                 return true;
             }
-            if Some(versions.number) != existing.content_version {
+            if Some(versions.number) != existing_object.content_version {
                 let new_content = if *kind == BlobKind::Config { config_content_as_json(spec) } else { Value::Null };
                 step.changes.push(Change { field: DATA_FIELD.to_owned(), before: Value::Null, after: new_content });
                 services.extend(versions.services);
@@ -202,45 +202,55 @@ impl Plan {
     /// The stack's unchanged services that mount a fixed version of a secret or config whose content changes. The managers' list of
     /// affected services omits jobs.
     pub(super) fn unchanged_services_to_update(&self) -> Vec<Service> {
-        let changed = self.steps.iter().filter(|step| step.changes.iter().any(|change| change.field == DATA_FIELD));
-        let id = |step: &Step| {
-            if let StepRequest::Blob(_, _, Some(existing)) = &step.request { Some(existing.id.clone()) } else { None }
+        let changed_objects =
+            self.steps.iter().filter(|step| step.changes.iter().any(|change| change.field == DATA_FIELD));
+        let existing_object_id = |step: &Step| {
+            if let StepRequest::Blob(_, _, Some(existing_services)) = &step.request {
+                Some(existing_services.id.clone())
+            } else {
+                None
+            }
         };
-        let changed: BTreeSet<String> = changed.filter_map(id).collect();
+        let changed_objects: BTreeSet<String> = changed_objects.filter_map(existing_object_id).collect();
         let uses_changed_content = |service: &&Service| {
             let containers = service.spec.task_template.container_spec.iter();
             let mut files = containers.flat_map(|it| it.secrets.iter().chain(&it.configs)).flatten();
             files.any(|file| {
                 file.content_version.is_some()
-                    && file.secret_id.iter().chain(&file.config_id).any(|id| changed.contains(id))
+                    && file
+                        .secret_id
+                        .iter()
+                        .chain(&file.config_id)
+                        .any(|existing_object_id| changed_objects.contains(existing_object_id))
             })
         };
-        let existing = self.dormant.values().filter_map(|request| {
-            if let StepRequest::Service(_, existing) = request { existing.as_deref() } else { None }
+        let existing_services = self.dormant.values().filter_map(|request| {
+            if let StepRequest::Service(_, existing_services) = request { existing_services.as_deref() } else { None }
         });
-        existing.filter(uses_changed_content).cloned().collect()
+        existing_services.filter(uses_changed_content).cloned().collect()
     }
 
     /// Adds the services that change because a secret or config does. The stack's own services are updated in plan order like any other.
     /// The managers update services outside the stack together with the secret or config.
     pub(super) fn add_dependent_services(&mut self, services: Vec<Service>) {
-        let planned = self.steps.iter().filter(|step| step.kind == Kind::Service);
-        let mut planned: BTreeMap<String, Action> = planned.map(|step| (step.name.clone(), step.action)).collect();
+        let planned_services = self.steps.iter().filter(|step| step.kind == Kind::Service);
+        let mut planned_services: BTreeMap<String, Action> =
+            planned_services.map(|step| (step.name.clone(), step.action)).collect();
         for service in services {
             let name = service.name().to_owned();
-            match planned.get(&name) {
+            match planned_services.get(&name) {
                 Some(Action::Remove) => continue,
                 Some(_) => {}
                 None => {
                     let request = self.dormant.remove(&name).unwrap_or(StepRequest::Nothing);
-                    planned.insert(name.clone(), Action::Update);
+                    planned_services.insert(name.clone(), Action::Update);
                     self.steps.push(new_step(Kind::Service, name, Action::Update, request));
                 }
             }
             // Treat the change as a forced service update, because no task has the new content yet.
             self.changed.entry(service.id).or_insert(service.spec).task_template.force_update += 1;
         }
-        self.unchanged.retain(|name| !planned.contains_key(name));
+        self.unchanged.retain(|name| !planned_services.contains_key(name));
         order::sort_plan_steps(self);
     }
 
@@ -269,17 +279,17 @@ impl Plan {
     }
 
     /// Records the tasks to replace, keyed by service name.
-    pub(super) fn set_replaced_tasks(&mut self, mut replaced: BTreeMap<String, Vec<String>>) {
-        let specs: BTreeMap<_, _> = self.changed.values().map(|spec| (spec.name.as_deref(), spec)).collect();
+    pub(super) fn set_replaced_tasks(&mut self, mut replaced_tasks: BTreeMap<String, Vec<String>>) {
+        let specs_by_name: BTreeMap<_, _> = self.changed.values().map(|spec| (spec.name.as_deref(), spec)).collect();
         for step in self.steps.iter_mut().filter(|step| step.kind == Kind::Service) {
-            if let Some(tasks) = replaced.remove(&step.name).filter(|tasks| !tasks.is_empty()) {
+            if let Some(tasks) = replaced_tasks.remove(&step.name).filter(|tasks| !tasks.is_empty()) {
                 (step.tasks, step.action) = (tasks, Action::Replace);
-                let spec = specs.get(&Some(step.name.as_str()));
-                // A job restarts as a whole.
+                let spec = specs_by_name.get(&Some(step.name.as_str()));
+                // A job reruns all its tasks, so rolling-update parallelism and order do not apply to it.
                 if let Some(spec) = spec.filter(|spec| !is_job(spec)) {
-                    let update = spec.update_config.clone().unwrap_or_default();
-                    step.parallelism = Some(update.parallelism.unwrap_or(1));
-                    step.order = Some(update.order.unwrap_or_else(|| "stop-first".to_owned()));
+                    let update_config = spec.update_config.clone().unwrap_or_default();
+                    step.parallelism = Some(update_config.parallelism.unwrap_or(1));
+                    step.order = Some(update_config.order.unwrap_or_else(|| "stop-first".to_owned()));
                 }
             }
         }
@@ -297,37 +307,42 @@ pub(super) fn is_job(spec: &ServiceSpec) -> bool {
 }
 
 /// Plans a deploy or a rollback, including the stack description that its release will store.
-pub(super) fn build_release_plan(prepared: &Prepared, state: &mut State) -> Result<Plan> {
-    let restore_steps = prepared.rollback.as_ref().map(|rollback| rollback.restore_versions(state)).unwrap_or_default();
-    let mut plan = build_stack_plan(&prepared.stack, prepared.desired.clone(), state, prepared.prune)?;
-    if let Some(rollback) = &prepared.rollback {
+pub(super) fn build_release_plan(prepared_stack: &Prepared, state: &mut State) -> Result<Plan> {
+    let restore_steps =
+        prepared_stack.rollback.as_ref().map(|rollback| rollback.restore_versions(state)).unwrap_or_default();
+    let mut plan =
+        build_stack_plan(&prepared_stack.stack, prepared_stack.desired.clone(), state, prepared_stack.prune)?;
+    if let Some(rollback) = &prepared_stack.rollback {
         plan.steps.retain(|step| step.action != Action::Remove || rollback.removable.contains(&step.name));
         plan.steps.splice(..0, restore_steps);
     }
     plan.warnings.extend(lost_setting_warnings(&plan, state));
-    let removed = plan.steps.iter().filter(|step| step.action == Action::Remove).map(|step| step.name.clone());
-    let document = Document::new(&prepared.desired, state, &Vec::from_iter(removed));
-    Ok(Plan { document: Some(document), rollback: prepared.rollback.clone(), ..plan })
+    let removed_services = plan.steps.iter().filter(|step| step.action == Action::Remove).map(|step| step.name.clone());
+    let stack_document = Document::new(&prepared_stack.desired, state, &Vec::from_iter(removed_services));
+    Ok(Plan { document: Some(stack_document), rollback: prepared_stack.rollback.clone(), ..plan })
 }
 
 /// Warns if the deploy removes a route protection or a backup policy that `service update` added, because the Compose file does not show
 /// that loss.
 fn lost_setting_warnings(plan: &Plan, state: &State) -> Vec<String> {
-    let (mut removed, mut after) = (Vec::new(), Vec::new());
-    let mut remaining = BTreeMap::from_iter(&state.services);
+    let (mut removed_specs, mut new_specs) = (Vec::new(), Vec::new());
+    let mut remaining_services = BTreeMap::from_iter(&state.services);
     for step in &plan.steps {
         match &step.request {
-            StepRequest::Service(spec, None) => after.push(&**spec),
-            StepRequest::Removal(_) => removed.extend(remaining.remove(&step.name).map(|service| &service.spec)),
+            StepRequest::Service(spec, None) => new_specs.push(&**spec),
+            StepRequest::Removal(_) => {
+                removed_specs.extend(remaining_services.remove(&step.name).map(|service| &service.spec))
+            }
             _ => {}
         }
     }
-    after.extend(remaining.into_values().map(|service| plan.changed.get(&service.id).unwrap_or(&service.spec)));
-    let before = Vec::from_iter(state.services.values().map(|service| &service.spec));
+    new_specs
+        .extend(remaining_services.into_values().map(|service| plan.changed.get(&service.id).unwrap_or(&service.spec)));
+    let old_specs = Vec::from_iter(state.services.values().map(|service| &service.spec));
     [
-        routes::opened_route_warnings(&before, &after),
-        backups::ended_backup_warnings(&removed, &after),
-        shared_volume_warnings(&after),
+        routes::opened_route_warnings(&old_specs, &new_specs),
+        backups::ended_backup_warnings(&removed_specs, &new_specs),
+        shared_volume_warnings(&new_specs),
     ]
     .concat()
 }
@@ -335,57 +350,64 @@ fn lost_setting_warnings(plan: &Plan, state: &State) -> Vec<String> {
 /// Warns about volumes that several services write to. `single` applies only within one service, so renaming a service without `--prune`
 /// gives its volume a second writer.
 fn shared_volume_warnings(services: &[&ServiceSpec]) -> Vec<String> {
-    let mut writers = BTreeMap::<&str, BTreeSet<&str>>::new();
+    let mut writers_by_volume = BTreeMap::<&str, BTreeSet<&str>>::new();
     for spec in services.iter().filter(|spec| spec.task_template.single == Some(true)) {
         let mounts = spec.task_template.container_spec.iter().flat_map(|it| &it.mounts).flatten();
         for mount in mounts.filter(|it| it.kind == "volume" && it.read_only != Some(true)) {
-            writers.entry(&mount.source).or_default().extend(spec.name.as_deref());
+            writers_by_volume.entry(&mount.source).or_default().extend(spec.name.as_deref());
         }
     }
-    writers.retain(|volume, names| names.len() > 1 && !volume.is_empty() && !volume.contains("{{"));
-    let describe = |(volume, names): (&str, BTreeSet<&str>)| {
+    writers_by_volume.retain(|volume, names| names.len() > 1 && !volume.is_empty() && !volume.contains("{{"));
+    let format_warning = |(volume, names): (&str, BTreeSet<&str>)| {
         let names = Vec::from_iter(names).join(" and ");
         format!("{names} can write to volume {volume} at once, despite `single`: after a rename, use --prune")
     };
-    writers.into_iter().map(describe).collect()
+    writers_by_volume.into_iter().map(format_warning).collect()
 }
 
 /// Computes the steps that deploy a stack.
 ///
 /// # Errors
 /// A service specification is invalid.
-pub(super) fn build_stack_plan(stack: &str, mut desired: DesiredStack, state: &State, prune: bool) -> Result<Plan> {
-    desired.services.iter_mut().for_each(|spec| state.resolve_names_to_ids(spec));
-    let names: BTreeSet<&str> = desired.services.iter().filter_map(|spec| spec.name.as_deref()).collect();
-    let pruned = state.services.keys().filter(|name| prune && !names.contains(name.as_str()));
-    let pruned: Vec<String> = pruned.cloned().collect();
+pub(super) fn build_stack_plan(
+    stack: &str,
+    mut desired_stack: DesiredStack,
+    state: &State,
+    prune: bool,
+) -> Result<Plan> {
+    desired_stack.services.iter_mut().for_each(|spec| state.resolve_names_to_ids(spec));
+    let names: BTreeSet<&str> = desired_stack.services.iter().filter_map(|spec| spec.name.as_deref()).collect();
+    let pruned_services = state.services.keys().filter(|name| prune && !names.contains(name.as_str()));
+    let pruned_services: Vec<String> = pruned_services.cloned().collect();
     let mut plan = Plan {
         stack: stack.to_owned(),
-        index: compute_plan_hash(stack, &desired, &pruned, state),
-        warnings: desired.warnings,
+        index: compute_plan_hash(stack, &desired_stack, &pruned_services, state),
+        warnings: desired_stack.warnings,
         ..Plan::default()
     };
     let remedy = format!("remove it with its stack by `skep stack rm {stack}`, or give it another name");
-    for mut request in desired.networks {
+    for mut request in desired_stack.networks {
         match state.networks.get(&request.name).filter(|network| network.scope == "swarm") {
-            Some(existing) => plan.warnings.extend(drift::network_drift_warning(&request, existing, &remedy)),
+            Some(existing_object) => {
+                plan.warnings.extend(drift::network_drift_warning(&request, existing_object, &remedy))
+            }
             None => {
-                reserve_static_addresses(&mut request, &desired.services);
+                reserve_static_addresses(&mut request, &desired_stack.services);
                 let name = request.name.clone();
                 plan.steps.push(new_step(Kind::Network, name, Action::Create, StepRequest::Network(Box::new(request))));
             }
         }
     }
-    for (kind, spec) in desired.secrets_and_configs {
-        let existing = state.secrets_or_configs(kind).get(spec.name.as_deref().unwrap_or_default());
-        plan.steps.push(plan_secret_or_config(kind, spec, existing));
+    for (kind, spec) in desired_stack.secrets_and_configs {
+        let existing_object = state.secrets_or_configs(kind).get(spec.name.as_deref().unwrap_or_default());
+        plan.steps.push(plan_secret_or_config(kind, spec, existing_object));
     }
     // Removals come first: other services may be about to take their ports and addresses.
-    for name in pruned {
+    for name in pruned_services {
         let id = state.services.get(&name).map(|service| service.id.clone()).unwrap_or_default();
         plan.steps.push(new_step(Kind::Service, name, Action::Remove, StepRequest::Removal(id)));
     }
-    for spec in desired.services {
+    for spec in desired_stack.services {
         let name = spec.name.clone().unwrap_or_default();
         match state.services.get(&name) {
             None => {
@@ -393,19 +415,21 @@ pub(super) fn build_stack_plan(stack: &str, mut desired: DesiredStack, state: &S
                 let mut changes = Vec::new();
                 diff_json(IMAGE_FIELD, &Value::Null, &json!(image), &mut changes);
                 diff_json("Routes", &Value::Null, &json!(spec.routes), &mut changes);
-                let grants = privileges::gained_host_privileges(None, &spec);
+                let gained_privileges = privileges::gained_host_privileges(None, &spec);
                 let create_step =
                     new_step(Kind::Service, name, Action::Create, StepRequest::Service(Box::new(spec), None));
-                plan.steps.push(Step { changes, grants, ..create_step });
+                plan.steps.push(Step { changes, grants: gained_privileges, ..create_step });
             }
-            Some(existing) => match plan_existing_service(name.clone(), spec.clone(), existing)? {
+            Some(existing_object) => match plan_existing_service(name.clone(), spec.clone(), existing_object)? {
                 Some((step, new_spec)) => {
                     plan.steps.push(step);
-                    plan.changed.insert(existing.id.clone(), new_spec);
+                    plan.changed.insert(existing_object.id.clone(), new_spec);
                 }
                 None => {
-                    plan.dormant
-                        .insert(name.clone(), StepRequest::Service(Box::new(spec), Some(Box::new(existing.clone()))));
+                    plan.dormant.insert(
+                        name.clone(),
+                        StepRequest::Service(Box::new(spec), Some(Box::new(existing_object.clone()))),
+                    );
                     plan.unchanged.push(name);
                 }
             },
@@ -431,15 +455,15 @@ pub(super) fn new_step(kind: Kind, name: String, action: Action, request: StepRe
     }
 }
 
-fn plan_secret_or_config(kind: BlobKind, spec: BlobSpec, existing: Option<&Blob>) -> Step {
+fn plan_secret_or_config(kind: BlobKind, spec: BlobSpec, existing_object: Option<&Blob>) -> Step {
     let step_kind = if kind == BlobKind::Config { Kind::Config } else { Kind::Secret };
     let name = spec.name.clone().unwrap_or_default();
     let mut changes = Vec::new();
-    if let Some(existing) = existing {
-        diff_json("Labels", &json!(existing.spec.labels), &json!(spec.labels), &mut changes);
+    if let Some(existing_object) = existing_object {
+        diff_json("Labels", &json!(existing_object.spec.labels), &json!(spec.labels), &mut changes);
     }
-    let action = if existing.is_some() { Action::Compare } else { Action::Create };
-    let request = StepRequest::Blob(kind, Box::new(spec), existing.cloned().map(Box::new));
+    let action = if existing_object.is_some() { Action::Compare } else { Action::Create };
+    let request = StepRequest::Blob(kind, Box::new(spec), existing_object.cloned().map(Box::new));
     Step { changes, ..new_step(step_kind, name, action, request) }
 }
 
@@ -463,69 +487,85 @@ pub(super) fn single_service_plan(id: String, comparison: Comparison, warnings: 
     plan
 }
 
-fn plan_existing_service(name: String, spec: ServiceSpec, existing: &Service) -> Result<Option<(Step, ServiceSpec)>> {
-    let comparison = Comparison::new(&existing.spec, &spec)?;
+fn plan_existing_service(
+    name: String,
+    spec: ServiceSpec,
+    existing_service: &Service,
+) -> Result<Option<(Step, ServiceSpec)>> {
+    let spec_comparison = Comparison::new(&existing_service.spec, &spec)?;
     Ok(build_service_update_step(
         name,
-        comparison,
-        StepRequest::Service(Box::new(spec), Some(Box::new(existing.clone()))),
+        spec_comparison,
+        StepRequest::Service(Box::new(spec), Some(Box::new(existing_service.clone()))),
     ))
 }
 
 /// The update step and the resulting service; `None` if the service is unchanged.
 fn build_service_update_step(
     name: String,
-    Comparison { before, after }: Comparison,
+    Comparison { before: old_spec, after }: Comparison,
     request: StepRequest,
 ) -> Option<(Step, ServiceSpec)> {
-    if before == after {
+    if old_spec == after {
         return None;
     }
     let mut changes = Vec::new();
-    diff_json("", &json!(before), &json!(after), &mut changes);
-    let (old_mode, new_mode) = (before.mode_word(), after.mode_word());
+    diff_json("", &json!(old_spec), &json!(after), &mut changes);
+    let (old_mode, new_mode) = (old_spec.mode_word(), after.mode_word());
     let rejection = (old_mode != new_mode).then(|| {
         format!("service mode change is not allowed: {name} is {old_mode}, and {new_mode} in the file: remove the service first")
     });
-    let grants = privileges::gained_host_privileges(Some(&before), &after);
+    let gained_privileges = privileges::gained_host_privileges(Some(&old_spec), &after);
     Some((
-        Step { changes, grants, refused: rejection, ..new_step(Kind::Service, name, Action::Update, request) },
+        Step {
+            changes,
+            grants: gained_privileges,
+            refused: rejection,
+            ..new_step(Kind::Service, name, Action::Update, request)
+        },
         after,
     ))
 }
 
 /// The fields that differ, each with its path.
-pub(super) fn diff_json(path: &str, before: &Value, after: &Value, changes: &mut Vec<Change>) {
-    match (before, after) {
-        (before, after) if before == after => {}
-        (Value::Object(old), Value::Object(new)) => {
-            let added = new.keys().filter(|key| !old.contains_key(*key));
-            for key in old.keys().chain(added) {
+pub(super) fn diff_json(path: &str, old_value: &Value, new_value: &Value, changes: &mut Vec<Change>) {
+    match (old_value, new_value) {
+        (old_value, new_value) if old_value == new_value => {}
+        (Value::Object(old_fields), Value::Object(new_fields)) => {
+            let added_keys = new_fields.keys().filter(|key| !old_fields.contains_key(*key));
+            for key in old_fields.keys().chain(added_keys) {
                 let field_value =
                     |fields: &serde_json::Map<String, Value>| fields.get(key).cloned().unwrap_or_default();
                 let path = if path.is_empty() { key.clone() } else { format!("{path}.{key}") };
-                diff_json(&path, &field_value(old), &field_value(new), changes);
+                diff_json(&path, &field_value(old_fields), &field_value(new_fields), changes);
             }
         }
-        _ => changes.push(Change { field: path.to_owned(), before: before.clone(), after: after.clone() }),
+        _ => changes.push(Change { field: path.to_owned(), before: old_value.clone(), after: new_value.clone() }),
     }
 }
 
 /// A hash of everything that the plan depends on, except the contents of secrets, which could be guessed from it.
-fn compute_plan_hash(stack: &str, desired: &DesiredStack, pruned: &[String], state: &State) -> String {
+fn compute_plan_hash(stack: &str, desired_stack: &DesiredStack, pruned_services: &[String], state: &State) -> String {
     let services: Vec<_> = state.services.values().map(|service| (&service.id, &service.spec)).collect();
     let networks = state.networks.values().filter(|network| belongs_to_stack(network.labels.as_ref(), stack));
     let networks: Vec<&str> = networks.map(|network| network.id.as_str()).collect();
     let current_objects = state.secrets.values().chain(state.configs.values());
     let current_objects = current_objects.filter(|object| belongs_to_stack(object.spec.labels.as_ref(), stack));
     let current_objects: Vec<_> = current_objects.map(|object| (&object.id, object.content_version)).collect();
-    let desired_objects = desired.secrets_and_configs.iter().map(|(kind, spec)| match kind {
+    let desired_objects = desired_stack.secrets_and_configs.iter().map(|(kind, spec)| match kind {
         BlobKind::Config => json!(spec),
         _ => json!(BlobSpec { data: None, ..spec.clone() }),
     });
     let desired_objects: Vec<Value> = desired_objects.collect();
-    let hash_input =
-        json!([services, networks, current_objects, desired.services, desired.networks, desired_objects, pruned]);
+    let hash_input = json!([
+        services,
+        networks,
+        current_objects,
+        desired_stack.services,
+        desired_stack.networks,
+        desired_objects,
+        pruned_services
+    ]);
     let mut index = Digest::of(hash_input.to_string().as_bytes()).hex();
     index.truncate(INDEX_LENGTH);
     index
@@ -633,7 +673,7 @@ mod tests {
     }
 
     #[test]
-    fn stack_plan_shows_image_on_create_and_update_policy_on_replace() {
+    fn stack_plan_shows_the_image_of_new_services_and_the_update_policy_of_changed_ones() {
         let first = planned(FILE, &State::default(), false);
         let image = Change { field: IMAGE_FIELD.to_owned(), before: Value::Null, after: json!("nginx") };
         assert_eq!(first.steps[3].changes, [image]);
@@ -707,7 +747,7 @@ mod tests {
     }
 
     #[test]
-    fn rejected_plan_step_is_no_longer_pending_comparison() {
+    fn stack_plan_skips_the_content_comparison_for_a_rejected_secret_or_config() {
         let state = done(planned(FILE, &State::default(), false));
         let mut plan = planned(FILE, &state, false);
         plan.steps[0].record_rejection("too long".to_owned());

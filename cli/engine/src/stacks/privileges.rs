@@ -2,10 +2,10 @@
 
 use crate::docker::service::ServiceSpec;
 
-/// The host privileges in `after` that are not in `before`.
-pub(super) fn gained_host_privileges(before: Option<&ServiceSpec>, after: &ServiceSpec) -> Vec<String> {
-    let old_privileges = before.map(list_host_privileges).unwrap_or_default();
-    list_host_privileges(after).into_iter().filter(|privilege| !old_privileges.contains(privilege)).collect()
+/// The host privileges that `new_spec` has and `old_spec` does not.
+pub(super) fn gained_host_privileges(old_spec: Option<&ServiceSpec>, new_spec: &ServiceSpec) -> Vec<String> {
+    let old_privileges = old_spec.map(list_host_privileges).unwrap_or_default();
+    list_host_privileges(new_spec).into_iter().filter(|privilege| !old_privileges.contains(privilege)).collect()
 }
 
 /// The keys that `docker stack deploy` ignores, so that a file may have had them without effect.
@@ -31,12 +31,12 @@ fn list_host_privileges(spec: &ServiceSpec) -> Vec<String> {
         .extend(container.devices.iter().flatten().map(|device| format!("devices: {}", device.path_on_host)));
     for mount in container.mounts.iter().flatten().filter(|mount| mount.kind == "bind") {
         // The Docker socket gives full control even through a read-only mount.
-        let access = match mount.read_only {
+        let access_description = match mount.read_only {
             _ if mount.source.ends_with("/docker.sock") => "full control of the node",
             Some(true) => "read-only",
             _ => "writable",
         };
-        host_privileges.push(format!("host path: {} ({access})", mount.source));
+        host_privileges.push(format!("host path: {} ({access_description})", mount.source));
     }
     host_privileges
 }

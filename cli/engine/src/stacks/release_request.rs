@@ -27,7 +27,7 @@ impl Swarm {
         plan: &Plan,
         options: &ReleaseOptions,
         with_auth: bool,
-        registries: &PullOptions,
+        pull_options: &PullOptions,
     ) -> Result<(StartReleaseRequest, Vec<String>)> {
         let stored_services = self.list_stored_services(&plan.stack).await?;
         let rollback = plan.rollback.clone().unwrap_or_default();
@@ -38,14 +38,17 @@ impl Swarm {
             ..StartReleaseRequest::default()
         };
         for name in &plan.unchanged {
-            let Some(StepRequest::Service(_, Some(planned))) = plan.dormant.get(name) else { continue };
-            let current = stored_services.get(name).map(|service| to_docker_service(service, None));
-            request.unchanged_service_ids.push(planned.id.clone());
-            request.unchanged_versions.insert(planned.id.clone(), expected_service_version(planned, current.as_ref()));
+            let Some(StepRequest::Service(_, Some(planned_service))) = plan.dormant.get(name) else { continue };
+            let current_service = stored_services.get(name).map(|service| to_docker_service(service, None));
+            request.unchanged_service_ids.push(planned_service.id.clone());
+            request.unchanged_versions.insert(
+                planned_service.id.clone(),
+                expected_service_version(planned_service, current_service.as_ref()),
+            );
         }
         let mut builder = ChangeBuilder {
             swarm: self,
-            registries,
+            registries: pull_options,
             pinning: Pinning { as_named: true, with_auth, ..Pinning::default() },
             updated_services: updated_service_ids(&plan.steps),
             updated_blobs: plan.steps.iter().filter_map(blob_with_new_content).collect(),
@@ -87,24 +90,25 @@ impl ChangeBuilder<'_> {
             StepRequest::Nothing => return Ok(None),
             StepRequest::Network(request) => Change::CreateNetwork(networks::to_overlay_request(request)?),
             StepRequest::Blob(kind, spec, None) => Change::CreateBlob(blobs::to_create_request(*kind, spec)?),
-            StepRequest::Blob(kind, spec, Some(current)) => {
-                let mut request = blob_update_request(*kind, current, spec)?;
+            StepRequest::Blob(kind, spec, Some(current_object)) => {
+                let mut request = blob_update_request(*kind, current_object, spec)?;
                 request.except_service_ids.clone_from(&self.updated_services);
                 Change::UpdateBlob(request)
             }
             StepRequest::Removal(id) => Change::RemoveService(RemoveServiceRequest { r#ref: id.clone() }),
             StepRequest::Service(spec, None) => {
-                let prepared =
+                let prepared_spec =
                     self.swarm.prepare_creation(ValidatedSpec::new(spec)?, self.registries, self.pinning).await?;
-                Change::CreateService(CreateServiceRequest { spec: Some(self.complete(prepared)) })
+                Change::CreateService(CreateServiceRequest { spec: Some(self.complete(prepared_spec)) })
             }
-            StepRequest::Service(spec, Some(planned)) => {
-                let service = self.swarm.find_service(&planned.id).await?;
-                let prepared = self.swarm.prepare_replacement(&service, spec, self.registries, self.pinning).await?;
+            StepRequest::Service(spec, Some(planned_service)) => {
+                let service = self.swarm.find_service(&planned_service.id).await?;
+                let prepared_spec =
+                    self.swarm.prepare_replacement(&service, spec, self.registries, self.pinning).await?;
                 Change::UpdateService(UpdateServiceRequest {
-                    version: expected_service_version(planned, Some(&to_docker_service(&service, None))),
+                    version: expected_service_version(planned_service, Some(&to_docker_service(&service, None))),
                     r#ref: service.id,
-                    spec: Some(self.complete(prepared)),
+                    spec: Some(self.complete(prepared_spec)),
                     ..UpdateServiceRequest::default()
                 })
             }
@@ -116,11 +120,11 @@ impl ChangeBuilder<'_> {
         let container = spec.task.get_or_insert_default().container.get_or_insert_default();
         let references = container.secrets.iter_mut().chain(&mut container.configs);
         for reference in references.filter(|reference| self.updated_blobs.contains(reference.blob_id.as_str())) {
-            // The managers fill in the version that this release creates.
+            // The managers fill in the secret or config version that this stack release creates.
             (reference.version, reference.in_place) = (0, false);
         }
-        let logins = self.logins.for_image(&container.image);
-        if let Some(login) = logins.last().filter(|_| !logins.contains(&container.registry_login)) {
+        let registry_logins = self.logins.for_image(&container.image);
+        if let Some(login) = registry_logins.last().filter(|_| !registry_logins.contains(&container.registry_login)) {
             container.registry_login.clone_from(login);
         }
         spec

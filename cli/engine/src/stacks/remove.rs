@@ -40,7 +40,7 @@ impl Swarm {
     /// # Errors
     /// [`ErrorKind::NotAManager`] if this node is not a manager.
     pub async fn remove_stack(&self, stack: &str, report: &mut dyn FnMut(StepNotice)) -> Result<RemovedStack> {
-        let mut removed = RemovedStack::default();
+        let mut removed_stack = RemovedStack::default();
         // Remove the releases first, because a running release could recreate services.
         match self.client().remove_releases(RemoveReleasesRequest { stack: stack.to_owned() }).await {
             Err(error) if error.kind() != ErrorKind::NotSupported => return Err(error.into()),
@@ -48,16 +48,16 @@ impl Swarm {
         }
         for service in self.list_services(&ListServices { filters: stack_filters(stack) }).await? {
             report(StepNotice::new("Removing", Kind::Service, service.name()));
-            removed.record_result(self.remove_service(&service.id).await);
-            removed.services.push(service.id);
+            removed_stack.record_result(self.remove_service(&service.id).await);
+            removed_stack.services.push(service.id);
         }
         // Remove the jobs of `service run` too, because their tasks keep their service's secrets and networks in use.
-        let one_off_jobs = self.remove_one_off_jobs(&removed.services).await?;
-        removed.services.extend(one_off_jobs);
+        let one_off_jobs = self.remove_one_off_jobs(&removed_stack.services).await?;
+        removed_stack.services.extend(one_off_jobs);
         for (kind, step_kind) in [(BlobKind::Secret, Kind::Secret), (BlobKind::Config, Kind::Config)] {
             for object in self.list_blobs(kind, &ListBlobs { filters: stack_filters(stack) }).await? {
                 report(StepNotice::new("Removing", step_kind, object.name()));
-                removed.record_result(self.remove_blob(kind, &object.id).await);
+                removed_stack.record_result(self.remove_blob(kind, &object.id).await);
             }
         }
         let networks = self.engine().list_networks(&ListNetworks::default()).await?.networks.into_iter();
@@ -65,9 +65,9 @@ impl Swarm {
             .filter(|candidate| candidate.scope == "swarm" && belongs_to_stack(candidate.labels.as_ref(), stack))
         {
             report(StepNotice::new("Removing", Kind::Network, &network.name));
-            removed.record_result(self.engine().remove_network(&network.id).await);
+            removed_stack.record_result(self.engine().remove_network(&network.id).await);
         }
-        Ok(removed)
+        Ok(removed_stack)
     }
 
     /// The remaining tasks of a removed stack, except those on down nodes.
@@ -101,9 +101,9 @@ impl Swarm {
 }
 
 impl RemovedStack {
-    fn record_result(&mut self, done: Result<()>) {
+    fn record_result(&mut self, remove_result: Result<()>) {
         self.count += 1;
-        match done {
+        match remove_result {
             // Not found means that another client removed it first.
             Err(error) if error.kind() != ErrorKind::NotFound => self.failures.push(error),
             _ => {}

@@ -25,12 +25,13 @@ impl Swarm {
         state: &State,
         prune: bool,
     ) -> Result<()> {
-        let current = state.services.values().map(|service| &service.spec);
-        let replaced = current.filter(|old| prune || desired.services.iter().any(|new| new.name == old.name));
-        let (before, mut after) = (mounts(replaced), mounts(&desired.services));
-        desired.warnings.extend(compare_mounts(Some(project), &before, &after)?);
-        after.retain(|new| new.is_volume && !state.services.contains_key(new.service_name()));
-        if after.is_empty() {
+        let current_specs = state.services.values().map(|service| &service.spec);
+        let replaced_specs =
+            current_specs.filter(|old| prune || desired.services.iter().any(|new| new.name == old.name));
+        let (old_mounts, mut new_mounts) = (mounts(replaced_specs), mounts(&desired.services));
+        desired.warnings.extend(compare_mounts(Some(project), &old_mounts, &new_mounts)?);
+        new_mounts.retain(|new| new.is_volume && !state.services.contains_key(new.service_name()));
+        if new_mounts.is_empty() {
             return Ok(());
         }
         let volumes = match self.client().list_volumes(ListVolumesRequest {}).await {
@@ -38,11 +39,11 @@ impl Swarm {
             Err(error) if error.kind() == ErrorKind::NotSupported => Vec::new(),
             response => response?.volumes,
         };
-        compare_copies(project, &Vec::from_iter(volumes.into_iter().filter_map(|volume| volume.copy)), &after)
+        compare_copies(project, &Vec::from_iter(volumes.into_iter().filter_map(|volume| volume.copy)), &new_mounts)
     }
 }
 
-/// The warnings for a rollback, whose volume names come from a release and not from a directory.
+/// Warns about mounts that a stack rollback changes. Its volume names come from a stored release, not from the project directory's name.
 pub(super) fn changed_mount_warnings(state: &State, services: &[ServiceSpec]) -> Result<Vec<String>> {
     compare_mounts(None, &mounts(state.services.values().map(|service| &service.spec)), &mounts(services))
 }
@@ -87,34 +88,43 @@ fn mounts<'a>(services: impl IntoIterator<Item = &'a ServiceSpec>) -> Vec<Mount<
     collected_mounts
 }
 
-/// Compares old and new mounts and returns the warnings. `before` has the mounts of the services that the deploy updates or removes.
-fn compare_mounts(project: Option<&Project>, before: &[Mount<'_>], after: &[Mount<'_>]) -> Result<Vec<String>> {
+/// Compares old and new mounts and returns the warnings. `old_mounts` has the mounts of the services that the deploy updates or removes.
+fn compare_mounts(
+    project: Option<&Project>,
+    old_mounts: &[Mount<'_>],
+    new_mounts: &[Mount<'_>],
+) -> Result<Vec<String>> {
     let mut warnings = Vec::new();
-    for old in before.iter().filter(|old| !old.source.is_empty()) {
-        for new in after.iter().filter(|new| new.source != old.source) {
-            let (same_service, same_target) = (old.service.name == new.service.name, old.target == new.target);
+    for old_mount in old_mounts.iter().filter(|old_mount| !old_mount.source.is_empty()) {
+        for new_mount in new_mounts.iter().filter(|new_mount| new_mount.source != old_mount.source) {
+            let (same_service, same_target) =
+                (old_mount.service.name == new_mount.service.name, old_mount.target == new_mount.target);
             let is_renamed_service = || {
-                after.iter().all(|other| other.service.name != old.service.name)
-                    && before.iter().all(|other| other.service.name != new.service.name)
+                new_mounts.iter().all(|other_mount| other_mount.service.name != old_mount.service.name)
+                    && old_mounts.iter().all(|other_mount| other_mount.service.name != new_mount.service.name)
             };
             if same_target && (same_service || is_renamed_service()) {
-                let source = if new.source.is_empty() { "an anonymous volume" } else { new.source };
+                let source = if new_mount.source.is_empty() { "an anonymous volume" } else { new_mount.source };
                 warnings.push(format!(
                     "{} mounts {source} at {} instead of {}, whose data is not moved",
-                    new.service_name(),
-                    new.target,
-                    old.source
+                    new_mount.service_name(),
+                    new_mount.target,
+                    old_mount.source
                 ));
             }
             let Some(project) = project else { continue };
             // If the service and target are unchanged, do not assume that only the volume's Compose key changed: `shop_prod_data` may be
             // the key `data` of the directory `shop_prod`.
-            let is_other_key = !(same_service && same_target) && differ_only_in_key(project, old.source, new.source);
-            if !(same_service || same_target) || is_other_key {
+            let only_key_differs =
+                !(same_service && same_target) && differ_only_in_key(project, old_mount.source, new_mount.source);
+            if !(same_service || same_target) || only_key_differs {
                 continue;
             }
-            if old.is_volume && new.is_volume && before.iter().all(|other| other.source != new.source) {
-                refuse_rename(project, old.source, new.source, str::to_owned)?;
+            if old_mount.is_volume
+                && new_mount.is_volume
+                && old_mounts.iter().all(|other_mount| other_mount.source != new_mount.source)
+            {
+                refuse_rename(project, old_mount.source, new_mount.source, str::to_owned)?;
             }
         }
     }
@@ -122,46 +132,53 @@ fn compare_mounts(project: Option<&Project>, before: &[Mount<'_>], after: &[Moun
 }
 
 /// Whether both volumes are named after the stack, as `shop_db_data` and `shop_data` are.
-fn differ_only_in_key(project: &Project, old: &str, new: &str) -> bool {
-    [old, new].iter().all(|name| name.starts_with(&format!("{}_", project.name)))
+fn differ_only_in_key(project: &Project, old_volume: &str, new_volume: &str) -> bool {
+    [old_volume, new_volume].iter().all(|name| name.starts_with(&format!("{}_", project.name)))
 }
 
 /// Compares the mounts of new services with the volumes that the managers remember for them after `stack rm`.
-fn compare_copies(project: &Project, copies: &[VolumeCopy], after: &[Mount<'_>]) -> Result<()> {
-    // A template that cannot be expanded is reported by its task.
-    let expand = |task: &TemplateContext, name: &str| task.expand(name).unwrap_or_else(|_| name.to_owned());
-    for new in after {
-        let used_copies = Vec::from_iter(copies.iter().filter_map(|copy| Some((&copy.name, new.last_task_on(copy)?))));
-        if used_copies.iter().all(|(old, task)| **old != expand(task, new.source)) {
-            used_copies
-                .iter()
-                .try_for_each(|(old, task)| refuse_rename(project, old, new.source, |name| expand(task, name)))?;
+fn compare_copies(project: &Project, volume_copies: &[VolumeCopy], new_mounts: &[Mount<'_>]) -> Result<()> {
+    // Ignore a volume name template that cannot be expanded: the task reports that error.
+    let expand_template = |task: &TemplateContext, name: &str| task.expand(name).unwrap_or_else(|_| name.to_owned());
+    for new_mount in new_mounts {
+        let used_copies =
+            Vec::from_iter(volume_copies.iter().filter_map(|copy| Some((&copy.name, new_mount.last_task_on(copy)?))));
+        if used_copies.iter().all(|(old_volume, task)| **old_volume != expand_template(task, new_mount.source)) {
+            used_copies.iter().try_for_each(|(old_volume, task)| {
+                refuse_rename(project, old_volume, new_mount.source, |name| expand_template(task, name))
+            })?;
         }
     }
     Ok(())
 }
 
-/// Fails if the names differ only in a project name, and the file does not declare `old`. `expand` gives a name the form of `old`.
-fn refuse_rename(project: &Project, old: &str, new: &str, expand: impl Fn(&str) -> String) -> Result<()> {
-    let from_other_project = around_word(new, &project.name).find_map(|(prefix, suffix)| {
-        let name = old.strip_prefix(&expand(prefix))?.strip_suffix(&expand(suffix))?;
+/// Fails if the names differ only in a project name, and the file does not declare `old_volume`. `expand_template` gives a name the form of `old_volume`.
+fn refuse_rename(
+    project: &Project,
+    old_volume: &str,
+    new_volume: &str,
+    expand_template: impl Fn(&str) -> String,
+) -> Result<()> {
+    let from_other_project = around_word(new_volume, &project.name).find_map(|(prefix, suffix)| {
+        let name = old_volume.strip_prefix(&expand_template(prefix))?.strip_suffix(&expand_template(suffix))?;
         skep_compose::is_valid_project_name(name).then(|| format!("{prefix}{name}{suffix}"))
     });
-    let mut from_stack =
-        around_word(new, &project.usual_name).map(|(prefix, suffix)| format!("{prefix}{}{suffix}", project.name));
-    if let Some(previous) = from_other_project.or_else(|| from_stack.find(|name| expand(name) == old))
-        && project.volumes.values().all(|volume| expand(&volume.name) != old)
-        && let Some((key, _)) = project.volumes.iter().find(|(_, volume)| volume.name == new && !volume.external)
+    let mut from_stack = around_word(new_volume, &project.usual_name)
+        .map(|(prefix, suffix)| format!("{prefix}{}{suffix}", project.name));
+    if let Some(previous_name) =
+        from_other_project.or_else(|| from_stack.find(|name| expand_template(name) == old_volume))
+        && project.volumes.values().all(|volume| expand_template(&volume.name) != old_volume)
+        && let Some((key, _)) = project.volumes.iter().find(|(_, volume)| volume.name == new_volume && !volume.external)
     {
-        let name = if previous.contains('{') {
-            format!("'{}'", previous.replace('\'', "''").replace('$', "$$"))
+        let name = if previous_name.contains('{') {
+            format!("'{}'", previous_name.replace('\'', "''").replace('$', "$$"))
         } else {
-            previous
+            previous_name
         };
         let message = format!(
-            "the stack has its data in the volume {old}, and would now mount {new}. The output of `compose config`, and of \
+            "the stack has its data in the volume {old_volume}, and would now mount {new_volume}. The output of `compose config`, and of \
              `stack config` in 0.2.0, names volumes after the directory. To keep the data, set `name: {name}` here. To switch to \
-             {new}, add `previous-{key}: {{name: {name}}}` to the volumes for one deploy"
+             {new_volume}, add `previous-{key}: {{name: {name}}}` to the volumes for one deploy"
         );
         return Err(invalid_project_error(project.key_error(&["volumes", key], message)));
     }
@@ -192,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn volume_rename_by_project_name_needs_confirmation_and_other_renames_warn() {
+    fn stack_deploy_rejects_a_volume_renamed_by_project_name_and_warns_of_other_renames() {
         for (old, service, volumes, warnings) in [
             ("checkout_data", "db", "data: {}", None),
             ("checkout_data", "renamed", "data: {}", None),
@@ -214,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn volume_rename_check_covers_slots_of_removed_stack_and_remedies_work() {
+    fn stack_deploy_detects_a_renamed_volume_of_a_removed_stack_and_suggests_valid_fixes() {
         let copies = [VolumeCopy { name: "old_s2".into(), slots: vec!["app_db.2".into()], ..VolumeCopy::default() }];
         let deploy = |service, volumes: &str| {
             let (project, services) = stack(service, volumes);

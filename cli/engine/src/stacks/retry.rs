@@ -27,12 +27,16 @@ impl Swarm {
             return Ok(());
         }
         let request = CheckServicesRequest { service_ids: names.keys().cloned().collect(), ..Default::default() };
-        let checks = match self.client().check_services(request).await {
+        let service_checks = match self.client().check_services(request).await {
             Err(error) if error.kind() == ErrorKind::NotSupported => return Ok(()),
             response => response?.checks,
         };
-        for check in checks.into_iter().filter(|check| check.outcome() == ServiceOutcome::Failed) {
-            let (Some(name), Some(failure)) = (names.get(&check.service_id), check.detail) else { continue };
+        for service_check in
+            service_checks.into_iter().filter(|service_check| service_check.outcome() == ServiceOutcome::Failed)
+        {
+            let (Some(name), Some(failure)) = (names.get(&service_check.service_id), service_check.detail) else {
+                continue;
+            };
             if failure.kind() != ReleaseFailureKind::RolledBack && failure.kind() != ReleaseFailureKind::RouteRefused {
                 plan.retry(name, &failure.cause);
             }

@@ -43,7 +43,7 @@ pub(super) struct Rollback {
 impl Rollback {
     /// Makes the restored versions current in `state`, so that services are planned with them. Returns their steps.
     pub(super) fn restore_versions(&self, state: &mut State) -> Vec<Step> {
-        let restore = |version: &ReleaseBlob| {
+        let restore_version = |version: &ReleaseBlob| {
             let (kind, blobs) =
                 if version.is_secret { (Kind::Secret, &mut state.secrets) } else { (Kind::Config, &mut state.configs) };
             let previous_version =
@@ -52,7 +52,7 @@ impl Rollback {
                 Change { field: "Version".to_owned(), before: json!(previous_version), after: json!(version.version) };
             Step { changes: vec![change], ..new_step(kind, version.name.clone(), Action::Update, StepRequest::Nothing) }
         };
-        self.versions.iter().map(restore).collect()
+        self.versions.iter().map(restore_version).collect()
     }
 }
 
@@ -73,32 +73,38 @@ impl Swarm {
         &self,
         stack: &str,
         options: RollBackStack,
-        registries: &PullOptions,
+        pull_options: &PullOptions,
     ) -> Result<Plan> {
-        let history = self.stack_history(stack).await?;
+        let release_history = self.stack_history(stack).await?;
         let mut plan = match options.to {
-            Some(number) => self.plan_return(stack, number, &history, options).await?,
-            None => self.plan_return_to_last_good(stack, &history, options).await?,
+            Some(number) => self.plan_return(stack, number, &release_history, options).await?,
+            None => self.plan_return_to_last_good(stack, &release_history, options).await?,
         };
-        // A rollback has no Compose file against which the plan's index could be checked.
+        // A rollback has no Compose file against which the plan's hash (`index`) could be checked.
         plan.index.clear();
-        self.check_rollback_images(&mut plan, registries).await?;
-        if let Some(next) = history.iter().find(|release| Some(release.number) > plan.rollback_target()) {
-            let notes = self.describe_backups_before(next, &plan).await;
-            plan.warnings.extend(notes);
+        self.check_rollback_images(&mut plan, pull_options).await?;
+        if let Some(next_release) = release_history.iter().find(|release| Some(release.number) > plan.rollback_target())
+        {
+            let backup_notes = self.describe_backups_before(next_release, &plan).await;
+            plan.warnings.extend(backup_notes);
         }
         Ok(plan)
     }
 
-    async fn plan_return_to_last_good(&self, stack: &str, history: &[Release], options: RollBackStack) -> Result<Plan> {
+    async fn plan_return_to_last_good(
+        &self,
+        stack: &str,
+        release_history: &[Release],
+        options: RollBackStack,
+    ) -> Result<Plan> {
         let has_succeeded = |release: &&Release| release.state() == ReleaseState::Succeeded;
-        for release in history.iter().rev().filter(has_succeeded) {
-            let plan = self.plan_return(stack, release.number, history, options).await?;
+        for release in release_history.iter().rev().filter(has_succeeded) {
+            let plan = self.plan_return(stack, release.number, release_history, options).await?;
             // If a failed deploy has already been rolled back automatically, `deploy || rollback` must not go back any further.
-            let Some(latest) = history.last().filter(has_succeeded).filter(|_| plan.is_empty()) else {
+            let Some(latest_release) = release_history.last().filter(has_succeeded).filter(|_| plan.is_empty()) else {
                 return Ok(plan);
             };
-            let is_rotated = |old: &ReleaseBlob| latest.blobs.iter().any(|new| new.id == old.id && new != old);
+            let is_rotated = |old: &ReleaseBlob| latest_release.blobs.iter().any(|new| new.id == old.id && new != old);
             if !options.with_secrets && release.blobs.iter().any(|blob| blob.is_secret && is_rotated(blob)) {
                 return Err(Error::conflict(format!(
                     "release {} differs from what runs only in the values of secrets: add --with-secrets to restore \
@@ -112,11 +118,19 @@ impl Swarm {
         )))
     }
 
-    async fn plan_return(&self, stack: &str, number: u64, history: &[Release], options: RollBackStack) -> Result<Plan> {
-        let (release, desired) = self.read_release(stack, number).await?;
-        let state = self.fetch_stack_state(stack).await?;
-        let plan = async { self.plan_stack(&prepare_rollback(&release, desired, history, &state, options)?).await };
-        plan.await.map_err(|error| error.because(format!("cannot return to release {number}")))
+    async fn plan_return(
+        &self,
+        stack: &str,
+        release_number: u64,
+        history: &[Release],
+        options: RollBackStack,
+    ) -> Result<Plan> {
+        let (release, desired_stack) = self.read_release(stack, release_number).await?;
+        let stack_state = self.fetch_stack_state(stack).await?;
+        let plan_future = async {
+            self.plan_stack(&prepare_rollback(&release, desired_stack, history, &stack_state, options)?).await
+        };
+        plan_future.await.map_err(|error| error.because(format!("cannot return to release {release_number}")))
     }
 }
 
@@ -135,18 +149,25 @@ pub(super) fn prepare_rollback(
         }
         desired.warnings.push(format!("release {} has not succeeded", release.number));
     }
-    let versions = select_versions(release, &mut desired, state, options.with_secrets)?;
+    let restored_versions = select_versions(release, &mut desired, state, options.with_secrets)?;
     let later_releases = history.iter().filter(|other| other.number > release.number);
     let entries = later_releases
         .flat_map(|other| &other.services)
         .filter(|entry| !entry.is_external && entry.action() != ReleaseAction::Remove);
-    let removable: BTreeSet<String> = entries.map(|it| it.name.clone()).collect();
+    let removable_services: BTreeSet<String> = entries.map(|it| it.name.clone()).collect();
     let desired_names: BTreeSet<&String> = desired.services.iter().flat_map(|spec| &spec.name).collect();
-    for name in state.services.keys().filter(|name| !desired_names.contains(name) && !removable.contains(*name)) {
+    for name in
+        state.services.keys().filter(|name| !desired_names.contains(name) && !removable_services.contains(*name))
+    {
         desired.warnings.push(format!("{name} stays, because no release created it"));
     }
     desired.warnings.extend(changed_mount_warnings(state, &desired.services)?);
-    let rollback = Rollback { to: release.number, run_jobs: options.run_jobs, versions, removable };
+    let rollback = Rollback {
+        to: release.number,
+        run_jobs: options.run_jobs,
+        versions: restored_versions,
+        removable: removable_services,
+    };
     Ok(Prepared { stack: release.stack.clone(), prune: true, desired, rollback: Some(rollback) })
 }
 
@@ -158,7 +179,8 @@ fn find_unfinished_job<'a>(release: &Release, desired: &'a DesiredStack) -> Opti
         .find(|name| release.services.iter().any(|it| it.name == **name && it.stage() != ReleaseStage::Done))
 }
 
-/// The versions to restore of the secrets and configs whose content is not in the document. Removes those from `desired`.
+/// Selects the versions to restore for secrets and configs whose content is not stored in the release's stack description, and removes
+/// those secrets and configs from `desired`.
 fn select_versions(
     release: &Release,
     desired: &mut DesiredStack,
@@ -171,28 +193,32 @@ fn select_versions(
         let index = desired
             .secrets_and_configs
             .iter()
-            .position(|(other, spec)| *other == kind && spec.name.as_ref() == Some(&name));
+            .position(|(other_kind, spec)| *other_kind == kind && spec.name.as_ref() == Some(&name));
         let has_content = index.is_some_and(|index| desired.secrets_and_configs[index].1.data.is_some());
         if has_content || desired.external_blobs.contains(&(kind, name.clone())) {
             continue;
         }
-        let current = state.secrets_or_configs(kind).get(&name).ok_or_else(|| {
+        let current_object = state.secrets_or_configs(kind).get(&name).ok_or_else(|| {
             Error::not_found(format!("{kind} {name} was removed: create it again with `skep {kind} create`"))
         })?;
-        let Some(old) = release.blobs.iter().find(|it| it.is_secret == is_secret && it.name == name) else { continue };
-        if current.id == old.id && current.content_version == Some(old.version) {
+        let Some(release_version) = release.blobs.iter().find(|it| it.is_secret == is_secret && it.name == name) else {
+            continue;
+        };
+        if current_object.id == release_version.id && current_object.content_version == Some(release_version.version) {
             continue;
         }
         if is_secret && !with_secrets {
             desired
                 .warnings
                 .push(format!("secret {name} keeps its current value; --with-secrets restores the old one"));
-        } else if current.id != old.id && !is_secret {
+        } else if current_object.id != release_version.id && !is_secret {
             desired
                 .warnings
                 .push(format!("config {name} was removed and created again, and keeps its current content"));
-        } else if current.id == old.id && current.content_versions.iter().flatten().any(|it| it.number == old.version) {
-            versions.push(old.clone());
+        } else if current_object.id == release_version.id
+            && current_object.content_versions.iter().flatten().any(|it| it.number == release_version.version)
+        {
+            versions.push(release_version.clone());
             if let Some(index) = index {
                 desired.secrets_and_configs.remove(index);
             }
@@ -206,16 +232,18 @@ fn select_versions(
 
 /// The secrets and configs that the stack uses, as `(is_secret, name)` pairs.
 fn used_secrets_and_configs(desired: &DesiredStack) -> BTreeSet<(bool, String)> {
-    let declared = desired
+    let declared_objects = desired
         .secrets_and_configs
         .iter()
         .filter_map(|(kind, spec)| Some((*kind == BlobKind::Secret, spec.name.clone()?)));
-    let mut used: BTreeSet<_> = declared.collect();
+    let mut used_objects: BTreeSet<_> = declared_objects.collect();
     for spec in &desired.services {
-        used.extend(route_secrets(spec).into_iter().map(|name| (true, name)));
+        used_objects.extend(route_secrets(spec).into_iter().map(|name| (true, name)));
         let Some(container) = &spec.task_template.container_spec else { continue };
-        used.extend(container.secrets.iter().flatten().filter_map(|file| Some((true, file.secret_name.clone()?))));
-        used.extend(container.configs.iter().flatten().filter_map(|file| Some((false, file.config_name.clone()?))));
+        used_objects
+            .extend(container.secrets.iter().flatten().filter_map(|file| Some((true, file.secret_name.clone()?))));
+        used_objects
+            .extend(container.configs.iter().flatten().filter_map(|file| Some((false, file.config_name.clone()?))));
     }
-    used
+    used_objects
 }

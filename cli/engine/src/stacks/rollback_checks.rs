@@ -27,11 +27,11 @@ enum Availability {
 
 impl Swarm {
     /// Refuses the steps whose images neither a node nor a registry has.
-    pub(super) async fn check_rollback_images(&self, plan: &mut Plan, registries: &PullOptions) -> Result<()> {
+    pub(super) async fn check_rollback_images(&self, plan: &mut Plan, pull_options: &PullOptions) -> Result<()> {
         let logins = RegistryLogins::of(self.list_stored_services(&plan.stack).await?.values());
         let images: BTreeSet<String> = plan.steps.iter().flat_map(added_images).collect();
-        let results = join_all(images.iter().map(|image| self.locate_image(image, &logins, registries))).await;
-        for (image, availability) in images.iter().zip(results) {
+        let lookup_results = join_all(images.iter().map(|image| self.locate_image(image, &logins, pull_options))).await;
+        for (image, availability) in images.iter().zip(lookup_results) {
             match availability? {
                 Availability::Available => {}
                 Availability::Uncertain(warning) => plan.warnings.push(warning),
@@ -48,7 +48,7 @@ impl Swarm {
         &self,
         image: &str,
         logins: &RegistryLogins,
-        registries: &PullOptions,
+        pull_options: &PullOptions,
     ) -> Result<Availability> {
         let (engine, name) = (self.engine().clone(), image.to_owned());
         let is_local = run_blocking(move || Ok(engine.runtime()?.images().resolve(&name).is_ok())).await?;
@@ -64,7 +64,7 @@ impl Swarm {
         if is_local || !self.client().seek_image(reference.canonical()).await?.is_empty() {
             return Ok(availability_if_found);
         }
-        Ok(match skep_image::resolve_digest(&reference, registries).await {
+        Ok(match skep_image::resolve_digest(&reference, pull_options).await {
             Ok(_) => availability_if_found,
             Err(PullError::Registry(RegistryError::Unauthorized { .. } | RegistryError::Denied { .. }))
                 if !logins.for_image(image).is_empty() =>
@@ -90,28 +90,34 @@ impl Swarm {
                 volumes_by_target.entry(&policy.target).or_default().insert(&policy.volume);
             }
         }
-        let (start, mut notes) = (timestamp(undone_release.started_at_ns).unwrap_or_default(), Vec::new());
+        let (release_start_time, mut backup_notes) =
+            (timestamp(undone_release.started_at_ns).unwrap_or_default(), Vec::new());
         for (target, volumes) in volumes_by_target {
             let list_result = tokio::time::timeout(BACKUP_LOOKUP_TIMEOUT, self.list_backup_snapshots(target)).await;
             let mut snapshots = list_result.ok().and_then(Result::ok).unwrap_or_default();
-            snapshots.retain(|it| it.time < start && !(it.is_damaged || it.is_incomplete || it.is_drill));
+            snapshots.retain(|it| it.time < release_start_time && !(it.is_damaged || it.is_incomplete || it.is_drill));
             for volume in volumes {
-                let candidates = Vec::from_iter(snapshots.iter().filter(|it| it.volume == volume));
+                let volume_snapshots = Vec::from_iter(snapshots.iter().filter(|it| it.volume == volume));
                 // Volumes of other slots or swarms can have the same name. Only the operator can choose among them.
-                let latest = candidates.iter().max_by_key(|it| it.time);
-                let advice = match latest.filter(|latest| candidates.iter().all(|it| it.data_id == latest.data_id)) {
-                    Some(latest) => {
-                        format!("its last backup in {target} before that is {:.8} of {:.0}", latest.id, latest.time)
+                let latest_snapshot = volume_snapshots.iter().max_by_key(|it| it.time);
+                let advice = match latest_snapshot
+                    .filter(|latest_snapshot| volume_snapshots.iter().all(|it| it.data_id == latest_snapshot.data_id))
+                {
+                    Some(latest_snapshot) => {
+                        format!(
+                            "its last backup in {target} before that is {:.8} of {:.0}",
+                            latest_snapshot.id, latest_snapshot.time
+                        )
                     }
                     None => format!("see `skep backup ls {target}` for earlier backups"),
                 };
                 let number = undone_release.number;
-                notes.push(format!(
-                    "volume {volume} is not rolled back. Release {number} started at {start:.0}; {advice}"
+                backup_notes.push(format!(
+                    "volume {volume} is not rolled back. Release {number} started at {release_start_time:.0}; {advice}"
                 ));
             }
         }
-        notes
+        backup_notes
     }
 }
 
@@ -119,11 +125,11 @@ impl Swarm {
 fn added_images(step: &Step) -> BTreeSet<String> {
     let images_of = |spec: &ServiceSpec| {
         let Some(container) = &spec.task_template.container_spec else { return BTreeSet::new() };
-        let mounted = container.mounts.iter().flatten().filter(|mount| mount.kind == "image");
-        container.image.iter().chain(mounted.map(|mount| &mount.source)).cloned().collect()
+        let image_mounts = container.mounts.iter().flatten().filter(|mount| mount.kind == "image");
+        container.image.iter().chain(image_mounts.map(|mount| &mount.source)).cloned().collect()
     };
-    let StepRequest::Service(spec, current) = &step.request else { return BTreeSet::new() };
-    &images_of(spec) - &current.as_ref().map(|service| images_of(&service.spec)).unwrap_or_default()
+    let StepRequest::Service(spec, current_service) = &step.request else { return BTreeSet::new() };
+    &images_of(spec) - &current_service.as_ref().map(|service| images_of(&service.spec)).unwrap_or_default()
 }
 
 /// The IDs of the stored logins that services pull with, by registry.

@@ -213,7 +213,7 @@ fn with_files(secret: &str, config: &str) -> DesiredStack {
 }
 
 #[test]
-fn release_document_does_not_depend_on_secret_values() {
+fn stored_stack_release_does_not_depend_on_secret_values() {
     let mut model = Model::default();
     model.deploy(&with_files("first", "c"), false);
     model.deploy(&with_files("second", "c"), false);
@@ -317,7 +317,7 @@ fn stack_service_rename_warns_of_dropped_route_protection_and_backup() {
 }
 
 #[test]
-fn renaming_a_single_service_without_pruning_warns_of_two_writers() {
+fn renaming_a_single_instance_service_without_prune_warns_of_two_volume_writers() {
     let file = |name: &str| {
         stack(&format!(
             "services: {{{name}: {{image: a, volumes: ['d:/d'], x-skep: {{single: true}}}}}}\nvolumes: {{d: }}"

@@ -131,7 +131,7 @@ fn deploying_the_output_of_stack_config_changes_nothing() {
 }
 
 #[test]
-fn compose_config_output_is_same_project_in_another_directory() {
+fn compose_config_output_loads_as_the_same_project_from_another_directory() {
     for (original, is_raw) in fixtures().iter().flat_map(|input| [(input, false), (input, true)]) {
         let config = original.run(None, is_raw, Config::for_compose).unwrap();
         for text in [config.to_yaml().unwrap(), config.to_json()] {
@@ -166,7 +166,7 @@ fn stack_config_keeps_the_project_name_of_the_files() {
 }
 
 #[test]
-fn stack_config_assumes_the_project_name_where_it_selects_a_file_or_a_key() {
+fn stack_config_expands_the_project_name_in_file_paths_and_volume_keys_with_a_warning() {
     for setting in [
         "env_file: [{path: '/p/${COMPOSE_PROJECT_NAME}.env', required: false}]",
         "env_file: '/p/${COMPOSE_PROJECT_NAME}.env'",
@@ -185,7 +185,7 @@ fn stack_config_assumes_the_project_name_where_it_selects_a_file_or_a_key() {
 }
 
 #[test]
-fn uninterpolated_config_reports_variable_set_by_include_env_file() {
+fn config_without_interpolation_reports_a_variable_set_only_by_an_included_env_file() {
     let text = "include: [{path: sub/variable.yaml, env_file: sub/literal.env}]\nservices: {db: {image: i}}";
     let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../compose/tests/round_trip/-");
     let mut input = Input::new(vec![file], Some(text.to_owned()));

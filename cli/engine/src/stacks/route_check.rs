@@ -16,8 +16,8 @@ pub fn services_to_check(project: &Project) -> Result<Vec<Service>> {
     let (references, routes) = (spec::References::collect(project), routes::routes_by_service(project)?);
     let mut services = Vec::new();
     for key in project.services_in_dependency_order() {
-        let Some(declared) = project.services.get(key) else { continue };
-        let mut spec = spec::to_service_spec(project, &references, key, declared, &mut Vec::new())?;
+        let Some(compose_service) = project.services.get(key) else { continue };
+        let mut spec = spec::to_service_spec(project, &references, key, compose_service, &mut Vec::new())?;
         spec.routes = routes.get(key).map(|routes| routes.iter().map(ToString::to_string).collect());
         let mut service = to_checked_service(&spec);
         service
@@ -29,19 +29,21 @@ pub fn services_to_check(project: &Project) -> Result<Vec<Service>> {
 }
 
 fn to_mount(project: &Project, kind: BlobKind, name: &str) -> Mount {
-    let (section, blobs) =
+    let (section, definitions) =
         if kind == BlobKind::Secret { ("secrets", &project.secrets) } else { ("configs", &project.configs) };
     let external_mount = || Mount::Unreadable(format!("{name} is external to the stack file"));
-    let Some((key, blob)) = blobs.iter().find(|(_, blob)| blob.name == name && !blob.external) else {
+    let Some((key, definition)) =
+        definitions.iter().find(|(_, definition)| definition.name == name && !definition.external)
+    else {
         return external_mount();
     };
-    if blob.template_driver.is_some() {
+    if definition.template_driver.is_some() {
         return template_mount(name);
     }
     if let Some(bytes) = project.bundled_content(section, key) {
         return Mount::Content(bytes.to_vec());
     }
-    match project.secret_or_config_source(section, key, blob) {
+    match project.secret_or_config_source(section, key, definition) {
         Ok(Source::External) => external_mount(),
         Ok(Source::Text(text)) => Mount::Content(text.into_bytes()),
         Ok(Source::File(path)) => Mount::Host(path.display().to_string()),

@@ -20,19 +20,22 @@ pub fn validate_routes(project: &Project) -> Result<()> {
 
 /// The routes by service key. A secret that the project declares gets its name in the swarm; other names stay.
 pub(super) fn routes_by_service(project: &Project) -> Result<BTreeMap<&str, Vec<RouteSpec>>> {
-    let (mut routes, mut owners) = (BTreeMap::<&str, Vec<RouteSpec>>::new(), BTreeMap::new());
+    let (mut routes, mut route_owners) = (BTreeMap::<&str, Vec<RouteSpec>>::new(), BTreeMap::new());
     for (key, service) in &project.services {
         for (index, route) in service.extensions.routes.iter().enumerate() {
             let route_error = |reason: String| {
                 invalid_project_error(project.key_error(&["services", key, KEY, "routes", &index.to_string()], reason))
             };
-            let parsed = match route {
+            let parsed_route = match route {
                 Route::Short(text) => text.parse(),
                 Route::Long(options) => RouteSpec::from_options(&options.pairs()),
             };
-            let mut route = parsed.map_err(|error| route_error(error.to_string()))?;
-            if let Some(owner) = owners.insert(route.name(), key) {
-                return Err(route_error(format!("service {owner} already has the route {}: remove one", route.name())));
+            let mut route = parsed_route.map_err(|error| route_error(error.to_string()))?;
+            if let Some(owning_service) = route_owners.insert(route.name(), key) {
+                return Err(route_error(format!(
+                    "service {owning_service} already has the route {}: remove one",
+                    route.name()
+                )));
             }
             route.rename_secrets(|name| project.secrets.get(name).map_or(name, |secret| &secret.name).to_owned());
             routes.entry(key).or_default().push(route);
@@ -48,13 +51,16 @@ pub(super) fn route_secrets(spec: &ServiceSpec) -> BTreeSet<String> {
 }
 
 /// One warning for each protected route whose requests will reach an unprotected route after the deploy.
-pub(super) fn opened_route_warnings(before: &[&ServiceSpec], after: &[&ServiceSpec]) -> Vec<String> {
-    let (before, after) = (route_protection(before), route_protection(after));
+pub(super) fn opened_route_warnings(before_deploy: &[&ServiceSpec], after_deploy: &[&ServiceSpec]) -> Vec<String> {
+    let (before_deploy, after_deploy) = (route_protection(before_deploy), route_protection(after_deploy));
     let becomes_unprotected = |name: &str| {
-        let successor = after.iter().filter(|(other, _)| name.starts_with(other)).max_by_key(|(other, _)| other.len());
-        successor.is_some_and(|(_, is_protected)| !is_protected)
+        let covering_route = after_deploy
+            .iter()
+            .filter(|(route_prefix, _)| name.starts_with(route_prefix))
+            .max_by_key(|(route_prefix, _)| route_prefix.len());
+        covering_route.is_some_and(|(_, is_protected)| !is_protected)
     };
-    let exposed_routes = before.iter().filter(|(name, is_protected)| *is_protected && becomes_unprotected(name));
+    let exposed_routes = before_deploy.iter().filter(|(name, is_protected)| *is_protected && becomes_unprotected(name));
     let names = exposed_routes.map(|(name, _)| name.trim_end_matches('/'));
     names
         .map(|name| format!("{name} becomes open to everyone: to keep its protection, declare it in the stack file"))
@@ -64,22 +70,24 @@ pub(super) fn opened_route_warnings(before: &[&ServiceSpec], after: &[&ServiceSp
 /// The name of each route with a final slash, and whether the route is protected.
 fn route_protection(services: &[&ServiceSpec]) -> Vec<(String, bool)> {
     const PROTECTING_OPTIONS: [&str; 3] = ["allow", "basic-auth", "forward-auth"];
-    let routes = services.iter().flat_map(|spec| &spec.routes).flatten().filter_map(|it| it.parse::<RouteSpec>().ok());
-    let is_protected = |route: &RouteSpec| route.options().iter().any(|it| PROTECTING_OPTIONS.contains(&it.0.as_str()));
+    let routes =
+        services.iter().flat_map(|spec| &spec.routes).flatten().filter_map(|option| option.parse::<RouteSpec>().ok());
+    let is_protected =
+        |route: &RouteSpec| route.options().iter().any(|option| PROTECTING_OPTIONS.contains(&option.0.as_str()));
     routes.map(|route| (format!("{}/", route.name().trim_end_matches('/')), is_protected(&route))).collect()
 }
 
 /// One warning for each service with Traefik labels that only its containers get.
 pub(super) fn misplaced_label_warnings(project: &Project) -> Vec<String> {
     const IGNORED: &str = "the proxy does not read Traefik labels of containers: move them to deploy.labels";
-    let misplaced = project.services.iter().filter(|(_, service)| {
+    let mislabeled_services = project.services.iter().filter(|(_, service)| {
         service.labels.iter().any(|(name, value)| {
             let is_opt_out = name == "traefik.enable" && value == "false";
-            let is_repeated = service.deploy.as_ref().is_some_and(|deploy| deploy.labels.contains_key(name));
-            name.starts_with("traefik.") && !is_opt_out && !is_repeated
+            let is_also_deploy_label = service.deploy.as_ref().is_some_and(|deploy| deploy.labels.contains_key(name));
+            name.starts_with("traefik.") && !is_opt_out && !is_also_deploy_label
         })
     });
-    misplaced.map(|(key, _)| project.warning(&["services", key, "labels"], IGNORED).to_string()).collect()
+    mislabeled_services.map(|(key, _)| project.warning(&["services", key, "labels"], IGNORED).to_string()).collect()
 }
 
 #[cfg(test)]

@@ -18,11 +18,12 @@ impl Swarm {
         &self,
         name: &str,
         edit: &Edit,
-        registries: impl Fn() -> Result<PullOptions, PullError>,
-        pinning: Pinning,
+        load_pull_options: impl Fn() -> Result<PullOptions, PullError>,
+        digest_pinning: Pinning,
     ) -> Result<Plan> {
-        let (id, comparison, warnings) = self.preview_service_edit(name, edit, registries, pinning).await?;
-        self.plan_single_service_change(id, comparison, warnings).await
+        let (id, spec_comparison, warnings) =
+            self.preview_service_edit(name, edit, load_pull_options, digest_pinning).await?;
+        self.plan_single_service_change(id, spec_comparison, warnings).await
     }
 
     /// Plans a service's rollback to its previous specification.
@@ -30,17 +31,17 @@ impl Swarm {
     /// # Errors
     /// [`crate::ErrorKind::NotFound`], or [`crate::ErrorKind::BadArgument`] if the service was never updated.
     pub async fn plan_roll_back(&self, name: &str) -> Result<Plan> {
-        let (id, comparison) = self.preview_service_rollback(name).await?;
-        self.plan_single_service_change(id, comparison, Vec::new()).await
+        let (id, spec_comparison) = self.preview_service_rollback(name).await?;
+        self.plan_single_service_change(id, spec_comparison, Vec::new()).await
     }
 
     async fn plan_single_service_change(
         &self,
         id: String,
-        comparison: Comparison,
+        spec_comparison: Comparison,
         warnings: Vec<String>,
     ) -> Result<Plan> {
-        let mut plan = plan::single_service_plan(id, comparison, warnings);
+        let mut plan = plan::single_service_plan(id, spec_comparison, warnings);
         plan.set_replaced_tasks(self.tasks_replaced_by(&plan.changed).await?);
         self.dry_run_plan(&mut plan).await?;
         Ok(plan)

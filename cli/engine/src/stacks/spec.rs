@@ -36,7 +36,7 @@ const REJECTED_KEYS: &[(&str, &str)] = &[
     ("volumes_from", "tasks may be on different nodes: name the volumes"),
 ];
 
-/// Unsupported keys that can be ignored.
+/// Compose service keys that a swarm does not support, and that can be ignored.
 const IGNORED_KEYS: &[(&str, &str)] = &[
     ("annotations", "this key is ignored, since tasks do not support annotations; use labels"),
     ("attach", "it is for `skep compose up`: see `skep service logs`"),
@@ -77,9 +77,10 @@ pub(super) struct References<'a> {
 impl<'a> References<'a> {
     pub(super) fn collect(project: &'a Project) -> Self {
         let dependencies = project.services.values().flat_map(|service| &service.depends_on);
-        let awaited = dependencies.filter(|(_, dependency)| dependency.condition == Condition::Completed);
+        let completion_dependencies =
+            dependencies.filter(|(_, dependency)| dependency.condition == Condition::Completed);
         Self {
-            awaited: awaited.map(|(key, _)| key.as_str()).collect(),
+            awaited: completion_dependencies.map(|(key, _)| key.as_str()).collect(),
             linked: project.services.values().flat_map(names::parse_service_links).map(|(key, _)| key).collect(),
         }
     }
@@ -102,23 +103,23 @@ pub(super) fn to_service_spec(
     warnings: &mut Vec<Warning>,
 ) -> Result<ServiceSpec> {
     check_unsupported_keys(project, key, service, warnings)?;
-    let deploy = service.deploy.clone().unwrap_or_default();
+    let deploy_section = service.deploy.clone().unwrap_or_default();
     let image = image_name(project, key, service);
     let namespace = (NAMESPACE, project.name.as_str());
-    let name = |key: &str| format!("{}_{key}", project.name);
-    let dependencies = service.depends_on.iter().map(|(other, dependency)| Dependency {
-        service: name(other),
+    let qualify_name = |key: &str| format!("{}_{key}", project.name);
+    let dependencies = service.depends_on.iter().map(|(dependency_key, dependency)| Dependency {
+        service: qualify_name(dependency_key),
         condition: Some(condition_name(dependency.condition).to_owned()),
     });
     let mode = to_service_mode(project, key, service, references.awaited.contains(key))?;
     let mut spec = ServiceSpec {
-        name: Some(name(key)),
-        labels: Some(with_labels(&deploy.labels, [namespace, (IMAGE, image.as_str())])),
+        name: Some(qualify_name(key)),
+        labels: Some(with_labels(&deploy_section.labels, [namespace, (IMAGE, image.as_str())])),
         task_template: TaskSpec {
             container_spec: Some(to_container_spec(project, key, service, warnings)?),
             resources: Some(to_resource_requirements(service)),
             restart_policy: to_restart_policy(service),
-            placement: Some(to_placement(project, key, service, &deploy.placement)?),
+            placement: Some(to_placement(project, key, service, &deploy_section.placement)?),
             networks: Some(to_network_attachments(project, key, service, references.linked.contains(key))?),
             log_driver: service
                 .logging
@@ -127,10 +128,10 @@ pub(super) fn to_service_spec(
             ..TaskSpec::default()
         },
         mode,
-        update_config: deploy.update_config.as_ref().map(to_update_config).transpose()?,
-        rollback_config: deploy.rollback_config.as_ref().map(to_update_config).transpose()?,
+        update_config: deploy_section.update_config.as_ref().map(to_update_config).transpose()?,
+        rollback_config: deploy_section.rollback_config.as_ref().map(to_update_config).transpose()?,
         endpoint_spec: Some(EndpointSpec {
-            mode: deploy.endpoint_mode.clone(),
+            mode: deploy_section.endpoint_mode.clone(),
             ports: Some(to_published_ports(project, key, service, warnings)?),
             ..EndpointSpec::default()
         }),
@@ -148,54 +149,67 @@ pub(super) fn image_name(project: &Project, key: &str, service: &Service) -> Str
     shared::image_name_for_service(&project.usual_name, key, service)
 }
 
-/// Warns about keys that `deploy` overrides.
-fn warn_keys_overridden_by_deploy(project: &Project, key: &str, service: &Service, warnings: &mut Vec<Warning>) {
-    let Some(deploy) = &service.deploy else { return };
-    let is_global = deploy.mode.as_ref().is_some_and(|mode| mode.starts_with("global"));
+/// Warns about keys that `deploy_section` overrides.
+fn warn_keys_overridden_by_deploy(
+    project: &Project,
+    service_key: &str,
+    service: &Service,
+    warnings: &mut Vec<Warning>,
+) {
+    let Some(deploy_section) = &service.deploy else { return };
+    let is_global = deploy_section.mode.as_ref().is_some_and(|mode| mode.starts_with("global"));
     let for_each_node = "it is left out: each node has one task of a global service";
     for (path, is_ignored, message) in [
         (&["scale"][..], is_global && service.scale.is_some(), for_each_node),
-        (&["deploy", "replicas"], is_global && deploy.replicas.is_some(), for_each_node),
+        (&["deploy", "replicas"], is_global && deploy_section.replicas.is_some(), for_each_node),
         (
             &["restart"],
-            service.restart.is_some() && deploy.restart_policy.is_some(),
+            service.restart.is_some() && deploy_section.restart_policy.is_some(),
             "not in a swarm: this key is ignored, since deploy.restart_policy overrides it",
         ),
     ] {
-        warnings.extend(is_ignored.then(|| project.warning(&[&["services", key], path].concat(), message)));
+        warnings.extend(is_ignored.then(|| project.warning(&[&["services", service_key], path].concat(), message)));
     }
 }
 
-fn check_unsupported_keys(project: &Project, key: &str, service: &Service, warnings: &mut Vec<Warning>) -> Result<()> {
-    let has_key = |field: &str| project.place(&["services", key, field]).is_some();
+fn check_unsupported_keys(
+    project: &Project,
+    service_key: &str,
+    service: &Service,
+    warnings: &mut Vec<Warning>,
+) -> Result<()> {
+    let has_key = |field: &str| project.place(&["services", service_key, field]).is_some();
     if let Some((field, message)) = REJECTED_KEYS.iter().find(|(field, _)| has_key(field)) {
-        return Err(invalid_project_error(project.key_error(&["services", key, field], message)));
+        return Err(invalid_project_error(project.key_error(&["services", service_key, field], message)));
     }
     for (field, message) in IGNORED_KEYS.iter().filter(|(field, _)| has_key(field)) {
-        warnings.push(project.warning(&["services", key, field], format!("not in a swarm: {message}")));
+        warnings.push(project.warning(&["services", service_key, field], format!("not in a swarm: {message}")));
     }
-    let restart = service.restart.as_deref().unwrap_or_default();
-    let policy =
-        restart.split_once(':').filter(|(_, count)| count.parse::<u64>().is_ok()).map_or(restart, |(policy, _)| policy);
+    let restart_policy = service.restart.as_deref().unwrap_or_default();
+    let policy = restart_policy
+        .split_once(':')
+        .filter(|(_, count)| count.parse::<u64>().is_ok())
+        .map_or(restart_policy, |(policy, _)| policy);
     if !["", "no", "false", "always", "unless-stopped", "on-failure"].contains(&policy) {
-        let message = format!("{restart:?} is not one of no, always, unless-stopped, on-failure[:COUNT]");
-        return Err(invalid_project_error(project.key_error(&["services", key, "restart"], message)));
+        let message = format!("{restart_policy:?} is not one of no, always, unless-stopped, on-failure[:COUNT]");
+        return Err(invalid_project_error(project.key_error(&["services", service_key, "restart"], message)));
     }
-    shared::validate_common_keys(project, key, service, warnings)?;
-    warn_keys_overridden_by_deploy(project, key, service, warnings);
-    names::warn_unresolvable_links(project, key, service, warnings);
-    devices::warn_unsupported_device_options(project, key, service, warnings);
+    shared::validate_common_keys(project, service_key, service, warnings)?;
+    warn_keys_overridden_by_deploy(project, service_key, service, warnings);
+    names::warn_unresolvable_links(project, service_key, service, warnings);
+    devices::warn_unsupported_device_options(project, service_key, service, warnings);
     // Each deploy queries the registries, which satisfies all other pull policies.
     let message = match ImagePolicy::of(service) {
         Ok(Some(ImagePolicy::Missing)) => Some("each deploy asks for a newer image, but for `--resolve-image changed`"),
         Ok(Some(ImagePolicy::Never | ImagePolicy::Build)) => Some("nodes pull the images that they do not have"),
         _ => None,
     };
-    let message =
-        message.map(|message| project.warning(&["services", key, "pull_policy"], format!("not in a swarm: {message}")));
+    let message = message.map(|message| {
+        project.warning(&["services", service_key, "pull_policy"], format!("not in a swarm: {message}"))
+    });
     warnings.extend(message);
-    for (other, _) in service.depends_on.iter().filter(|(_, dependency)| dependency.restart) {
-        let path = ["services", key, "depends_on", other, "restart"];
+    for (dependency_key, _) in service.depends_on.iter().filter(|(_, dependency)| dependency.restart) {
+        let path = ["services", service_key, "depends_on", dependency_key, "restart"];
         if project.place(&path).is_some() {
             warnings.push(project.warning(
                 &path,
@@ -211,11 +225,11 @@ fn check_unsupported_keys(project: &Project, key: &str, service: &Service, warni
             [("gw_priority", attachment.gw_priority.is_some()), ("priority", attachment.priority.is_some())];
         for (field, _) in priority_keys.into_iter().filter(|(_, is_set)| *is_set) {
             let message = "not in a swarm: this key is ignored; the swarm decides the order of a task's networks";
-            warnings.push(project.warning(&["services", key, "networks", network, field], message));
+            warnings.push(project.warning(&["services", service_key, "networks", network, field], message));
         }
     }
     if service.image.is_some() && service.build.is_some() {
-        warnings.push(unbuilt_image_warning(project, key));
+        warnings.push(unbuilt_image_warning(project, service_key));
     }
     Ok(())
 }
@@ -313,12 +327,12 @@ fn to_docker_hook(hook: &model::Hook) -> Hook {
 
 /// Parses `PATH[:OPTIONS]`. Tasks support `size` and `mode`, and options that restate the defaults. With any other
 /// option the mount is omitted, as `docker stack` omits every `tmpfs`.
-fn parse_tmpfs(project: &Project, key: &str, text: &str, warnings: &mut Vec<Warning>) -> Option<Mount> {
+fn parse_tmpfs(project: &Project, service_key: &str, text: &str, warnings: &mut Vec<Warning>) -> Option<Mount> {
     let (target, options) = text.split_once(':').unwrap_or((text, ""));
     let mut tmpfs_options = model::Tmpfs::default();
     let is_default_option = |option: &&str| matches!(*option, "" | "rw" | "noexec" | "nosuid" | "nodev");
     for option in options.split(',').filter(|option| !is_default_option(option)) {
-        let parsed = match option.split_once('=') {
+        let parse_result = match option.split_once('=') {
             Some(("size", size)) => skep_common::human::parse_binary_size(size).ok().map(|size| {
                 tmpfs_options.size = Some(skep_compose::values::Bytes(size));
             }),
@@ -327,20 +341,20 @@ fn parse_tmpfs(project: &Project, key: &str, text: &str, warnings: &mut Vec<Warn
             }),
             _ => None,
         };
-        if parsed.is_none() {
+        if parse_result.is_none() {
             let message = format!(
                 "{target} is not mounted: a service's tmpfs takes only size and mode. Remove the option {option:?}"
             );
-            warnings.push(project.warning(&["services", key, "tmpfs"], message));
+            warnings.push(project.warning(&["services", service_key, "tmpfs"], message));
             return None;
         }
     }
-    let (kind, target) = ("tmpfs".to_owned(), target.to_owned());
-    let mount = model::Mount { r#type: kind, target, tmpfs: Some(tmpfs_options), ..model::Mount::default() };
+    let (mount_type, target) = ("tmpfs".to_owned(), target.to_owned());
+    let mount = model::Mount { r#type: mount_type, target, tmpfs: Some(tmpfs_options), ..model::Mount::default() };
     Some(to_docker_mount(project, &mount, (NAMESPACE, project.name.as_str())))
 }
 
-/// Fills in all fields as `inspect` will report them, so that changes can be detected.
+/// Builds the file target of a secret or config with all fields as `inspect` will report them, so that changes can be detected.
 fn to_file_target(file: &FileMount, target: &str) -> FileTarget {
     FileTarget {
         name: Some(file.target.clone().unwrap_or_else(|| target.to_owned())),
@@ -375,11 +389,17 @@ fn condition_name(condition: Condition) -> &'static str {
 }
 
 /// The service's mode and task count. A service with a schedule, or whose completion others await, is a job by default.
-fn to_service_mode(project: &Project, key: &str, service: &Service, is_awaited: bool) -> Result<Mode> {
+fn to_service_mode(
+    project: &Project,
+    service_key: &str,
+    service: &Service,
+    is_completion_awaited: bool,
+) -> Result<Mode> {
     let count = desired_replica_count(service);
-    let requested = service.deploy.as_ref().and_then(|deploy| deploy.mode.as_deref());
-    let default_mode = if is_awaited || service.extensions.cron.is_some() { "replicated-job" } else { "replicated" };
-    match requested.unwrap_or(default_mode) {
+    let requested_mode = service.deploy.as_ref().and_then(|deploy| deploy.mode.as_deref());
+    let default_mode =
+        if is_completion_awaited || service.extensions.cron.is_some() { "replicated-job" } else { "replicated" };
+    match requested_mode.unwrap_or(default_mode) {
         "replicated" => Ok(Mode { replicated: Some(Replicated { replicas: Some(count) }), ..Mode::default() }),
         "replicated-job" => {
             let job = ReplicatedJob { max_concurrent: Some(count), total_completions: Some(count) };
@@ -387,20 +407,26 @@ fn to_service_mode(project: &Project, key: &str, service: &Service, is_awaited: 
         }
         "global" => Ok(Mode { global: Some(Empty {}), ..Mode::default() }),
         "global-job" => Ok(Mode { global_job: Some(Empty {}), ..Mode::default() }),
-        other => {
-            let message = format!("unknown mode {other:?}: use replicated, global, replicated-job or global-job");
-            Err(invalid_project_error(project.key_error(&["services", key, "deploy", "mode"], message)))
+        unknown_mode => {
+            let message =
+                format!("unknown mode {unknown_mode:?}: use replicated, global, replicated-job or global-job");
+            Err(invalid_project_error(project.key_error(&["services", service_key, "deploy", "mode"], message)))
         }
     }
 }
 
 fn to_resource_requirements(service: &Service) -> ResourceRequirements {
     let limits = effective_resource_limits(service);
-    let reserved = service.deploy.as_ref().and_then(|deploy| deploy.resources.reservations.clone()).unwrap_or_default();
-    let units = reserved.generic_resources.iter().filter_map(|unit| unit.discrete_resource_spec.as_ref());
-    let units: Vec<GenericResource> = units
-        .map(|unit| GenericResource {
-            discrete_resource_spec: Some(DiscreteResource { kind: Some(unit.kind.clone()), value: Some(unit.value) }),
+    let reservations =
+        service.deploy.as_ref().and_then(|deploy| deploy.resources.reservations.clone()).unwrap_or_default();
+    let discrete_resources =
+        reservations.generic_resources.iter().filter_map(|resource| resource.discrete_resource_spec.as_ref());
+    let discrete_resources: Vec<GenericResource> = discrete_resources
+        .map(|resource| GenericResource {
+            discrete_resource_spec: Some(DiscreteResource {
+                kind: Some(resource.kind.clone()),
+                value: Some(resource.value),
+            }),
             named_resource_spec: None,
         })
         .collect();
@@ -412,17 +438,17 @@ fn to_resource_requirements(service: &Service) -> ResourceRequirements {
             ..Amounts::default()
         }),
         reservations: Some(Amounts {
-            nano_cpus: reserved.cpus.map(|cpus| cpus.0),
-            memory_bytes: reserved.memory.or(service.mem_reservation).map(|memory| memory.0),
-            generic_resources: Some(units).filter(|units| !units.is_empty()),
+            nano_cpus: reservations.cpus.map(|cpus| cpus.0),
+            memory_bytes: reservations.memory.or(service.mem_reservation).map(|memory| memory.0),
+            generic_resources: Some(discrete_resources).filter(|discrete_resources| !discrete_resources.is_empty()),
             ..Amounts::default()
         }),
-        // Unlike `memswap_limit`, this counts only swap.
+        // Unlike Compose's `memswap_limit`, `swap_bytes` counts only swap.
         swap_bytes: service
             .memswap_limit
             .zip(limits.memory)
             .map(|(memory_and_swap, memory)| (memory_and_swap.0 - memory.0).max(-1)),
-        // Send -1 explicitly: an omitted value would stay unchanged.
+        // Send a swappiness of -1 explicitly: an omitted value would stay unchanged on update.
         memory_swappiness: Some(service.mem_swappiness.unwrap_or(-1)),
     }
 }
@@ -447,13 +473,13 @@ fn to_restart_policy(service: &Service) -> Option<RestartPolicy> {
     }
     let policy_name = service.restart.as_deref()?;
     let (policy_name, count) = policy_name.split_once(':').unwrap_or((policy_name, ""));
-    let condition = match policy_name {
+    let restart_condition = match policy_name {
         "always" | "unless-stopped" => "any",
         "on-failure" => "on-failure",
         _ => "none",
     };
     Some(RestartPolicy {
-        condition: Some(condition.to_owned()),
+        condition: Some(restart_condition.to_owned()),
         max_attempts: count.parse().ok(),
         ..RestartPolicy::default()
     })
@@ -461,12 +487,17 @@ fn to_restart_policy(service: &Service) -> Option<RestartPolicy> {
 
 /// Converts a service's placement rules. The Compose `platform` becomes a constraint, because the image's own platform comes from the
 /// registry and changes with the image.
-fn to_placement(project: &Project, key: &str, service: &Service, placement: &model::Placement) -> Result<Placement> {
+fn to_placement(
+    project: &Project,
+    service_key: &str,
+    service: &Service,
+    placement: &model::Placement,
+) -> Result<Placement> {
     let mut constraints = placement.constraints.clone();
     if let Some(text) = service.platform.as_deref().filter(|text| !text.is_empty()) {
         let platform = text.parse::<Platform>();
         let platform = platform
-            .map_err(|error| invalid_project_error(project.key_error(&["services", key, "platform"], error)))?;
+            .map_err(|error| invalid_project_error(project.key_error(&["services", service_key, "platform"], error)))?;
         constraints.push(format!("node.platform.os=={}", platform.os));
         constraints.push(format!("node.platform.arch=={}", platform.architecture));
     }
@@ -509,12 +540,12 @@ fn to_network_attachments(
     }
     let mut attachments = Vec::new();
     for (network_key, attachment) in &service.networks {
-        let requested = attachment.clone().unwrap_or_default();
+        let attachment_options = attachment.clone().unwrap_or_default();
         let per_container_keys = [
-            ("ipv6_address", requested.ipv6_address.is_some()),
-            ("mac_address", requested.mac_address.is_some()),
-            ("link_local_ips", !requested.link_local_ips.is_empty()),
-            ("interface_name", requested.interface_name.is_some()),
+            ("ipv6_address", attachment_options.ipv6_address.is_some()),
+            ("mac_address", attachment_options.mac_address.is_some()),
+            ("link_local_ips", !attachment_options.link_local_ips.is_empty()),
+            ("interface_name", attachment_options.interface_name.is_some()),
         ];
         if let Some((field, _)) = per_container_keys.iter().find(|(_, is_set)| *is_set) {
             let message =
@@ -534,8 +565,8 @@ fn to_network_attachments(
                     names::aliases_without_links(key, service, network_key)
                 }
             }),
-            driver_opts: Some(requested.driver_opts).filter(|options| !options.is_empty()),
-            virtual_address: Some(requested.ipv4_address.unwrap_or_default()),
+            driver_opts: Some(attachment_options.driver_opts).filter(|options| !options.is_empty()),
+            virtual_address: Some(attachment_options.ipv4_address.unwrap_or_default()),
         });
     }
     Ok(attachments)
@@ -559,34 +590,33 @@ fn to_published_ports(
                 project.key_error(&path, format!("published port {text:?} is neither a port nor a range")),
             )
         };
-        let (first, last) = skep_common::port::parse_range(text).ok_or_else(invalid_port_error)?;
-        for new in (first..=last).map(|number| to_port_config(port, Some(number.into()))) {
+        let (first_port, last_port) = skep_common::port::parse_range(text).ok_or_else(invalid_port_error)?;
+        for new_port in (first_port..=last_port).map(|number| to_port_config(port, Some(number.into()))) {
             let binding_key =
                 |it: &PortConfig| (it.published_port, it.protocol.clone().unwrap_or("tcp".into()), it.host_ip.clone());
-            let is_override = project.files.len() > 1 && first > 0;
-            match ports
-                .iter_mut()
-                .filter(|_| is_override)
-                .find(|old| old.published_port == new.published_port && binding_key(old) == binding_key(&new))
-            {
-                Some(old) => {
+            let is_override = project.files.len() > 1 && first_port > 0;
+            match ports.iter_mut().filter(|_| is_override).find(|existing_port| {
+                existing_port.published_port == new_port.published_port
+                    && binding_key(existing_port) == binding_key(&new_port)
+            }) {
+                Some(existing_port) => {
                     warnings
                         .push(project.warning(&path, format!("port {text} is published twice: the last entry counts")));
-                    *old = new;
+                    *existing_port = new_port;
                 }
-                None => ports.push(new),
+                None => ports.push(new_port),
             }
         }
     }
     Ok(ports)
 }
 
-fn to_port_config(port: &Port, published: Option<u32>) -> PortConfig {
+fn to_port_config(port: &Port, published_port: Option<u32>) -> PortConfig {
     PortConfig {
         name: port.name.clone(),
         protocol: port.protocol.clone(),
         target_port: Some(u32::from(port.target)),
-        published_port: published,
+        published_port: published_port,
         publish_mode: Some(port.mode.clone().unwrap_or_else(|| "ingress".to_owned())),
         host_ip: Some(port.host_ip.clone().unwrap_or_default()),
         source: port.extensions.source.clone(),
@@ -695,7 +725,7 @@ mod tests {
     }
 
     #[test]
-    fn stack_dependency_awaited_to_complete_becomes_job() {
+    fn stack_service_becomes_a_job_if_another_service_depends_on_its_completion() {
         let text = "services:\n  web:\n    image: a\n    depends_on: {init: {condition: service_completed_successfully}}\n  init: {image: b}\n";
         let project = project(text);
         let spec = |key: &str| {
@@ -780,7 +810,7 @@ mod tests {
     }
 
     #[test]
-    fn rollback_config_failure_action_rollback_becomes_pause() {
+    fn stack_deploy_replaces_failure_action_rollback_with_pause_in_rollback_config() {
         let (spec, warnings) = spec_and_warnings("deploy: {rollback_config: {failure_action: rollback}}").unwrap();
         assert_eq!((&spec["RollbackConfig"]["FailureAction"], warnings.len()), (&json!("pause"), 1));
     }

@@ -39,8 +39,8 @@ impl State {
     ///
     /// # Errors
     /// [`crate::ErrorKind::NotFound`] for a missing object, [`crate::ErrorKind::BadArgument`] for a network that is local to this host.
-    pub(super) fn require_external_objects_exist(&self, desired: &DesiredStack) -> Result<()> {
-        for name in &desired.external_networks {
+    pub(super) fn require_external_objects_exist(&self, desired_stack: &DesiredStack) -> Result<()> {
+        for name in &desired_stack.external_networks {
             match self.networks.get(name) {
                 Some(network) if network.scope == "swarm" => {}
                 Some(network) => {
@@ -57,7 +57,11 @@ impl State {
                 }
             }
         }
-        match desired.external_blobs.iter().find(|(kind, name)| !self.secrets_or_configs(*kind).contains_key(name)) {
+        match desired_stack
+            .external_blobs
+            .iter()
+            .find(|(kind, name)| !self.secrets_or_configs(*kind).contains_key(name))
+        {
             Some((kind, name)) => Err(Error::not_found(format!(
                 "{kind} {name:?} is declared as external, but could not be found: make it by `skep {kind} create`"
             ))),
@@ -112,13 +116,16 @@ impl State {
 }
 
 /// The current version of a secret or config, if the service uses a different one.
-fn pending_content_version(service: &Service, object: &Blob) -> Option<u64> {
+fn pending_content_version(service: &Service, secret_or_config: &Blob) -> Option<u64> {
     let container = service.spec.task_template.container_spec.as_ref()?;
     let files = container.secrets.iter().chain(&container.configs).flatten();
-    let references = files.filter(|file| file.secret_id.as_ref().or(file.config_id.as_ref()) == Some(&object.id));
+    let file_references =
+        files.filter(|file| file.secret_id.as_ref().or(file.config_id.as_ref()) == Some(&secret_or_config.id));
     // A reference whose file is updated in place has no version.
-    let mut versions = references.filter_map(|file| file.content_version);
-    object.content_version.filter(|current_version| versions.any(|version| version != *current_version))
+    let mut content_versions = file_references.filter_map(|file| file.content_version);
+    secret_or_config
+        .content_version
+        .filter(|current_version| content_versions.any(|version| version != *current_version))
 }
 
 impl Swarm {
@@ -151,7 +158,7 @@ impl Swarm {
         })
     }
 
-    /// Pins each service's image by digest. An image that no registry can resolve now stays unchanged. `pinned`
+    /// Pins each service's image by digest. An image that no registry can resolve now stays unchanged. `pinned_images`
     /// has the images that need no lookup, by name.
     ///
     /// # Errors
@@ -161,8 +168,8 @@ impl Swarm {
         desired: &mut DesiredStack,
         state: &State,
         resolve: ResolveImage,
-        mut pinned: BTreeMap<String, PinnedImage>,
-        registries: &PullOptions,
+        mut pinned_images: BTreeMap<String, PinnedImage>,
+        pull_options: &PullOptions,
     ) -> Result<()> {
         // Each distinct image is resolved once. If a service's image name is unchanged and is not resolved, the service keeps its current
         // pin.
@@ -178,16 +185,19 @@ impl Swarm {
                 ResolveImage::Never => false,
             };
             let name = unpinned_image_name(spec).unwrap_or_default();
-            if should_resolve && !pinned.contains_key(name) && !names.iter().any(|queued| queued == name) {
+            if should_resolve
+                && !pinned_images.contains_key(name)
+                && !names.iter().any(|queued_name| queued_name == name)
+            {
                 names.push(name.to_owned());
             }
         }
-        let resolved_images = join_all(names.iter().map(|name| self.resolve_pinned_image(name, registries))).await;
+        let resolved_images = join_all(names.iter().map(|name| self.resolve_pinned_image(name, pull_options))).await;
         for (name, image) in names.iter().zip(resolved_images) {
-            pinned.insert(name.clone(), image?);
+            pinned_images.insert(name.clone(), image?);
         }
         for spec in &mut desired.services {
-            let image = pinned.get(unpinned_image_name(spec).unwrap_or_default());
+            let image = pinned_images.get(unpinned_image_name(spec).unwrap_or_default());
             match (image, current_with_same_image(spec)) {
                 (Some(image), current_spec) if current_spec.is_none() || image.is_resolved() => {
                     set_image(spec, &image.name, &image.platforms);

@@ -21,7 +21,7 @@ use crate::services::image::Pinning;
 use crate::services::{UPDATE_ATTEMPTS_MAX, ValidatedSpec};
 
 impl Swarm {
-    /// Applies a plan, calling `report` before each step. Changes that others made after planning are not overwritten.
+    /// Applies a plan, calling `report_step` before each step. Changes that others made after planning are not overwritten.
     ///
     /// # Errors
     /// Any swarm error: completed steps remain, and a repeated deploy resumes from there.
@@ -29,62 +29,63 @@ impl Swarm {
         &self,
         plan: Plan,
         options: DeployStack,
-        registries: &PullOptions,
-        report: &mut dyn FnMut(StepNotice),
+        pull_options: &PullOptions,
+        report_step: &mut dyn FnMut(StepNotice),
     ) -> Result<Deployed> {
-        let mut releases = early_releases(&plan);
+        let mut route_releases = early_releases(&plan);
         let stack = plan.stack;
         let (resource_steps, services): (Vec<Step>, Vec<Step>) =
             plan.steps.into_iter().partition(|step| step.kind != Kind::Service);
-        let mut deployed = Deployed { unchanged: plan.unchanged.clone(), ..Deployed::default() };
+        let mut deploy_result = Deployed { unchanged: plan.unchanged.clone(), ..Deployed::default() };
         for step in resource_steps {
-            let changed = self.apply_resource_step(&step, &services, report).await;
-            deployed.services.extend(changed.map_err(|error| add_step_context_to_error(error, &step))?);
+            let changed = self.apply_resource_step(&step, &services, report_step).await;
+            deploy_result.services.extend(changed.map_err(|error| add_step_context_to_error(error, &step))?);
         }
         if services.is_empty() && !options.with_registry_auth {
-            return Ok(deployed);
+            return Ok(deploy_result);
         }
         // Fetch the state again to get the IDs of the objects that were just created.
-        let state = self.fetch_stack_state(&stack).await?;
-        let pinning = Pinning { as_named: true, with_auth: options.with_registry_auth, ..Pinning::default() };
+        let stack_state = self.fetch_stack_state(&stack).await?;
+        let digest_pinning = Pinning { as_named: true, with_auth: options.with_registry_auth, ..Pinning::default() };
         let mut released = BTreeMap::new();
         for mut step in services {
-            for release in releases.remove(&step.name).unwrap_or_default() {
-                report(StepNotice::new("Moving routes from", Kind::Service, release.service.name()));
-                let release_result = self.release_routes(&release.service.id, &release.routes).await;
+            for route_release in route_releases.remove(&step.name).unwrap_or_default() {
+                report_step(StepNotice::new("Moving routes from", Kind::Service, route_release.service.name()));
+                let release_result = self.release_routes(&route_release.service.id, &route_release.routes).await;
                 release_result.map_err(|error| add_step_context_to_error(error, &step))?;
-                released.insert(release.service.id, release.service.spec);
+                released.insert(route_release.service.id, route_release.service.spec);
             }
-            if let StepRequest::Service(_, Some(planned)) = &mut step.request
-                && let Some(spec) = released.remove(&planned.id)
+            if let StepRequest::Service(_, Some(planned_service)) = &mut step.request
+                && let Some(spec) = released.remove(&planned_service.id)
             {
-                planned.spec = spec;
+                planned_service.spec = spec;
             }
-            let step_result = self.apply_service_step(&step, &state, registries, pinning, report).await;
+            let step_result =
+                self.apply_service_step(&step, &stack_state, pull_options, digest_pinning, report_step).await;
             let (id, warnings) = step_result.map_err(|error| add_step_context_to_error(error, &step))?;
-            deployed.warnings.extend(warnings);
-            deployed.services.extend(id.filter(|id| !deployed.services.contains(id)));
+            deploy_result.warnings.extend(warnings);
+            deploy_result.services.extend(id.filter(|id| !deploy_result.services.contains(id)));
         }
         if options.with_registry_auth {
             for name in &plan.unchanged {
-                self.renew_credentials(name, registries).await?;
+                self.renew_credentials(name, pull_options).await?;
             }
         }
-        Ok(deployed)
+        Ok(deploy_result)
     }
 
     /// Applies a network, secret or config step; returns the services that get a new version of it. Services changed
-    /// `later` get it in that same update, so that a rollback returns to the previous deployment and not to half of
+    /// `later_steps` get it in that same update, so that a rollback returns to the previous deployment and not to half of
     /// this one.
     async fn apply_resource_step(
         &self,
         step: &Step,
-        later: &[Step],
-        report: &mut dyn FnMut(StepNotice),
+        later_steps: &[Step],
+        report_step: &mut dyn FnMut(StepNotice),
     ) -> Result<Vec<String>> {
         match &step.request {
             StepRequest::Network(request) => {
-                report(StepNotice::new("Creating", Kind::Network, &step.name));
+                report_step(StepNotice::new("Creating", Kind::Network, &step.name));
                 // On each attempt, the managers wait a while for an overlapping network that is being removed.
                 let deadline = Instant::now() + NETWORK_REMOVAL_TIMEOUT;
                 while let Err(error) = self.engine().create_network(request).await {
@@ -94,15 +95,15 @@ impl Swarm {
                 }
             }
             StepRequest::Blob(kind, spec, None) => {
-                report(StepNotice::new("Creating", step.kind, &step.name));
+                report_step(StepNotice::new("Creating", step.kind, &step.name));
                 self.create_blob(*kind, spec).await?;
             }
-            StepRequest::Blob(kind, spec, Some(existing)) => {
-                let mut request = blob_update_request(*kind, existing, spec)?;
-                request.except_service_ids = updated_service_ids(later);
+            StepRequest::Blob(kind, spec, Some(existing_object)) => {
+                let mut request = blob_update_request(*kind, existing_object, spec)?;
+                request.except_service_ids = updated_service_ids(later_steps);
                 let version = NewVersion::from(self.client().update_blob(request).await?);
-                if step.action == Action::Update || Some(version.number) != existing.content_version {
-                    report(StepNotice::new("Updating", step.kind, &step.name));
+                if step.action == Action::Update || Some(version.number) != existing_object.content_version {
+                    report_step(StepNotice::new("Updating", step.kind, &step.name));
                 }
                 return Ok(version.services);
             }
@@ -116,16 +117,16 @@ impl Swarm {
         &self,
         step: &Step,
         state: &State,
-        registries: &PullOptions,
-        pinning: Pinning,
-        report: &mut dyn FnMut(StepNotice),
+        pull_options: &PullOptions,
+        digest_pinning: Pinning,
+        report_step: &mut dyn FnMut(StepNotice),
     ) -> Result<(Option<String>, Vec<String>)> {
-        let (desired, planned) = match &step.request {
-            StepRequest::Service(desired, planned) => (desired, planned),
+        let (desired_spec, planned_service) = match &step.request {
+            StepRequest::Service(desired_spec, planned_service) => (desired_spec, planned_service),
             StepRequest::Removal(id) => {
-                report(StepNotice::new("Removing", Kind::Service, &step.name));
+                report_step(StepNotice::new("Removing", Kind::Service, &step.name));
                 return match self.remove_service(id).await {
-                    // Another client may have removed it meanwhile.
+                    // Another client may have removed the service meanwhile.
                     Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
                     _ => Ok((None, Vec::new())),
                 };
@@ -133,21 +134,23 @@ impl Swarm {
             // The secret or config update has already replaced the service's tasks.
             StepRequest::Nothing | StepRequest::Network(_) | StepRequest::Blob(..) => return Ok((None, Vec::new())),
         };
-        let mut desired: ServiceSpec = (**desired).clone();
-        state.resolve_names_to_ids(&mut desired);
-        let Some(planned) = planned else {
-            report(StepNotice::new("Creating", Kind::Service, &step.name));
-            let created =
-                self.create_without_volume_warnings(ValidatedSpec::new(&desired)?, registries, pinning).await?;
-            return Ok((Some(created.id), created.warnings.unwrap_or_default()));
+        let mut desired_spec: ServiceSpec = (**desired_spec).clone();
+        state.resolve_names_to_ids(&mut desired_spec);
+        let Some(planned_service) = planned_service else {
+            report_step(StepNotice::new("Creating", Kind::Service, &step.name));
+            let created_service = self
+                .create_without_volume_warnings(ValidatedSpec::new(&desired_spec)?, pull_options, digest_pinning)
+                .await?;
+            return Ok((Some(created_service.id), created_service.warnings.unwrap_or_default()));
         };
-        report(StepNotice::new("Updating", Kind::Service, &step.name));
+        report_step(StepNotice::new("Updating", Kind::Service, &step.name));
         let mut attempt = 0;
         loop {
             attempt += 1;
-            let service = self.find_service(&planned.id).await?;
-            let version = expected_service_version(planned, Some(&to_docker_service(&service, None)));
-            let (spec, warnings) = self.prepare_replacement(&service, &desired, registries, pinning).await?;
+            let service = self.find_service(&planned_service.id).await?;
+            let version = expected_service_version(planned_service, Some(&to_docker_service(&service, None)));
+            let (spec, warnings) =
+                self.prepare_replacement(&service, &desired_spec, pull_options, digest_pinning).await?;
             match self.submit_replacement(&service, version, spec).await {
                 // Retry on a version conflict, because the managers write to a service after an earlier plan step has changed a route to
                 // it.
@@ -160,16 +163,16 @@ impl Swarm {
 
 /// The IDs of the services that these steps update.
 pub(super) fn updated_service_ids(steps: &[Step]) -> Vec<String> {
-    let id = |step: &Step| match &step.request {
-        StepRequest::Service(_, Some(current)) => Some(current.id.clone()),
+    let updated_service_id = |step: &Step| match &step.request {
+        StepRequest::Service(_, Some(current_service)) => Some(current_service.id.clone()),
         _ => None,
     };
-    steps.iter().filter_map(id).collect()
+    steps.iter().filter_map(updated_service_id).collect()
 }
 
 /// The version to send with a service update. It is the planned one, so that the managers reject the update if others
 /// changed the service; or the current one if only secret or config versions differ, which this deploy causes itself.
-pub(super) fn expected_service_version(planned: &Service, current: Option<&Service>) -> u64 {
+pub(super) fn expected_service_version(planned_service: &Service, current_service: Option<&Service>) -> u64 {
     let comparable_spec = |service: &Service| {
         let mut spec = service.spec.clone();
         if let Some(container) = &mut spec.task_template.container_spec {
@@ -178,7 +181,11 @@ pub(super) fn expected_service_version(planned: &Service, current: Option<&Servi
         }
         spec
     };
-    current.filter(|current| comparable_spec(current) == comparable_spec(planned)).unwrap_or(planned).version.index
+    current_service
+        .filter(|current_service| comparable_spec(current_service) == comparable_spec(planned_service))
+        .unwrap_or(planned_service)
+        .version
+        .index
 }
 
 /// Adds Docker's message for a failed step to an error.

@@ -49,8 +49,9 @@ pub struct StackVolumes {
 impl StackVolumes {
     /// Whether `volume`, which comes from a later listing, is in this list as removable or as retained.
     pub fn has_listed(&self, volume: &StackVolume) -> bool {
-        let mut listed = self.removable.iter().chain(self.kept.iter().map(|(retained, _)| retained));
-        listed.any(|other| other.name == volume.name && other.node_id == volume.node_id)
+        let mut listed_volumes =
+            self.removable.iter().chain(self.kept.iter().map(|(retained_volume, _)| retained_volume));
+        listed_volumes.any(|listed_volume| listed_volume.name == volume.name && listed_volume.node_id == volume.node_id)
     }
 }
 
@@ -61,7 +62,7 @@ impl Swarm {
     /// [`ErrorKind::NotAManager`] if this node is not a manager.
     pub async fn list_stack_volumes(&self, stacks: &[String]) -> Result<StackVolumes> {
         let (usage, mut stack_volumes) = (self.fetch_volume_usage().await?, StackVolumes::default());
-        let external = match self.client().list_external_volumes(ListExternalVolumesRequest {}).await {
+        let external_volumes = match self.client().list_external_volumes(ListExternalVolumesRequest {}).await {
             Err(error) if error.kind() == ErrorKind::NotSupported => None,
             response => Some(response?.names),
         };
@@ -83,7 +84,7 @@ impl Swarm {
                         created_at: volume.created_at,
                     };
                     let reason = usage.reason_to_keep(&volume, stacks);
-                    match reason.or_else(|| usage.former_external_use(&volume, external.as_deref())) {
+                    match reason.or_else(|| usage.former_external_use(&volume, external_volumes.as_deref())) {
                         Some(reason) => stack_volumes.kept.push((volume, reason)),
                         None => stack_volumes.removable.push(volume),
                     }
@@ -100,14 +101,14 @@ impl Swarm {
     /// The managers cannot report which volumes are in use. Nothing is removed in that case.
     pub async fn remove_stack_volumes(&self, volumes: &[StackVolume]) -> Result<Vec<Result<()>>> {
         let usage = &self.fetch_volume_usage().await?;
-        let remove = async |volume: &StackVolume| {
+        let remove_volume = async |volume: &StackVolume| {
             let result = match usage.reason_to_keep(volume, &[]).or_else(|| usage.running_operation(volume)) {
                 Some(reason) => Err(Error::conflict(reason)),
                 None => self.remove_volume_on_node(&volume.node_id, &volume.name, &volume.created_at).await,
             };
             result.map_err(|error| error.because(format!("cannot remove volume {} on {}", volume.name, volume.node)))
         };
-        Ok(stream::iter(volumes).map(remove).buffered(CONCURRENCY).collect().await)
+        Ok(stream::iter(volumes).map(remove_volume).buffered(CONCURRENCY).collect().await)
     }
 
     async fn fetch_volume_usage(&self) -> Result<VolumeUsage> {
@@ -116,9 +117,9 @@ impl Swarm {
         services.retain(|service| {
             !service.spec.iter().flat_map(|spec| &spec.annotations).any(|it| it.labels.contains_key(one_off::LABEL))
         });
-        let records = self.client().list_volumes(ListVolumesRequest {}).await?;
+        let volume_records = self.client().list_volumes(ListVolumesRequest {}).await?;
         let specs = services.into_iter().filter_map(|service| service.spec);
-        Ok(VolumeUsage { services: specs.map(|spec| to_docker_spec(Some(&spec))).collect(), records })
+        Ok(VolumeUsage { services: specs.map(|spec| to_docker_spec(Some(&spec))).collect(), records: volume_records })
     }
 }
 
@@ -132,18 +133,25 @@ impl VolumeUsage {
     /// Why a volume stays when these stacks are removed.
     fn reason_to_keep(&self, volume: &StackVolume, stacks: &[String]) -> Option<String> {
         // The managers' volume records also cover volume names that were expanded from a template.
-        let copies = self.records.volumes.iter().filter(|it| it.copy.as_ref().is_some_and(|it| it.name == volume.name));
-        let users: Vec<&str> = copies.flat_map(|copy| &copy.users).map(|user| user.service.as_str()).collect();
-        let is_removed = |labels| stacks.iter().any(|stack| belongs_to_stack(labels, stack));
+        let volume_copies = self
+            .records
+            .volumes
+            .iter()
+            .filter(|record| record.copy.as_ref().is_some_and(|record| record.name == volume.name));
+        let using_services: Vec<&str> =
+            volume_copies.flat_map(|copy| &copy.users).map(|user| user.service.as_str()).collect();
+        let is_in_removed_stack = |labels| stacks.iter().any(|stack| belongs_to_stack(labels, stack));
         let (mut is_declared, mut external_user) = (false, None);
         for spec in &self.services {
             let name = spec.name.as_deref().unwrap_or_default();
-            let mut mounts = spec.task_template.container_spec.iter().flat_map(|it| &it.mounts).flatten();
+            let mut mounts = spec.task_template.container_spec.iter().flat_map(|record| &record.mounts).flatten();
             let mount = mounts.find(|mount| mount.kind == "volume" && mount.source == volume.name);
-            if !is_removed(spec.labels.as_ref()) && (mount.is_some() || users.contains(&name)) {
+            if !is_in_removed_stack(spec.labels.as_ref()) && (mount.is_some() || using_services.contains(&name)) {
                 return Some(format!("service {name} uses it"));
             }
-            match mount.map(|mount| is_removed(mount.volume_options.as_ref().and_then(|it| it.labels.as_ref()))) {
+            match mount.map(|mount| {
+                is_in_removed_stack(mount.volume_options.as_ref().and_then(|record| record.labels.as_ref()))
+            }) {
                 Some(true) => is_declared = true,
                 Some(false) => external_user = Some(name),
                 None => {}
@@ -152,21 +160,24 @@ impl VolumeUsage {
         external_user.filter(|_| !is_declared).map(|name| format!("service {name} mounts it as an external volume"))
     }
 
-    /// The reason to keep a volume that no service mounts any more. `external` is `None` if the managers keep no list of external volumes.
-    fn former_external_use(&self, volume: &StackVolume, external: Option<&[String]>) -> Option<String> {
-        let reason = match external {
+    /// The reason to keep a volume that no service mounts any more. `external_volumes` is `None` if the managers keep no list of external volumes.
+    fn former_external_use(&self, volume: &StackVolume, external_volumes: Option<&[String]>) -> Option<String> {
+        let reason = match external_volumes {
             Some(names) if names.contains(&volume.name) => "it was last mounted as an external volume",
             Some(_) => return None,
             None => "the managers are too old to know whether it was external",
         };
         let containers = self.services.iter().flat_map(|spec| &spec.task_template.container_spec);
-        let is_mounted = containers.flat_map(|it| &it.mounts).flatten().any(|mount| mount.source == volume.name);
+        let is_mounted =
+            containers.flat_map(|container| &container.mounts).flatten().any(|mount| mount.source == volume.name);
         (!is_mounted).then(|| format!("{reason}: use `skep volume rm` on its node"))
     }
 
     fn running_operation(&self, volume: &StackVolume) -> Option<String> {
-        let mut operations = self.records.operations.iter().filter(|it| it.volumes.contains(&volume.name));
-        let is_busy = operations.any(|it| !matches!(it.phase(), VolumePhase::Complete | VolumePhase::Failed));
+        let mut operations =
+            self.records.operations.iter().filter(|operation| operation.volumes.contains(&volume.name));
+        let is_busy =
+            operations.any(|operation| !matches!(operation.phase(), VolumePhase::Complete | VolumePhase::Failed));
         is_busy.then(|| "it is being moved, backed up or restored: run the command again afterwards".to_owned())
     }
 }

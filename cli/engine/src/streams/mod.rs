@@ -28,7 +28,7 @@ impl Engine {
     /// Runs a process in a container; returns once it has started.
     ///
     /// # Errors
-    /// As [`Runtime::exec`].
+    /// Same errors as [`Runtime::exec`].
     pub async fn exec(&self, container: &str, options: ExecOptions) -> Result<AsyncSession> {
         let container = container.to_owned();
         AsyncSession::new(self.run_with_runtime(move |runtime| runtime.exec(&container, &options)).await?)
@@ -37,7 +37,7 @@ impl Engine {
     /// Runs a detached process in a container.
     ///
     /// # Errors
-    /// As [`Runtime::exec_detached`].
+    /// Same errors as [`Runtime::exec_detached`].
     pub async fn exec_detached(&self, container: &str, options: ExecOptions) -> Result<()> {
         let container = container.to_owned();
         self.run_with_runtime(move |runtime| runtime.exec_detached(&container, &options)).await
@@ -46,7 +46,7 @@ impl Engine {
     /// Attaches to the streams of a running container.
     ///
     /// # Errors
-    /// As [`Runtime::attach`].
+    /// Same errors as [`Runtime::attach`].
     pub async fn attach(&self, container: &str, attach: Attach) -> Result<AsyncSession> {
         let container = container.to_owned();
         AsyncSession::new(self.run_with_runtime(move |runtime| runtime.attach(&container, attach)).await?)
@@ -55,7 +55,7 @@ impl Engine {
     /// Starts a container, attaching to its streams before its process runs.
     ///
     /// # Errors
-    /// As [`Runtime::start_attached`].
+    /// Same errors as [`Runtime::start_attached`].
     pub async fn start_attached(&self, container: &str, attach: Attach) -> Result<AsyncSession> {
         let container = container.to_owned();
         AsyncSession::new(self.run_with_runtime(move |runtime| runtime.start_attached(&container, attach)).await?)
@@ -64,7 +64,7 @@ impl Engine {
     /// A container's output, oldest first.
     ///
     /// # Errors
-    /// As [`Runtime::logs`].
+    /// Same errors as [`Runtime::logs`].
     pub async fn logs(
         &self,
         container: &str,
@@ -86,7 +86,7 @@ impl Engine {
     /// Samples a container's resource usage now and after every `interval`.
     ///
     /// # Errors
-    /// As [`Runtime::resolve`].
+    /// Same errors as [`Runtime::resolve`].
     pub async fn stats(
         &self,
         container: &str,
@@ -105,9 +105,9 @@ impl Engine {
     pub async fn wait(
         &self,
         container: &str,
-        until: WaitCondition,
+        condition: WaitCondition,
     ) -> Result<impl Future<Output = Result<i32>> + Send + use<>> {
-        wait(self.runtime()?, container.to_owned(), until).await
+        wait(self.runtime()?, container.to_owned(), condition).await
     }
 
     /// Runs short blocking work on another thread.

@@ -45,11 +45,11 @@ impl<E> ProgressStream<E> {
             if let Some(line) = self.reporter.pop_line() {
                 return Ok(Some(line));
             }
-            let Some(work) = &mut self.work else { return self.failure.take().map_or(Ok(None), Err) };
-            // Cancel safe: the work future is kept, and so is a notification without a waiter.
+            let Some(work_future) = &mut self.work else { return self.failure.take().map_or(Ok(None), Err) };
+            // Cancel safe: the operation's future is stored in the stream, and a notification that arrives without a waiter is stored too.
             tokio::select! {
                 () = self.reporter.filled.notified() => {}
-                done = work => {
+                done = work_future => {
                     self.work = None;
                     self.failure = done.err();
                 }
@@ -58,7 +58,7 @@ impl<E> ProgressStream<E> {
     }
 }
 
-/// The sink to which the work reports progress.
+/// The sink to which a pull, push, load or import reports its progress.
 #[derive(Debug, Default)]
 pub struct ProgressReporter {
     waiting: Mutex<LineQueue>,
@@ -75,15 +75,15 @@ struct LineQueue {
 
 impl ProgressReporter {
     /// Queues a heading that is sent only when another line follows, because a pull counts as started only once the registry has responded.
-    pub fn announce(&self, heading: Line) {
-        self.lock_queue().heading = Some(heading);
+    pub fn announce(&self, heading_line: Line) {
+        self.lock_queue().heading = Some(heading_line);
     }
 
     /// Queues a progress line.
     pub fn report(&self, line: Line) {
         let mut queue = self.lock_queue();
-        let heading = queue.heading.take();
-        queue.lines.extend(heading);
+        let heading_line = queue.heading.take();
+        queue.lines.extend(heading_line);
         queue.lines.push_back(line);
         self.filled.notify_one();
     }
@@ -99,8 +99,8 @@ impl ProgressReporter {
 
 impl Progress for ProgressReporter {
     fn layer(&self, digest: &Digest, event: LayerEvent) {
-        if let Some((current, total)) = event.bytes_done_and_total()
-            && !self.lock_queue().should_report_byte_count(digest, current, total)
+        if let Some((bytes_done, total_bytes)) = event.bytes_done_and_total()
+            && !self.lock_queue().should_report_byte_count(digest, bytes_done, total_bytes)
         {
             return;
         }
@@ -114,36 +114,37 @@ impl Progress for ProgressReporter {
 
 impl LineQueue {
     /// Whether a layer's byte count warrants another progress line.
-    fn should_report_byte_count(&mut self, digest: &Digest, current: u64, total: u64) -> bool {
-        let last_reported = self.counted.get(digest);
-        let has_advanced =
-            current == total || last_reported.is_none_or(|last_reported| last_reported.abs_diff(current) >= STEP_BYTES);
+    fn should_report_byte_count(&mut self, digest: &Digest, bytes_done: u64, total_bytes: u64) -> bool {
+        let last_reported_bytes = self.counted.get(digest);
+        let has_advanced = bytes_done == total_bytes
+            || last_reported_bytes
+                .is_none_or(|last_reported_bytes| last_reported_bytes.abs_diff(bytes_done) >= STEP_BYTES);
         if !has_advanced || self.lines.len() >= COUNTS_MAX {
             return false;
         }
-        self.counted.insert(*digest, current);
+        self.counted.insert(*digest, bytes_done);
         true
     }
 }
 
 fn layer_progress_line(digest: &Digest, event: &LayerEvent) -> Line {
-    let (current, total) = event.bytes_done_and_total().unwrap_or_default();
+    let (bytes_done, total_bytes) = event.bytes_done_and_total().unwrap_or_default();
     Line {
         status: Some(words::layer_status(event)),
-        progress_detail: Some(Detail { current, total }),
-        progress: (total > 0).then(|| format_progress_bar(current, total)),
+        progress_detail: Some(Detail { current: bytes_done, total: total_bytes }),
+        progress: (total_bytes > 0).then(|| format_progress_bar(bytes_done, total_bytes)),
         id: Some(digest.hex().chars().take(12).collect()),
         ..Line::default()
     }
 }
 
 /// `[=====>          ]  1.2MB/12MB`
-fn format_progress_bar(current: u64, total: u64) -> String {
+fn format_progress_bar(current_size: u64, total_size: u64) -> String {
     let filled_width =
-        (u128::from(current) * u128::from(BAR_WIDTH) / u128::from(total)).min(u128::from(BAR_WIDTH)) as usize;
-    let remaining = BAR_WIDTH as usize - filled_width;
-    let [current, total] = [current, total].map(|bytes| human::size(bytes as f64, 4));
-    format!("[{}>{}] {current:>8}/{total}", "=".repeat(filled_width), " ".repeat(remaining))
+        (u128::from(current_size) * u128::from(BAR_WIDTH) / u128::from(total_size)).min(u128::from(BAR_WIDTH)) as usize;
+    let empty_width = BAR_WIDTH as usize - filled_width;
+    let [current_size, total_size] = [current_size, total_size].map(|bytes| human::size(bytes as f64, 4));
+    format!("[{}>{}] {current_size:>8}/{total_size}", "=".repeat(filled_width), " ".repeat(empty_width))
 }
 
 #[cfg(test)]

@@ -8,7 +8,7 @@ use crate::error::{Error, Result};
 #[allow(deprecated)]
 pub use crate::compat::{advertise, with_port};
 
-/// The managers' port.
+/// The default TCP port on which swarm managers listen.
 pub const PORT: u16 = 2377;
 
 /// An address of a network interface on this host.
@@ -76,52 +76,54 @@ fn resolve_ip_or_interface(host: &str, host_addresses: &[InterfaceAddress]) -> R
         [] => Err(Error::bad_argument(format!(
             "{host:?} is neither an IP address nor an interface of this machine that has one"
         ))),
-        [first, second, ..] => Err(Error::bad_argument(format!(
+        [first_address, second_address, ..] => Err(Error::bad_argument(format!(
             "interface {host} has more than one IPv4 address ({} and {})",
-            first.address, second.address
+            first_address.address, second_address.address
         ))),
     }
 }
 
 /// The address to advertise: the requested address, else the listen address, else the host's only address.
 pub fn choose_advertise_address(
-    requested: Option<&str>,
-    listen: SocketAddr,
+    requested_address: Option<&str>,
+    listen_address: SocketAddr,
     host_addresses: &[InterfaceAddress],
 ) -> Result<SocketAddr> {
-    if let Some(text) = requested {
-        let address = resolve_socket_address(text, listen.port(), host_addresses)?;
+    if let Some(text) = requested_address {
+        let address = resolve_socket_address(text, listen_address.port(), host_addresses)?;
         if address.ip().is_unspecified() {
             return Err(Error::bad_argument("advertise address must be a non-zero IP address"));
         }
         return Ok(address);
     }
-    if !listen.ip().is_unspecified() {
-        return Ok(listen);
+    if !listen_address.ip().is_unspecified() {
+        return Ok(listen_address);
     }
-    let mut candidates: Vec<&InterfaceAddress> = host_addresses
+    let mut candidate_addresses: Vec<&InterfaceAddress> = host_addresses
         .iter()
         .filter(|candidate| !candidate.address.is_loopback() && !is_container_interface(&candidate.interface))
         .collect();
     // As in Docker, VPNs and VM bridges are considered only if no physical device has an address.
     let is_preferred = |candidate: &&InterfaceAddress| candidate.is_device && !candidate.address.is_link_local();
-    if candidates.iter().any(is_preferred) {
-        candidates.retain(is_preferred);
+    if candidate_addresses.iter().any(is_preferred) {
+        candidate_addresses.retain(is_preferred);
     }
-    match *candidates.as_slice() {
-        [only_candidate] => Ok(SocketAddr::new(only_candidate.address.into(), listen.port())),
+    match *candidate_addresses.as_slice() {
+        [only_candidate] => Ok(SocketAddr::new(only_candidate.address.into(), listen_address.port())),
         [] => {
             Err(Error::bad_argument("could not choose an IP address to advertise - specify one with --advertise-addr"))
         }
-        [first, second, ..] if first.interface == second.interface => Err(Error::bad_argument(format!(
-            "could not choose an IP address to advertise since this system has multiple addresses on interface {} \
+        [first_address, second_address, ..] if first_address.interface == second_address.interface => {
+            Err(Error::bad_argument(format!(
+                "could not choose an IP address to advertise since this system has multiple addresses on interface {} \
              ({} and {}) - specify one with --advertise-addr",
-            first.interface, first.address, second.address
-        ))),
-        [first, second, ..] => Err(Error::bad_argument(format!(
+                first_address.interface, first_address.address, second_address.address
+            )))
+        }
+        [first_address, second_address, ..] => Err(Error::bad_argument(format!(
             "could not choose an IP address to advertise since this system has multiple addresses on different \
              interfaces ({} on {} and {} on {}) - specify one with --advertise-addr",
-            first.address, first.interface, second.address, second.interface
+            first_address.address, first_address.interface, second_address.address, second_address.interface
         ))),
     }
 }

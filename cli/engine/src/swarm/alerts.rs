@@ -21,7 +21,7 @@ impl Swarm {
     /// Adds a webhook, and returns its ID.
     ///
     /// # Errors
-    /// The name is taken, or the secret holds no URL.
+    /// An alert target with this name exists, or the webhook's secret holds no URL.
     pub async fn create_alert_target(&self, request: CreateAlertTargetRequest) -> Result<String> {
         Ok(self.client().create_alert_target(request).await?.id)
     }
@@ -56,12 +56,12 @@ impl Swarm {
     /// Creates a silence, which suppresses matching alerts for a time, and returns its ID.
     ///
     /// # Errors
-    /// A selector names nothing, or the duration is out of range.
+    /// A selector of the alert silence matches nothing, or its duration is out of range.
     pub async fn create_alert_silence(&self, request: CreateAlertSilenceRequest) -> Result<String> {
         Ok(self.client().create_alert_silence(request).await?.id)
     }
 
-    /// Ends a silence.
+    /// Removes an alert silence.
     ///
     /// # Errors
     /// There is no such silence.
@@ -70,12 +70,12 @@ impl Swarm {
         Ok(())
     }
 
-    /// Updates the alert settings that are set in `change`.
+    /// Updates the alert settings that are set in `settings_change`.
     ///
     /// # Errors
     /// A value is out of range.
-    pub async fn update_alert_settings(&self, change: AlertSettings) -> Result<()> {
-        self.client().update_alert_settings(change).await?;
+    pub async fn update_alert_settings(&self, settings_change: AlertSettings) -> Result<()> {
+        self.client().update_alert_settings(settings_change).await?;
         Ok(())
     }
 

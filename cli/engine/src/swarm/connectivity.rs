@@ -21,7 +21,7 @@ use crate::error::{Error, Result, chain_of};
 /// How long `swarm join` waits for the connectivity check by default. Slow hosts need much of this time to set up their tunnels and
 /// firewall rules.
 pub const JOIN_CHECK_TIMEOUT: Duration = Duration::from_secs(45);
-/// How long warnings may take to clear, once nothing else is wrong.
+/// How long the connectivity check waits for warnings to clear, once it finds no other problem.
 const WARNING_GRACE: Duration = Duration::from_secs(3);
 /// The timeout of the first probe attempt. Early attempts are short because they race with the node's network setup; later ones allow for
 /// slow links.
@@ -49,16 +49,17 @@ impl ConnectivityReport {
 }
 
 impl Engine {
-    /// Repeats the check until it passes or `timeout` expires.
+    /// Repeats the connectivity check until it passes or `timeout` expires.
     ///
     /// # Errors
     /// The agent is not running or cannot reach a leader. [`ErrorKind::NotSupported`] if the agent or the leader is too old for the check.
     pub async fn check_connectivity(&self, timeout: Duration) -> Result<ConnectivityReport> {
         let client = self.connect_to_local_agent().await?;
-        let (start, mut attempt_timeout) = (Instant::now(), FIRST_ATTEMPT);
+        let (started_at, mut attempt_timeout) = (Instant::now(), FIRST_ATTEMPT);
         let mut first_pass = None;
-        while start.elapsed() < timeout {
-            match self.observe_connectivity(&client, attempt_timeout).await.map(|observation| observation.assess()) {
+        while started_at.elapsed() < timeout {
+            match self.observe_connectivity(&client, attempt_timeout).await.map(|probe_results| probe_results.assess())
+            {
                 Ok(report) if report.problems.is_empty() => {
                     let since_first_pass = first_pass.get_or_insert_with(Instant::now).elapsed();
                     let may_clear = report.warnings.iter().any(|warning| warning.silent_node.is_some());
@@ -74,13 +75,13 @@ impl Engine {
             tokio::time::sleep(attempt_timeout / 2).await;
             attempt_timeout = (attempt_timeout * 3 / 2).min(LONGEST_ATTEMPT);
         }
-        let mut observation = self.observe_connectivity(&client, LONGEST_ATTEMPT).await?;
-        let leader = observation.probe.leader.as_ref();
-        let unresponsive_leader = leader.filter(|leader| observation.tunnel_to(leader) == Some(TunnelState::Silent));
+        let mut probe_results = self.observe_connectivity(&client, LONGEST_ATTEMPT).await?;
+        let leader = probe_results.probe.leader.as_ref();
+        let unresponsive_leader = leader.filter(|leader| probe_results.tunnel_to(leader) == Some(TunnelState::Silent));
         if let Some(leader) = unresponsive_leader.and_then(data_path_address) {
-            observation.receives_udp = receives_udp_from_leader(&client, leader).await;
+            probe_results.receives_udp = receives_udp_from_leader(&client, leader).await;
         }
-        let (mut report, engine) = (observation.assess(), self.clone());
+        let (mut report, engine) = (probe_results.assess(), self.clone());
         if !report.problems.is_empty() {
             report.problems.extend(run_blocking(move || Ok(engine.diagnose_firewall())).await?);
         }
@@ -90,37 +91,42 @@ impl Engine {
     async fn observe_connectivity(&self, client: &Client, timeout: Duration) -> Result<Observation> {
         // Allow extra time, because a TLS handshake takes several round trips and the peer logs an interrupted handshake.
         let timeout_ms = u32::try_from(timeout.as_millis() + 1500).unwrap_or(u32::MAX);
-        let probe = client.probe_connectivity(ProbeCallerRequest { timeout_ms, marker: 0 }).await;
+        let probe_response = client.probe_connectivity(ProbeCallerRequest { timeout_ms, marker: 0 }).await;
         let info = client.info(InfoRequest {}).await?;
-        let probe = probe.map_err(|error| match info.error.is_empty() {
+        let probe_response = probe_response.map_err(|error| match info.error.is_empty() {
             true => Error::from(error),
             false => Error::new(error.kind(), info.error.clone()),
         })?;
-        let peers: Vec<Ipv4Addr> = probe.leader.iter().chain(&probe.others).filter_map(data_path_address).collect();
+        let peer_addresses: Vec<Ipv4Addr> =
+            probe_response.leader.iter().chain(&probe_response.others).filter_map(data_path_address).collect();
         let engine = self.clone();
-        let tunnels = run_blocking(move || Ok(engine.runtime()?.net().probe_tunnels(&peers, timeout)?)).await;
+        let tunnel_states =
+            run_blocking(move || Ok(engine.runtime()?.net().probe_tunnels(&peer_addresses, timeout)?)).await;
         Ok(Observation {
-            tunnel_error: tunnels.as_ref().err().map(|error| chain_of(error)),
-            tunnels: tunnels.unwrap_or_default(),
+            tunnel_error: tunnel_states.as_ref().err().map(|error| chain_of(error)),
+            tunnels: tunnel_states.unwrap_or_default(),
             receives_udp: None,
-            is_behind_nat: probe.source_addr.parse().is_ok_and(is_foreign_address),
+            is_behind_nat: probe_response.source_addr.parse().is_ok_and(is_foreign_address),
             is_active: info.state() == LocalState::Active,
-            has_locked_keys: info.unlock_version >= probe.unlock_version,
+            has_locked_keys: info.unlock_version >= probe_response.unlock_version,
             agent_error: info.error,
-            probe,
+            probe: probe_response,
         })
     }
 }
 
 /// Whether the leader's datagrams reach this node's data path port; `None` if that cannot be tested.
-async fn receives_udp_from_leader(client: &Client, leader: Ipv4Addr) -> Option<bool> {
-    let listener = MarkerListener::open(leader).ok()?;
-    let marker = u64::from(std::process::id());
-    let (received, sent) = tokio::join!(
-        run_blocking(move || Ok(listener.receives(marker, LONGEST_ATTEMPT))),
-        tokio::time::timeout(LONGEST_ATTEMPT, client.probe_connectivity(ProbeCallerRequest { timeout_ms: 0, marker })),
+async fn receives_udp_from_leader(client: &Client, leader_address: Ipv4Addr) -> Option<bool> {
+    let listener = MarkerListener::open(leader_address).ok()?;
+    let datagram_marker = u64::from(std::process::id());
+    let (receive_result, send_result) = tokio::join!(
+        run_blocking(move || Ok(listener.receives(datagram_marker, LONGEST_ATTEMPT))),
+        tokio::time::timeout(
+            LONGEST_ATTEMPT,
+            client.probe_connectivity(ProbeCallerRequest { timeout_ms: 0, marker: datagram_marker })
+        ),
     );
-    sent.ok()?.ok().and(received.ok())
+    send_result.ok()?.ok().and(receive_result.ok())
 }
 
 fn data_path_address(node: &ProbedNode) -> Option<Ipv4Addr> {

@@ -19,7 +19,7 @@ use crate::firewall::monitor::FirewallMonitor;
 /// The engine of a running agent.
 pub(super) struct AgentEngine {
     pub(super) engine: Engine,
-    /// Advertised settings that override the stored ones.
+    /// Node labels and resources to advertise, which override the stored ones.
     pub(super) advertised: Advertised,
     /// Keeps the swarm's ports open in the host's firewall.
     pub(super) firewall: FirewallMonitor,

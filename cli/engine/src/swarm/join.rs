@@ -67,7 +67,7 @@ impl Engine {
     ///
     /// # Errors
     /// [`ErrorKind::BadArgument`], [`ErrorKind::Conflict`] if this node is in a swarm, or the agent's error.
-    pub async fn swarm_init(&self, request: &docker::InitRequest, program: &AgentProgram) -> Result<Founded> {
+    pub async fn swarm_init(&self, request: &docker::InitRequest, agent_program: &AgentProgram) -> Result<Founded> {
         reject_unknown_fields(&request.other)?;
         let availability = parse_initial_availability(&request.availability)?;
         self.require_root()?;
@@ -86,13 +86,15 @@ impl Engine {
                          \"swarm ca --rotate\"";
             return Err(Error::new(ErrorKind::NotSupported, message));
         }
-        let change = self.is_in_swarm().then(|| requested_settings_change(request)).transpose()?;
+        let settings_change = self.is_in_swarm().then(|| requested_settings_change(request)).transpose()?;
         let interfaces = addresses::interfaces()?;
         let [listen_addr, advertise_addr, data_path_addr] = match self.is_in_swarm() {
             true => resolve_changed_addresses(request, &interfaces)?,
             false => {
-                let (advertise, data_path) = (non_empty(&request.advertise_addr), non_empty(&request.data_path_addr));
-                let node_addresses = resolve_node_addresses(&request.listen_addr, advertise, data_path, &interfaces)?;
+                let (advertise_address, data_path_address) =
+                    (non_empty(&request.advertise_addr), non_empty(&request.data_path_addr));
+                let node_addresses =
+                    resolve_node_addresses(&request.listen_addr, advertise_address, data_path_address, &interfaces)?;
                 [node_addresses.listen.to_string(), node_addresses.advertise.to_string(), node_addresses.data_path]
             }
         };
@@ -118,12 +120,14 @@ impl Engine {
             force_new_cluster: request.force_new_cluster,
             restore: None,
         };
-        let new_swarm = self.init_swarm_via_agent(request, program).await?;
-        if let Some(change) = change.filter(|change| *change != SwarmChange::default()) {
+        let new_swarm = self.init_swarm_via_agent(request, agent_program).await?;
+        if let Some(settings_change) =
+            settings_change.filter(|settings_change| *settings_change != SwarmChange::default())
+        {
             let swarm = self.swarm().await?;
             // Retry once: a new leader may be updating the cluster object at the same time.
-            if swarm.change(change.clone()).await.is_err() {
-                swarm.change(change).await.map_err(|error| {
+            if swarm.change(settings_change.clone()).await.is_err() {
+                swarm.change(settings_change).await.map_err(|error| {
                     let message = "this node is now the only manager, but the settings were not applied (use \"skep \
                          swarm update\")";
                     Error::new(error.kind(), format!("{message}: {error}"))
@@ -180,8 +184,10 @@ impl Engine {
             return Ok(unchecked_report(join_result?, Vec::new()));
         };
         match self.check_connectivity(timeout).await {
-            Ok(report) if report.problems.is_empty() => Ok(report),
-            Ok(report) => Err(failed_check_error(report.role, &report.format_problems())),
+            Ok(connectivity_report) if connectivity_report.problems.is_empty() => Ok(connectivity_report),
+            Ok(connectivity_report) => {
+                Err(failed_check_error(connectivity_report.role, &connectivity_report.format_problems()))
+            }
             Err(error) if error.kind() == ErrorKind::NotSupported => {
                 let warning = Finding::new(
                     "the ports and the tunnel were not checked: a manager or this node's agent runs an earlier release",
@@ -193,7 +199,7 @@ impl Engine {
         }
     }
 
-    async fn request_membership(&self, request: &docker::JoinRequest, program: &AgentProgram) -> Result<Role> {
+    async fn request_membership(&self, request: &docker::JoinRequest, agent_program: &AgentProgram) -> Result<Role> {
         reject_unknown_fields(&request.other)?;
         let availability = parse_initial_availability(&request.availability)?;
         self.require_root()?;
@@ -206,13 +212,16 @@ impl Engine {
         if !request.join_token.starts_with("SWMTKN-1-") {
             return Err(Error::bad_argument("invalid join token: it has to look like SWMTKN-1-…"));
         }
-        let managers = resolve_manager_addresses(request.remote_addrs.as_deref().unwrap_or_default()).await?;
+        let manager_addresses = resolve_manager_addresses(request.remote_addrs.as_deref().unwrap_or_default()).await?;
         let node_addresses = resolve_join_addresses(
             &request.listen_addr,
             non_empty(&request.advertise_addr),
             non_empty(&request.data_path_addr),
             // VXLAN between the nodes is IPv4.
-            managers.iter().filter(|manager| manager.is_ipv4()).find_map(|manager| address_towards(*manager).ok()),
+            manager_addresses
+                .iter()
+                .filter(|manager| manager.is_ipv4())
+                .find_map(|manager| address_towards(*manager).ok()),
             &addresses::interfaces()?,
         )?;
         self.store_advertised_settings(&request.advertised)?;
@@ -221,10 +230,10 @@ impl Engine {
             advertise_addr: node_addresses.advertise.to_string(),
             data_path_addr: node_addresses.data_path,
             token: request.join_token.clone(),
-            remote_addrs: managers.iter().map(SocketAddr::to_string).collect(),
+            remote_addrs: manager_addresses.iter().map(SocketAddr::to_string).collect(),
             availability: availability.into(),
         };
-        let agent = Agent::connect_or_spawn(self, program).await?;
+        let agent = Agent::connect_or_spawn(self, agent_program).await?;
         match agent.client.join(request).await {
             Ok(response) => Ok(match response.role() {
                 NodeRole::Worker => Role::Worker,
@@ -241,25 +250,25 @@ impl Engine {
     ///
     /// # Errors
     /// [`ErrorKind::NotInSwarm`], or the agent's error if the swarm needs this manager.
-    pub async fn swarm_leave(&self, force: bool, program: &AgentProgram) -> Result<Option<String>> {
+    pub async fn swarm_leave(&self, force: bool, agent_program: &AgentProgram) -> Result<Option<String>> {
         self.require_root()?;
         if !self.is_in_swarm() {
             return Err(Error::new(ErrorKind::NotInSwarm, "This node is not part of a swarm"));
         }
         // Start the agent if necessary: leaving must also work while it is not running.
-        let agent = Agent::connect_or_spawn(self, program).await?;
+        let agent = Agent::connect_or_spawn(self, agent_program).await?;
         // The agent cannot remove the snapshots when it leaves. A restore, also from an older client, sends the same leave request and then
         // reads a snapshot.
-        let snapshots = skep_cluster::backup::UpgradeSnapshots::new(&self.roots().root);
+        let upgrade_snapshots = skep_cluster::backup::UpgradeSnapshots::new(&self.roots().root);
         if force {
             // Remove the snapshots before leaving, in case this process is killed. A failure is reported below, and does not prevent
             // leaving.
-            snapshots.remove_all().ok();
+            upgrade_snapshots.remove_all().ok();
         }
         let response = agent.client.leave(LeaveRequest { force }).await?;
         let engine = self.clone();
         let close_ports_result = run_blocking(move || engine.close_unused_swarm_ports()).await;
-        snapshots.remove_all().map_err(|error| {
+        upgrade_snapshots.remove_all().map_err(|error| {
             Error::from(error).because("this node left the swarm, but a snapshot with its secrets remains: delete it")
         })?;
         let open_ports =
@@ -322,18 +331,18 @@ fn to_cluster_spec(spec: &docker::SwarmSpec) -> ClusterSpec {
 
 /// Derives missing addresses from the others and from the interfaces in `host_addresses`.
 pub(super) fn resolve_node_addresses(
-    listen: &str,
-    advertise: Option<&str>,
+    listen_address: &str,
+    advertise_address: Option<&str>,
     data_path: Option<&str>,
     host_addresses: &[InterfaceAddress],
 ) -> Result<Addresses> {
-    let listen = addresses::resolve_socket_address(listen, addresses::PORT, host_addresses)?;
-    let advertise = addresses::choose_advertise_address(advertise, listen, host_addresses)?;
+    let listen_address = addresses::resolve_socket_address(listen_address, addresses::PORT, host_addresses)?;
+    let advertise_address = addresses::choose_advertise_address(advertise_address, listen_address, host_addresses)?;
     let data_path = match data_path {
-        Some(requested) => addresses::resolve_socket_address(requested, 0, host_addresses)?.ip(),
-        None => advertise.ip(),
+        Some(requested_address) => addresses::resolve_socket_address(requested_address, 0, host_addresses)?.ip(),
+        None => advertise_address.ip(),
     };
-    Ok(Addresses { listen, advertise, data_path: data_path.to_string() })
+    Ok(Addresses { listen: listen_address, advertise: advertise_address, data_path: data_path.to_string() })
 }
 
 /// The listen, advertise and data path addresses for `force_new_cluster`; "" for each that the request leaves
@@ -342,28 +351,33 @@ fn resolve_changed_addresses(
     request: &docker::InitRequest,
     host_addresses: &[InterfaceAddress],
 ) -> Result<[String; 3]> {
-    let resolve_if_set = |requested: &str| match requested {
+    let resolve_if_set = |requested_address: &str| match requested_address {
         "" => Ok(String::new()),
-        requested => addresses::resolved(requested, host_addresses),
+        requested_address => addresses::resolved(requested_address, host_addresses),
     };
-    let listen = non_empty(&request.listen_addr).filter(|listen| *listen != LISTEN_DEFAULT).unwrap_or_default();
-    Ok([resolve_if_set(listen)?, resolve_if_set(&request.advertise_addr)?, resolve_if_set(&request.data_path_addr)?])
+    let listen_address =
+        non_empty(&request.listen_addr).filter(|listen_address| *listen_address != LISTEN_DEFAULT).unwrap_or_default();
+    Ok([
+        resolve_if_set(listen_address)?,
+        resolve_if_set(&request.advertise_addr)?,
+        resolve_if_set(&request.data_path_addr)?,
+    ])
 }
 
 /// By default, a joining node advertises the address from which it reaches the manager.
 fn resolve_join_addresses(
-    listen: &str,
-    advertise: Option<&str>,
+    listen_address: &str,
+    advertise_address: Option<&str>,
     data_path: Option<&str>,
     towards_manager: Option<IpAddr>,
     host_addresses: &[InterfaceAddress],
 ) -> Result<Addresses> {
     let listens_everywhere =
-        addresses::resolve_socket_address(listen, addresses::PORT, host_addresses)?.ip().is_unspecified();
+        addresses::resolve_socket_address(listen_address, addresses::PORT, host_addresses)?.ip().is_unspecified();
     let source_ip = towards_manager
         .filter(|source_ip| listens_everywhere && !source_ip.is_loopback())
         .map(|source_ip| source_ip.to_string());
-    resolve_node_addresses(listen, advertise.or(source_ip.as_deref()), data_path, host_addresses)
+    resolve_node_addresses(listen_address, advertise_address.or(source_ip.as_deref()), data_path, host_addresses)
 }
 
 /// Resolves managers given as `HOST[:PORT]`, IPv4 addresses first. Only one has to resolve.

@@ -21,12 +21,12 @@ impl Engine {
     ///
     /// # Errors
     /// [`ErrorKind::NotInSwarm`], or [`ErrorKind::Conflict`] if this node is not locked.
-    pub async fn require_locked_swarm(&self, program: &AgentProgram) -> Result<()> {
+    pub async fn require_locked_swarm(&self, agent_program: &AgentProgram) -> Result<()> {
         self.require_root()?;
         if !self.is_in_swarm() {
             return Err(Error::new(ErrorKind::NotInSwarm, "This node is not part of a swarm"));
         }
-        let agent = Agent::connect_or_spawn(self, program).await?;
+        let agent = Agent::connect_or_spawn(self, agent_program).await?;
         match agent.client.info(InfoRequest {}).await?.state() {
             LocalState::Locked => Ok(()),
             LocalState::Inactive | LocalState::Pending | LocalState::Active | LocalState::Error => {
@@ -39,10 +39,10 @@ impl Engine {
     ///
     /// # Errors
     /// As [`Engine::require_locked_swarm`], and [`ErrorKind::BadArgument`] for a wrong key.
-    pub async fn unlock_swarm(&self, key: &str, program: &AgentProgram) -> Result<()> {
-        self.require_locked_swarm(program).await?;
-        let agent = Agent::connect_or_spawn(self, program).await?;
-        agent.client.unlock(UnlockRequest { unlock_key: key.to_owned() }).await?;
+    pub async fn unlock_swarm(&self, unlock_key: &str, agent_program: &AgentProgram) -> Result<()> {
+        self.require_locked_swarm(agent_program).await?;
+        let agent = Agent::connect_or_spawn(self, agent_program).await?;
+        agent.client.unlock(UnlockRequest { unlock_key: unlock_key.to_owned() }).await?;
         Ok(())
     }
 }

@@ -38,7 +38,7 @@ use crate::error::{Error, Result};
 use crate::host::hostname;
 use crate::{ErrorKind, VERSION};
 
-/// Concurrent connections; further ones wait.
+/// The maximum number of concurrent connections to the metrics server; further ones wait.
 const CONNECTIONS_MAX: usize = 16;
 /// The timeout for a whole connection.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
@@ -134,18 +134,18 @@ pub(super) async fn serve_metrics(address: MetricsAddress, metrics: Metrics) {
 }
 
 async fn serve_metrics_connections(listener: Listener, metrics: Metrics) {
-    let (metrics, mut clients) = (Arc::new(metrics), JoinSet::new());
+    let (metrics, mut connection_tasks) = (Arc::new(metrics), JoinSet::new());
     loop {
         // Cancel safe: both arms only wait.
         tokio::select! {
-            arrived = listener.accept(), if clients.len() < CONNECTIONS_MAX => match arrived {
-                Ok(stream) => _ = clients.spawn(timeout(CONNECTION_TIMEOUT, serve_connection(stream, metrics.clone()))),
+            arrived = listener.accept(), if connection_tasks.len() < CONNECTIONS_MAX => match arrived {
+                Ok(stream) => _ = connection_tasks.spawn(timeout(CONNECTION_TIMEOUT, serve_connection(stream, metrics.clone()))),
                 Err(error) => {
                     tracing::warn!(%error, "cannot accept a metrics connection");
                     sleep(ACCEPT_RETRY_DELAY).await;
                 }
             },
-            Some(_) = clients.join_next() => {}
+            Some(_) = connection_tasks.join_next() => {}
         }
     }
 }
@@ -169,12 +169,17 @@ async fn serve_connection(stream: Box<dyn Duplex>, metrics: Arc<Metrics>) {
 }
 
 impl Metrics {
-    fn respond_to_request(&self, method: &Method, path: &str, proxy: Option<ProxyMetrics>) -> Response<Full<Bytes>> {
-        let (status, kind, text) = match path {
+    fn respond_to_request(
+        &self,
+        method: &Method,
+        path: &str,
+        proxy_metrics: Option<ProxyMetrics>,
+    ) -> Response<Full<Bytes>> {
+        let (status, content_type, text) = match path {
             _ if ![Method::GET, Method::HEAD].contains(method) => {
                 (StatusCode::METHOD_NOT_ALLOWED, TEXT, "metrics can only be read\n".to_owned())
             }
-            "/metrics" => match self.encode_metrics(proxy) {
+            "/metrics" => match self.encode_metrics(proxy_metrics) {
                 Ok(text) => (StatusCode::OK, OPENMETRICS, text),
                 Err(error) => (StatusCode::INTERNAL_SERVER_ERROR, TEXT, format!("{error}\n")),
             },
@@ -186,7 +191,7 @@ impl Metrics {
         };
         let mut response = Response::new(Full::from(text));
         *response.status_mut() = status;
-        response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(kind));
+        response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
         response
     }
 

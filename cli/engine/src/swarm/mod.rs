@@ -175,8 +175,8 @@ impl Swarm {
         if let Some(strategy) = change.placement_strategy {
             spec.set_placement_strategy(strategy.into());
         }
-        if let Some(requested) = &change.external_cas {
-            spec.external_cas = root::to_proto_external_cas(requested, None)?;
+        if let Some(requested_cas) = &change.external_cas {
+            spec.external_cas = root::to_proto_external_cas(requested_cas, None)?;
         }
         if let Some(driver) = &change.log_driver {
             let driver = crate::services::merge_log_driver(spec.log_driver.as_ref(), driver);
@@ -185,7 +185,7 @@ impl Swarm {
         spec.proxy = merge_proxy_spec(spec.proxy.take(), change.proxy.as_ref())?;
         let was_locked = spec.autolock;
         spec.autolock = change.autolock.unwrap_or(was_locked);
-        let is_locked = spec.autolock;
+        let has_autolock = spec.autolock;
         let updated_cluster = if options.is_some() {
             let version = cluster.meta.unwrap_or_default().version;
             let cluster = Some(UpdateClusterRequest { version, spec: Some(spec), ..UpdateClusterRequest::default() });
@@ -194,21 +194,21 @@ impl Swarm {
         } else {
             self.update_cluster_spec(&cluster, spec, CredentialRotation::Nothing).await?
         };
-        if was_locked == is_locked {
+        if was_locked == has_autolock {
             return Ok(None);
         }
         self.wait_for_key_reencryption(&updated_cluster).await?;
-        if is_locked { self.unlock_key().await.map(Some) } else { Ok(None) }
+        if has_autolock { self.unlock_key().await.map(Some) } else { Ok(None) }
     }
 
-    /// The join token and manager address. `rotate` invalidates the tokens issued so far.
+    /// The join token and manager address. `rotate_token` invalidates the tokens issued so far.
     ///
     /// # Errors
     /// [`crate::ErrorKind::NotAManager`] if this node is not a manager.
-    pub async fn join_info(&self, role: Role, rotate: bool) -> Result<JoinInfo> {
+    pub async fn join_info(&self, role: Role, rotate_token: bool) -> Result<JoinInfo> {
         let for_managers = role == Role::Manager;
         let mut cluster = self.fetch_cluster_object().await?;
-        if rotate {
+        if rotate_token {
             let rotation =
                 if for_managers { CredentialRotation::ManagerToken } else { CredentialRotation::WorkerToken };
             cluster = self.update_cluster_spec(&cluster, cluster.spec.clone().unwrap_or_default(), rotation).await?;
@@ -228,12 +228,12 @@ impl Swarm {
 
     async fn update_cluster_spec(
         &self,
-        current: &Cluster,
+        current_cluster: &Cluster,
         spec: ClusterSpec,
         rotation: CredentialRotation,
     ) -> Result<Cluster> {
         let request = UpdateClusterRequest {
-            version: current.meta.unwrap_or_default().version,
+            version: current_cluster.meta.unwrap_or_default().version,
             spec: Some(spec),
             rotate_worker_token: rotation == CredentialRotation::WorkerToken,
             rotate_manager_token: rotation == CredentialRotation::ManagerToken,
@@ -256,8 +256,8 @@ impl SwarmChange {
     }
 }
 
-fn check_certificate_expiry(expiry: Option<i64>) -> Result<()> {
-    match expiry.is_some_and(|expiry| expiry < CERTIFICATE_NS_MIN) {
+fn check_certificate_expiry(expiry_ns: Option<i64>) -> Result<()> {
+    match expiry_ns.is_some_and(|expiry_ns| expiry_ns < CERTIFICATE_NS_MIN) {
         true => Err(Error::bad_argument("minimum certificate expiry time is 1h0m0s")),
         false => Ok(()),
     }

@@ -1,6 +1,6 @@
 //! A compact snapshot of all nodes, services, tasks and networks, followed by a stream of changes, for live displays.
 //!
-//! Docker has no equivalent. The fields are skep's own, and few because there may be thousands of tasks.
+//! Docker has no equivalent of this swarm overview. Its fields are specific to skep, and few because there may be thousands of tasks.
 
 use std::collections::BTreeMap;
 
@@ -22,13 +22,13 @@ use crate::stacks::NAMESPACE;
 pub struct Overview {
     /// Whether this is a delta, in which omitted objects are unchanged. Otherwise it is complete.
     pub changes: bool,
-    /// Nodes.
+    /// The swarm's nodes; in a delta, only the changed ones.
     pub nodes: Vec<NodeLine>,
-    /// Services.
+    /// The swarm's services; in a delta, only the changed ones.
     pub services: Vec<ServiceLine>,
     /// Tasks, including finished ones in the task history.
     pub tasks: Vec<TaskLine>,
-    /// Networks.
+    /// The swarm's networks; in a delta, only the changed ones.
     pub networks: Vec<NetworkLine>,
     /// IDs of removed objects of any kind.
     pub gone: Vec<String>,
@@ -170,7 +170,7 @@ pub struct NetworkLine {
     pub trouble: String,
 }
 
-/// A full snapshot, then changes.
+/// A stream of swarm overviews: a full snapshot, followed by deltas.
 pub type Overviews = BoxStream<'static, Result<Overview>>;
 
 impl Swarm {
@@ -208,8 +208,8 @@ fn stack_name(labels: &BTreeMap<String, String>) -> String {
 }
 
 /// An image reference without its pinned digest.
-fn strip_digest(pinned: &str) -> String {
-    pinned.split('@').next().unwrap_or_default().to_owned()
+fn strip_digest(pinned_reference: &str) -> String {
+    pinned_reference.split('@').next().unwrap_or_default().to_owned()
 }
 
 fn to_node_line(node: &Node) -> NodeLine {
@@ -238,7 +238,7 @@ fn to_node_line(node: &Node) -> NodeLine {
 
 fn to_service_line(service: &Service) -> ServiceLine {
     let spec = service.spec.clone().unwrap_or_default();
-    let update = service.update_status.clone().unwrap_or_default();
+    let update_status = service.update_status.clone().unwrap_or_default();
     let (mode, replicas) = mode_and_replicas(service, &spec);
     let annotations = spec.annotations.unwrap_or_default();
     let task = spec.task.unwrap_or_default();
@@ -252,10 +252,14 @@ fn to_service_line(service: &Service) -> ServiceLine {
         autoscaled: spec.autoscale.is_some(),
         ports: service.endpoint.iter().flat_map(|endpoint| &endpoint.ports).map(to_port_line).collect(),
         networks: task.networks.into_iter().map(|network| network.target).collect(),
-        version: if update.since_version == 0 { service.spec_version } else { update.since_version },
+        version: if update_status.since_version == 0 { service.spec_version } else { update_status.since_version },
         has_previous: service.previous_spec.is_some(),
-        update: update.state().word(),
-        update_message: if update.state() == UpdateState::Unknown { String::new() } else { update.message },
+        update: update_status.state().word(),
+        update_message: if update_status.state() == UpdateState::Unknown {
+            String::new()
+        } else {
+            update_status.message
+        },
         trouble: service.allocation_error.clone(),
     }
 }

@@ -12,13 +12,13 @@ use crate::time::timestamp;
 /// The status of each manager, as queried by this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Quorum {
-    /// This node.
+    /// The status of the manager on this node.
     pub own: Manager,
     /// The other managers.
     pub others: Vec<Manager>,
 }
 
-/// A manager.
+/// The status of one manager in a quorum check.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Manager {
     /// The manager's node ID.
@@ -135,12 +135,12 @@ impl Engine {
     ///
     /// # Errors
     /// [`ErrorKind::NotInSwarm`], [`ErrorKind::NotAManager`] on a worker and while this manager is locked.
-    pub async fn quorum(&self, program: &AgentProgram) -> Result<Quorum> {
+    pub async fn quorum(&self, agent_program: &AgentProgram) -> Result<Quorum> {
         self.require_root()?;
         if !self.is_in_swarm() {
             return Err(Error::new(ErrorKind::NotInSwarm, "This node is not part of a swarm"));
         }
-        let agent = Agent::connect_or_spawn(self, program).await?;
+        let agent = Agent::connect_or_spawn(self, agent_program).await?;
         let mut managers = agent.client.quorum(QuorumRequest {}).await?.managers.into_iter().map(Manager::from);
         let local_manager = managers.next();
         let local_manager = local_manager

@@ -34,24 +34,28 @@ pub struct NextRoot {
     pub node_cert_expiry_ns: Option<i64>,
 }
 
-/// Converts external CAs to the managers' format. An external CA without its own CA certificate gets `root`.
+/// Converts external CAs to the managers' format. An external CA without its own CA certificate gets `root_certificate`.
 ///
 /// # Errors
 /// [`ErrorKind::BadArgument`] for an unknown protocol.
-pub(super) fn to_proto_external_cas(requested: &[ExternalCa], root: Option<&str>) -> Result<Vec<api::ExternalCa>> {
-    let convert_ca = |requested: &ExternalCa| {
-        if requested.protocol != CFSSL {
-            return Err(Error::bad_argument(format!("unrecognized external CA protocol {}", requested.protocol)));
+pub(super) fn to_proto_external_cas(
+    requested_ca: &[ExternalCa],
+    root_certificate: Option<&str>,
+) -> Result<Vec<api::ExternalCa>> {
+    let convert_ca = |requested_ca: &ExternalCa| {
+        if requested_ca.protocol != CFSSL {
+            return Err(Error::bad_argument(format!("unrecognized external CA protocol {}", requested_ca.protocol)));
         }
-        let root = if requested.ca_cert.is_empty() { root.unwrap_or_default() } else { &requested.ca_cert };
+        let root_certificate =
+            if requested_ca.ca_cert.is_empty() { root_certificate.unwrap_or_default() } else { &requested_ca.ca_cert };
         Ok(api::ExternalCa {
             protocol: ExternalCaProtocol::Cfssl.into(),
-            url: requested.url.clone(),
-            options: requested.options.clone(),
-            ca_cert: root.as_bytes().to_vec(),
+            url: requested_ca.url.clone(),
+            options: requested_ca.options.clone(),
+            ca_cert: root_certificate.as_bytes().to_vec(),
         })
     };
-    requested.iter().map(convert_ca).collect()
+    requested_ca.iter().map(convert_ca).collect()
 }
 
 /// The progress of a root CA rotation.
@@ -65,34 +69,35 @@ pub struct Rotation {
     pub certificates: usize,
     /// The number of nodes that trust only the new root.
     pub roots: usize,
-    /// The nodes that have not rotated and are currently not responding.
+    /// The nodes that have not switched to the new root CA and are currently not responding.
     pub missing: Vec<String>,
 }
 
 impl Rotation {
-    /// Whether the old root is no longer in use.
+    /// Whether the old root CA is no longer in use.
     pub fn is_done(&self) -> bool {
         self.roots == self.nodes && self.certificates == self.nodes
     }
 
-    fn from_nodes(root: &RootCa, nodes: &[Node]) -> Self {
-        let desired = root.desired_node_authority();
-        let has_new_certificate =
-            |node: &&Node| node.authority.as_ref().is_some_and(|authority| authority.signer == desired.signer);
-        let is_up_to_date = |node: &&Node| node.authority.as_ref() == Some(&desired);
+    fn from_nodes(root_ca: &RootCa, nodes: &[Node]) -> Self {
+        let desired_authority = root_ca.desired_node_authority();
+        let has_new_certificate = |node: &&Node| {
+            node.authority.as_ref().is_some_and(|authority| authority.signer == desired_authority.signer)
+        };
+        let is_up_to_date = |node: &&Node| node.authority.as_ref() == Some(&desired_authority);
         let is_ready = |node: &&Node| node.status.as_ref().is_some_and(|status| status.state() == NodeState::Ready);
-        // Once the old root is gone, an absent node catches up when it returns, or must rejoin.
-        let is_awaited = |node: &&Node| root.next().is_some() || is_up_to_date(node) || !is_down_or_never_seen(node);
+        // Once the old root CA is removed, an offline node either catches up when it returns, or must rejoin the swarm.
+        let is_awaited = |node: &&Node| root_ca.next().is_some() || is_up_to_date(node) || !is_down_or_never_seen(node);
         let nodes: Vec<&Node> = nodes.iter().filter(is_awaited).collect();
         let nodes = || nodes.iter().copied();
-        let missing = nodes().filter(|node| !is_up_to_date(node) && !is_ready(node));
+        let unreachable_nodes = nodes().filter(|node| !is_up_to_date(node) && !is_ready(node));
         Self {
-            digest: Digest::of(&root.signer().cert_pem).to_string(),
+            digest: Digest::of(&root_ca.signer().cert_pem).to_string(),
             nodes: nodes().count(),
             certificates: nodes().filter(has_new_certificate).count(),
-            // While both roots are trusted, no node has dropped the old root.
-            roots: if root.next().is_some() { 0 } else { nodes().filter(is_up_to_date).count() },
-            missing: missing.map(node_display_name).collect(),
+            // While both root CAs are trusted, no node has dropped the old one.
+            roots: if root_ca.next().is_some() { 0 } else { nodes().filter(is_up_to_date).count() },
+            missing: unreachable_nodes.map(node_display_name).collect(),
         }
     }
 }
@@ -113,10 +118,10 @@ fn node_display_name(node: &Node) -> String {
 }
 
 /// Docker's TLS status of a node, relative to the swarm's CA.
-pub fn tls_status(node: &docker::Node, desired: &TlsInfo) -> &'static str {
+pub fn tls_status(node: &docker::Node, desired_tls_info: &TlsInfo) -> &'static str {
     match &node.description.tls_info {
         None => "Unknown",
-        Some(info) if info == desired => "Ready",
+        Some(info) if info == desired_tls_info => "Ready",
         Some(_) => "Needs Rotation",
     }
 }
@@ -154,10 +159,10 @@ impl Swarm {
         let cluster = self.fetch_cluster_object().await?;
         let mut spec = cluster.spec.clone().unwrap_or_default();
         spec.node_cert_expiry_ns = next_root.node_cert_expiry_ns.unwrap_or(spec.node_cert_expiry_ns);
-        if let Some(requested) = &next_root.external_cas {
-            spec.external_cas = to_proto_external_cas(requested, next_root.certificate.as_deref())?;
+        if let Some(requested_value) = &next_root.external_cas {
+            spec.external_cas = to_proto_external_cas(requested_value, next_root.certificate.as_deref())?;
         }
-        let to_pem_bytes = |requested: &Option<String>| requested.clone().unwrap_or_default().into_bytes();
+        let to_pem_bytes = |requested_value: &Option<String>| requested_value.clone().unwrap_or_default().into_bytes();
         let rotation =
             RotateRoot { cert_pem: to_pem_bytes(&next_root.certificate), key_pem: to_pem_bytes(&next_root.key) };
         self.update_cluster_spec(&cluster, spec, CredentialRotation::Root(rotation)).await?;
@@ -176,9 +181,9 @@ impl Swarm {
                 }
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
-            let rotation = swarm.fetch_rotation_progress_with_retry().await;
-            let is_last = rotation.as_ref().map_or(true, Rotation::is_done);
-            Some((rotation, (swarm, Some(is_last))))
+            let rotation_progress = swarm.fetch_rotation_progress_with_retry().await;
+            let is_last = rotation_progress.as_ref().map_or(true, Rotation::is_done);
+            Some((rotation_progress, (swarm, Some(is_last))))
         })
         .boxed()
     }

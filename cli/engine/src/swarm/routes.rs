@@ -26,7 +26,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct ListedRoutes {
-    /// Sorted by host and path.
+    /// The routes, sorted by host and path.
     pub routes: Vec<ListedRoute>,
     /// Problems that affect all routes: the proxy is disabled, or is not running on a node.
     pub warnings: Vec<String>,
@@ -90,7 +90,7 @@ impl Swarm {
     /// routes to that port report this as their error.
     ///
     /// # Errors
-    /// As [`Swarm::list_routes`].
+    /// Same errors as [`Swarm::list_routes`].
     pub async fn list_and_probe_routes(&self, filters: &Filters) -> Result<ListedRoutes> {
         self.filter_routes(filters, true).await
     }
@@ -104,33 +104,37 @@ impl Swarm {
                 && filters.any_value_matches("name", |name| route.name.starts_with(name))
                 && filters
                     .any_value_matches("service", |service| route.service == service || route.service_id == service)
-                && filters.any_value_matches("tls", |source| route.tls.starts_with(source))
+                && filters.any_value_matches("tls", |tls_source| route.tls.starts_with(tls_source))
         };
-        let listing = self.client().list_routes().await?;
-        let routes = listing.routes.into_iter().map(ListedRoute::from).filter(matches_filters).collect();
-        let mut listing = ListedRoutes { routes, warnings: listing.warnings };
-        if should_probe && let Err(reason) = self.mark_refused_routes(&mut listing.routes).await {
-            listing.warnings.push(format!("cannot check the ports of the routes: {reason}"));
+        let route_list = self.client().list_routes().await?;
+        let routes = route_list.routes.into_iter().map(ListedRoute::from).filter(matches_filters).collect();
+        let mut route_list = ListedRoutes { routes, warnings: route_list.warnings };
+        if should_probe && let Err(reason) = self.mark_refused_routes(&mut route_list.routes).await {
+            route_list.warnings.push(format!("cannot check the ports of the routes: {reason}"));
         }
-        listing.routes.retain(|route| has_error.is_none_or(|has_error| has_error != route.error.is_empty()));
-        Ok(listing)
+        route_list.routes.retain(|route| has_error.is_none_or(|has_error| has_error != route.error.is_empty()));
+        Ok(route_list)
     }
 
     async fn mark_refused_routes(&self, routes: &mut [ListedRoute]) -> std::result::Result<(), String> {
         let served_routes = routes.iter().filter(|route| route.tasks > 0 && route.error.is_empty());
         let ids = Vec::from_iter(served_routes.map(|route| route.service_id.clone()).collect::<BTreeSet<_>>());
-        let checks = match tokio::time::timeout(PROBE_TIMEOUT, self.check_services(&ids, Some(Duration::MAX))).await {
-            Ok(Err(error)) if error.kind() == ErrorKind::NotSupported => return Ok(()),
-            Ok(checks) => checks.map_err(|error| error.to_string())?,
-            Err(_) => return Err("their tasks did not answer in time".into()),
-        };
-        let details = checks.into_iter().filter_map(|check| check.detail);
-        for detail in details.filter(|detail| detail.kind() == ReleaseFailureKind::RouteRefused) {
-            for route in
-                routes.iter_mut().filter(|route| route.service_id == detail.service_id && route.error.is_empty())
+        let service_checks =
+            match tokio::time::timeout(PROBE_TIMEOUT, self.check_services(&ids, Some(Duration::MAX))).await {
+                Ok(Err(error)) if error.kind() == ErrorKind::NotSupported => return Ok(()),
+                Ok(service_checks) => service_checks.map_err(|error| error.to_string())?,
+                Err(_) => return Err("their tasks did not answer in time".into()),
+            };
+        let failure_details = service_checks.into_iter().filter_map(|check| check.detail);
+        for failure_detail in
+            failure_details.filter(|failure_detail| failure_detail.kind() == ReleaseFailureKind::RouteRefused)
+        {
+            for route in routes
+                .iter_mut()
+                .filter(|route| route.service_id == failure_detail.service_id && route.error.is_empty())
             {
                 let port = format!(" port {} ", route.port.unwrap_or(0));
-                let mut causes = detail.cause.split("; ").filter_map(|cause| Some(cause.split_once(": ")?.1));
+                let mut causes = failure_detail.cause.split("; ").filter_map(|cause| Some(cause.split_once(": ")?.1));
                 route.error.extend(causes.find(|cause| cause.contains(&port)));
             }
         }

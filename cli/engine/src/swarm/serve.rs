@@ -33,7 +33,7 @@ use crate::swarm::metrics::{self, Metrics, MetricsAddress};
 #[allow(deprecated)]
 pub use crate::compat::Serving;
 
-/// How often to check whether a swarm network has arrived.
+/// How often to check whether a swarm network has become available on this node.
 const NETWORK_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How often a node outside a swarm checks its firewall rules.
@@ -46,7 +46,7 @@ const PULSE_INTERVAL: Duration = Duration::from_secs(1);
 /// How soon the restart of containers after a reboot is tried again.
 const RECOVERY_RETRY_DELAY: Duration = Duration::from_secs(10);
 
-/// The agent's options.
+/// The options of the swarm agent.
 pub struct AgentOptions {
     /// Provides fresh registry options for each pull.
     pub registries: Registries,
@@ -80,16 +80,16 @@ impl Engine {
     /// # Errors
     /// [`crate::ErrorKind::Forbidden`] for non-root callers, [`crate::ErrorKind::Conflict`] if another agent runs;
     /// this host's containers cannot be read or watched, or the node's files cannot be used.
-    pub async fn serve_swarm(&self, serving: AgentOptions) -> Result<()> {
-        self.run_swarm_agent(serving, None, None).await
+    pub async fn serve_swarm(&self, agent_options: AgentOptions) -> Result<()> {
+        self.run_swarm_agent(agent_options, None, None).await
     }
 
     /// As [`Self::serve_swarm`], for an agent that was started from the file `binary`, which `swarm upgrade` may replace.
     ///
     /// # Errors
     /// As [`Self::serve_swarm`].
-    pub async fn serve_swarm_from(&self, serving: AgentOptions, binary: PathBuf) -> Result<AgentExit> {
-        self.serve_swarm_with_image_gc(serving, binary, None).await
+    pub async fn serve_swarm_from(&self, agent_options: AgentOptions, binary: PathBuf) -> Result<AgentExit> {
+        self.serve_swarm_with_image_gc(agent_options, binary, None).await
     }
 
     /// As [`Self::serve_swarm_from`]. With a policy, the agent also removes unused images when the disk is nearly full.
@@ -110,7 +110,7 @@ impl Engine {
     async fn run_swarm_agent(
         &self,
         options: AgentOptions,
-        binary: Option<Arc<AgentBinary>>,
+        agent_binary: Option<Arc<AgentBinary>>,
         image_gc: Option<ImageGcPolicy>,
     ) -> Result<()> {
         // Validate now, so that the error reaches the caller instead of the log.
@@ -128,11 +128,15 @@ impl Engine {
         })
         .await?;
         let (pull_metrics, container_changed) = (executor.pull_metrics(), executor.container_change_notifier());
-        let stop_token = binary.as_ref().map(|binary| binary.restart.child_token()).unwrap_or_default();
-        let firewall = FirewallMonitor::default();
-        let engine = AgentEngine { engine: self.clone(), advertised: options.advertised, firewall: firewall.clone() };
-        let executor = executor.with_upgrader(binary.clone().map(|binary| binary as _)).with_engine(Arc::new(engine));
-        let collector = image_gc.map(|policy| executor.collect_images(policy));
+        let stop_token =
+            agent_binary.as_ref().map(|agent_binary| agent_binary.restart.child_token()).unwrap_or_default();
+        let firewall_monitor = FirewallMonitor::default();
+        let engine =
+            AgentEngine { engine: self.clone(), advertised: options.advertised, firewall: firewall_monitor.clone() };
+        let executor = executor
+            .with_upgrader(agent_binary.clone().map(|agent_binary| agent_binary as _))
+            .with_engine(Arc::new(engine));
+        let image_collector = image_gc.map(|policy| executor.collect_images(policy));
         let proxy = executor.proxy();
         proxy.scale_timeout(options.time_scale.unwrap_or(1.0));
         let config = NodeConfig {
@@ -147,8 +151,8 @@ impl Engine {
             vitals: Vitals::default(),
         };
         let mut background_tasks = tokio::task::JoinSet::new();
-        if let Some(binary) = binary {
-            background_tasks.spawn(binary.confirm_upgrade(config.vitals.clone()));
+        if let Some(agent_binary) = agent_binary {
+            background_tasks.spawn(agent_binary.confirm_upgrade(config.vitals.clone()));
         }
         let (health, on_started) = (config.vitals.clone(), options.started);
         background_tasks.spawn(async move {
@@ -157,7 +161,8 @@ impl Engine {
         });
         background_tasks.spawn(log::rotate_periodically(log::agent_log_path(self)));
         background_tasks.spawn(liveness().watch("async runtime", pulse()));
-        background_tasks.spawn(liveness().watch("firewall monitor", firewall.run(self.clone(), config.vitals.clone())));
+        background_tasks
+            .spawn(liveness().watch("firewall monitor", firewall_monitor.run(self.clone(), config.vitals.clone())));
         background_tasks.spawn(crate::maintenance::log_archive::sweep_periodically(runtime.log_archive()));
         background_tasks.spawn(crate::usage_history::record_periodically(runtime.clone()));
         background_tasks.spawn(start_waiting_containers(runtime.clone()));
@@ -166,8 +171,8 @@ impl Engine {
             liveness()
                 .watch("address lease reconciler", run_lease_reconciler(self.clone(), runtime, container_changed)),
         );
-        if let Some(collector) = collector {
-            background_tasks.spawn(liveness().watch("image collector", collector));
+        if let Some(image_collector) = image_collector {
+            background_tasks.spawn(liveness().watch("image collector", image_collector));
         }
         if let Some(address) = options.metrics {
             background_tasks.spawn(metrics::serve_metrics(
@@ -200,8 +205,9 @@ fn restart_containers_after_reboot(runtime: &Runtime) -> bool {
 
 /// After a reboot, starts containers on swarm networks as those networks become available.
 async fn start_waiting_containers(runtime: Runtime) {
-    let restart = |runtime: Runtime| crate::spawn_blocking(move || restart_containers_after_reboot(&runtime));
-    while restart(runtime.clone()).await != Ok(true) {
+    let restart_containers =
+        |runtime: Runtime| crate::spawn_blocking(move || restart_containers_after_reboot(&runtime));
+    while restart_containers(runtime.clone()).await != Ok(true) {
         tokio::time::sleep(RECOVERY_RETRY_DELAY).await;
     }
     loop {
@@ -215,7 +221,7 @@ async fn start_waiting_containers(runtime: Runtime) {
     }
 }
 
-/// Repairs container networks after outside changes while the node is not in a swarm. In a swarm, the executor does.
+/// Repairs container networks after external changes while the node is not in a swarm. In a swarm, the task executor repairs them.
 async fn repair_networks_periodically(engine: Engine) {
     for iteration in (0..FULL_CHECK_EVERY).cycle() {
         tokio::time::sleep(RULES_POLL_INTERVAL).await;
@@ -223,7 +229,7 @@ async fn repair_networks_periodically(engine: Engine) {
             continue;
         }
         let engine = engine.clone();
-        let check = move || {
+        let check_networks = move || {
             // Opening the runtime checks and restores the network rules, as it does for every command.
             let runtime = engine.runtime()?;
             if iteration == 0 {
@@ -232,7 +238,7 @@ async fn repair_networks_periodically(engine: Engine) {
             }
             Ok(())
         };
-        if let Err(error) = run_blocking(check).await {
+        if let Err(error) = run_blocking(check_networks).await {
             tracing::debug!(%error, "cannot check the networks of containers");
         }
     }

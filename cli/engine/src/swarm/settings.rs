@@ -58,12 +58,17 @@ impl Swarm {
     /// # Errors
     /// [`ErrorKind::BadArgument`] for an invalid setting, [`ErrorKind::NotSupported`] for an unsupported one, [`ErrorKind::OutOfSequence`]
     /// if `version` is out of date.
-    pub async fn replace_spec(&self, version: u64, requested: &docker::SwarmSpec, rotations: Rotations) -> Result<()> {
-        validate_swarm_spec(requested)?;
+    pub async fn replace_spec(
+        &self,
+        version: u64,
+        requested_spec: &docker::SwarmSpec,
+        rotations: Rotations,
+    ) -> Result<()> {
+        validate_swarm_spec(requested_spec)?;
         let current_spec = self.fetch_cluster_object().await?.spec.unwrap_or_default();
-        let rotate_root = requested_root_rotation(&requested.ca_config, current_spec.force_rotate);
+        let rotate_root = requested_root_rotation(&requested_spec.ca_config, current_spec.force_rotate);
         let keeps_lock = current_spec.autolock && rotations.unlock_key;
-        let mut spec = merge_cluster_spec(current_spec, requested)?;
+        let mut spec = merge_cluster_spec(current_spec, requested_spec)?;
         // docker-py rotates the unlock key with an empty spec. A request for a new key never disables autolock.
         spec.autolock |= keeps_lock;
         let request = UpdateClusterRequest {
@@ -85,14 +90,14 @@ impl Engine {
         if !info.control_available {
             return;
         }
-        let fetch = async {
+        let fetch_settings = async {
             let client = self.swarm().await?;
             let (mut swarm, options) = tokio::try_join!(client.inspect(), client.proxy_options())?;
             // `inspect` omits the proxy options, because clients write its spec back.
             swarm.spec.other.extend(proxy_options::to_info_json(&options).map(|it| ("ProxyOptions".to_owned(), it)));
             Ok::<_, Error>(swarm)
         };
-        match tokio::time::timeout(INFO_SETTINGS_TIMEOUT, fetch).await {
+        match tokio::time::timeout(INFO_SETTINGS_TIMEOUT, fetch_settings).await {
             Ok(Ok(swarm)) => info.cluster = Some(swarm.into()),
             Ok(Err(error)) => tracing::debug!(%error, "cannot read the swarm's settings; they are omitted from info"),
             Err(_) => tracing::debug!("timed out waiting for a leader; the swarm's settings are omitted from info"),
@@ -134,12 +139,14 @@ pub(super) fn validate_swarm_spec(requested: &docker::SwarmSpec) -> Result<()> {
 ///
 /// # Errors
 /// [`ErrorKind::BadArgument`] for a log configuration that no node supports.
-pub(super) fn parse_default_log_driver(requested: Option<&Driver>) -> Result<Option<LogDriver>> {
+pub(super) fn parse_default_log_driver(requested_driver: Option<&Driver>) -> Result<Option<LogDriver>> {
     let is_specified = |driver: &&Driver| {
         driver.name.as_ref().is_some_and(|name| !name.is_empty())
             || driver.options.as_ref().is_some_and(|options| !options.is_empty())
     };
-    let Some(driver) = requested.filter(is_specified).map(services::to_proto_log_driver) else { return Ok(None) };
+    let Some(driver) = requested_driver.filter(is_specified).map(services::to_proto_log_driver) else {
+        return Ok(None);
+    };
     let task = TaskSpec { log_driver: Some(driver.clone()), ..TaskSpec::default() };
     skep_worker::validate_container_spec(&ServiceSpec { task: Some(task), ..ServiceSpec::default() })?;
     Ok(Some(driver))
@@ -149,70 +156,73 @@ pub(super) fn parse_default_log_driver(requested: Option<&Driver>) -> Result<Opt
 ///
 /// # Errors
 /// [`ErrorKind::BadArgument`] for an unknown strategy.
-pub(super) fn parse_placement_strategy(requested: &docker::Orchestration) -> Result<Option<api::PlacementStrategy>> {
-    requested.placement_strategy.as_deref().map(|name| PlacementStrategy::of_word(name).map(Into::into)).transpose()
+pub(super) fn parse_placement_strategy(
+    orchestration: &docker::Orchestration,
+) -> Result<Option<api::PlacementStrategy>> {
+    orchestration.placement_strategy.as_deref().map(|name| PlacementStrategy::of_word(name).map(Into::into)).transpose()
 }
 
-fn merge_cluster_spec(current: ClusterSpec, requested: &docker::SwarmSpec) -> Result<ClusterSpec> {
-    let docker::SwarmSpec { orchestration, raft, dispatcher, ca_config, .. } = requested;
+fn merge_cluster_spec(current_spec: ClusterSpec, requested_spec: &docker::SwarmSpec) -> Result<ClusterSpec> {
+    let docker::SwarmSpec { orchestration, raft, dispatcher, ca_config, .. } = requested_spec;
     let mut spec = ClusterSpec {
-        task_history_limit: orchestration.task_history_retention_limit.or(current.task_history_limit),
-        snapshot_interval: raft.snapshot_interval.unwrap_or(current.snapshot_interval),
-        max_snapshots: raft.keep_old_snapshots.unwrap_or(current.max_snapshots),
-        dispatcher_heartbeat_ns: dispatcher.heartbeat_period.unwrap_or(current.dispatcher_heartbeat_ns),
-        node_cert_expiry_ns: ca_config.node_cert_expiry.unwrap_or(current.node_cert_expiry_ns),
-        force_rotate: ca_config.force_rotate.filter(|number| *number != 0).unwrap_or(current.force_rotate),
-        autolock: requested.encryption_config.auto_lock_managers,
-        default_volume_affinity: orchestration.default_volume_affinity.unwrap_or(current.default_volume_affinity),
+        task_history_limit: orchestration.task_history_retention_limit.or(current_spec.task_history_limit),
+        snapshot_interval: raft.snapshot_interval.unwrap_or(current_spec.snapshot_interval),
+        max_snapshots: raft.keep_old_snapshots.unwrap_or(current_spec.max_snapshots),
+        dispatcher_heartbeat_ns: dispatcher.heartbeat_period.unwrap_or(current_spec.dispatcher_heartbeat_ns),
+        node_cert_expiry_ns: ca_config.node_cert_expiry.unwrap_or(current_spec.node_cert_expiry_ns),
+        force_rotate: ca_config.force_rotate.filter(|number| *number != 0).unwrap_or(current_spec.force_rotate),
+        autolock: requested_spec.encryption_config.auto_lock_managers,
+        default_volume_affinity: orchestration.default_volume_affinity.unwrap_or(current_spec.default_volume_affinity),
         external_cas: root::to_proto_external_cas(
             ca_config.external_cas.as_deref().unwrap_or_default(),
             ca_config.signing_ca_cert.as_deref(),
         )?,
-        log_driver: parse_default_log_driver(requested.task_defaults.log_driver.as_ref())?,
-        proxy: merge_proxy_spec(current.proxy, requested.proxy.as_ref())?,
-        ..current
+        log_driver: parse_default_log_driver(requested_spec.task_defaults.log_driver.as_ref())?,
+        proxy: merge_proxy_spec(current_spec.proxy, requested_spec.proxy.as_ref())?,
+        ..current_spec
     };
     if let Some(strategy) = parse_placement_strategy(orchestration)? {
         spec.set_placement_strategy(strategy);
     }
-    spec.annotations.get_or_insert_default().labels = requested.labels.clone().unwrap_or_default();
+    spec.annotations.get_or_insert_default().labels = requested_spec.labels.clone().unwrap_or_default();
     Ok(spec)
 }
 
-/// The requested root CA rotation, if any. A `ForceRotate` other than 0 and `last` requests one.
-pub(super) fn requested_root_rotation(requested: &docker::CaConfig, last: u64) -> Option<RotateRoot> {
+/// The requested root CA rotation, if any. A `ForceRotate` other than 0 and `last_force_rotate` requests a rotation.
+pub(super) fn requested_root_rotation(ca_config: &docker::CaConfig, last_force_rotate: u64) -> Option<RotateRoot> {
     let to_pem_bytes = |text: &Option<String>| text.clone().unwrap_or_default().into_bytes();
-    let rotation = RotateRoot {
-        cert_pem: to_pem_bytes(&requested.signing_ca_cert),
-        key_pem: to_pem_bytes(&requested.signing_ca_key),
+    let root_rotation = RotateRoot {
+        cert_pem: to_pem_bytes(&ca_config.signing_ca_cert),
+        key_pem: to_pem_bytes(&ca_config.signing_ca_key),
     };
-    let is_forced = requested.force_rotate.is_some_and(|number| number != 0 && number != last);
-    (is_forced || rotation != RotateRoot::default()).then_some(rotation)
+    let is_forced =
+        ca_config.force_rotate.is_some_and(|force_counter| force_counter != 0 && force_counter != last_force_rotate);
+    (is_forced || root_rotation != RotateRoot::default()).then_some(root_rotation)
 }
 
 fn to_docker_swarm(cluster: Cluster) -> docker::Swarm {
     let meta = cluster.meta.unwrap_or_default();
-    let root = cluster.root_ca.unwrap_or_default();
-    let tokens = root.join_tokens.clone().unwrap_or_default();
+    let root_ca = cluster.root_ca.unwrap_or_default();
+    let join_tokens = root_ca.join_tokens.clone().unwrap_or_default();
     docker::Swarm {
         id: cluster.id,
         version: Version { index: meta.version },
         created_at: rfc3339(timestamp(meta.created_at_ns)),
         updated_at: rfc3339(timestamp(meta.updated_at_ns)),
         spec: to_docker_swarm_spec(cluster.spec.unwrap_or_default()),
-        tls_info: Some(crate::convert::ca::to_docker_tls_info(&root, &root.desired_node_authority())),
-        root_rotation_in_progress: root.next().is_some(),
+        tls_info: Some(crate::convert::ca::to_docker_tls_info(&root_ca, &root_ca.desired_node_authority())),
+        root_rotation_in_progress: root_ca.next().is_some(),
         default_addr_pool: Some(cluster.default_address_pool),
         subnet_size: cluster.subnet_size,
         data_path_port: cluster.data_path_port,
-        join_tokens: Some(docker::JoinTokens { worker: tokens.worker, manager: tokens.manager }),
+        join_tokens: Some(docker::JoinTokens { worker: join_tokens.worker, manager: join_tokens.manager }),
     }
 }
 
 fn to_docker_swarm_spec(spec: ClusterSpec) -> docker::SwarmSpec {
     let is_binpack = spec.placement_strategy() == api::PlacementStrategy::Binpack;
     let annotations = spec.annotations.unwrap_or_default();
-    let authorities: Vec<_> = spec.external_cas.iter().map(crate::convert::ca::to_docker_external_ca).collect();
+    let external_cas: Vec<_> = spec.external_cas.iter().map(crate::convert::ca::to_docker_external_ca).collect();
     docker::SwarmSpec {
         name: Some(annotations.name),
         labels: Some(annotations.labels),
@@ -234,7 +244,7 @@ fn to_docker_swarm_spec(spec: ClusterSpec) -> docker::SwarmSpec {
         dispatcher: docker::Dispatcher { heartbeat_period: Some(spec.dispatcher_heartbeat_ns) },
         ca_config: docker::CaConfig {
             node_cert_expiry: Some(spec.node_cert_expiry_ns),
-            external_cas: (!authorities.is_empty()).then_some(authorities),
+            external_cas: (!external_cas.is_empty()).then_some(external_cas),
             force_rotate: (spec.force_rotate != 0).then_some(spec.force_rotate),
             ..docker::CaConfig::default()
         },

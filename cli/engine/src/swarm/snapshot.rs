@@ -34,7 +34,7 @@ pub fn key_path(path: &Path) -> PathBuf {
 pub struct Restore {
     /// The snapshot file.
     pub file: PathBuf,
-    /// The file that holds the snapshot's key.
+    /// The file that holds the snapshot's encryption key.
     pub key: PathBuf,
     /// Leave the swarm that this node is in.
     pub force: bool,
@@ -79,7 +79,7 @@ pub fn is_key_locked(path: &Path) -> Result<bool> {
     Ok(backup::is_key_locked(&read_file(path)?))
 }
 
-/// Writes the key in the file `key` to the new file `output` without encryption, which is the form that 0.2.0 reads.
+/// Copies the snapshot key from the file `key` to the new file `output`, unencrypted, which is the form that skep 0.2.0 reads.
 ///
 /// # Errors
 /// The unlock key is missing or wrong, `key` is not a key file, or `output` exists or cannot be written.
@@ -121,17 +121,17 @@ impl Swarm {
         if canonical_path(path) == canonical_path(key_path) {
             return Err(Error::bad_argument("the snapshot and its key must be saved to different files"));
         }
-        let (key, is_new) = match key_path.exists() {
+        let (snapshot_key, is_new_key) = match key_path.exists() {
             true => (read_file(key_path)?, false),
             false => (backup::new_key(), true),
         };
-        if key.len() != backup::new_key().len() {
+        if snapshot_key.len() != backup::new_key().len() {
             let message = format!("{} exists and is not a snapshot key: name another file", key_path.display());
             return Err(Error::bad_argument(message));
         }
-        let (content, description) = self.download_snapshot(&key).await?;
-        if is_new {
-            write_private_file(key_path, &key)?;
+        let (content, description) = self.download_snapshot(&snapshot_key).await?;
+        if is_new_key {
+            write_private_file(key_path, &snapshot_key)?;
         }
         write_private_file(path, &content)?;
         Ok(description)
@@ -143,10 +143,10 @@ impl Swarm {
     /// # Errors
     /// The manager returns an error, or a file cannot be written.
     pub async fn save_upgrade_snapshot(&self, root: &Path) -> Result<PathBuf> {
-        let (snapshots, key) = (backup::UpgradeSnapshots::new(root), backup::new_key());
-        let (content, _) = self.download_snapshot(&key).await?;
+        let (snapshots, snapshot_key) = (backup::UpgradeSnapshots::new(root), backup::new_key());
+        let (content, _) = self.download_snapshot(&snapshot_key).await?;
         let mut unlock_key = self.own_unlock_key().await?;
-        let path = snapshots.add(&content, &key, unlock_key.as_deref())?;
+        let path = snapshots.add(&content, &snapshot_key, unlock_key.as_deref())?;
         // The agent re-encrypts the snapshot's key only for unlock key changes after the write, so handle a concurrent change here. The
         // first pass also encrypts the keys of earlier snapshots, which a 0.2.0 agent does not do.
         loop {
@@ -237,15 +237,15 @@ impl Engine {
     /// Waits for an agent that has left its swarm to exit or become idle. Until it exits, it responds that it is
     /// stopping.
     async fn wait_for_agent_exit(&self) {
-        let lock = skep_worker::agent_lock_path(&self.roots().root);
+        let lock_path = skep_worker::agent_lock_path(&self.roots().root);
         let deadline = Instant::now() + AGENT_EXIT_TIMEOUT;
-        let is_running = || matches!(FileLock::try_exclusive(&lock), Ok(None));
-        while Instant::now() < deadline && is_running() && !self.has_idle_agent().await {
+        let is_agent_running = || matches!(FileLock::try_exclusive(&lock_path), Ok(None));
+        while Instant::now() < deadline && is_agent_running() && !self.has_idle_agent().await {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
 
-    /// Whether an agent is running outside a swarm, ready for the next one.
+    /// Whether an agent is running outside a swarm, ready to create or join one.
     async fn has_idle_agent(&self) -> bool {
         let Ok(client) = Client::connect(&node::socket_path(&self.roots().run_root)).await else { return false };
         // The request unlocks nothing; it only probes the agent's state.
@@ -258,11 +258,11 @@ impl Engine {
         // A restored snapshot has its own autolock setting.
         let may_be_locked = request.restore.is_some() || request.spec.as_ref().is_some_and(|spec| spec.autolock);
         let agent = Agent::connect_or_spawn(self, program).await?;
-        let outcome = agent.client.init(request).await;
-        if outcome.is_ok() {
+        let init_result = agent.client.init(request).await;
+        if init_result.is_ok() {
             self.wait_for_firewall().await;
         }
-        match outcome {
+        match init_result {
             Ok(response) => Ok(Founded {
                 node_id: response.node_id,
                 worker_token: response.join_tokens.unwrap_or_default().worker,

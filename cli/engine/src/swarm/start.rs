@@ -89,24 +89,23 @@ async fn terminate_agent_process(child: &mut Child) {
     }
 }
 
-fn spawn_agent_process(engine: &Engine, agent: &AgentProgram, log: &Path) -> Result<Child> {
+fn spawn_agent_process(engine: &Engine, agent: &AgentProgram, log_path: &Path) -> Result<Child> {
     let roots = engine.roots();
-    if let Some(directory) = log.parent() {
+    if let Some(directory) = log_path.parent() {
         std::fs::create_dir_all(directory)
             .map_err(|failure| internal_error(&format!("cannot create {}", directory.display()), &failure))?;
     }
     // Capture the process's own output too, such as a panic message.
-    let output = File::options()
-        .create(true)
-        .append(true)
-        .open(log)
-        .map_err(|failure| internal_error(&format!("cannot open the agent's log {}", log.display()), &failure))?;
-    let level = if agent.log_level == "error" { "info" } else { &agent.log_level };
+    let log_file =
+        File::options().create(true).append(true).open(log_path).map_err(|failure| {
+            internal_error(&format!("cannot open the agent's log {}", log_path.display()), &failure)
+        })?;
+    let log_level = if agent.log_level == "error" { "info" } else { &agent.log_level };
     // `dispatch` recognises exactly these arguments.
     let mut command = Command::new(&agent.path);
     command
         .arg("--log-level")
-        .arg(level)
+        .arg(log_level)
         .arg("--root")
         .arg(&roots.root)
         .arg("--run-root")
@@ -116,9 +115,11 @@ fn spawn_agent_process(engine: &Engine, agent: &AgentProgram, log: &Path) -> Res
         .args(["agent", "--exit-when-idle"])
         .stdin(Stdio::null())
         .stdout(
-            output.try_clone().map_err(|failure| internal_error("cannot duplicate the log's descriptor", &failure))?,
+            log_file
+                .try_clone()
+                .map_err(|failure| internal_error("cannot duplicate the log's descriptor", &failure))?,
         )
-        .stderr(output)
+        .stderr(log_file)
         .current_dir("/")
         // A separate process group shields the agent from the terminal's Ctrl-C. The agent leaves the session itself.
         .process_group(0);
@@ -135,14 +136,15 @@ fn unavailable_error(message: String) -> Error {
     Error::new(ErrorKind::Unavailable, message)
 }
 
-/// The last lines written after the first `skipped` bytes. A shorter log has been rotated, and is read from its start.
-fn read_last_log_lines(log: &Path, skipped: u64) -> String {
-    let bytes = std::fs::read(log).unwrap_or_default();
-    let text =
-        String::from_utf8_lossy(usize::try_from(skipped).ok().and_then(|offset| bytes.get(offset..)).unwrap_or(&bytes));
+/// The last lines of the agent's log after byte `start_offset`. A log shorter than that has been rotated, and is read from its start.
+fn read_last_log_lines(log_path: &Path, start_offset: u64) -> String {
+    let bytes = std::fs::read(log_path).unwrap_or_default();
+    let text = String::from_utf8_lossy(
+        usize::try_from(start_offset).ok().and_then(|offset| bytes.get(offset..)).unwrap_or(&bytes),
+    );
     let lines: Vec<&str> = text.lines().rev().take(3).collect();
     match lines.is_empty() {
-        true => format!("it wrote nothing to {}", log.display()),
+        true => format!("it wrote nothing to {}", log_path.display()),
         false => lines.into_iter().rev().collect::<Vec<_>>().join("; "),
     }
 }

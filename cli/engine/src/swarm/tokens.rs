@@ -51,11 +51,11 @@ impl Swarm {
     pub async fn create_limited_token(&self, role: Role, limits: TokenLimits) -> Result<JoinInfo> {
         let role = if role == Role::Manager { NodeRole::Manager } else { NodeRole::Worker };
         let request = CreateJoinTokenRequest { role: role.into(), expires_ns: limits.expires_ns, uses: limits.uses };
-        let created = self.client().create_join_token(request).await?.token.unwrap_or_default();
-        Ok(JoinInfo { token: created.token, address: self.own_manager_address().await? })
+        let created_token = self.client().create_join_token(request).await?.token.unwrap_or_default();
+        Ok(JoinInfo { token: created_token.token, address: self.own_manager_address().await? })
     }
 
-    /// The tokens with limits, the oldest first.
+    /// Lists the join tokens that have an expiry time or a use count, oldest first.
     ///
     /// # Errors
     /// [`crate::ErrorKind::NotAManager`] if this node is not a manager.

@@ -33,16 +33,16 @@ const ROLLBACK_TIMEOUT: Duration = Duration::from_secs(90);
 pub enum Rank {
     /// Not a manager.
     Worker,
-    /// A manager that does not lead.
+    /// A manager that is not the Raft leader.
     Follower,
-    /// The manager that leads.
+    /// The manager that is the Raft leader.
     Leader,
 }
 
 /// The upgrade action for a node.
 #[derive(Debug, Clone)]
 pub enum Action {
-    /// The node already runs the release.
+    /// The node already runs the target release.
     None,
     /// Send the binary, then restart the agent.
     Install(Binary),
@@ -71,7 +71,7 @@ pub struct Step {
 #[derive(Debug, Clone, Default)]
 #[non_exhaustive]
 pub struct Plan {
-    /// A step for each node, in order.
+    /// One upgrade step for each node, in upgrade order.
     pub steps: Vec<Step>,
     /// Warnings about nodes that cannot roll back, and about nodes that have rolled back.
     pub warnings: Vec<String>,
@@ -98,16 +98,16 @@ impl Swarm {
     /// # Errors
     /// As [`Self::plan_upgrade`].
     pub async fn plan_upgrade_with_warnings(&self, release: &Release) -> Result<Plan> {
-        let is_locked = self.fetch_cluster_object().await?.spec.is_some_and(|spec| spec.autolock);
+        let is_autolocked = self.fetch_cluster_object().await?.spec.is_some_and(|spec| spec.autolock);
         let nodes = stream::iter(self.list_nodes(&ListNodes::default()).await?);
         let fetch_status = |node: Node| async move {
             let status = if is_node_ready(&node) { Some(self.fetch_settled_status(&node).await) } else { None };
             (node, status)
         };
         let statuses: Vec<_> = nodes.map(fetch_status).buffered(STATUS_CONCURRENCY).collect().await;
-        let (mut binaries, mut plan) = (BTreeMap::new(), Plan::default());
+        let (mut binaries_by_arch, mut upgrade_plan) = (BTreeMap::new(), Plan::default());
         for (node, status) in statuses {
-            let rank = node_upgrade_rank(&node);
+            let upgrade_rank = node_upgrade_rank(&node);
             let action = match status.transpose()? {
                 None => Action::Skip("it is down; run the upgrade again when it is back".to_owned()),
                 Some(None) => Action::Skip(
@@ -118,64 +118,76 @@ impl Swarm {
                 Some(Some((status, Rollback::Unsupported))) if status.installed_sha256.is_empty() => Action::Skip(
                     "its binary was removed, as by a package; run `systemctl restart skep-agent` there".to_owned(),
                 ),
-                Some(Some((status, rollback))) => {
-                    let binary = match binaries.entry(status.architecture.clone()) {
-                        Entry::Occupied(cached) => cached.into_mut(),
+                Some(Some((status, rollback_state))) => {
+                    let binary = match binaries_by_arch.entry(status.architecture.clone()) {
+                        Entry::Occupied(cached_binary) => cached_binary.into_mut(),
                         Entry::Vacant(vacant) => vacant.insert(release.binary(&status.architecture)?),
                     };
-                    let action =
-                        choose_upgrade_action(&status, release.version(), binary, is_locked && rank != Rank::Worker);
-                    let warning = rollback_warning(&status, &rollback, &action);
-                    plan.warnings.extend(warning.map(|warning| format!("{}: {warning}", node.hostname())));
+                    let action = choose_upgrade_action(
+                        &status,
+                        release.version(),
+                        binary,
+                        is_autolocked && upgrade_rank != Rank::Worker,
+                    );
+                    let warning = rollback_warning(&status, &rollback_state, &action);
+                    upgrade_plan.warnings.extend(warning.map(|warning| format!("{}: {warning}", node.hostname())));
                     action
                 }
             };
             let version = node.description.engine.engine_version.clone().unwrap_or_default();
-            plan.steps.push(Step { hostname: node.hostname().to_owned(), node_id: node.id, rank, version, action });
+            upgrade_plan.steps.push(Step {
+                hostname: node.hostname().to_owned(),
+                node_id: node.id,
+                rank: upgrade_rank,
+                version,
+                action,
+            });
         }
-        plan.steps.sort_by(|a, b| (a.rank, &a.hostname).cmp(&(b.rank, &b.hostname)));
-        Ok(plan)
+        upgrade_plan.steps.sort_by(|a, b| (a.rank, &a.hostname).cmp(&(b.rank, &b.hostname)));
+        Ok(upgrade_plan)
     }
 
-    /// Upgrades the node that `step` names, and waits until it is Ready with the new binary. `limit` bounds the transfer and the restart. A
+    /// Upgrades the node that `upgrade_step` names, and waits until it is Ready with the new binary. `time_limit` bounds the transfer and the restart. A
     /// rollback gets 90 seconds more.
     ///
     /// # Errors
     /// The node refuses the binary, a manager's restart would cost the quorum, or the node returns to its old binary or does
     /// not come back in time.
-    pub async fn upgrade_node(&self, step: &Step, limit: Duration) -> Result<()> {
-        let (Action::Install(binary) | Action::Restart(binary)) = &step.action else { return Ok(()) };
+    pub async fn upgrade_node(&self, upgrade_step: &Step, time_limit: Duration) -> Result<()> {
+        let (Action::Install(binary) | Action::Restart(binary)) = &upgrade_step.action else { return Ok(()) };
         let timeout_error =
-            |problem: &str| Error::new(ErrorKind::Timeout, format!("{problem} within {} s", limit.as_secs()));
-        let status = self.fetch_upgrade_status(&step.node_id).await?;
-        let (wait, remedy) = match status.is_some_and(|(_, rollback)| rollback != Rollback::Unsupported) {
-            true => (
-                limit.saturating_add(ROLLBACK_TIMEOUT),
-                "see `journalctl -u skep-agent -u skep-upgrade-watchdog` there",
-            ),
-            false => (limit, "its old version has no rollback, so see `journalctl -u skep-agent` there"),
-        };
-        if matches!(step.action, Action::Install(_)) {
+            |problem: &str| Error::new(ErrorKind::Timeout, format!("{problem} within {} s", time_limit.as_secs()));
+        let status = self.fetch_upgrade_status(&upgrade_step.node_id).await?;
+        let (wait_timeout, recovery_hint) =
+            match status.is_some_and(|(_, rollback_state)| rollback_state != Rollback::Unsupported) {
+                true => (
+                    time_limit.saturating_add(ROLLBACK_TIMEOUT),
+                    "see `journalctl -u skep-agent -u skep-upgrade-watchdog` there",
+                ),
+                false => (time_limit, "its old version has no rollback, so see `journalctl -u skep-agent` there"),
+            };
+        if matches!(upgrade_step.action, Action::Install(_)) {
             // Check the quorum before the transfer too, so that a failed check leaves no untested binary installed.
-            self.require_quorum_without(step).await?;
-            let install_call = self.client().install_binary(&step.node_id, &binary.sha256, binary.content.clone());
-            timeout(limit, install_call).await.map_err(|_| timeout_error("the binary was not transferred"))??;
+            self.require_quorum_without(upgrade_step).await?;
+            let install_call =
+                self.client().install_binary(&upgrade_step.node_id, &binary.sha256, binary.content.clone());
+            timeout(time_limit, install_call).await.map_err(|_| timeout_error("the binary was not transferred"))??;
         }
-        self.require_quorum_without(step).await?;
-        let restart_call = self.client().restart_agent_within(&step.node_id, limit);
-        match timeout(wait, restart_call).await.map_err(|_| timeout_error("it did not answer"))? {
+        self.require_quorum_without(upgrade_step).await?;
+        let restart_call = self.client().restart_agent_within(&upgrade_step.node_id, time_limit);
+        match timeout(wait_timeout, restart_call).await.map_err(|_| timeout_error("it did not answer"))? {
             // Ignore `Unavailable`, because the agent may exit before it has sent its response.
             Err(error) if error.kind() != ErrorKind::Unavailable => return Err(error.into()),
             _ => {}
         }
-        match self.wait_for_restart(step, binary, wait).await {
+        match self.wait_for_restart(upgrade_step, binary, wait_timeout).await {
             Progress::Upgraded => Ok(()),
             Progress::RolledBack(message) => Err(Error::new(ErrorKind::Internal, message)),
             Progress::Waiting(state) => {
                 let timeout_error = timeout_error("it was not Ready with the new binary");
                 Err(Error::new(
                     ErrorKind::Timeout,
-                    format!("{timeout_error}: {state}. Its containers keep running; {remedy}"),
+                    format!("{timeout_error}: {state}. Its containers keep running; {recovery_hint}"),
                 ))
             }
         }
@@ -188,8 +200,8 @@ impl Swarm {
 
     /// Waits for the outcome of an upgrade that an interrupted command has started.
     async fn fetch_settled_status(&self, node: &Node) -> Result<Option<(BinaryStatus, Rollback)>> {
-        let (name, start) = (node.hostname(), Instant::now());
-        while start.elapsed() < STATUS_TIMEOUT {
+        let (name, started_at) = (node.hostname(), Instant::now());
+        while started_at.elapsed() < STATUS_TIMEOUT {
             match self.fetch_upgrade_status(&node.id).await {
                 Ok(Some((_, Rollback::Armed))) => sleep(POLL_INTERVAL).await,
                 Ok(status) => return Ok(status),
@@ -203,40 +215,40 @@ impl Swarm {
         Err(Error::conflict(format!("an earlier upgrade of node {name} is still in progress; try again later")))
     }
 
-    /// Waits for the node's agent to restart and returns the outcome, or the node's last known state once `limit` has passed.
-    async fn wait_for_restart(&self, step: &Step, binary: &Binary, limit: Duration) -> Progress {
-        let start = Instant::now();
+    /// Waits for the node's agent to restart and returns the outcome, or the node's last known state once `time_limit` has passed.
+    async fn wait_for_restart(&self, upgrade_step: &Step, binary: &Binary, time_limit: Duration) -> Progress {
+        let started_at = Instant::now();
         loop {
-            let progress = match timeout(POLL_TIMEOUT, self.fetch_progress(step, binary)).await {
+            let progress = match timeout(POLL_TIMEOUT, self.fetch_progress(upgrade_step, binary)).await {
                 Ok(progress) => progress.unwrap_or_else(|error| Progress::Waiting(chain_of(&error))),
                 Err(_) => Progress::Waiting("it does not answer".to_owned()),
             };
-            if !matches!(progress, Progress::Waiting(_)) || start.elapsed() >= limit {
+            if !matches!(progress, Progress::Waiting(_)) || started_at.elapsed() >= time_limit {
                 return progress;
             }
             sleep(POLL_INTERVAL).await;
         }
     }
 
-    async fn fetch_progress(&self, step: &Step, binary: &Binary) -> Result<Progress> {
-        let still_waiting = |state: &str| Ok(Progress::Waiting(state.to_owned()));
-        let Some((status, rollback)) = self.fetch_upgrade_status(&step.node_id).await? else {
-            return still_waiting("its agent does not report its binary");
+    async fn fetch_progress(&self, upgrade_step: &Step, binary: &Binary) -> Result<Progress> {
+        let report_waiting = |state: &str| Ok(Progress::Waiting(state.to_owned()));
+        let Some((status, rollback_state)) = self.fetch_upgrade_status(&upgrade_step.node_id).await? else {
+            return report_waiting("its agent does not report its binary");
         };
-        if let Rollback::Performed(reason) = &rollback {
+        if let Rollback::Performed(reason) = &rollback_state {
             let message = describe_rollback(&status, reason);
             return match status.is_connected {
                 true => Ok(Progress::RolledBack(message)),
-                false => still_waiting(&format!("{message}; the old agent has not connected either")),
+                false => report_waiting(&format!("{message}; the old agent has not connected either")),
             };
         }
         if status.running_sha256 != binary.sha256 {
-            return still_waiting("it still runs the old binary");
+            return report_waiting("it still runs the old binary");
         }
-        if !status.is_connected || rollback == Rollback::Armed {
-            return still_waiting("the new agent has not connected to the swarm");
+        if !status.is_connected || rollback_state == Rollback::Armed {
+            return report_waiting("the new agent has not connected to the swarm");
         }
-        let node = self.node(&step.node_id).await?;
+        let node = self.node(&upgrade_step.node_id).await?;
         let reachability = node.manager_status.as_ref().map(|manager| manager.reachability.as_deref());
         match is_node_ready(&node)
             && !node.is_restart_pending()
@@ -244,28 +256,29 @@ impl Swarm {
         {
             true => Ok(Progress::Upgraded),
             false => {
-                still_waiting("the new agent has connected, but `skep node ls` does not show it as Ready or Reachable")
+                report_waiting("the new agent has connected, but `skep node ls` does not show it as Ready or Reachable")
             }
         }
     }
 
     /// Fails if restarting this manager would lose the quorum because other managers are unresponsive. A healthy swarm of one or two
     /// managers passes, because it loses the quorum during any restart.
-    async fn require_quorum_without(&self, step: &Step) -> Result<()> {
-        if step.rank == Rank::Worker {
+    async fn require_quorum_without(&self, upgrade_step: &Step) -> Result<()> {
+        if upgrade_step.rank == Rank::Worker {
             return Ok(());
         }
         let managers = self.client().quorum(QuorumRequest {}).await?.managers;
-        let other_managers = managers.iter().filter(|manager| manager.node_id != step.node_id);
-        let (reachable, unresponsive): (Vec<_>, Vec<_>) =
+        let other_managers = managers.iter().filter(|manager| manager.node_id != upgrade_step.node_id);
+        let (reachable_managers, unresponsive_managers): (Vec<_>, Vec<_>) =
             other_managers.partition(|manager| manager.silence.is_empty());
-        if unresponsive.is_empty() || reachable.len() * 2 > managers.len() {
+        if unresponsive_managers.is_empty() || reachable_managers.len() * 2 > managers.len() {
             return Ok(());
         }
-        let unresponsive: Vec<&str> = unresponsive.iter().map(|manager| manager.hostname.as_str()).collect();
+        let unresponsive_managers: Vec<&str> =
+            unresponsive_managers.iter().map(|manager| manager.hostname.as_str()).collect();
         Err(Error::conflict(format!(
             "restarting this manager would cost the quorum, because {} does not answer: bring it back or demote it",
-            unresponsive.join(", ")
+            unresponsive_managers.join(", ")
         )))
     }
 }

@@ -13,9 +13,9 @@ use crate::reconnect::retry_request;
 /// How task usage is grouped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum UsageOf {
-    /// By service.
+    /// Sum the task usage for each service.
     Services,
-    /// By node.
+    /// Sum the task usage for each node.
     Nodes,
 }
 
@@ -77,12 +77,12 @@ impl Swarm {
     ///
     /// # Errors
     /// [`crate::ErrorKind::NotFound`] for an unknown service or node, [`crate::ErrorKind::NotAManager`] if this node is not a manager.
-    pub async fn watch_usage(&self, subject: UsageOf, names: &[String]) -> Result<Usages> {
-        let (scope, refs) = match subject {
+    pub async fn watch_usage(&self, group_by: UsageOf, names: &[String]) -> Result<Usages> {
+        let (scope, object_refs) = match group_by {
             UsageOf::Services => (UsageScope::Services, names.to_vec()),
             UsageOf::Nodes => (UsageScope::Nodes, self.resolve_self_node_names(names).await?),
         };
-        let request = WatchUsageRequest { scope: scope.into(), refs };
+        let request = WatchUsageRequest { scope: scope.into(), refs: object_refs };
         let responses = self.client().watch_usage(request.clone()).await?;
         let usage_stream = UsageStream { client: self.client().clone(), request, responses };
         Ok(stream::try_unfold(usage_stream, UsageStream::next_usage_sample).boxed())
@@ -91,7 +91,7 @@ impl Swarm {
 
 struct UsageStream {
     client: Client,
-    /// Sent again to the next leader if the current one is lost.
+    /// The watch request, which is sent again to the new leader after a leader change.
     request: WatchUsageRequest,
     responses: Answers<WatchUsageResponse>,
 }

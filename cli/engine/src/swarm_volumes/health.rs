@@ -5,34 +5,46 @@ use std::collections::BTreeMap;
 use skep_cluster::api::{BackupHealth, ListVolumesResponse, VolumeCopy, VolumeOperation, VolumePhase};
 
 /// When the last successful backup of this copy of a volume started, and the problems of its backups in all backup targets.
-pub(super) fn backups_of_copy(state: &ListVolumesResponse, copy: &VolumeCopy) -> (Option<i64>, Vec<String>) {
-    if reports_health(state) {
-        let health = state.health.iter().filter(|health| health.copy_id == copy.id);
-        return (health.clone().map(|it| it.last_good_ns).max(), health.map(|it| it.problem.clone()).collect());
+pub(super) fn backups_of_copy(volume_listing: &ListVolumesResponse, copy: &VolumeCopy) -> (Option<i64>, Vec<String>) {
+    if reports_health(volume_listing) {
+        let backup_health = volume_listing.health.iter().filter(|backup_health| backup_health.copy_id == copy.id);
+        return (
+            backup_health.clone().map(|it| it.last_good_ns).max(),
+            backup_health.map(|it| it.problem.clone()).collect(),
+        );
     }
-    let series = copy.series();
-    let is_of_copy =
-        |run: &&VolumeOperation| run.is_backup() && run.volumes.contains(&copy.name) && run.series == series;
-    let successful_runs = state.operations.iter().filter(is_of_copy).filter(|run| run.phase() == VolumePhase::Complete);
-    let failed_runs = last_failures(&state.operations).filter(is_of_copy);
+    let backup_series = copy.series();
+    let backs_up_copy = |operation: &&VolumeOperation| {
+        operation.is_backup() && operation.volumes.contains(&copy.name) && operation.series == backup_series
+    };
+    let successful_runs = volume_listing
+        .operations
+        .iter()
+        .filter(backs_up_copy)
+        .filter(|operation| operation.phase() == VolumePhase::Complete);
+    let failed_runs = last_failures(&volume_listing.operations).filter(backs_up_copy);
     (
-        successful_runs.map(|run| run.started_ns).max(),
-        failed_runs.map(|run| format!("backup failed: {}", run.error)).collect(),
+        successful_runs.map(|operation| operation.started_ns).max(),
+        failed_runs.map(|operation| format!("backup failed: {}", operation.error)).collect(),
     )
 }
 
 /// The current backup problems, each keyed by the ID of the volume operation with which it is shown.
-pub(super) fn problems_by_operation(state: &ListVolumesResponse) -> BTreeMap<&str, &str> {
-    if !reports_health(state) {
-        return last_failures(&state.operations).map(|run| (&*run.id, &*run.error)).collect();
+pub(super) fn problems_by_operation(volume_listing: &ListVolumesResponse) -> BTreeMap<&str, &str> {
+    if !reports_health(volume_listing) {
+        return last_failures(&volume_listing.operations)
+            .map(|failed_backup| (&*failed_backup.id, &*failed_backup.error))
+            .collect();
     }
-    let failed = state.health.iter().filter(|health| !health.problem.is_empty());
-    failed.filter_map(|health| Some((operation_for(health, &state.operations)?, &*health.problem))).collect()
+    let unhealthy_backups = volume_listing.health.iter().filter(|health| !health.problem.is_empty());
+    unhealthy_backups
+        .filter_map(|health| Some((operation_for(health, &volume_listing.operations)?, &*health.problem)))
+        .collect()
 }
 
 /// Whether the leader reports backup health. Release 0.2.0 does not, so health has to be derived from its operations here.
-fn reports_health(state: &ListVolumesResponse) -> bool {
-    state.role.is_some()
+fn reports_health(volume_listing: &ListVolumesResponse) -> bool {
+    volume_listing.role.is_some()
 }
 
 /// The ID of the operation that found the problem, or else of the next or last run that the problem affects.
@@ -40,23 +52,30 @@ fn operation_for<'a>(health: &'a BackupHealth, operations: &'a [VolumeOperation]
     if !health.operation_id.is_empty() {
         return Some(&health.operation_id);
     }
-    let is_affected = |run: &&VolumeOperation| {
-        run.target() == health.target
-            && if health.volume.is_empty() { run.volumes.is_empty() } else { run.volumes.contains(&health.volume) }
+    let is_affected = |operation: &&VolumeOperation| {
+        operation.target() == health.target
+            && if health.volume.is_empty() {
+                operation.volumes.is_empty()
+            } else {
+                operation.volumes.contains(&health.volume)
+            }
     };
-    let rank = |run: &&VolumeOperation| {
-        let is_on_node = VolumeCopy::id_of(&health.volume, &run.source) == health.copy_id;
-        (run.is_backup(), is_on_node, !run.has_ended(), run.ended_ns)
+    let rank_operation = |operation: &&VolumeOperation| {
+        let is_on_node = VolumeCopy::id_of(&health.volume, &operation.source) == health.copy_id;
+        (operation.is_backup(), is_on_node, !operation.has_ended(), operation.ended_ns)
     };
-    operations.iter().filter(is_affected).max_by_key(rank).map(|run| &*run.id)
+    operations.iter().filter(is_affected).max_by_key(rank_operation).map(|operation| &*operation.id)
 }
 
 /// The failed backups after which no other run of the same backup has ended.
 fn last_failures(operations: &[VolumeOperation]) -> impl Iterator<Item = &VolumeOperation> {
-    operations.iter().filter(|run| {
-        run.is_backup()
-            && run.phase() == VolumePhase::Failed
-            && !operations.iter().any(|other| other.history_key() == run.history_key() && other.ended_ns > run.ended_ns)
+    operations.iter().filter(|operation| {
+        operation.is_backup()
+            && operation.phase() == VolumePhase::Failed
+            && !operations.iter().any(|other_operation| {
+                other_operation.history_key() == operation.history_key()
+                    && other_operation.ended_ns > operation.ended_ns
+            })
     })
 }
 
@@ -67,7 +86,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn backup_health_is_per_volume_copy_and_uses_operations_with_old_leader() {
+    fn backup_health_comes_from_the_leader_or_from_operation_history_on_older_releases() {
         let copy = |node| VolumeCopy { id: VolumeCopy::id_of("data", node), name: "data".into(), ..Default::default() };
         let run = |(phase, time_ns): (VolumePhase, i64)| VolumeOperation {
             id: format!("{phase:?}"),

@@ -44,7 +44,7 @@ pub struct NodeVolume {
     pub labels: BTreeMap<String, String>,
 }
 
-/// A volume, and which data the swarm expects in it.
+/// A volume on one node, with the ID of the data that the swarm expects it to hold.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct IdentifiedVolume {
@@ -60,8 +60,11 @@ impl Swarm {
     /// # Errors
     /// A filter is invalid, or the managers are unreachable.
     pub async fn list_all_volumes(&self, filters: &Filters) -> Result<SwarmVolumes> {
-        let (identified, warnings) = self.list_identified_volumes(filters).await?;
-        Ok(SwarmVolumes { volumes: identified.into_iter().map(|identified| identified.volume).collect(), warnings })
+        let (with_data_ids, warnings) = self.list_identified_volumes(filters).await?;
+        Ok(SwarmVolumes {
+            volumes: with_data_ids.into_iter().map(|with_data_ids| with_data_ids.volume).collect(),
+            warnings,
+        })
     }
 
     /// The volumes of [`Self::list_all_volumes`] with their data IDs, and its warnings.
@@ -69,9 +72,9 @@ impl Swarm {
     /// # Errors
     /// A filter is invalid, or the managers are unreachable.
     pub async fn list_identified_volumes(&self, filters: &Filters) -> Result<(Vec<IdentifiedVolume>, Vec<String>)> {
-        let state = self.client().list_volumes(ListVolumesRequest {}).await?;
+        let volume_listing = self.client().list_volumes(ListVolumesRequest {}).await?;
         let nodes = self.volume_usage_of_all_nodes(filters).await?;
-        let recorded_copies = state.volumes.iter().filter_map(|status| Some((status.copy.as_ref()?, status)));
+        let recorded_copies = volume_listing.volumes.iter().filter_map(|status| Some((status.copy.as_ref()?, status)));
         let mut recorded_copies: BTreeMap<&str, _> = recorded_copies.map(|pair| (&*pair.0.id, pair)).collect();
         let (mut volumes, default_status) = (Vec::new(), VolumeStatus::default());
         for node in &nodes {
@@ -82,19 +85,20 @@ impl Swarm {
                     hostname: node.hostname.clone(),
                     ..VolumeCopy::default()
                 };
-                let (copy, status) =
+                let (volume_copy, status) =
                     recorded_copies.remove(&*default_copy.id).unwrap_or((&default_copy, &default_status));
-                let mut row = describe_copy(&state, copy, status, &status.problem);
-                row.volume.node.clone_from(&node.hostname);
-                row.volume.size = volume.usage_data.and_then(|usage| u64::try_from(usage.size).ok());
-                row.volume.labels = volume.labels.clone().unwrap_or_default();
-                volumes.push(row);
+                let mut volume_row = describe_copy(&volume_listing, volume_copy, status, &status.problem);
+                volume_row.volume.node.clone_from(&node.hostname);
+                volume_row.volume.size = volume.usage_data.and_then(|usage| u64::try_from(usage.size).ok());
+                volume_row.volume.labels = volume.labels.clone().unwrap_or_default();
+                volumes.push(volume_row);
             }
         }
         // The managers' records lack the fields that filters need, so these copies are listed only without filters.
-        for (copy, status) in recorded_copies.into_values().filter(|_| *filters == Filters::default()) {
-            let problem = explain_absence(copy, status, nodes.iter().find(|node| node.node_id == copy.node_id));
-            volumes.extend(problem.map(|problem| describe_copy(&state, copy, status, problem)));
+        for (volume_copy, status) in recorded_copies.into_values().filter(|_| *filters == Filters::default()) {
+            let problem =
+                explain_absence(volume_copy, status, nodes.iter().find(|node| node.node_id == volume_copy.node_id));
+            volumes.extend(problem.map(|problem| describe_copy(&volume_listing, volume_copy, status, problem)));
         }
         volumes.sort_by(|a, b| (&a.volume.name, &a.volume.node).cmp(&(&b.volume.name, &b.volume.node)));
         Ok((volumes, nodes.iter().filter_map(|node| warn_of_silent_node(node, &nodes)).collect()))
@@ -103,9 +107,10 @@ impl Swarm {
 
 type NodeListing = NodeResult<Vec<Volume>>;
 
-fn warn_of_silent_node(node: &NodeListing, all: &[NodeListing]) -> Option<String> {
+fn warn_of_silent_node(node: &NodeListing, all_nodes: &[NodeListing]) -> Option<String> {
     let error = node.result.as_ref().err()?;
-    let has_rejoined = all.iter().any(|other| other.hostname == node.hostname && other.result.is_ok());
+    let has_rejoined =
+        all_nodes.iter().any(|other_node| other_node.hostname == node.hostname && other_node.result.is_ok());
     (!has_rejoined).then(|| format!("cannot list the volumes of {}: {error}", node.hostname))
 }
 
@@ -120,12 +125,12 @@ fn explain_absence<'a>(copy: &VolumeCopy, status: &'a VolumeStatus, node: Option
 }
 
 fn describe_copy(
-    state: &ListVolumesResponse,
+    volume_listing: &ListVolumesResponse,
     copy: &VolumeCopy,
     status: &VolumeStatus,
     data_problem: &str,
 ) -> IdentifiedVolume {
-    let (last_success_ns, mut problems) = backups_of_copy(state, copy);
+    let (last_success_ns, mut problems) = backups_of_copy(volume_listing, copy);
     // A backup that failed because the data is missing repeats `data_problem`, so omit its message.
     problems.retain(|problem| data_problem.is_empty() || !problem.contains(data_problem));
     problems.insert(0, data_problem.to_owned());

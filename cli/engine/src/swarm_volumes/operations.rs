@@ -19,7 +19,7 @@ use crate::time::timestamp;
 use crate::{Error, Result};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// How long a client waits for the nodes to clean up after an operation has ended.
+/// How long a client waits for the nodes to clean up after a volume operation has ended.
 const CLEANUP_WAIT: Duration = Duration::from_secs(10);
 
 /// A move, backup, restore, check, verification or prune.
@@ -51,7 +51,7 @@ pub struct Operation {
     pub is_failed_backup: bool,
 }
 
-/// An operation that has ended.
+/// The result of a finished volume operation, such as a move, backup or restore.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct Outcome {
@@ -64,14 +64,14 @@ pub struct Outcome {
 }
 
 impl Outcome {
-    /// Turns a failure into an error.
+    /// Returns an error if the volume operation failed.
     ///
     /// # Errors
     /// The operation has failed.
     pub fn check(&self) -> Result<()> {
         let Operation { kind, message, .. } = &self.operation;
-        let noun = if kind == OperationPurpose::Verify.name() { "verification" } else { kind };
-        if self.is_complete { Ok(()) } else { Err(Error::conflict(format!("the {noun} failed: {message}"))) }
+        let operation_name = if kind == OperationPurpose::Verify.name() { "verification" } else { kind };
+        if self.is_complete { Ok(()) } else { Err(Error::conflict(format!("the {operation_name} failed: {message}"))) }
     }
 }
 
@@ -104,12 +104,12 @@ impl Swarm {
         Ok(self.client().start_operation(request).await?.ids)
     }
 
-    /// Waits for an operation to end, across leader changes. `report` gets each change before that.
+    /// Waits for a volume operation to end, across leader changes. Until then, calls `on_progress` with each change.
     ///
     /// # Errors
     /// The operation has failed, or the managers stay unreachable.
-    pub async fn wait_for_volume_operation(&self, id: &str, report: impl FnMut(&Operation)) -> Result<Operation> {
-        let outcome = self.wait_for_outcome(id, report).await?;
+    pub async fn wait_for_volume_operation(&self, id: &str, on_progress: impl FnMut(&Operation)) -> Result<Operation> {
+        let outcome = self.wait_for_outcome(id, on_progress).await?;
         outcome.check().map(|()| outcome.operation)
     }
 
@@ -117,37 +117,41 @@ impl Swarm {
     ///
     /// # Errors
     /// The managers stay unreachable.
-    pub async fn wait_for_outcome(&self, id: &str, mut report: impl FnMut(&Operation)) -> Result<Outcome> {
-        let hosts = self.hostnames_by_id().await?;
+    pub async fn wait_for_outcome(&self, id: &str, mut on_progress: impl FnMut(&Operation)) -> Result<Outcome> {
+        let hostnames = self.hostnames_by_id().await?;
         let (mut last_reported, mut ended_at) = (Operation::default(), None);
         let fetch_operation = || self.client().get_operation(OperationRequest { r#ref: id.to_owned() });
         loop {
-            let stored = match fetch_operation().await {
+            let stored_operation = match fetch_operation().await {
                 Err(error) if error.is_retryable() => retry_request(error, fetch_operation).await,
                 response => response,
             };
-            let stored = stored
+            let stored_operation = stored_operation
                 .map_err(|error| Error::from(error).because("the operation may still run: see `skep volume ps`"))?;
-            let operation = describe_operation(&stored, &hosts);
-            if !stored.has_ended() {
+            let operation = describe_operation(&stored_operation, &hostnames);
+            if !stored_operation.has_ended() {
                 if operation != last_reported {
-                    report(&operation);
+                    on_progress(&operation);
                     last_reported = operation;
                 }
-            } else if stored.cleanup_nodes.is_empty()
+            } else if stored_operation.cleanup_nodes.is_empty()
                 || ended_at.get_or_insert_with(Instant::now).elapsed() > CLEANUP_WAIT
             {
                 let details = self.fetch_operation_details(id).await?;
-                return Ok(Outcome { operation, details, is_complete: stored.phase() == VolumePhase::Complete });
+                return Ok(Outcome {
+                    operation,
+                    details,
+                    is_complete: stored_operation.phase() == VolumePhase::Complete,
+                });
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
     async fn fetch_operation_details(&self, id: &str) -> Result<OperationDetails> {
-        let describe = || self.client().describe_operation(OperationRequest { r#ref: id.to_owned() });
-        let response = match describe().await {
-            Err(error) if error.is_retryable() => retry_request(error, describe).await,
+        let fetch_details = || self.client().describe_operation(OperationRequest { r#ref: id.to_owned() });
+        let response = match fetch_details().await {
+            Err(error) if error.is_retryable() => retry_request(error, fetch_details).await,
             response => response,
         };
         match response {
@@ -169,22 +173,22 @@ impl Swarm {
     /// # Errors
     /// The managers are unreachable.
     pub async fn list_volume_operations(&self) -> Result<Vec<Operation>> {
-        let state = self.client().list_volumes(ListVolumesRequest {}).await?;
-        if state.operations.is_empty() {
+        let volume_listing = self.client().list_volumes(ListVolumesRequest {}).await?;
+        if volume_listing.operations.is_empty() {
             return Ok(Vec::new());
         }
-        let (hosts, problems) = (self.hostnames_by_id().await?, problems_by_operation(&state));
-        let describe = |stored: &VolumeOperation| {
-            let mut operation = describe_operation(stored, &hosts);
-            if let Some(&problem) = problems.get(&*stored.id) {
+        let (hostnames, problems) = (self.hostnames_by_id().await?, problems_by_operation(&volume_listing));
+        let describe_with_problem = |stored_operation: &VolumeOperation| {
+            let mut operation = describe_operation(stored_operation, &hostnames);
+            if let Some(&problem) = problems.get(&*stored_operation.id) {
                 operation.is_failed_backup = true;
-                if stored.phase() != VolumePhase::Failed || !problem.ends_with(&stored.error) {
+                if stored_operation.phase() != VolumePhase::Failed || !problem.ends_with(&stored_operation.error) {
                     problem.clone_into(&mut operation.message);
                 }
             }
             operation
         };
-        let mut operations: Vec<Operation> = state.operations.iter().map(describe).collect();
+        let mut operations: Vec<Operation> = volume_listing.operations.iter().map(describe_with_problem).collect();
         operations.sort_by_key(|operation| std::cmp::Reverse(operation.time));
         Ok(operations)
     }
@@ -195,35 +199,41 @@ impl Swarm {
     }
 }
 
-fn describe_operation(stored: &VolumeOperation, hosts: &BTreeMap<String, String>) -> Operation {
-    let hostname_of = |id: &String| hosts.get(id).unwrap_or(id).clone();
-    let (node, destination) = match stored.target() {
-        "" => (hostname_of(&stored.source), hostname_of(&stored.destination)),
-        target if stored.purpose() == OperationPurpose::Verify => (target.to_owned(), hostname_of(&stored.source)),
-        target if stored.destination.is_empty() => (hostname_of(&stored.source), target.to_owned()),
-        target => (target.to_owned(), hostname_of(&stored.destination)),
+fn describe_operation(operation: &VolumeOperation, hostnames: &BTreeMap<String, String>) -> Operation {
+    let hostname_of = |id: &String| hostnames.get(id).unwrap_or(id).clone();
+    let (node, destination) = match operation.target() {
+        "" => (hostname_of(&operation.source), hostname_of(&operation.destination)),
+        target if operation.purpose() == OperationPurpose::Verify => {
+            (target.to_owned(), hostname_of(&operation.source))
+        }
+        target if operation.destination.is_empty() => (hostname_of(&operation.source), target.to_owned()),
+        target => (target.to_owned(), hostname_of(&operation.destination)),
     };
-    let pending = stored
+    let pending = operation
         .cleanup_nodes
         .iter()
-        .filter(|_| stored.has_ended())
+        .filter(|_| operation.has_ended())
         .map(|id| format!("{} has yet to clean up", hostname_of(id)));
-    let mut messages: Vec<String> = [stored.error.clone(), stored.note.clone()].into_iter().chain(pending).collect();
+    let mut messages: Vec<String> =
+        [operation.error.clone(), operation.note.clone()].into_iter().chain(pending).collect();
     messages.retain(|message| !message.is_empty());
     Operation {
-        id: stored.id.clone(),
-        kind: stored.kind_name().to_owned(),
-        volume: stored.volumes.join(","),
+        id: operation.id.clone(),
+        kind: operation.kind_name().to_owned(),
+        volume: operation.volumes.join(","),
         node,
         destination,
-        state: match stored.purpose() {
-            OperationPurpose::Check | OperationPurpose::Verify if stored.is_running() => "verifying".to_owned(),
-            _ => stored.phase_name(),
+        state: match operation.purpose() {
+            OperationPurpose::Check | OperationPurpose::Verify if operation.is_running() => "verifying".to_owned(),
+            _ => operation.phase_name(),
         },
         message: messages.join("; "),
-        bytes: stored.bytes,
-        time: [stored.ended_ns, stored.started_ns, stored.due_ns].into_iter().find_map(timestamp).unwrap_or_default(),
-        snapshot: stored.snapshot_id.clone(),
+        bytes: operation.bytes,
+        time: [operation.ended_ns, operation.started_ns, operation.due_ns]
+            .into_iter()
+            .find_map(timestamp)
+            .unwrap_or_default(),
+        snapshot: operation.snapshot_id.clone(),
         is_failed_backup: false,
     }
 }

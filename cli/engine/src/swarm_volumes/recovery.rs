@@ -19,15 +19,19 @@ impl Swarm {
         match self.client().start_restore(request.clone()).await {
             Err(error) if error.kind() == ErrorKind::NotSupported && !has_new_options => {
                 let id = self.start_volume_operation(request.restore.unwrap_or_default()).await?.concat();
-                let note =
+                let old_manager_warning =
                     "a manager runs an older release, so the restore may ignore origins and the task's other volumes";
-                Ok(StartRestoreResponse { id, notes: vec![note.to_owned()], ..StartRestoreResponse::default() })
+                Ok(StartRestoreResponse {
+                    id,
+                    notes: vec![old_manager_warning.to_owned()],
+                    ..StartRestoreResponse::default()
+                })
             }
             response => Ok(response?),
         }
     }
 
-    /// Queues a check of a target's repository. Returns the operation's ID.
+    /// Queues an integrity check of a backup target's repository. Returns the operation's ID.
     ///
     /// # Errors
     /// The managers refuse the request.
@@ -52,12 +56,12 @@ impl Swarm {
         Ok(())
     }
 
-    /// Lets the tasks that wait for a volume's data start without it. `from` names the node that had it, or is empty. Returns notes.
+    /// Lets the tasks that wait for a volume's data start without it. `source_node` names the node that had it, or is empty. Returns notes.
     ///
     /// # Errors
-    /// No copy of the volume has lost its data, or several have and `from` is empty.
-    pub async fn accept_volume_loss(&self, volume: &str, from: &str) -> Result<Vec<String>> {
-        let request = AcceptLossRequest { volume: volume.to_owned(), from: from.to_owned() };
+    /// No copy of the volume has lost its data, or several have and `source_node` is empty.
+    pub async fn accept_volume_loss(&self, volume: &str, source_node: &str) -> Result<Vec<String>> {
+        let request = AcceptLossRequest { volume: volume.to_owned(), from: source_node.to_owned() };
         Ok(self.client().accept_loss(request).await?.notes)
     }
 }

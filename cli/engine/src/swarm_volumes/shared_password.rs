@@ -23,34 +23,38 @@ impl Swarm {
     }
 }
 
-fn warning_for_state(state: &ListVolumesResponse, target: &str) -> Option<String> {
-    let volumes = opened_with(state, target).find(|other| has_volumes(state, &other.name))?;
-    Some(format_warning(&volumes.name, target))
+fn warning_for_state(volume_listing: &ListVolumesResponse, target: &str) -> Option<String> {
+    let volume_target =
+        opened_with(volume_listing, target).find(|other_target| has_volumes(volume_listing, &other_target.name))?;
+    Some(format_warning(&volume_target.name, target))
 }
 
-fn warning_for_volumes(state: &ListVolumesResponse, target: &str) -> Option<String> {
+fn warning_for_volumes(volume_listing: &ListVolumesResponse, target: &str) -> Option<String> {
     let stores_swarm_state = |candidate: &&BackupTarget| {
-        candidate.swarm_snapshots.is_some() || has_operation(state, VolumeOperationKind::SwarmBackup, &candidate.name)
+        candidate.swarm_snapshots.is_some()
+            || has_operation(volume_listing, VolumeOperationKind::SwarmBackup, &candidate.name)
     };
-    let exposed_target = opened_with(state, target).find(stores_swarm_state)?;
-    (!has_volumes(state, target)).then(|| format_warning(target, &exposed_target.name))
+    let exposed_target = opened_with(volume_listing, target).find(stores_swarm_state)?;
+    (!has_volumes(volume_listing, target)).then(|| format_warning(target, &exposed_target.name))
 }
 
 /// The targets that can be opened with the password of target `name`, including that target.
-fn opened_with<'a>(state: &'a ListVolumesResponse, name: &str) -> impl Iterator<Item = &'a BackupTarget> {
-    let target = state.targets.iter().find(|target| target.name == name);
-    state.targets.iter().filter(move |other| {
-        target.is_some_and(|it| it.url == other.url || it.password_secret.eq_ignore_ascii_case(&other.password_secret))
+fn opened_with<'a>(volume_listing: &'a ListVolumesResponse, name: &str) -> impl Iterator<Item = &'a BackupTarget> {
+    let target = volume_listing.targets.iter().find(|target| target.name == name);
+    volume_listing.targets.iter().filter(move |other_target| {
+        target.is_some_and(|it| {
+            it.url == other_target.url || it.password_secret.eq_ignore_ascii_case(&other_target.password_secret)
+        })
     })
 }
 
-fn has_volumes(state: &ListVolumesResponse, target: &str) -> bool {
-    has_operation(state, VolumeOperationKind::Backup, target)
-        || state.health.iter().any(|health| health.target == target && !health.volume.is_empty())
+fn has_volumes(volume_listing: &ListVolumesResponse, target: &str) -> bool {
+    has_operation(volume_listing, VolumeOperationKind::Backup, target)
+        || volume_listing.health.iter().any(|health| health.target == target && !health.volume.is_empty())
 }
 
-fn has_operation(state: &ListVolumesResponse, kind: VolumeOperationKind, target: &str) -> bool {
-    state.operations.iter().any(|operation| operation.kind() == kind && operation.target() == target)
+fn has_operation(volume_listing: &ListVolumesResponse, kind: VolumeOperationKind, target: &str) -> bool {
+    volume_listing.operations.iter().any(|operation| operation.kind() == kind && operation.target() == target)
 }
 
 fn format_warning(volume_target: &str, state_target: &str) -> String {
@@ -67,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn backup_password_shared_by_volumes_and_swarm_state_warns_in_either_order() {
+    fn sharing_a_password_between_volume_backups_and_swarm_backups_gets_a_warning() {
         let target = |(name, secret): (&str, &str)| BackupTarget {
             name: name.into(),
             url: name.into(),

@@ -70,11 +70,14 @@ impl SnapshotSummary {
     /// All snapshots of a repository, with the damaged and incomplete ones marked.
     pub fn list(catalog: &ListCatalogResponse) -> Vec<Self> {
         let snapshots = Vec::from_iter(catalog.entries.iter().map(Snapshot::parse));
-        let saved = BTreeSet::from_iter(snapshots.iter().map(|snapshot| (snapshot.set(), snapshot.volume())));
-        let damaged = BTreeSet::from_iter(&catalog.damaged_snapshots);
+        let saved_volumes = BTreeSet::from_iter(snapshots.iter().map(|snapshot| (snapshot.set(), snapshot.volume())));
+        let damaged_ids = BTreeSet::from_iter(&catalog.damaged_snapshots);
         let summarize = |snapshot: &Snapshot<'_>| Self {
-            is_damaged: damaged.contains(&snapshot.entry.id),
-            is_incomplete: snapshot.members().into_iter().any(|volume| !saved.contains(&(snapshot.set(), volume))),
+            is_damaged: damaged_ids.contains(&snapshot.entry.id),
+            is_incomplete: snapshot
+                .members()
+                .into_iter()
+                .any(|volume| !saved_volumes.contains(&(snapshot.set(), volume))),
             ..snapshot.entry.into()
         };
         snapshots.iter().map(summarize).collect()
@@ -92,7 +95,8 @@ impl Swarm {
         Ok(self.client().remove_snapshots(request).await?.removed)
     }
 
-    /// Lists snapshots like [`Self::list_backups`], with origins and damage unless the leader runs release 0.2.0.
+    /// Lists snapshots like [`Self::list_backups`], and also reports each snapshot's origin and whether it is damaged, unless the leader
+    /// runs release 0.2.0.
     ///
     /// # Errors
     /// There is no such target, or the leader cannot read the repository.

@@ -8,7 +8,7 @@ use crate::Result;
 use crate::client::Swarm;
 
 impl Swarm {
-    /// Creates a target or, with `replace`, changes one. Creates its repository if there is none.
+    /// Creates a backup target or, with `replace`, changes one. Creates its repository if there is none.
     ///
     /// # Errors
     /// The name is taken, a secret is missing, or the leader cannot open the repository.
@@ -17,7 +17,7 @@ impl Swarm {
         Ok(())
     }
 
-    /// All targets, by name.
+    /// Lists all backup targets, sorted by name.
     ///
     /// # Errors
     /// The managers are unreachable.
@@ -27,7 +27,7 @@ impl Swarm {
         Ok(targets)
     }
 
-    /// Removes a target. Its repository stays.
+    /// Removes a backup target, but not its repository.
     ///
     /// # Errors
     /// The target does not exist, or a service uses it.
@@ -36,7 +36,7 @@ impl Swarm {
         Ok(())
     }
 
-    /// The snapshots in a target's repository, oldest first.
+    /// The snapshots in a backup target's repository, oldest first.
     ///
     /// # Errors
     /// There is no such target, or the leader cannot read the repository.

@@ -31,8 +31,10 @@ impl Swarm {
         let Ok(node) = self.node(node).await else { return Ok(Vec::new()) };
         let mut warnings = Vec::new();
         for status in &volumes {
-            let Some(copy) = status.copy.as_ref().filter(|copy| copy.node_id == node.id) else { continue };
-            warnings.extend(status.users.iter().filter_map(|user| warning(copy, user, departure)));
+            let Some(volume_copy) = status.copy.as_ref().filter(|volume_copy| volume_copy.node_id == node.id) else {
+                continue;
+            };
+            warnings.extend(status.users.iter().filter_map(|user| warning(volume_copy, user, departure)));
         }
         Ok(warnings)
     }

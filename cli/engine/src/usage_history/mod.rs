@@ -43,9 +43,9 @@ pub enum HistoryOf<'a> {
 #[serde(rename_all = "camelCase")]
 #[non_exhaustive]
 pub struct UsageHistory {
-    /// The time of the first point, in milliseconds since the epoch by the caller's clock. The last point is the present.
+    /// The time of the first data point, in milliseconds since the epoch by the caller's clock. The last data point is the present.
     pub start_ms: i64,
-    /// The time between two points.
+    /// The time between two data points of the usage history, in milliseconds.
     pub step_ms: i64,
     /// The usage points, oldest first; `None` where nothing was measured.
     pub points: Vec<Option<UsagePoint>>,
@@ -66,7 +66,7 @@ pub struct UsagePoint {
     pub is_partial: bool,
 }
 
-/// A node that did not answer.
+/// A node that did not respond to the usage history request.
 #[derive(Debug, Clone, Serialize)]
 #[serde(rename_all = "camelCase")]
 #[non_exhaustive]
@@ -91,34 +91,34 @@ impl Engine {
             HistoryOf::Node(name) => (Some(swarm.node(name).await?), None),
             HistoryOf::Service(name) => (None, Some(swarm.service(name).await?.id)),
         };
-        let (end, end_ms) = (Instant::now(), Timestamp::now().as_millisecond());
-        let (sum, service_id) = (&Mutex::new(Sum::new()), &service_id);
-        let fetch = move |node_id: String| async move {
+        let (end_instant, end_ms) = (Instant::now(), Timestamp::now().as_millisecond());
+        let (total_usage, service_id) = (&Mutex::new(Sum::new()), &service_id);
+        let fetch_node_series = move |node_id: String| async move {
             // Send an age instead of a timestamp, so that clock skew between nodes does not matter.
-            let end_age_ms = u32::try_from(end.elapsed().as_millis()).unwrap_or(u32::MAX);
+            let end_age_ms = u32::try_from(end_instant.elapsed().as_millis()).unwrap_or(u32::MAX);
             let request = Request::UsageHistory { service_id: service_id.clone(), end_age_ms };
             let series = swarm.call_node::<NodeSeries>(node_id, &request, RESPONSE_TIMEOUT).await;
-            series.map(|series| sum.lock().unwrap_or_else(PoisonError::into_inner).add(&series))
+            series.map(|series| total_usage.lock().unwrap_or_else(PoisonError::into_inner).add(&series))
         };
         let responses = match node {
             Some(node) => {
-                let response = fetch(node.id.clone());
+                let response = fetch_node_series(node.id.clone());
                 vec![await_unless_down(node, response).await]
             }
             // Tasks that the managers have forgotten may have run on any node.
-            None => swarm.for_each_node(fetch).await?,
+            None => swarm.for_each_node(fetch_node_series).await?,
         };
-        let missing = responses.into_iter().filter_map(|response| {
+        let missing_nodes = responses.into_iter().filter_map(|response| {
             let error = chain_of(&response.result.err()?);
             Some(MissingNode { node_id: response.node_id, hostname: response.hostname, error })
         });
-        let points = sum.lock().unwrap_or_else(PoisonError::into_inner).points();
+        let usage_points = total_usage.lock().unwrap_or_else(PoisonError::into_inner).points();
         let start_ms = end_ms - i64::from(POINT_COUNT - 1) * STEP_MS;
-        Ok(UsageHistory { start_ms, step_ms: STEP_MS, points, missing_nodes: missing.collect() })
+        Ok(UsageHistory { start_ms, step_ms: STEP_MS, points: usage_points, missing_nodes: missing_nodes.collect() })
     }
 }
 
-/// The sum of the nodes' series, and for each point whether any node has measured it.
+/// The usage summed over all nodes at each point in time, and whether any node measured that point.
 struct Sum(Vec<(UsagePoint, bool)>);
 
 impl Sum {

@@ -54,12 +54,16 @@ impl Ring {
         // The line break comes first, to end a line that a crash or a full disk has cut short.
         let mut line = vec![b'\n'];
         serde_json::to_writer(&mut line, sample)?;
-        let numbers = self.file_numbers()?;
-        let number = match numbers.last() {
-            Some(&last) if self.has_capacity(last, line.len() as u64)? => last,
-            last => {
-                numbers.iter().rev().skip(FILES_MAX - 1).try_for_each(|old| fs::remove_file(self.path(*old)))?;
-                last.map_or(0, |last| last.saturating_add(1))
+        let file_numbers = self.file_numbers()?;
+        let number = match file_numbers.last() {
+            Some(&last_number) if self.has_capacity(last_number, line.len() as u64)? => last_number,
+            last_number => {
+                file_numbers
+                    .iter()
+                    .rev()
+                    .skip(FILES_MAX - 1)
+                    .try_for_each(|old_number| fs::remove_file(self.path(*old_number)))?;
+                last_number.map_or(0, |last_number| last_number.saturating_add(1))
             }
         };
         File::options().create(true).append(true).open(self.path(number))?.write_all(&line)
@@ -67,17 +71,17 @@ impl Ring {
 
     /// Visits the intact samples, the oldest first.
     pub(super) fn read(&self, mut visit: impl FnMut(Sample)) -> io::Result<()> {
-        self.file_numbers()?.into_iter().try_for_each(|number| self.read_file(number, &mut visit))
+        self.file_numbers()?.into_iter().try_for_each(|file_number| self.read_file(file_number, &mut visit))
     }
 
-    fn has_capacity(&self, number: u64, bytes: u64) -> io::Result<bool> {
+    fn has_capacity(&self, file_number: u64, added_bytes: u64) -> io::Result<bool> {
         let mut span_ms = 0;
-        self.read_file(number, |sample| span_ms += u64::from(sample.span_ms))?;
-        Ok(span_ms < FILE_SPAN_MS && fs::metadata(self.path(number))?.len() + bytes <= FILE_BYTES_MAX)
+        self.read_file(file_number, |sample| span_ms += u64::from(sample.span_ms))?;
+        Ok(span_ms < FILE_SPAN_MS && fs::metadata(self.path(file_number))?.len() + added_bytes <= FILE_BYTES_MAX)
     }
 
-    fn read_file(&self, number: u64, mut visit: impl FnMut(Sample)) -> io::Result<()> {
-        let file = match File::open(self.path(number)) {
+    fn read_file(&self, file_number: u64, mut visit: impl FnMut(Sample)) -> io::Result<()> {
+        let file = match File::open(self.path(file_number)) {
             // The file was the oldest, and has just been deleted.
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
             file => file?,
@@ -95,12 +99,13 @@ impl Ring {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
             entries => entries?,
         };
-        let mut numbers = Vec::new();
+        let mut file_numbers = Vec::new();
         for entry in entries {
-            numbers.extend(entry?.file_name().to_str().and_then(|it| it.strip_suffix(".jsonl")?.parse::<u64>().ok()));
+            file_numbers
+                .extend(entry?.file_name().to_str().and_then(|it| it.strip_suffix(".jsonl")?.parse::<u64>().ok()));
         }
-        numbers.sort_unstable();
-        Ok(numbers)
+        file_numbers.sort_unstable();
+        Ok(file_numbers)
     }
 
     fn path(&self, number: u64) -> PathBuf {

@@ -18,7 +18,7 @@ const SERVICE_ID_LABEL: &str = "com.docker.swarm.service.id";
 const FIRST_INTERVAL: Duration = Duration::from_secs(2);
 /// Two readings further apart than this, as after a suspend, leave a gap in the history.
 const SPAN_MAX_MS: i64 = 2 * STEP_MS;
-/// The unit of `/proc/stat`.
+/// The length of a clock tick, the unit of CPU time in `/proc/stat`, in nanoseconds.
 const TICK_NS: u64 = 10_000_000;
 
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
@@ -28,8 +28,8 @@ pub(super) struct Counters {
 }
 
 impl Counters {
-    fn usage_since(self, before: Self, span_ms: u32) -> Usage {
-        (self.cpu_ns.saturating_sub(before.cpu_ns) / 1000 / u64::from(span_ms), self.memory_bytes / 1024)
+    fn usage_since(self, earlier_counters: Self, span_ms: u32) -> Usage {
+        (self.cpu_ns.saturating_sub(earlier_counters.cpu_ns) / 1000 / u64::from(span_ms), self.memory_bytes / 1024)
     }
 }
 
@@ -41,18 +41,18 @@ pub(super) struct Reading {
     pub tasks: BTreeMap<(String, String), Option<Counters>>,
 }
 
-/// Records samples while the node is in a swarm. A failure leaves a gap.
+/// Records CPU and memory samples while the node is in a swarm. A failure leaves a gap in the history.
 pub(crate) async fn record_periodically(runtime: Runtime) {
-    let (mut previous, mut pause, mut is_failing) = (None, FIRST_INTERVAL, false);
+    let (mut previous_reading, mut sleep_interval, mut is_failing) = (None, FIRST_INTERVAL, false);
     loop {
-        tokio::time::sleep(pause).await;
-        let (runtime, baseline) = (runtime.clone(), previous.take());
-        let is_first = baseline.is_none();
-        let outcome = crate::spawn_blocking(move || record(&runtime, baseline.as_ref())).await;
-        pause = Duration::from_millis(STEP_MS.unsigned_abs());
-        match outcome.unwrap_or_else(|error| Err(io::Error::other(error))) {
-            Ok(reading) if is_first => (previous, pause) = (reading, FIRST_INTERVAL),
-            Ok(reading) => (previous, is_failing) = (reading, false),
+        tokio::time::sleep(sleep_interval).await;
+        let (runtime, baseline_reading) = (runtime.clone(), previous_reading.take());
+        let is_first_reading = baseline_reading.is_none();
+        let record_result = crate::spawn_blocking(move || record(&runtime, baseline_reading.as_ref())).await;
+        sleep_interval = Duration::from_millis(STEP_MS.unsigned_abs());
+        match record_result.unwrap_or_else(|error| Err(io::Error::other(error))) {
+            Ok(reading) if is_first_reading => (previous_reading, sleep_interval) = (reading, FIRST_INTERVAL),
+            Ok(reading) => (previous_reading, is_failing) = (reading, false),
             Err(_) if is_failing => {}
             Err(error) => {
                 is_failing = true;
@@ -62,16 +62,16 @@ pub(crate) async fn record_periodically(runtime: Runtime) {
     }
 }
 
-fn record(runtime: &Runtime, previous: Option<&Reading>) -> io::Result<Option<Reading>> {
+fn record(runtime: &Runtime, previous_reading: Option<&Reading>) -> io::Result<Option<Reading>> {
     let root = &runtime.roots().root;
     if !skep_cluster::node::is_joined(root) {
         return Ok(None);
     }
-    let reading = Reading::take(runtime)?;
-    if let Some(sample) = previous.and_then(|previous| reading.sample_since(previous)) {
+    let current_reading = Reading::take(runtime)?;
+    if let Some(sample) = previous_reading.and_then(|previous_reading| current_reading.sample_since(previous_reading)) {
         Ring::in_root(root).append(&sample)?;
     }
-    Ok(Some(reading))
+    Ok(Some(current_reading))
 }
 
 pub(super) fn now() -> io::Result<Moment> {
@@ -93,27 +93,32 @@ impl Reading {
             };
             tasks.insert((service, container), counters);
         }
-        let machine = parse_machine_counters(&fs::read_to_string("/proc/stat")?, &fs::read_to_string("/proc/meminfo")?)
-            .ok_or_else(|| io::Error::other("/proc/stat or /proc/meminfo has an unknown format"))?;
-        Ok(Self { time: now()?, machine, tasks })
+        let host_counters =
+            parse_machine_counters(&fs::read_to_string("/proc/stat")?, &fs::read_to_string("/proc/meminfo")?)
+                .ok_or_else(|| io::Error::other("/proc/stat or /proc/meminfo has an unknown format"))?;
+        Ok(Self { time: now()?, machine: host_counters, tasks })
     }
 
-    pub(super) fn sample_since(&self, previous: &Self) -> Option<Sample> {
+    pub(super) fn sample_since(&self, previous_reading: &Self) -> Option<Sample> {
         let span_ms =
-            Some(self.time.uptime_ms - previous.time.uptime_ms).filter(|it| (1..=SPAN_MAX_MS).contains(it))?;
+            Some(self.time.uptime_ms - previous_reading.time.uptime_ms).filter(|it| (1..=SPAN_MAX_MS).contains(it))?;
         let span_ms = u32::try_from(span_ms).ok()?;
         let mut services = BTreeMap::new();
         for (key, counters) in &self.tasks {
             // A container that was not running at the previous reading has used all of its CPU time since that reading.
-            let earlier = previous.tasks.get(key).copied().unwrap_or(Some(Counters::default()));
-            let usage = counters.zip(earlier).map(|(now, earlier)| now.usage_since(earlier, span_ms));
-            let sum: &mut Option<Usage> = services.entry(key.0.clone()).or_insert(Some((0, 0)));
-            *sum = sum.zip(usage).map(|(sum, usage)| (sum.0 + usage.0, sum.1 + usage.1));
+            let earlier_counters = previous_reading.tasks.get(key).copied().unwrap_or(Some(Counters::default()));
+            let usage = counters
+                .zip(earlier_counters)
+                .map(|(current_counters, earlier_counters)| current_counters.usage_since(earlier_counters, span_ms));
+            let service_total: &mut Option<Usage> = services.entry(key.0.clone()).or_insert(Some((0, 0)));
+            *service_total = service_total
+                .zip(usage)
+                .map(|(service_total, usage)| (service_total.0 + usage.0, service_total.1 + usage.1));
         }
         Some(Sample {
             end: self.time.clone(),
             span_ms,
-            machine: self.machine.usage_since(previous.machine, span_ms),
+            machine: self.machine.usage_since(previous_reading.machine, span_ms),
             is_truncated: services.len() > SERVICES_MAX,
             services: services.into_iter().take(SERVICES_MAX).collect(),
         })
@@ -121,14 +126,16 @@ impl Reading {
 }
 
 pub(super) fn parse_machine_counters(stat: &str, meminfo: &str) -> Option<Counters> {
-    let numbers_after = |text: &str, key: &str| -> Option<Vec<u64>> {
+    let parse_line_numbers = |text: &str, key: &str| -> Option<Vec<u64>> {
         let line = text.lines().find_map(|line| line.strip_prefix(key))?;
         Some(line.split_ascii_whitespace().map_while(|word| word.parse().ok()).collect())
     };
-    let [user, nice, system, _idle, _iowait, irq, softirq, ..] = numbers_after(stat, "cpu ")?[..] else { return None };
-    let meminfo_kib = |key| numbers_after(meminfo, key)?.first().copied();
+    let [user, nice, system, _idle, _iowait, irq, softirq, ..] = parse_line_numbers(stat, "cpu ")?[..] else {
+        return None;
+    };
+    let read_meminfo_kib = |key| parse_line_numbers(meminfo, key)?.first().copied();
     Some(Counters {
         cpu_ns: (user + nice + system + irq + softirq).wrapping_mul(TICK_NS),
-        memory_bytes: meminfo_kib("MemTotal:")?.saturating_sub(meminfo_kib("MemAvailable:")?) * 1024,
+        memory_bytes: read_meminfo_kib("MemTotal:")?.saturating_sub(read_meminfo_kib("MemAvailable:")?) * 1024,
     })
 }

@@ -21,14 +21,15 @@ enum Value {
     Measured(Usage),
 }
 
-/// A sample with the ages of its start and end.
+/// A usage sample, with how long ago its measurement interval started and ended.
 struct Interval {
     start_age_ms: i64,
     end_age_ms: i64,
     value: Value,
 }
 
-/// The series of a service or, without one, of the machine. Its last point is `end_age_ms` ago.
+/// Reads the usage time series of a service, or of the whole host if `service_id` is `None`. The last data point is `end_age_ms` in the
+/// past.
 pub(crate) fn read_local_series(root: &Path, service_id: Option<&str>, end_age_ms: u32) -> Result<NodeSeries> {
     let ring = Ring::in_root(root);
     sampler::now()
@@ -45,14 +46,16 @@ pub(super) fn read_series(
     let intervals = read_intervals(ring, service_id, now)?;
     let point_at = |index: u16| {
         let age_ms = i64::from(end_age_ms) + i64::from(POINT_COUNT - 1 - index) * STEP_MS;
-        let position = intervals.partition_point(|interval| interval.start_age_ms <= age_ms);
-        let interval = intervals.get(position)?;
-        let is_covered = interval.end_age_ms <= age_ms || position == 0 && interval.end_age_ms <= FRESH_MS;
-        let is_running_later =
-            || intervals[..position].last().is_some_and(|later_interval| later_interval.value != Value::NotRunning);
+        let interval_index = intervals.partition_point(|interval| interval.start_age_ms <= age_ms);
+        let interval = intervals.get(interval_index)?;
+        let interval_covers_point =
+            interval.end_age_ms <= age_ms || interval_index == 0 && interval.end_age_ms <= FRESH_MS;
+        let is_running_later = || {
+            intervals[..interval_index].last().is_some_and(|later_interval| later_interval.value != Value::NotRunning)
+        };
         match interval.value {
-            Value::Measured(usage) if is_covered => Some((index, Some(usage))),
-            Value::NotRunning if is_covered || !is_running_later() => None,
+            Value::Measured(usage) if interval_covers_point => Some((index, Some(usage))),
+            Value::NotRunning if interval_covers_point || !is_running_later() => None,
             _ => Some((index, None)),
         }
     };
@@ -85,10 +88,10 @@ fn read_intervals(ring: &Ring, service_id: Option<&str>, now: &Moment) -> io::Re
         {
             continue;
         }
-        for (end, span_ms, value) in boot_samples.iter().rev() {
-            let end_age_ms = last_age_ms.saturating_add(last_moment.uptime_ms.saturating_sub(end.uptime_ms));
+        for (end_moment, span_ms, value) in boot_samples.iter().rev() {
+            let end_age_ms = last_age_ms.saturating_add(last_moment.uptime_ms.saturating_sub(end_moment.uptime_ms));
             let start_age_ms = end_age_ms.saturating_add(i64::from(*span_ms));
-            if intervals.last().is_none_or(|later| later.start_age_ms <= end_age_ms) {
+            if intervals.last().is_none_or(|later_interval| later_interval.start_age_ms <= end_age_ms) {
                 intervals.push(Interval { start_age_ms, end_age_ms, value: *value });
             }
         }

@@ -57,30 +57,30 @@ enum LeaseState {
 /// renewed lease.
 type AttachmentUpdate = (UpdateAttachmentRequest, SystemTime);
 
-/// Reconciles leases for the life of the agent. `changed` is notified whenever containers may have been added or
+/// Reconciles address leases for as long as the agent runs. `containers_changed` is notified whenever containers may have been added or
 /// removed.
-pub(crate) async fn run_lease_reconciler(engine: Engine, runtime: Runtime, changed: Arc<Notify>) {
-    let (mut changes, mut reported, mut next_scan) =
+pub(crate) async fn run_lease_reconciler(engine: Engine, runtime: Runtime, containers_changed: Arc<Notify>) {
+    let (mut container_changes, mut reported_updates, mut next_scan) =
         (watch_container_changes(&runtime).await, BTreeMap::new(), Instant::now() + RESCAN_DELAY);
     loop {
         // Cancel safe: a change is either taken or still in the stream.
         let container_filter = tokio::select! {
             () = sleep_until(next_scan) => None,
-            Some(change) = changes.next() => match change {
+            Some(change) = container_changes.next() => match change {
                 ContainerChange::Other(container) => Some(container),
-                // Delayed, so that a container that restarts at once never disappears from other nodes.
+                // The lease scan is delayed, so that a container that restarts at once never disappears from other nodes.
                 ContainerChange::Ended => {
-                    changed.notify_one();
+                    containers_changed.notify_one();
                     next_scan = next_scan.min(Instant::now() + RESCAN_DELAY);
                     continue;
                 }
             },
         };
-        changed.notify_one();
+        containers_changed.notify_one();
         if container_filter.is_none() {
             next_scan = Instant::now() + SCAN_INTERVAL;
         }
-        if let Err(error) = reconcile_leases(&engine, &runtime, container_filter, &mut reported).await {
+        if let Err(error) = reconcile_leases(&engine, &runtime, container_filter, &mut reported_updates).await {
             tracing::debug!(error = chain_of(&error), "cannot report containers to the swarm; will retry");
             // During a join, the agent runs before the node is in the swarm.
             if error.kind().is_retryable() || error.kind() == ErrorKind::NotInSwarm {
@@ -120,37 +120,37 @@ async fn reconcile_leases(
     engine: &Engine,
     runtime: &Runtime,
     container_filter: Option<String>,
-    reported: &mut BTreeMap<Lease, AttachmentUpdate>,
+    reported_updates: &mut BTreeMap<Lease, AttachmentUpdate>,
 ) -> Result<()> {
     let (marker_dir, scan_runtime, container) = (leases_directory(engine), runtime.clone(), container_filter.clone());
-    let states = run_blocking(move || Ok(scan_leases(&marker_dir, &scan_runtime, container.as_deref()))).await?;
-    reported.retain(|lease, _| {
-        states.contains_key(lease)
+    let lease_states = run_blocking(move || Ok(scan_leases(&marker_dir, &scan_runtime, container.as_deref()))).await?;
+    reported_updates.retain(|lease, _| {
+        lease_states.contains_key(lease)
             || container_filter.as_ref().is_some_and(|container_filter| *container_filter != lease.container)
     });
-    let mut outcome = Ok(());
-    for (lease, state) in states {
+    let mut overall_result = Ok(());
+    for (lease, state) in lease_states {
         let result = match state {
             LeaseState::Gone => engine.try_release_leases(&[lease]).await,
             LeaseState::Forgotten(update, address) => {
-                reported.remove(&lease);
-                let reacquired = reacquire_lease(engine, runtime, update, address).await;
-                release_if_detached(engine, runtime, lease).await.and(reacquired)
+                reported_updates.remove(&lease);
+                let reacquire_result = reacquire_lease(engine, runtime, update, address).await;
+                release_if_detached(engine, runtime, lease).await.and(reacquire_result)
             }
-            LeaseState::There(update) if reported.get(&lease) == Some(&update) => continue,
+            LeaseState::There(update) if reported_updates.get(&lease) == Some(&update) => continue,
             LeaseState::There(update) => {
-                // Without a response, it is unknown whether the managers have the old or the new state.
-                reported.remove(&lease);
+                // Without a response, it is unknown whether the managers have the old or the new state of the network attachment.
+                reported_updates.remove(&lease);
                 let response = engine.connect_to_local_agent().await?.update_attachment(update.0.clone()).await;
-                response.map(|_| drop(reported.insert(lease, update))).map_err(Into::into)
+                response.map(|_| drop(reported_updates.insert(lease, update))).map_err(Into::into)
             }
         };
         match result {
             Err(error) if error.kind().is_retryable() => return Err(error),
-            result => outcome = outcome.and(result),
+            result => overall_result = overall_result.and(result),
         }
     }
-    outcome
+    overall_result
 }
 
 /// Leases a container's address again. If it has been taken meanwhile, the container gets a new one.
@@ -171,8 +171,9 @@ async fn reacquire_lease(
         address,
     };
     let Some(previous_address) = previous_address else {
-        let existing = client.create_attachment(build_request(String::new())).await?.attachment;
-        if existing.is_none_or(|existing| differs_from_attachment(&update, &existing)) {
+        let existing_attachment = client.create_attachment(build_request(String::new())).await?.attachment;
+        if existing_attachment.is_none_or(|existing_attachment| differs_from_attachment(&update, &existing_attachment))
+        {
             client.update_attachment(update).await?;
         }
         return Ok(());
@@ -194,10 +195,10 @@ async fn reacquire_lease(
     Ok(())
 }
 
-fn differs_from_attachment(update: &UpdateAttachmentRequest, existing: &Attachment) -> bool {
-    update.container_name != existing.container_name
-        || update.aliases != existing.aliases
-        || update.resting != existing.resting
+fn differs_from_attachment(update: &UpdateAttachmentRequest, attachment: &Attachment) -> bool {
+    update.container_name != attachment.container_name
+        || update.aliases != attachment.aliases
+        || update.resting != attachment.resting
 }
 
 /// Releases the lease if the container has left the network meanwhile, because the container's own release may have preceded the new lease.
@@ -212,17 +213,18 @@ async fn release_if_detached(engine: &Engine, runtime: &Runtime, lease: Lease) -
     if is_attached.await? {
         return Ok(());
     }
-    let marker = lease.marker_path(engine);
-    run_blocking(move || std::fs::write(&marker, "").map_err(Error::file("write", &marker))).await?;
+    let marker_path = lease.marker_path(engine);
+    run_blocking(move || std::fs::write(&marker_path, "").map_err(Error::file("write", &marker_path))).await?;
     engine.try_release_leases(&[lease]).await
 }
 
 /// The age of a lease marker file. A modification time in the future is reset to now, because the address would otherwise stay leased until
 /// the clock caught up.
-fn marker_age(path: &Path, modified: SystemTime) -> Duration {
-    modified.elapsed().unwrap_or_else(|_| {
-        // The next scan tries again.
-        let _ = std::fs::File::open(path).and_then(|marker| marker.set_modified(jiff::Timestamp::now().into()));
+fn marker_age(path: &Path, modified_at: SystemTime) -> Duration {
+    modified_at.elapsed().unwrap_or_else(|_| {
+        // A failure to reset the marker file's modification time is ignored, because the next lease scan tries again.
+        let _ =
+            std::fs::File::open(path).and_then(|marker_file| marker_file.set_modified(jiff::Timestamp::now().into()));
         Duration::ZERO
     })
 }
@@ -279,7 +281,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lease_marker_with_future_mtime_ages_from_now() -> std::io::Result<()> {
+    fn network_lease_file_with_a_future_mtime_is_reset_to_the_current_time() -> std::io::Result<()> {
         let (marker, future) =
             (tempfile::NamedTempFile::new()?, SystemTime::from(jiff::Timestamp::now()) + Duration::from_hours(24));
         marker.as_file().set_modified(future)?;

@@ -27,14 +27,18 @@ pub(crate) fn parse_block_device_limits(resources: &Resources) -> Result<Vec<Blo
         validate_blkio_weight(*weight)?;
         limits.push(BlockLimit { device: path.into(), kind: BlockLimitKind::Weight, value: (*weight).into() });
     }
-    for (kind, devices) in throttle_lists_by_kind(resources) {
-        let to_limit = |device: &ThrottleDevice| BlockLimit { device: (&device.path).into(), kind, value: device.rate };
+    for (limit_kind, devices) in throttle_lists_by_kind(resources) {
+        let to_limit = |device: &ThrottleDevice| BlockLimit {
+            device: (&device.path).into(),
+            kind: limit_kind,
+            value: device.rate,
+        };
         limits.extend(devices.iter().flatten().flatten().map(to_limit));
     }
     Ok(limits)
 }
 
-/// The kinds of limit that the request clears with an empty list.
+/// The kinds of block I/O limit that the request clears with an empty device list.
 pub(crate) fn cleared_limit_kinds(resources: &Resources) -> Vec<BlockLimitKind> {
     let clears_weights = resources.blkio_weight_device.iter().flatten().any(Vec::is_empty);
     let cleared_rates = throttle_lists_by_kind(resources)
@@ -55,16 +59,18 @@ fn throttle_lists_by_kind(resources: &Resources) -> [(BlockLimitKind, &Maybe<Vec
 /// The block I/O limits as `inspect` shows them, omitting unset ones.
 pub(crate) fn to_docker_resources(limits: &[BlockLimit]) -> Resources {
     let device_path = |limit: &BlockLimit| limit.device.to_string_lossy().into_owned();
-    let limits_of_kind = |kind| limits.iter().filter(move |limit| limit.kind == kind);
-    let weights = limits_of_kind(BlockLimitKind::Weight)
+    let limits_of_kind = |limit_kind| limits.iter().filter(move |limit| limit.kind == limit_kind);
+    let weight_devices = limits_of_kind(BlockLimitKind::Weight)
         .map(|limit| WeightDevice { path: device_path(limit), weight: u16::try_from(limit.value).unwrap_or(u16::MAX) });
-    let throttle_devices = |kind| {
+    let throttle_devices = |limit_kind| {
         omit_if_empty(
-            limits_of_kind(kind).map(|limit| ThrottleDevice { path: device_path(limit), rate: limit.value }).collect(),
+            limits_of_kind(limit_kind)
+                .map(|limit| ThrottleDevice { path: device_path(limit), rate: limit.value })
+                .collect(),
         )
     };
     Resources {
-        blkio_weight_device: omit_if_empty(weights.collect()),
+        blkio_weight_device: omit_if_empty(weight_devices.collect()),
         blkio_device_read_bps: throttle_devices(BlockLimitKind::ReadBytes),
         blkio_device_write_bps: throttle_devices(BlockLimitKind::WriteBytes),
         blkio_device_read_iops: throttle_devices(BlockLimitKind::Reads),

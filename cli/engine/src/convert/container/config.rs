@@ -27,7 +27,7 @@ pub(crate) struct ParsedConfig {
 /// # Errors
 /// [`crate::ErrorKind::BadArgument`] for an invalid setting, [`crate::ErrorKind::NotSupported`] for an unsupported one.
 pub(crate) fn parse_create_request(net: &Net, name: Option<&str>, request: &CreateRequest) -> Result<ParsedConfig> {
-    let requested = &request.config;
+    let requested_config = &request.config;
     let host = request.host_config.clone().unwrap_or_default();
     // docker-py sends `Runtime` at the top level as well as in `HostConfig`. Docker ignores the top-level field.
     request
@@ -37,36 +37,40 @@ pub(crate) fn parse_create_request(net: &Net, name: Option<&str>, request: &Crea
         .try_for_each(|(name, value)| reject_if_set(name, value))?;
     reject_unsupported_fields(&host)?;
     validate::validate_request(request)?;
-    let text = |text: &str| (!text.is_empty()).then(|| text.to_owned());
-    let (network, endpoints) = networks::parse_network_mode_and_endpoints(request)?;
+    let none_if_empty = |none_if_empty: &str| (!none_if_empty.is_empty()).then(|| none_if_empty.to_owned());
+    let (network_mode, endpoints) = networks::parse_network_mode_and_endpoints(request)?;
     let config = ContainerConfig {
-        image: requested.image.clone(),
+        image: requested_config.image.clone(),
         name: name.map(|name| name.strip_prefix('/').unwrap_or(name).to_owned()),
-        cmd: requested.cmd.clone().unwrap_or_default(),
-        entrypoint: requested.entrypoint.clone(),
-        env: requested.env.clone().unwrap_or_default(),
-        working_dir: mount_point::target(&requested.working_dir).or_else(|| text(&requested.working_dir)),
-        user: text(&requested.user),
-        hostname: text(&requested.hostname),
-        domainname: text(&requested.domainname),
-        tty: requested.tty,
+        cmd: requested_config.cmd.clone().unwrap_or_default(),
+        entrypoint: requested_config.entrypoint.clone(),
+        env: requested_config.env.clone().unwrap_or_default(),
+        working_dir: mount_point::target(&requested_config.working_dir)
+            .or_else(|| none_if_empty(&requested_config.working_dir)),
+        user: none_if_empty(&requested_config.user),
+        hostname: none_if_empty(&requested_config.hostname),
+        domainname: none_if_empty(&requested_config.domainname),
+        tty: requested_config.tty,
         terminal_size: host.console_size.filter(|[rows, _]| *rows > 0).map(|[rows, columns]| (rows, columns)),
-        stdin_open: requested.open_stdin,
-        stdin_once: requested.stdin_once,
-        attach_stdin: requested.attach_stdin,
-        attach_stdout: requested.attach_stdout,
-        attach_stderr: requested.attach_stderr,
-        labels: requested.labels.clone().unwrap_or_default(),
+        stdin_open: requested_config.open_stdin,
+        stdin_once: requested_config.stdin_once,
+        attach_stdin: requested_config.attach_stdin,
+        attach_stdout: requested_config.attach_stdout,
+        attach_stderr: requested_config.attach_stderr,
+        labels: requested_config.labels.clone().unwrap_or_default(),
         mounts: mounts::parse_requested_mounts(request)?,
         ports: host
             .port_bindings
             .as_ref()
             .map_or_else(|| Ok(Vec::new()), |ports| ports::resolve_port_bindings(net, ports))?,
-        exposed_ports: requested.exposed_ports.as_ref().map_or_else(|| Ok(Vec::new()), ports::expand_exposed_ports)?,
-        health: requested.healthcheck.as_ref().map(to_runtime_health_check),
-        stop_signal: requested.stop_signal.clone().filter(|signal| !signal.is_empty()),
-        stop_timeout: requested.stop_timeout,
-        network,
+        exposed_ports: requested_config
+            .exposed_ports
+            .as_ref()
+            .map_or_else(|| Ok(Vec::new()), ports::expand_exposed_ports)?,
+        health: requested_config.healthcheck.as_ref().map(to_runtime_health_check),
+        stop_signal: requested_config.stop_signal.clone().filter(|signal| !signal.is_empty()),
+        stop_timeout: requested_config.stop_timeout,
+        network: network_mode,
         endpoints,
         ..parse_host_config(host)?
     };
@@ -74,11 +78,11 @@ pub(crate) fn parse_create_request(net: &Net, name: Option<&str>, request: &Crea
 }
 
 /// Parses the request's host configuration.
-fn parse_host_config(host: HostConfig) -> Result<ContainerConfig> {
-    let resources = &host.resources;
+fn parse_host_config(host_config: HostConfig) -> Result<ContainerConfig> {
+    let resources = &host_config.resources;
     let list_or_empty = |list: &Option<Option<Vec<String>>>| list.clone().flatten().unwrap_or_default();
-    let restart = parse_restart_policy(&host.restart_policy)?;
-    if host.auto_remove && restart != RestartPolicy::No {
+    let restart_policy = parse_restart_policy(&host_config.restart_policy)?;
+    if host_config.auto_remove && restart_policy != RestartPolicy::No {
         return Err(Error::bad_argument("can't create 'AutoRemove' container with restart policy"));
     }
     Ok(ContainerConfig {
@@ -88,37 +92,37 @@ fn parse_host_config(host: HostConfig) -> Result<ContainerConfig> {
         device_rules: list_or_empty(&resources.device_cgroup_rules),
         ulimits: resources.ulimits.iter().flatten().flatten().map(to_runtime_ulimit).collect(),
         cgroup_parent: resources.cgroup_parent.clone().filter(|parent| !parent.is_empty()),
-        volumes_from: list_or_empty(&host.volumes_from),
-        publish_all: host.publish_all_ports,
-        restart,
-        auto_remove: host.auto_remove,
-        cap_add: list_or_empty(&host.cap_add),
-        cap_drop: list_or_empty(&host.cap_drop),
-        privileged: host.privileged,
-        read_only: host.readonly_rootfs,
-        security_opt: list_or_empty(&host.security_opt)
+        volumes_from: list_or_empty(&host_config.volumes_from),
+        publish_all: host_config.publish_all_ports,
+        restart: restart_policy,
+        auto_remove: host_config.auto_remove,
+        cap_add: list_or_empty(&host_config.cap_add),
+        cap_drop: list_or_empty(&host_config.cap_drop),
+        privileged: host_config.privileged,
+        read_only: host_config.readonly_rootfs,
+        security_opt: list_or_empty(&host_config.security_opt)
             .iter()
             .map(|text| parse_security_option(text))
             .collect::<Result<_>>()?,
-        masked_paths: validate_system_paths("MaskedPaths", &host.masked_paths)?,
-        read_only_paths: validate_system_paths("ReadonlyPaths", &host.readonly_paths)?,
-        sysctls: host.sysctls.clone().unwrap_or_default(),
-        extra_hosts: list_or_empty(&host.extra_hosts),
-        dns: list_or_empty(&host.dns).iter().map(|text| parse_ip_address(text)).collect::<Result<_>>()?,
-        dns_search: list_or_empty(&host.dns_search),
-        dns_options: list_or_empty(&host.dns_options),
-        log: to_runtime_log_config(&host.log_config),
-        init: host.init.flatten(),
-        oom_score_adj: host.oom_score_adj,
-        shm_size: host.shm_size.filter(|bytes| *bytes != 0).map(i64::unsigned_abs),
-        storage_opt: host.storage_opt.clone().unwrap_or_default(),
-        group_add: list_or_empty(&host.group_add),
-        pid_mode: host.pid_mode,
-        ipc_mode: host.ipc_mode,
-        uts_mode: host.uts_mode,
-        cgroupns_mode: host.cgroupns_mode,
-        userns_mode: host.userns_mode.unwrap_or_default(),
-        annotations: host.annotations.unwrap_or_default(),
+        masked_paths: validate_system_paths("MaskedPaths", &host_config.masked_paths)?,
+        read_only_paths: validate_system_paths("ReadonlyPaths", &host_config.readonly_paths)?,
+        sysctls: host_config.sysctls.clone().unwrap_or_default(),
+        extra_hosts: list_or_empty(&host_config.extra_hosts),
+        dns: list_or_empty(&host_config.dns).iter().map(|text| parse_ip_address(text)).collect::<Result<_>>()?,
+        dns_search: list_or_empty(&host_config.dns_search),
+        dns_options: list_or_empty(&host_config.dns_options),
+        log: to_runtime_log_config(&host_config.log_config),
+        init: host_config.init.flatten(),
+        oom_score_adj: host_config.oom_score_adj,
+        shm_size: host_config.shm_size.filter(|bytes| *bytes != 0).map(i64::unsigned_abs),
+        storage_opt: host_config.storage_opt.clone().unwrap_or_default(),
+        group_add: list_or_empty(&host_config.group_add),
+        pid_mode: host_config.pid_mode,
+        ipc_mode: host_config.ipc_mode,
+        uts_mode: host_config.uts_mode,
+        cgroupns_mode: host_config.cgroupns_mode,
+        userns_mode: host_config.userns_mode.unwrap_or_default(),
+        annotations: host_config.annotations.unwrap_or_default(),
         ..ContainerConfig::default()
     })
 }
@@ -136,16 +140,16 @@ fn discard_unpublishable_ports(mut config: ContainerConfig) -> ParsedConfig {
 
 /// Rejects unsupported fields that are set. `ContainerIDFile` is handled by the client, and `ArgsEscaped`, `OnBuild`
 /// and `Shell` of the configuration have no effect on a container.
-fn reject_unsupported_fields(host: &HostConfig) -> Result<()> {
-    reject_unknown_fields(&host.other)?;
-    reject_if_set("Cgroup", &host.cgroup)?;
+fn reject_unsupported_fields(host_config: &HostConfig) -> Result<()> {
+    reject_unknown_fields(&host_config.other)?;
+    reject_if_set("Cgroup", &host_config.cgroup)?;
     let reject_unless_default = |name: &str, value: &Option<String>, defaults: &[&str]| {
         reject_if_set(name, &value.as_deref().filter(|value| !defaults.contains(value)))
     };
-    let not_supported = |reason: String| Error::new(ErrorKind::NotSupported, reason);
-    validate_volume_driver(host.volume_driver.as_deref().unwrap_or_default()).map_err(not_supported)?;
-    reject_unless_default("Isolation", &host.isolation, &["default"])?;
-    reject_unless_default("Runtime", &host.runtime, &["libcontainer", "runc", "io.containerd.runc.v2"])?;
+    let unsupported_error = |reason: String| Error::new(ErrorKind::NotSupported, reason);
+    validate_volume_driver(host_config.volume_driver.as_deref().unwrap_or_default()).map_err(unsupported_error)?;
+    reject_unless_default("Isolation", &host_config.isolation, &["default"])?;
+    reject_unless_default("Runtime", &host_config.runtime, &["libcontainer", "runc", "io.containerd.runc.v2"])?;
     Ok(())
 }
 
@@ -211,8 +215,8 @@ pub(crate) fn parse_security_option(text: &str) -> Result<String> {
 }
 
 /// Validates masked or read-only system paths. Docker's client sends `systempaths=unconfined` as two empty lists.
-fn validate_system_paths(name: &str, requested: &Maybe<Vec<String>>) -> Result<Option<Vec<String>>> {
-    let paths = requested.clone().flatten();
+fn validate_system_paths(name: &str, requested_paths: &Maybe<Vec<String>>) -> Result<Option<Vec<String>>> {
+    let paths = requested_paths.clone().flatten();
     if let Some(path) = paths.iter().flatten().find(|path| !path.starts_with('/')) {
         return Err(Error::bad_argument(format!("invalid {name}: {path:?} is not an absolute path")));
     }
@@ -228,9 +232,9 @@ fn parse_ip_address(text: &str) -> Result<std::net::IpAddr> {
     text.trim().parse().map_err(|_| Error::bad_argument(format!("{text} is not an ip address")))
 }
 
-fn to_runtime_log_config(requested: &docker::LogConfig) -> LogConfig {
-    let driver = if requested.kind.is_empty() { LogConfig::default().driver } else { requested.kind.clone() };
-    LogConfig { driver, options: requested.config.clone().unwrap_or_default() }
+fn to_runtime_log_config(log_config: &docker::LogConfig) -> LogConfig {
+    let driver = if log_config.kind.is_empty() { LogConfig::default().driver } else { log_config.kind.clone() };
+    LogConfig { driver, options: log_config.config.clone().unwrap_or_default() }
 }
 
 fn to_runtime_device_request(request: &docker::DeviceRequest) -> DeviceRequest {
@@ -248,18 +252,22 @@ fn to_runtime_device_request(request: &docker::DeviceRequest) -> DeviceRequest {
 /// # Errors
 /// [`crate::ErrorKind::BadArgument`] for an invalid device mapping.
 pub(crate) fn parse_device_mapping(mapping: &docker::DeviceMapping) -> Result<Device> {
-    let source = &mapping.path_on_host;
-    if !source.starts_with('/') {
-        return Err(Error::bad_argument(format!("{source} is not an absolute path")));
+    let host_path = &mapping.path_on_host;
+    if !host_path.starts_with('/') {
+        return Err(Error::bad_argument(format!("{host_path} is not an absolute path")));
     }
     let non_empty_or = |text: &str, fallback: &str| if text.is_empty() { fallback } else { text }.to_owned();
     let permissions = non_empty_or(&mapping.cgroup_permissions, "rwm");
     if !permissions.bytes().all(|byte| b"rwm".contains(&byte)) {
         return Err(Error::bad_argument(format!(
-            "invalid device specification: {source}: invalid device mode: {permissions}"
+            "invalid device specification: {host_path}: invalid device mode: {permissions}"
         )));
     }
-    Ok(Device { source: PathBuf::from(source), target: non_empty_or(&mapping.path_in_container, source), permissions })
+    Ok(Device {
+        source: PathBuf::from(host_path),
+        target: non_empty_or(&mapping.path_in_container, host_path),
+        permissions,
+    })
 }
 
 #[cfg(test)]

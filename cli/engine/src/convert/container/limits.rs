@@ -17,15 +17,16 @@ pub(crate) fn parse_create_limits(resources: &Resources) -> Result<Limits> {
     reject_unsupported_limits(resources)?;
     validate_limits(resources)?;
     limits::check_cpus(resources.nano_cpus, processor_count())?;
-    let mut requested = to_runtime_limits(resources);
-    requested.cgroup.block_devices = block::parse_block_device_limits(resources)?;
-    requested.cgroup.memory_swappiness = requested_swappiness(resources);
-    if requested.nano_cpus.is_some() && (requested.cgroup.cpu_quota.is_some() || requested.cgroup.cpu_period.is_some())
+    let mut requested_limits = to_runtime_limits(resources);
+    requested_limits.cgroup.block_devices = block::parse_block_device_limits(resources)?;
+    requested_limits.cgroup.memory_swappiness = requested_swappiness(resources);
+    if requested_limits.nano_cpus.is_some()
+        && (requested_limits.cgroup.cpu_quota.is_some() || requested_limits.cgroup.cpu_period.is_some())
     {
         return Err(Error::bad_argument("Conflicting options: Nano CPUs and CPU Period cannot both be set."));
     }
-    limits::check_swap(requested.cgroup.memory, requested.cgroup.memory_swap)?;
-    Ok(requested)
+    limits::check_swap(requested_limits.cgroup.memory, requested_limits.cgroup.memory_swap)?;
+    Ok(requested_limits)
 }
 
 /// Parses a container's updated limits; omitted ones are unchanged.
@@ -45,32 +46,33 @@ pub(crate) fn parse_update_limits(resources: &Resources) -> Result<Limits> {
     Ok(limits)
 }
 
-/// Docker's client sends -1 for "unchanged".
+/// The requested memory swappiness. Docker's client sends -1 for "unchanged".
 fn requested_swappiness(resources: &Resources) -> Option<i64> {
     resources.memory_swappiness.flatten().filter(|value| *value != -1)
 }
 
 fn to_runtime_limits(resources: &Resources) -> Limits {
-    let nonzero = |value: Option<i64>| value.filter(|value| *value != 0);
-    let positive = |value: Option<i64>| value.and_then(|value| u64::try_from(value).ok()).filter(|value| *value != 0);
+    let none_if_zero = |value: Option<i64>| value.filter(|value| *value != 0);
+    let to_positive_u64 =
+        |value: Option<i64>| value.and_then(|value| u64::try_from(value).ok()).filter(|value| *value != 0);
     let text = |text: &Option<String>| text.clone().filter(|text| !text.is_empty());
     let cgroup = CgroupLimits {
-        memory: nonzero(resources.memory),
-        memory_reservation: nonzero(resources.memory_reservation),
-        memory_swap: nonzero(resources.memory_swap),
-        cpu_quota: nonzero(resources.cpu_quota),
-        cpu_period: positive(resources.cpu_period),
-        cpu_rt_period: positive(resources.cpu_realtime_period),
-        cpu_rt_runtime: positive(resources.cpu_realtime_runtime),
-        cpu_shares: positive(resources.cpu_shares),
+        memory: none_if_zero(resources.memory),
+        memory_reservation: none_if_zero(resources.memory_reservation),
+        memory_swap: none_if_zero(resources.memory_swap),
+        cpu_quota: none_if_zero(resources.cpu_quota),
+        cpu_period: to_positive_u64(resources.cpu_period),
+        cpu_rt_period: to_positive_u64(resources.cpu_realtime_period),
+        cpu_rt_runtime: to_positive_u64(resources.cpu_realtime_runtime),
+        cpu_shares: to_positive_u64(resources.cpu_shares),
         cpuset_cpus: text(&resources.cpuset_cpus),
         cpuset_mems: text(&resources.cpuset_mems),
-        pids: nonzero(resources.pids_limit.flatten()),
+        pids: none_if_zero(resources.pids_limit.flatten()),
         blkio_weight: resources.blkio_weight.filter(|weight| *weight != 0),
         oom_kill_disable: resources.oom_kill_disable.flatten().unwrap_or(false),
         ..CgroupLimits::default()
     };
-    Limits { nano_cpus: nonzero(resources.nano_cpus), cgroup }
+    Limits { nano_cpus: none_if_zero(resources.nano_cpus), cgroup }
 }
 
 /// Rejects unsupported limits that are set. `KernelMemory` is ignored, as in Docker, since the kernel has dropped it.
@@ -83,8 +85,9 @@ fn reject_unsupported_limits(resources: &Resources) -> Result<()> {
 }
 
 fn validate_limits(resources: &Resources) -> Result<()> {
-    let (period, runtime) = (resources.cpu_realtime_period, resources.cpu_realtime_runtime.unwrap_or(0));
-    if period.is_some_and(|period| period != 0 && runtime > period) {
+    let (realtime_period, realtime_runtime) =
+        (resources.cpu_realtime_period, resources.cpu_realtime_runtime.unwrap_or(0));
+    if realtime_period.is_some_and(|realtime_period| realtime_period != 0 && realtime_runtime > realtime_period) {
         return Err(Error::bad_argument("cpu real-time runtime cannot be higher than cpu real-time period"));
     }
     block::validate_blkio_weight(resources.blkio_weight.unwrap_or(0))?;
@@ -104,7 +107,7 @@ mod tests {
     use crate::docker::create::ThrottleDevice;
 
     #[test]
-    fn zero_limit_is_unset_but_zero_pids_in_update_is_unlimited() {
+    fn zero_resource_limit_means_unset_but_zero_pids_limit_on_update_means_unlimited() {
         let resources = Resources { memory: Some(0), pids_limit: Some(Some(0)), ..Resources::default() };
         assert_eq!(parse_create_limits(&resources).unwrap(), Limits::default());
         let unlimited = CgroupLimits { pids: Some(-1), ..CgroupLimits::default() };

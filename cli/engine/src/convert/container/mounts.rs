@@ -21,27 +21,27 @@ pub use crate::compat::{as_bind, bind, bind_from};
 /// # Errors
 /// [`crate::ErrorKind::BadArgument`] for an invalid or duplicate mount, [`crate::ErrorKind::NotSupported`] for an unsupported one.
 pub(crate) fn parse_requested_mounts(request: &CreateRequest) -> Result<Vec<RuntimeMount>> {
-    let mut specs = Vec::new();
+    let mut mount_specs = Vec::new();
     if let Some(host) = &request.host_config {
         for text in host.binds.iter().flatten().flatten() {
-            specs.push(parse_bind(text).map_err(Error::bad_argument)?);
+            mount_specs.push(parse_bind(text).map_err(Error::bad_argument)?);
         }
-        for requested in host.mounts.iter().flatten() {
-            specs.push(parse_docker_mount(requested)?);
+        for docker_mount in host.mounts.iter().flatten() {
+            mount_specs.push(parse_docker_mount(docker_mount)?);
         }
         for (target, options) in host.tmpfs.iter().flat_map(Named::iter) {
-            specs.push(MountSpec::tmpfs(target, options));
+            mount_specs.push(MountSpec::tmpfs(target, options));
         }
     }
     for target in request.config.volumes.iter().flat_map(|volumes| volumes.names()) {
-        if !specs.iter().any(|spec| mount_point::same_place(&spec.target, target)) {
-            specs.push(MountSpec { target: target.to_owned(), ..MountSpec::default() });
+        if !mount_specs.iter().any(|spec| mount_point::same_place(&spec.target, target)) {
+            mount_specs.push(MountSpec { target: target.to_owned(), ..MountSpec::default() });
         }
     }
     let convert_mount = |spec: &MountSpec| {
         mount::validate_mount(spec).and_then(|()| mount::to_runtime_mount(spec)).map_err(Error::bad_argument)
     };
-    let mounts: Vec<RuntimeMount> = specs.iter().map(convert_mount).collect::<Result<_>>()?;
+    let mounts: Vec<RuntimeMount> = mount_specs.iter().map(convert_mount).collect::<Result<_>>()?;
     match mount_point::duplicate(mounts.iter().map(|mount| mount.target.as_str())) {
         Some(target) => Err(Error::bad_argument(format!("Duplicate mount point: {target}"))),
         None => Ok(mounts),
@@ -91,12 +91,12 @@ pub(crate) fn to_task_host_config(mounts: &[RuntimeMount]) -> HostConfig {
     }
 }
 
-/// The targets for `Volumes`: anonymous volumes that `host` does not list in `Mounts`.
-pub(crate) fn anonymous_volume_targets(points: &[MountPoint], host: &HostConfig) -> Vec<String> {
-    let is_shown =
-        |target: &str| host.mounts.iter().flatten().any(|mount| mount_point::same_place(&mount.target, target));
-    let unlisted = points.iter().filter(|point| point.anonymous && !is_shown(&point.target));
-    unlisted.map(|point| point.target.clone()).collect()
+/// The mount targets for `Config.Volumes`: anonymous volumes that `host_config` does not list in `Mounts`.
+pub(crate) fn anonymous_volume_targets(mount_points: &[MountPoint], host_config: &HostConfig) -> Vec<String> {
+    let is_in_mounts =
+        |target: &str| host_config.mounts.iter().flatten().any(|mount| mount_point::same_place(&mount.target, target));
+    let unlisted_volumes = mount_points.iter().filter(|point| point.anonymous && !is_in_mounts(&point.target));
+    unlisted_volumes.map(|point| point.target.clone()).collect()
 }
 
 /// The `-v` syntax for a mount, if it can express it.
@@ -155,7 +155,7 @@ pub fn to_docker(spec: &MountSpec) -> Mount {
     mount
 }
 
-/// `None` for the default, which Docker's client does not send.
+/// Returns `None` if `value` equals its type's default, because Docker's client omits default values.
 fn none_if_default<T: Clone + Default + PartialEq>(value: &T) -> Option<T> {
     (*value != T::default()).then(|| value.clone())
 }
@@ -164,55 +164,57 @@ fn none_if_default<T: Clone + Default + PartialEq>(value: &T) -> Option<T> {
 ///
 /// # Errors
 /// [`crate::ErrorKind::BadArgument`] for an invalid mount, [`crate::ErrorKind::NotSupported`] for an unsupported one.
-pub(crate) fn parse_docker_mount(requested: &Mount) -> Result<MountSpec> {
-    let kind: Kind = requested.kind.parse().map_err(Error::bad_argument)?;
-    reject_unknown_fields(&requested.other)?;
-    let bind = requested.bind_options.clone().unwrap_or_default();
-    let volume = requested.volume_options.clone().unwrap_or_default();
-    let image = requested.image_options.clone().unwrap_or_default();
-    let tmpfs = requested.tmpfs_options.clone().unwrap_or_default();
-    for other in [&bind.other, &volume.other, &image.other, &tmpfs.other] {
+pub(crate) fn parse_docker_mount(docker_mount: &Mount) -> Result<MountSpec> {
+    let mount_kind: Kind = docker_mount.kind.parse().map_err(Error::bad_argument)?;
+    reject_unknown_fields(&docker_mount.other)?;
+    let bind_options = docker_mount.bind_options.clone().unwrap_or_default();
+    let volume_options = docker_mount.volume_options.clone().unwrap_or_default();
+    let image_options = docker_mount.image_options.clone().unwrap_or_default();
+    let tmpfs_options = docker_mount.tmpfs_options.clone().unwrap_or_default();
+    for other in [&bind_options.other, &volume_options.other, &image_options.other, &tmpfs_options.other] {
         reject_unknown_fields(other)?;
     }
-    for (options, other) in [
+    for (options_field, other) in [
         ("BindOptions", Kind::Bind),
         ("VolumeOptions", Kind::Volume),
         ("ImageOptions", Kind::Image),
         ("TmpfsOptions", Kind::Tmpfs),
     ] {
         let unset_check = match other {
-            Kind::Bind => reject_if_set(options, &requested.bind_options),
-            Kind::Volume => reject_if_set(options, &requested.volume_options),
-            Kind::Image => reject_if_set(options, &requested.image_options),
-            Kind::Tmpfs => reject_if_set(options, &requested.tmpfs_options),
+            Kind::Bind => reject_if_set(options_field, &docker_mount.bind_options),
+            Kind::Volume => reject_if_set(options_field, &docker_mount.volume_options),
+            Kind::Image => reject_if_set(options_field, &docker_mount.image_options),
+            Kind::Tmpfs => reject_if_set(options_field, &docker_mount.tmpfs_options),
         };
-        if other != kind && unset_check.is_err() {
-            let message =
-                format!("invalid mount config for type \"{}\": field {options} must not be specified", kind.name());
+        if other != mount_kind && unset_check.is_err() {
+            let message = format!(
+                "invalid mount config for type \"{}\": field {options_field} must not be specified",
+                mount_kind.name()
+            );
             return Err(Error::bad_argument(message));
         }
     }
-    let driver = volume.driver_config.unwrap_or_default();
+    let driver = volume_options.driver_config.unwrap_or_default();
     Ok(MountSpec {
         relabel: String::new(),
-        kind,
-        source: requested.source.clone(),
-        target: requested.target.clone(),
-        read_only: requested.read_only.unwrap_or(false),
-        propagation: bind.propagation.unwrap_or_default(),
-        create_source: bind.create_mountpoint.unwrap_or(false),
-        not_recursive: bind.non_recursive.unwrap_or(false),
-        writable_below: bind.read_only_non_recursive.unwrap_or(false),
-        read_only_below: bind.read_only_force_recursive.unwrap_or(false),
-        no_copy: volume.no_copy.unwrap_or(false),
-        volume_labels: volume.labels.unwrap_or_default(),
+        kind: mount_kind,
+        source: docker_mount.source.clone(),
+        target: docker_mount.target.clone(),
+        read_only: docker_mount.read_only.unwrap_or(false),
+        propagation: bind_options.propagation.unwrap_or_default(),
+        create_source: bind_options.create_mountpoint.unwrap_or(false),
+        not_recursive: bind_options.non_recursive.unwrap_or(false),
+        writable_below: bind_options.read_only_non_recursive.unwrap_or(false),
+        read_only_below: bind_options.read_only_force_recursive.unwrap_or(false),
+        no_copy: volume_options.no_copy.unwrap_or(false),
+        volume_labels: volume_options.labels.unwrap_or_default(),
         volume_driver: driver.name.unwrap_or_default(),
         volume_options: driver.options.unwrap_or_default(),
-        volume_subpath: volume.subpath.unwrap_or_default(),
-        image_subpath: image.subpath.unwrap_or_default(),
-        tmpfs_size: tmpfs.size_bytes.filter(|bytes| *bytes > 0),
-        tmpfs_mode: tmpfs.mode.filter(|mode| *mode > 0),
-        tmpfs_options: join_tmpfs_options(tmpfs.options.as_deref().unwrap_or_default())?,
+        volume_subpath: volume_options.subpath.unwrap_or_default(),
+        image_subpath: image_options.subpath.unwrap_or_default(),
+        tmpfs_size: tmpfs_options.size_bytes.filter(|bytes| *bytes > 0),
+        tmpfs_mode: tmpfs_options.mode.filter(|mode| *mode > 0),
+        tmpfs_options: join_tmpfs_options(tmpfs_options.options.as_deref().unwrap_or_default())?,
     })
 }
 
@@ -232,11 +234,11 @@ pub fn parse_bind(text: &str) -> Result<MountSpec, String> {
     parse_bind_with(text, str::to_owned)
 }
 
-/// Like [`parse_bind`], but `host_path` makes a client's relative host path absolute.
+/// Like [`parse_bind`], but `resolve_host_path` makes a client's relative host path absolute.
 ///
 /// # Errors
 /// Returns Docker's error message if `text` is not a valid bind specification.
-pub fn parse_bind_with(text: &str, host_path: impl Fn(&str) -> String) -> Result<MountSpec, String> {
+pub fn parse_bind_with(text: &str, resolve_host_path: impl Fn(&str) -> String) -> Result<MountSpec, String> {
     let parts: Vec<&str> = text.split(':').collect();
     if parts.iter().any(|part| part.is_empty()) {
         return Err(format!("invalid spec: {text}: empty section between colons"));
@@ -256,7 +258,7 @@ pub fn parse_bind_with(text: &str, host_path: impl Fn(&str) -> String) -> Result
     if mount_point::target(target).is_none() {
         return Err(invalid_spec_error("invalid specification: destination can't be '/'"));
     }
-    let source = host_path(source);
+    let source = resolve_host_path(source);
     let kind = if source.starts_with('/') { Kind::Bind } else { Kind::Volume };
     if kind == Kind::Volume && !source.is_empty() {
         check_volume_name(&source).map_err(|error| error.to_string())?;
@@ -378,7 +380,7 @@ mod tests {
     }
 
     #[test]
-    fn legacy_non_recursive_read_only_bind_is_shown_in_binds() {
+    fn inspect_lists_a_read_only_bind_with_writable_submounts_under_binds() {
         let mut mounts = read(r#"{"HostConfig":{"Binds":["/h:/x:ro"]}}"#).unwrap();
         let skep_runtime::config::MountType::Bind { writable_below, .. } = &mut mounts[0].kind else {
             unreachable!("a directory of the host")

@@ -49,9 +49,9 @@ pub(crate) fn parse_network_mode_and_endpoints(request: &CreateRequest) -> Resul
         return Ok((NetworkMode::None, Vec::new()));
     }
     let mut endpoints = Vec::new();
-    let is_default = matches!(mode, "" | "default" | DEFAULT_BRIDGE);
-    // As in Docker, the mode only names the network if no endpoints are listed.
-    if requested_endpoints.is_empty() && !is_default {
+    let is_default_network = matches!(mode, "" | "default" | DEFAULT_BRIDGE);
+    // As in Docker, `NetworkMode` selects the network to join only if the request lists no endpoints.
+    if requested_endpoints.is_empty() && !is_default_network {
         endpoints.push(to_endpoint_config(mode, &EndpointSettings::default())?);
     }
     for (name, settings) in requested_endpoints.iter() {
@@ -78,12 +78,12 @@ pub(crate) fn parse_network_mode_and_endpoints(request: &CreateRequest) -> Resul
     Ok((NetworkMode::Endpoints, endpoints))
 }
 
-/// The mode, if it is one that excludes attaching to networks.
+/// Parses a network mode that rules out attaching to networks, such as `container:NAME`; `None` for any other mode.
 fn exclusive_network_mode(mode: &str) -> Option<NetworkMode> {
     match mode {
         "host" => Some(NetworkMode::Host),
         "none" => Some(NetworkMode::None),
-        name => name.strip_prefix("container:").map(|other| NetworkMode::Container(other.to_owned())),
+        name => name.strip_prefix("container:").map(|container_name| NetworkMode::Container(container_name.to_owned())),
     }
 }
 
@@ -130,8 +130,8 @@ pub(crate) fn to_endpoint_config(name: &str, settings: &EndpointSettings) -> Res
     if network == DEFAULT_BRIDGE && !aliases.is_empty() {
         return Err(aliases_unsupported_error());
     }
-    let non_empty = |text: &Option<String>| text.clone().filter(|text| !text.is_empty());
-    let (ipv4, ipv6) = (non_empty(&addresses.ipv4_address), non_empty(&addresses.ipv6_address));
+    let none_if_empty = |text: &Option<String>| text.clone().filter(|text| !text.is_empty());
+    let (ipv4, ipv6) = (none_if_empty(&addresses.ipv4_address), none_if_empty(&addresses.ipv6_address));
     if network == DEFAULT_BRIDGE && (ipv4.is_some() || ipv6.is_some()) {
         return Err(Error::bad_argument(
             "invalid config for network bridge: user specified IP address is supported on user defined networks only",

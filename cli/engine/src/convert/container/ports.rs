@@ -15,12 +15,12 @@ use crate::error::{Error, Result};
 ///
 /// # Errors
 /// [`crate::ErrorKind::BadArgument`] if a port or port range cannot be parsed.
-pub(crate) fn expand_exposed_ports(exposed: &Named<Empty>) -> Result<Vec<String>> {
+pub(crate) fn expand_exposed_ports(exposed_ports: &Named<Empty>) -> Result<Vec<String>> {
     let mut ports = Vec::new();
-    for text in exposed.names() {
-        let (first, last, protocol) = parse_exposed(text)
+    for text in exposed_ports.names() {
+        let (first_port, last_port, protocol) = parse_exposed(text)
             .ok_or_else(|| Error::bad_argument(format!("invalid range format for --expose: {text}")))?;
-        ports.extend((first..=last).map(|port| format!("{port}/{protocol}")));
+        ports.extend((first_port..=last_port).map(|port| format!("{port}/{protocol}")));
     }
     Ok(ports)
 }
@@ -49,22 +49,22 @@ pub(crate) fn resolve_port_bindings(net: &Net, bindings: &Named<Option<Vec<PortB
 }
 
 /// A port without bindings is published on any address and port.
-fn parse_port_requests(requested: &Named<Option<Vec<PortBinding>>>) -> Result<Vec<PortRequest>> {
+fn parse_port_requests(port_bindings: &Named<Option<Vec<PortBinding>>>) -> Result<Vec<PortRequest>> {
     let default_binding = [PortBinding::default()];
     let mut ports = Vec::new();
-    for (key, bindings) in requested.iter() {
+    for (port_spec, bindings) in port_bindings.iter() {
         let bindings = bindings.as_deref().filter(|bindings| !bindings.is_empty()).unwrap_or(&default_binding);
         for binding in bindings {
-            ports.push(parse_port_request(key, binding)?);
+            ports.push(parse_port_request(port_spec, binding)?);
         }
     }
     Ok(ports)
 }
 
-fn parse_port_request(key: &str, binding: &PortBinding) -> Result<PortRequest> {
-    let (container, _, protocol) = parse_exposed(key)
+fn parse_port_request(port_spec: &str, binding: &PortBinding) -> Result<PortRequest> {
+    let (container, _, protocol) = parse_exposed(port_spec)
         .filter(|(first, last, _)| first == last)
-        .ok_or_else(|| Error::bad_argument(format!("invalid containerPort: {key}")))?;
+        .ok_or_else(|| Error::bad_argument(format!("invalid containerPort: {port_spec}")))?;
     let address = match binding.host_ip.as_str() {
         "" => None,
         text => {
@@ -80,15 +80,18 @@ fn parse_port_request(key: &str, binding: &PortBinding) -> Result<PortRequest> {
 }
 
 fn pick_host_port(port: &PortRequest, sandboxes: &[Arc<Sandbox>]) -> PortMapping {
-    let is_free = |number: u16| {
-        !sandboxes.iter().flat_map(|sandbox| &sandbox.ports).any(|bound| {
-            bound.host_port == number
-                && bound.protocol == port.protocol
-                && port.address.is_none_or(|address| bound.host_ip.is_unspecified() || bound.host_ip == address)
+    let is_port_free = |port_number: u16| {
+        !sandboxes.iter().flat_map(|sandbox| &sandbox.ports).any(|bound_port| {
+            bound_port.host_port == port_number
+                && bound_port.protocol == port.protocol
+                && port
+                    .address
+                    .is_none_or(|address| bound_port.host_ip.is_unspecified() || bound_port.host_ip == address)
         })
     };
-    let host_port =
-        port.host.map(|(first, last)| (first..=last).find(|number| first == last || is_free(*number)).unwrap_or(first));
+    let host_port = port.host.map(|(first, last)| {
+        (first..=last).find(|port_number| first == last || is_port_free(*port_number)).unwrap_or(first)
+    });
     PortMapping { host_ip: port.address, host_port, container_port: port.container, protocol: port.protocol }
 }
 

@@ -85,61 +85,63 @@ pub(crate) fn to_proto_spec(request: &docker::ServiceSpec) -> Result<ServiceSpec
     Ok(spec)
 }
 
-/// Merges a request into a specification.
+/// Merges a Docker service spec from an API request into the swarm's service spec.
 ///
 /// # Errors
 /// Same errors as [`to_proto_spec`].
-pub(crate) fn merge_spec(spec: &mut ServiceSpec, requested: &docker::ServiceSpec) -> Result<()> {
-    reject_unknown_fields(&requested.other)?;
+pub(crate) fn merge_spec(spec: &mut ServiceSpec, docker_settings: &docker::ServiceSpec) -> Result<()> {
+    reject_unknown_fields(&docker_settings.other)?;
     let annotations = spec.annotations.get_or_insert_default();
-    set_if_some(&mut annotations.name, requested.name.as_ref());
-    set_if_some(&mut annotations.labels, requested.labels.as_ref());
+    set_if_some(&mut annotations.name, docker_settings.name.as_ref());
+    set_if_some(&mut annotations.labels, docker_settings.labels.as_ref());
     let task = spec.task.get_or_insert_default();
-    merge_task_spec(task, &requested.task_template)?;
-    let template_networks = requested.task_template.networks.as_ref();
+    merge_task_spec(task, &docker_settings.task_template)?;
+    let template_networks = docker_settings.task_template.networks.as_ref();
     // Clients older than API 1.25 send the networks outside the task template.
-    let networks =
-        template_networks.filter(|networks| !networks.is_empty()).or(requested.networks.as_ref()).or(template_networks);
+    let networks = template_networks
+        .filter(|networks| !networks.is_empty())
+        .or(docker_settings.networks.as_ref())
+        .or(template_networks);
     if let Some(networks) = networks {
         task.networks = networks.iter().map(to_proto_network).collect();
     }
-    if let Some(mode) = to_proto_mode(&requested.mode)? {
+    if let Some(mode) = to_proto_mode(&docker_settings.mode)? {
         spec.mode = Some(mode);
     }
-    if let Some(requested) = &requested.schedule {
-        merge_schedule(spec.schedule.get_or_insert_default(), requested)?;
+    if let Some(docker_settings) = &docker_settings.schedule {
+        merge_schedule(spec.schedule.get_or_insert_default(), docker_settings)?;
     }
-    if let Some(requested) = &requested.update_config {
-        merge_update_config(&mut spec.update, requested, true)?;
+    if let Some(docker_settings) = &docker_settings.update_config {
+        merge_update_config(&mut spec.update, docker_settings, true)?;
     }
-    if let Some(requested) = &requested.rollback_config {
-        merge_update_config(&mut spec.rollback, requested, false)?;
+    if let Some(docker_settings) = &docker_settings.rollback_config {
+        merge_update_config(&mut spec.rollback, docker_settings, false)?;
     }
-    if let Some(requested) = &requested.autoscale {
-        merge_autoscale(&mut spec.autoscale, requested);
+    if let Some(docker_settings) = &docker_settings.autoscale {
+        merge_autoscale(&mut spec.autoscale, docker_settings);
     }
-    set_if_some(&mut spec.rebalance, requested.rebalance.as_ref());
-    set_if_some(&mut spec.rebalance_parallelism, requested.rebalance_parallelism.as_ref());
-    merge_volume_settings(spec, requested)?;
-    if let Some(routes) = &requested.routes {
+    set_if_some(&mut spec.rebalance, docker_settings.rebalance.as_ref());
+    set_if_some(&mut spec.rebalance_parallelism, docker_settings.rebalance_parallelism.as_ref());
+    merge_volume_settings(spec, docker_settings)?;
+    if let Some(routes) = &docker_settings.routes {
         spec.routes = to_canonical_routes(routes)?;
     }
-    if let Some(after) = &requested.after {
-        spec.after = after.iter().map(to_proto_dependency).collect::<Result<_>>()?;
+    if let Some(dependencies) = &docker_settings.after {
+        spec.after = dependencies.iter().map(to_proto_dependency).collect::<Result<_>>()?;
     }
-    merge_endpoint(spec.endpoint.get_or_insert_default(), &requested.endpoint_spec.clone().unwrap_or_default())
+    merge_endpoint(spec.endpoint.get_or_insert_default(), &docker_settings.endpoint_spec.clone().unwrap_or_default())
 }
 
-fn merge_volume_settings(spec: &mut ServiceSpec, requested: &docker::ServiceSpec) -> Result<()> {
-    if let Some(is_on) = requested.volume_affinity {
-        (spec.volume_affinity, spec.no_volume_affinity) = (is_on, !is_on);
+fn merge_volume_settings(spec: &mut ServiceSpec, docker_spec: &docker::ServiceSpec) -> Result<()> {
+    if let Some(affinity_enabled) = docker_spec.volume_affinity {
+        (spec.volume_affinity, spec.no_volume_affinity) = (affinity_enabled, !affinity_enabled);
     }
-    match requested.volume_on_drain.as_deref() {
+    match docker_spec.volume_on_drain.as_deref() {
         None => {}
         Some(action @ ("" | "stay" | "move")) => spec.move_volumes_on_drain = action == "move",
         Some(other) => return Err(Error::bad_argument(format!("invalid volume-on-drain {other:?}: use stay or move"))),
     }
-    if let Some(backups) = &requested.volume_backups {
+    if let Some(backups) = &docker_spec.volume_backups {
         spec.backups = backups.iter().map(to_proto_backup).collect::<Result<_>>()?;
     }
     Ok(())
@@ -149,15 +151,15 @@ fn merge_volume_settings(spec: &mut ServiceSpec, requested: &docker::ServiceSpec
 ///
 /// # Errors
 /// [`ErrorKind::BadArgument`] for an unknown consistency mode.
-pub(crate) fn to_proto_backup(requested: &docker::VolumeBackup) -> Result<BackupPolicy> {
+pub(crate) fn to_proto_backup(docker_backup: &docker::VolumeBackup) -> Result<BackupPolicy> {
     let mut policy = BackupPolicy {
-        volume: requested.volume.clone(),
-        target: requested.target.clone(),
-        schedule: requested.schedule.clone().unwrap_or_default(),
-        time_zone: requested.time_zone.clone().unwrap_or_default(),
-        pre_hook: requested.pre_hook.clone().unwrap_or_default(),
-        post_hook: requested.post_hook.clone().unwrap_or_default(),
-        keep: requested.keep.as_ref().map(|keep| BackupRetention {
+        volume: docker_backup.volume.clone(),
+        target: docker_backup.target.clone(),
+        schedule: docker_backup.schedule.clone().unwrap_or_default(),
+        time_zone: docker_backup.time_zone.clone().unwrap_or_default(),
+        pre_hook: docker_backup.pre_hook.clone().unwrap_or_default(),
+        post_hook: docker_backup.post_hook.clone().unwrap_or_default(),
+        keep: docker_backup.keep.as_ref().map(|keep| BackupRetention {
             last: keep.last.unwrap_or_default(),
             hourly: keep.hourly.unwrap_or_default(),
             daily: keep.daily.unwrap_or_default(),
@@ -167,7 +169,7 @@ pub(crate) fn to_proto_backup(requested: &docker::VolumeBackup) -> Result<Backup
         }),
         ..BackupPolicy::default()
     };
-    let consistency = parse_enum(requested.consistency.as_deref(), |mode| {
+    let consistency = parse_enum(docker_backup.consistency.as_deref(), |mode| {
         format!("invalid backup consistency {mode:?}: use pause, stop or none")
     })?;
     policy.set_consistency(consistency.unwrap_or_default());
@@ -178,9 +180,9 @@ pub(crate) fn to_proto_backup(requested: &docker::VolumeBackup) -> Result<Backup
 ///
 /// # Errors
 /// [`ErrorKind::BadArgument`] for an unknown condition.
-pub(crate) fn to_proto_dependency(requested: &docker::Dependency) -> Result<Dependency> {
-    let mut dependency = Dependency { service: requested.service.clone(), ..Dependency::default() };
-    let condition = parse_enum(requested.condition.as_deref(), |condition| {
+pub(crate) fn to_proto_dependency(docker_dependency: &docker::Dependency) -> Result<Dependency> {
+    let mut dependency = Dependency { service: docker_dependency.service.clone(), ..Dependency::default() };
+    let condition = parse_enum(docker_dependency.condition.as_deref(), |condition| {
         format!("invalid condition {condition:?}, only started, healthy and completed are supported")
     })?;
     dependency.set_condition(condition.unwrap_or_default());
@@ -188,19 +190,19 @@ pub(crate) fn to_proto_dependency(requested: &docker::Dependency) -> Result<Depe
 }
 
 /// A maximum of 0 disables autoscaling.
-fn merge_autoscale(limits: &mut Option<Autoscale>, requested: &docker::Autoscale) {
-    let autoscale = limits.get_or_insert(Autoscale { min_replicas: 1, ..Autoscale::default() });
-    set_if_some(&mut autoscale.min_replicas, requested.min_replicas.as_ref());
-    set_if_some(&mut autoscale.max_replicas, requested.max_replicas.as_ref());
-    set_if_some(&mut autoscale.cpu_percent, requested.cpu_percent.as_ref());
-    set_if_some(&mut autoscale.memory_percent, requested.memory_percent.as_ref());
-    if requested.max_replicas == Some(0) {
-        *limits = None;
+fn merge_autoscale(autoscale_spec: &mut Option<Autoscale>, docker_autoscale: &docker::Autoscale) {
+    let autoscale = autoscale_spec.get_or_insert(Autoscale { min_replicas: 1, ..Autoscale::default() });
+    set_if_some(&mut autoscale.min_replicas, docker_autoscale.min_replicas.as_ref());
+    set_if_some(&mut autoscale.max_replicas, docker_autoscale.max_replicas.as_ref());
+    set_if_some(&mut autoscale.cpu_percent, docker_autoscale.cpu_percent.as_ref());
+    set_if_some(&mut autoscale.memory_percent, docker_autoscale.memory_percent.as_ref());
+    if docker_autoscale.max_replicas == Some(0) {
+        *autoscale_spec = None;
     }
 }
 
 fn to_proto_mode(mode: &docker::Mode) -> Result<Option<service_spec::Mode>> {
-    let replicated = mode.replicated.as_ref().map(|mode| {
+    let replicated_mode = mode.replicated.as_ref().map(|mode| {
         let replicas = mode.replicas.unwrap_or(1);
         service_spec::Mode::Replicated(ReplicatedService { replicas })
     });
@@ -209,78 +211,80 @@ fn to_proto_mode(mode: &docker::Mode) -> Result<Option<service_spec::Mode>> {
         let total_completions = job.total_completions.unwrap_or(max_concurrent);
         service_spec::Mode::ReplicatedJob(ReplicatedJob { max_concurrent, total_completions })
     });
-    let global = mode.global.as_ref().map(|_| service_spec::Mode::Global(GlobalService {}));
+    let global_mode = mode.global.as_ref().map(|_| service_spec::Mode::Global(GlobalService {}));
     let global_job = mode.global_job.as_ref().map(|_| service_spec::Mode::GlobalJob(GlobalJob {}));
-    let mut modes = [replicated, replicated_job, global, global_job].into_iter().flatten();
-    match (modes.next(), modes.next()) {
+    let mut requested_modes = [replicated_mode, replicated_job, global_mode, global_job].into_iter().flatten();
+    match (requested_modes.next(), requested_modes.next()) {
         (_, Some(_)) => Err(Error::bad_argument("must specify only one service mode")),
         (mode, None) => Ok(mode),
     }
 }
 
-fn merge_schedule(schedule: &mut Schedule, requested: &docker::Schedule) -> Result<()> {
-    set_if_some(&mut schedule.cron, requested.cron.as_ref());
-    set_if_some(&mut schedule.time_zone, requested.time_zone.as_ref());
-    schedule.history = requested.history.or(schedule.history);
-    let overlap = parse_enum(requested.overlap.as_deref(), |overlap| {
-        format!("invalid overlap {overlap:?}, only allow, forbid and replace are supported")
+fn merge_schedule(schedule: &mut Schedule, docker_schedule: &docker::Schedule) -> Result<()> {
+    set_if_some(&mut schedule.cron, docker_schedule.cron.as_ref());
+    set_if_some(&mut schedule.time_zone, docker_schedule.time_zone.as_ref());
+    schedule.history = docker_schedule.history.or(schedule.history);
+    let overlap_policy = parse_enum(docker_schedule.overlap.as_deref(), |overlap_policy| {
+        format!("invalid overlap {overlap_policy:?}, only allow, forbid and replace are supported")
     })?;
-    if let Some(overlap) = overlap {
-        schedule.set_overlap(overlap);
+    if let Some(overlap_policy) = overlap_policy {
+        schedule.set_overlap(overlap_policy);
     }
     Ok(())
 }
 
 fn merge_update_config(
     config: &mut Option<UpdateConfig>,
-    requested: &docker::UpdateConfig,
+    docker_config: &docker::UpdateConfig,
     may_roll_back: bool,
 ) -> Result<()> {
     let config =
         config.get_or_insert_with(|| UpdateConfig { parallelism: PARALLELISM_DEFAULT, ..UpdateConfig::default() });
-    set_if_some(&mut config.parallelism, requested.parallelism.as_ref());
-    set_if_some(&mut config.delay_ns, requested.delay.as_ref());
-    config.monitor_ns = requested.monitor.or(config.monitor_ns);
-    set_if_some(&mut config.progress_deadline_ns, requested.progress_deadline.as_ref());
-    set_if_some(&mut config.canary, requested.canary.as_ref());
-    config.max_unavailable = requested.max_unavailable.or(config.max_unavailable);
-    if let Some(ratio) = requested.max_failure_ratio.clone() {
+    set_if_some(&mut config.parallelism, docker_config.parallelism.as_ref());
+    set_if_some(&mut config.delay_ns, docker_config.delay.as_ref());
+    config.monitor_ns = docker_config.monitor.or(config.monitor_ns);
+    set_if_some(&mut config.progress_deadline_ns, docker_config.progress_deadline.as_ref());
+    set_if_some(&mut config.canary, docker_config.canary.as_ref());
+    config.max_unavailable = docker_config.max_unavailable.or(config.max_unavailable);
+    if let Some(ratio) = docker_config.max_failure_ratio.clone() {
         config.max_failure_ratio = ratio.checked()?.value();
     }
     let invalid_action_message = |action: &str| format!("invalid failure action {action:?}");
-    match parse_enum(requested.failure_action.as_deref(), invalid_action_message)? {
+    match parse_enum(docker_config.failure_action.as_deref(), invalid_action_message)? {
         Some(UpdateFailureAction::Rollback) if !may_roll_back => {
             return Err(Error::bad_argument(invalid_action_message(UpdateFailureAction::Rollback.word())));
         }
         Some(action) => config.set_failure_action(action),
         None => {}
     }
-    let order = parse_enum(requested.order.as_deref(), |order| {
-        format!("invalid order {order:?}, only start-first and stop-first are supported")
+    let update_order = parse_enum(docker_config.order.as_deref(), |update_order| {
+        format!("invalid order {update_order:?}, only start-first and stop-first are supported")
     })?;
-    if let Some(order) = order {
-        config.set_order(order);
+    if let Some(update_order) = update_order {
+        config.set_order(update_order);
     }
     Ok(())
 }
 
-fn merge_endpoint(endpoint: &mut EndpointSpec, requested: &docker::EndpointSpec) -> Result<()> {
-    if let Some(ports) = &requested.ports {
+fn merge_endpoint(endpoint: &mut EndpointSpec, docker_endpoint: &docker::EndpointSpec) -> Result<()> {
+    if let Some(ports) = &docker_endpoint.ports {
         endpoint.ports = ports.iter().map(to_proto_port).collect::<Result<_>>()?;
     }
-    let mode = parse_enum(requested.mode.as_deref(), |mode| {
+    let mode = parse_enum(docker_endpoint.mode.as_deref(), |mode| {
         format!("invalid endpoint mode {mode:?}, only vip and dnsrr are supported")
     })?;
     if let Some(mode) = mode {
         endpoint.set_mode(mode);
     }
-    let balance = parse_enum(requested.balance.as_deref(), |balance| {
-        format!("invalid endpoint balance {balance:?}, only round-robin, least-connections and source are supported")
+    let balancing_method = parse_enum(docker_endpoint.balance.as_deref(), |balancing_method| {
+        format!(
+            "invalid endpoint balance {balancing_method:?}, only round-robin, least-connections and source are supported"
+        )
     })?;
-    if let Some(balance) = balance {
-        endpoint.set_balance(balance);
+    if let Some(balancing_method) = balancing_method {
+        endpoint.set_balance(balancing_method);
     }
-    set_if_some(&mut endpoint.idle_timeout_ns, requested.idle_timeout.as_ref());
+    set_if_some(&mut endpoint.idle_timeout_ns, docker_endpoint.idle_timeout.as_ref());
     Ok(())
 }
 
@@ -289,22 +293,22 @@ fn merge_endpoint(endpoint: &mut EndpointSpec, requested: &docker::EndpointSpec)
 /// # Errors
 /// [`ErrorKind::BadArgument`] for an unknown enum name.
 pub(crate) fn to_proto_port(port: &docker::PortConfig) -> Result<PortConfig> {
-    let mut converted = PortConfig {
+    let mut proto_port = PortConfig {
         name: port.name.clone().unwrap_or_default(),
         target_port: port.target_port.unwrap_or_default(),
         published_port: port.published_port.unwrap_or_default(),
         host_ip: port.host_ip.clone().unwrap_or_default(),
         ..PortConfig::default()
     };
-    converted.set_protocol(
+    proto_port.set_protocol(
         parse_enum(port.protocol.as_deref(), invalid_value_message("PortConfig.Protocol"))?.unwrap_or_default(),
     );
-    converted.set_publish_mode(
+    proto_port.set_publish_mode(
         parse_enum(port.publish_mode.as_deref(), invalid_value_message("PortConfig.PublishMode"))?.unwrap_or_default(),
     );
-    converted.masquerade = match port.source.as_deref() {
+    proto_port.masquerade = match port.source.as_deref() {
         None | Some("" | "client") => false,
-        Some(MASQUERADE) if converted.publish_mode() == PublishMode::Ingress => true,
+        Some(MASQUERADE) if proto_port.publish_mode() == PublishMode::Ingress => true,
         Some(MASQUERADE) => {
             return Err(Error::bad_argument("source=masquerade is for ports of the routing mesh, not for mode=host"));
         }
@@ -312,7 +316,7 @@ pub(crate) fn to_proto_port(port: &docker::PortConfig) -> Result<PortConfig> {
             return Err(Error::bad_argument(format!("invalid source value {other}: use client or masquerade")));
         }
     };
-    Ok(converted)
+    Ok(proto_port)
 }
 
 /// Converts a network attachment.
@@ -348,11 +352,11 @@ pub(crate) fn to_proto_config(reference: &docker::FileReference) -> Result<BlobR
 }
 
 fn to_blob_reference(
-    requested: &docker::FileReference,
+    docker_reference: &docker::FileReference,
     id: Option<&String>,
     name: Option<&String>,
 ) -> Result<BlobReference> {
-    let file = requested.file.clone().unwrap_or_default();
+    let file = docker_reference.file.clone().unwrap_or_default();
     let name = name.cloned().unwrap_or_default();
     let parse_id = |field: &str, text: Option<String>| match text.as_deref() {
         None | Some("") => Ok(0),
@@ -360,7 +364,7 @@ fn to_blob_reference(
             .parse()
             .map_err(|_| Error::bad_argument(format!("invalid {field} of {name}: {text:?} is not a number"))),
     };
-    let is_env = match requested.kind.as_deref() {
+    let is_env = match docker_reference.kind.as_deref() {
         None | Some("" | "mount") => false,
         Some("env") => true,
         Some(other) => return Err(Error::bad_argument(format!("invalid type {other:?} of {name}: use mount or env"))),
@@ -371,8 +375,8 @@ fn to_blob_reference(
         uid: parse_id("uid", file.uid)?,
         gid: parse_id("gid", file.gid)?,
         mode: file.mode.unwrap_or(FILE_MODE_DEFAULT),
-        version: requested.content_version.unwrap_or_default(),
-        on_change: requested.on_change.clone().unwrap_or_default(),
+        version: docker_reference.content_version.unwrap_or_default(),
+        on_change: docker_reference.on_change.clone().unwrap_or_default(),
         in_place: false,
         is_env,
         name,
@@ -388,44 +392,50 @@ pub(crate) fn to_proto_ulimit(limit: &docker::Ulimit) -> Ulimit {
     }
 }
 
-fn merge_task_spec(task: &mut TaskSpec, requested: &docker::TaskSpec) -> Result<()> {
-    reject_unknown_fields(&requested.other)?;
-    reject_if_present("PluginSpec", requested.plugin_spec.as_ref())?;
-    reject_if_present("NetworkAttachmentSpec", requested.network_attachment_spec.as_ref())?;
-    if let Some(runtime) = requested.runtime.as_deref().filter(|runtime| !["", RUNTIME].contains(runtime)) {
+fn merge_task_spec(task: &mut TaskSpec, docker_settings: &docker::TaskSpec) -> Result<()> {
+    reject_unknown_fields(&docker_settings.other)?;
+    reject_if_present("PluginSpec", docker_settings.plugin_spec.as_ref())?;
+    reject_if_present("NetworkAttachmentSpec", docker_settings.network_attachment_spec.as_ref())?;
+    if let Some(runtime) = docker_settings.runtime.as_deref().filter(|runtime| !["", RUNTIME].contains(runtime)) {
         return Err(Error::new(ErrorKind::NotSupported, format!("the runtime {runtime:?} is not supported")));
     }
-    merge_container(task.container.get_or_insert_default(), &requested.container_spec.clone().unwrap_or_default())?;
-    if let Some(requested) = &requested.resources {
-        merge_resources(task.resources.get_or_insert_default(), requested)?;
+    merge_container(
+        task.container.get_or_insert_default(),
+        &docker_settings.container_spec.clone().unwrap_or_default(),
+    )?;
+    if let Some(docker_settings) = &docker_settings.resources {
+        merge_resources(task.resources.get_or_insert_default(), docker_settings)?;
     }
-    if let Some(requested) = &requested.restart_policy {
-        merge_restart_policy(task.restart.get_or_insert_default(), requested)?;
+    if let Some(docker_settings) = &docker_settings.restart_policy {
+        merge_restart_policy(task.restart.get_or_insert_default(), docker_settings)?;
     }
-    if let Some(requested) = &requested.placement {
-        merge_placement(task.placement.get_or_insert_default(), requested);
+    if let Some(docker_settings) = &docker_settings.placement {
+        merge_placement(task.placement.get_or_insert_default(), docker_settings);
     }
-    if let Some(requested) = &requested.log_driver {
-        let is_unset =
-            requested.name.as_deref() == Some("") && requested.options.as_ref().is_none_or(|it| it.is_empty());
+    if let Some(docker_settings) = &docker_settings.log_driver {
+        let is_unset = docker_settings.name.as_deref() == Some("")
+            && docker_settings.options.as_ref().is_none_or(|it| it.is_empty());
         task.log_driver =
-            (!is_unset).then(|| to_proto_log_driver(&merge_log_driver(task.log_driver.as_ref(), requested)));
+            (!is_unset).then(|| to_proto_log_driver(&merge_log_driver(task.log_driver.as_ref(), docker_settings)));
     }
-    set_if_some(&mut task.single, requested.single.as_ref());
-    task.stop_drain_ns = requested.stop_drain.or(task.stop_drain_ns);
-    if requested.force_update != 0 {
-        task.force_update = requested.force_update;
+    set_if_some(&mut task.single, docker_settings.single.as_ref());
+    task.stop_drain_ns = docker_settings.stop_drain.or(task.stop_drain_ns);
+    if docker_settings.force_update != 0 {
+        task.force_update = docker_settings.force_update;
     }
     Ok(())
 }
 
-/// Options without a driver name are merged into those of the current driver.
-pub(crate) fn merge_log_driver(current: Option<&LogDriver>, requested: &Driver) -> Driver {
-    let extra_options = requested.options.as_ref().filter(|options| requested.name.is_none() && !options.is_empty());
-    let Some((current, extra_options)) = current.zip(extra_options) else { return requested.clone() };
-    let mut options = current.options.clone();
+/// Log options without a driver name are merged into the options of the current log driver.
+pub(crate) fn merge_log_driver(current_driver: Option<&LogDriver>, requested_driver: &Driver) -> Driver {
+    let extra_options =
+        requested_driver.options.as_ref().filter(|options| requested_driver.name.is_none() && !options.is_empty());
+    let Some((current_driver, extra_options)) = current_driver.zip(extra_options) else {
+        return requested_driver.clone();
+    };
+    let mut options = current_driver.options.clone();
     options.extend(extra_options.clone());
-    Driver { name: Some(current.name.clone()), options: Some(options) }
+    Driver { name: Some(current_driver.name.clone()), options: Some(options) }
 }
 
 /// Converts a log driver.
@@ -434,62 +444,65 @@ pub(crate) fn to_proto_log_driver(driver: &Driver) -> LogDriver {
     LogDriver { name: name.to_owned(), options: driver.options.clone().unwrap_or_default() }
 }
 
-fn merge_resources(requirements: &mut ResourceRequirements, requested: &docker::ResourceRequirements) -> Result<()> {
-    if let Some(requested) = &requested.limits {
-        limits::check_memory(requested.memory_bytes)?;
-        if requested.pids.is_some_and(|pids| pids < 0) {
+fn merge_resources(
+    requirements: &mut ResourceRequirements,
+    docker_resources: &docker::ResourceRequirements,
+) -> Result<()> {
+    if let Some(docker_resources) = &docker_resources.limits {
+        limits::check_memory(docker_resources.memory_bytes)?;
+        if docker_resources.pids.is_some_and(|pids| pids < 0) {
             return Err(Error::bad_argument("--limit-pids cannot be negative"));
         }
-        reject_if_present("GenericResources", requested.generic_resources.as_ref())?;
-        merge_resource_amounts(&mut requirements.limits, requested);
-        set_if_some(&mut requirements.limit_pids, requested.pids.as_ref());
+        reject_if_present("GenericResources", docker_resources.generic_resources.as_ref())?;
+        merge_resource_amounts(&mut requirements.limits, docker_resources);
+        set_if_some(&mut requirements.limit_pids, docker_resources.pids.as_ref());
     }
-    if let Some(requested) = &requested.reservations {
-        merge_resource_amounts(&mut requirements.reservations, requested);
-        if let Some(resources) = &requested.generic_resources {
+    if let Some(docker_resources) = &docker_resources.reservations {
+        merge_resource_amounts(&mut requirements.reservations, docker_resources);
+        if let Some(resources) = &docker_resources.generic_resources {
             requirements.reservations.get_or_insert_default().generic =
                 generic_resources::parse_reservations(resources)?;
         }
     }
-    requirements.swap_bytes = requested.swap_bytes.or(requirements.swap_bytes);
-    if let Some(swappiness) = requested.memory_swappiness {
-        // In Docker, -1 means the node's default.
+    requirements.swap_bytes = docker_resources.swap_bytes.or(requirements.swap_bytes);
+    if let Some(swappiness) = docker_resources.memory_swappiness {
+        // In Docker, a swappiness of -1 means the node's default.
         requirements.memory_swappiness = Some(swappiness).filter(|value| *value != -1);
         limits::check_swappiness(requirements.memory_swappiness)?;
     }
     Ok(())
 }
 
-fn merge_resource_amounts(amounts: &mut Option<Resources>, requested: &docker::Amounts) {
-    // An empty object changes nothing.
-    if requested.nano_cpus.is_some() || requested.memory_bytes.is_some() {
-        let amounts = amounts.get_or_insert_default();
-        set_if_some(&mut amounts.nano_cpus, requested.nano_cpus.as_ref());
-        set_if_some(&mut amounts.memory_bytes, requested.memory_bytes.as_ref());
+fn merge_resource_amounts(resource_amounts: &mut Option<Resources>, docker_amounts: &docker::Amounts) {
+    // A request that sets neither CPU nor memory leaves the stored resource amounts unchanged.
+    if docker_amounts.nano_cpus.is_some() || docker_amounts.memory_bytes.is_some() {
+        let resource_amounts = resource_amounts.get_or_insert_default();
+        set_if_some(&mut resource_amounts.nano_cpus, docker_amounts.nano_cpus.as_ref());
+        set_if_some(&mut resource_amounts.memory_bytes, docker_amounts.memory_bytes.as_ref());
     }
 }
 
-fn merge_restart_policy(policy: &mut RestartPolicy, requested: &docker::RestartPolicy) -> Result<()> {
-    let condition = parse_enum(requested.condition.as_deref(), |condition| {
-        format!("invalid restart condition {condition:?}, only none, on-failure and any are supported")
+fn merge_restart_policy(policy: &mut RestartPolicy, docker_policy: &docker::RestartPolicy) -> Result<()> {
+    let restart_condition = parse_enum(docker_policy.condition.as_deref(), |restart_condition| {
+        format!("invalid restart condition {restart_condition:?}, only none, on-failure and any are supported")
     })?;
-    if let Some(condition) = condition {
-        policy.set_condition(condition);
+    if let Some(restart_condition) = restart_condition {
+        policy.set_condition(restart_condition);
     }
-    policy.delay_ns = requested.delay.or(policy.delay_ns);
-    set_if_some(&mut policy.max_attempts, requested.max_attempts.as_ref());
-    set_if_some(&mut policy.window_ns, requested.window.as_ref());
-    policy.delay_max_ns = requested.max_delay.or(policy.delay_max_ns);
+    policy.delay_ns = docker_policy.delay.or(policy.delay_ns);
+    set_if_some(&mut policy.max_attempts, docker_policy.max_attempts.as_ref());
+    set_if_some(&mut policy.window_ns, docker_policy.window.as_ref());
+    policy.delay_max_ns = docker_policy.max_delay.or(policy.delay_max_ns);
     Ok(())
 }
 
-fn merge_placement(placement: &mut Placement, requested: &docker::Placement) {
-    set_if_some(&mut placement.constraints, requested.constraints.as_ref());
-    set_if_some(&mut placement.max_replicas_per_node, requested.max_replicas.as_ref());
-    if let Some(requested) = &requested.preferences {
-        (placement.spread, placement.affinities) = split_preferences(requested);
+fn merge_placement(placement: &mut Placement, docker_placement: &docker::Placement) {
+    set_if_some(&mut placement.constraints, docker_placement.constraints.as_ref());
+    set_if_some(&mut placement.max_replicas_per_node, docker_placement.max_replicas.as_ref());
+    if let Some(docker_placement) = &docker_placement.preferences {
+        (placement.spread, placement.affinities) = split_preferences(docker_placement);
     }
-    if let Some(platforms) = &requested.platforms {
+    if let Some(platforms) = &docker_placement.platforms {
         let platform = |platform: &docker::Platform| Platform {
             architecture: platform.architecture.clone().unwrap_or_default(),
             os: platform.os.clone().unwrap_or_default(),
@@ -500,71 +513,71 @@ fn merge_placement(placement: &mut Placement, requested: &docker::Placement) {
 
 /// Splits placement preferences into spread labels and service affinities.
 pub(crate) fn split_preferences(preferences: &[docker::Preference]) -> (Vec<String>, Vec<Affinity>) {
-    let spread = preferences.iter().filter_map(|preference| preference.spread.as_ref());
+    let spread_preferences = preferences.iter().filter_map(|preference| preference.spread.as_ref());
     let affinities = preferences.iter().filter_map(|preference| preference.affinity.as_ref());
     (
-        spread.map(|spread| spread.spread_descriptor.clone()).collect(),
+        spread_preferences.map(|spread_preferences| spread_preferences.spread_descriptor.clone()).collect(),
         affinities.map(|affinity| Affinity { service: affinity.service.clone(), weight: affinity.weight }).collect(),
     )
 }
 
-fn merge_container(container: &mut ContainerSpec, requested: &docker::ContainerSpec) -> Result<()> {
-    reject_unknown_fields(&requested.other)?;
-    reject_if_set("Isolation", &requested.isolation.as_deref().filter(|isolation| *isolation != "default"))?;
-    set_if_some(&mut container.image, requested.image.as_ref());
-    set_if_some(&mut container.labels, requested.labels.as_ref());
-    set_if_some(&mut container.command, requested.command.as_ref());
-    set_if_some(&mut container.args, requested.args.as_ref());
-    set_if_some(&mut container.hostname, requested.hostname.as_ref());
-    set_if_some(&mut container.env, requested.env.as_ref());
-    set_if_some(&mut container.dir, requested.dir.as_ref());
-    set_if_some(&mut container.user, requested.user.as_ref());
-    set_if_some(&mut container.groups, requested.groups.as_ref());
-    set_if_some(&mut container.init, requested.init.as_ref());
-    set_if_some(&mut container.tty, requested.tty.as_ref());
-    set_if_some(&mut container.open_stdin, requested.open_stdin.as_ref());
-    set_if_some(&mut container.read_only, requested.read_only.as_ref());
-    set_if_some(&mut container.stop_signal, requested.stop_signal.as_ref());
-    container.stop_grace_period_ns = requested.stop_grace_period.or(container.stop_grace_period_ns);
-    set_if_some(&mut container.hosts, requested.hosts.as_ref());
-    set_if_some(&mut container.sysctls, requested.sysctls.as_ref());
-    // Keep the spelling: Ansible updates a service until it reads back what it requested.
-    set_if_some(&mut container.cap_add, requested.capability_add.as_ref());
-    set_if_some(&mut container.cap_drop, requested.capability_drop.as_ref());
-    set_if_some(&mut container.oom_score_adj, requested.oom_score_adj.as_ref());
-    set_if_some(&mut container.privileged, requested.privileged.as_ref());
-    set_if_some(&mut container.pid_mode, requested.pid_mode.as_ref());
-    set_if_some(&mut container.ipc_mode, requested.ipc_mode.as_ref());
-    set_if_some(&mut container.userns_mode, requested.userns_mode.as_ref());
-    set_if_some(&mut container.shm_size_bytes, requested.shm_size.as_ref());
-    set_if_some(&mut container.post_start, requested.post_start.as_deref().map(to_proto_hooks).as_ref());
-    set_if_some(&mut container.pre_stop, requested.pre_stop.as_deref().map(to_proto_hooks).as_ref());
-    if let Some(devices) = &requested.devices {
+fn merge_container(container: &mut ContainerSpec, docker_spec: &docker::ContainerSpec) -> Result<()> {
+    reject_unknown_fields(&docker_spec.other)?;
+    reject_if_set("Isolation", &docker_spec.isolation.as_deref().filter(|isolation| *isolation != "default"))?;
+    set_if_some(&mut container.image, docker_spec.image.as_ref());
+    set_if_some(&mut container.labels, docker_spec.labels.as_ref());
+    set_if_some(&mut container.command, docker_spec.command.as_ref());
+    set_if_some(&mut container.args, docker_spec.args.as_ref());
+    set_if_some(&mut container.hostname, docker_spec.hostname.as_ref());
+    set_if_some(&mut container.env, docker_spec.env.as_ref());
+    set_if_some(&mut container.dir, docker_spec.dir.as_ref());
+    set_if_some(&mut container.user, docker_spec.user.as_ref());
+    set_if_some(&mut container.groups, docker_spec.groups.as_ref());
+    set_if_some(&mut container.init, docker_spec.init.as_ref());
+    set_if_some(&mut container.tty, docker_spec.tty.as_ref());
+    set_if_some(&mut container.open_stdin, docker_spec.open_stdin.as_ref());
+    set_if_some(&mut container.read_only, docker_spec.read_only.as_ref());
+    set_if_some(&mut container.stop_signal, docker_spec.stop_signal.as_ref());
+    container.stop_grace_period_ns = docker_spec.stop_grace_period.or(container.stop_grace_period_ns);
+    set_if_some(&mut container.hosts, docker_spec.hosts.as_ref());
+    set_if_some(&mut container.sysctls, docker_spec.sysctls.as_ref());
+    // Keep capability names as the client spelled them: Ansible updates a service until it reads back what it requested.
+    set_if_some(&mut container.cap_add, docker_spec.capability_add.as_ref());
+    set_if_some(&mut container.cap_drop, docker_spec.capability_drop.as_ref());
+    set_if_some(&mut container.oom_score_adj, docker_spec.oom_score_adj.as_ref());
+    set_if_some(&mut container.privileged, docker_spec.privileged.as_ref());
+    set_if_some(&mut container.pid_mode, docker_spec.pid_mode.as_ref());
+    set_if_some(&mut container.ipc_mode, docker_spec.ipc_mode.as_ref());
+    set_if_some(&mut container.userns_mode, docker_spec.userns_mode.as_ref());
+    set_if_some(&mut container.shm_size_bytes, docker_spec.shm_size.as_ref());
+    set_if_some(&mut container.post_start, docker_spec.post_start.as_deref().map(to_proto_hooks).as_ref());
+    set_if_some(&mut container.pre_stop, docker_spec.pre_stop.as_deref().map(to_proto_hooks).as_ref());
+    if let Some(devices) = &docker_spec.devices {
         container.devices = devices.iter().map(to_proto_device).collect::<Result<_>>()?;
     }
-    if requested.security_opt.is_some() || requested.privileges.is_some() {
-        let options = requested.security_opt.as_deref().unwrap_or_default();
-        container.security_opt = privileges::to_security_options(options, requested.privileges.as_ref())?;
+    if docker_spec.security_opt.is_some() || docker_spec.privileges.is_some() {
+        let options = docker_spec.security_opt.as_deref().unwrap_or_default();
+        container.security_opt = privileges::to_security_options(options, docker_spec.privileges.as_ref())?;
     }
-    if let Some(dns) = &requested.dns_config {
+    if let Some(dns) = &docker_spec.dns_config {
         set_if_some(&mut container.dns_nameservers, dns.nameservers.as_ref());
         set_if_some(&mut container.dns_search, dns.search.as_ref());
         set_if_some(&mut container.dns_options, dns.options.as_ref());
     }
-    if let Some(mounts) = &requested.mounts {
+    if let Some(mounts) = &docker_spec.mounts {
         container.mounts = mounts.iter().map(to_proto_mount).collect::<Result<_>>()?;
     }
-    if let Some(secrets) = &requested.secrets {
+    if let Some(secrets) = &docker_spec.secrets {
         container.secrets = secrets.iter().map(to_proto_secret).collect::<Result<_>>()?;
     }
-    if let Some(configs) = &requested.configs {
+    if let Some(configs) = &docker_spec.configs {
         container.configs = configs.iter().map(to_proto_config).collect::<Result<_>>()?;
     }
-    if let Some(ulimits) = &requested.ulimits {
+    if let Some(ulimits) = &docker_spec.ulimits {
         container.ulimits = ulimits.iter().map(to_proto_ulimit).collect();
     }
-    if let Some(requested) = &requested.healthcheck {
-        merge_health_check(container.health_check.get_or_insert_default(), requested);
+    if let Some(docker_spec) = &docker_spec.healthcheck {
+        merge_health_check(container.health_check.get_or_insert_default(), docker_spec);
     }
     Ok(())
 }
@@ -589,24 +602,24 @@ pub(crate) fn to_proto_device(mapping: &DeviceMapping) -> Result<Device> {
     if is_cdi_device(name) {
         return Ok(Device { source: name.clone(), target: name.clone(), permissions: String::new() });
     }
-    let parsed = parse_device_mapping(mapping)?;
-    let source = parsed.source.to_string_lossy().into_owned();
-    Ok(Device { source, target: parsed.target, permissions: parsed.permissions })
+    let parsed_device = parse_device_mapping(mapping)?;
+    let host_path = parsed_device.source.to_string_lossy().into_owned();
+    Ok(Device { source: host_path, target: parsed_device.target, permissions: parsed_device.permissions })
 }
 
 /// In a health check, zero values and an empty command inherit the image's setting or the default.
-fn merge_health_check(check: &mut HealthCheck, requested: &HealthConfig) {
+fn merge_health_check(health_check: &mut HealthCheck, docker_check: &HealthConfig) {
     // Setting any health check option re-enables a disabled check.
-    if check.test.first().is_some_and(|kind| kind == "NONE") {
-        check.test.clear();
+    if health_check.test.first().is_some_and(|kind| kind == "NONE") {
+        health_check.test.clear();
     }
-    set_if_some(&mut check.test, requested.test.as_ref());
-    set_if_some(&mut check.interval_ns, requested.interval.as_ref());
-    set_if_some(&mut check.timeout_ns, requested.timeout.as_ref());
-    set_if_some(&mut check.start_period_ns, requested.start_period.as_ref());
-    set_if_some(&mut check.start_interval_ns, requested.start_interval.as_ref());
-    if let Some(retries) = requested.retries.filter(|retries| *retries >= 0) {
-        check.retries = u32::try_from(retries).unwrap_or(u32::MAX);
+    set_if_some(&mut health_check.test, docker_check.test.as_ref());
+    set_if_some(&mut health_check.interval_ns, docker_check.interval.as_ref());
+    set_if_some(&mut health_check.timeout_ns, docker_check.timeout.as_ref());
+    set_if_some(&mut health_check.start_period_ns, docker_check.start_period.as_ref());
+    set_if_some(&mut health_check.start_interval_ns, docker_check.start_interval.as_ref());
+    if let Some(retries) = docker_check.retries.filter(|retries| *retries >= 0) {
+        health_check.retries = u32::try_from(retries).unwrap_or(u32::MAX);
     }
 }
 
@@ -614,13 +627,13 @@ fn merge_health_check(check: &mut HealthCheck, requested: &HealthConfig) {
 ///
 /// # Errors
 /// [`ErrorKind::BadArgument`] for an invalid mount, [`ErrorKind::NotSupported`] for options that tasks do not support.
-pub(crate) fn to_proto_mount(requested: &docker_mount::Mount) -> Result<Mount> {
-    let parsed = parse_docker_mount(requested)?;
-    reject_if_set("BindOptions.NonRecursive", &parsed.not_recursive)?;
-    reject_if_set("BindOptions.ReadOnlyNonRecursive", &parsed.writable_below)?;
-    reject_if_set("TmpfsOptions.Options", &parsed.tmpfs_options)?;
-    mount::validate_mount(&parsed).map_err(Error::bad_argument)?;
-    Ok(mount::to_proto_mount_spec(&parsed))
+pub(crate) fn to_proto_mount(requested_mount: &docker_mount::Mount) -> Result<Mount> {
+    let mount_spec = parse_docker_mount(requested_mount)?;
+    reject_if_set("BindOptions.NonRecursive", &mount_spec.not_recursive)?;
+    reject_if_set("BindOptions.ReadOnlyNonRecursive", &mount_spec.writable_below)?;
+    reject_if_set("TmpfsOptions.Options", &mount_spec.tmpfs_options)?;
+    mount::validate_mount(&mount_spec).map_err(Error::bad_argument)?;
+    Ok(mount::to_proto_mount_spec(&mount_spec))
 }
 
 #[cfg(test)]

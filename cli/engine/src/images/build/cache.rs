@@ -36,14 +36,16 @@ impl Engine {
     /// The caller is not root, or [`crate::ErrorKind::BadArgument`] for a filter that cannot be read.
     pub fn prune_builds(&self, filters: &Filters) -> Result<u64> {
         self.require_root()?;
-        let cache = Cache::new(self.roots());
-        let matches = matches_prune_filters(filters, cache.last_used_at(), Timestamp::now())?;
-        let Some(_lock) = FileLock::attempt_existing(&cache.lock_path()).ok().flatten().filter(|_| matches) else {
+        let build_cache = Cache::new(self.roots());
+        let matches_filters = matches_prune_filters(filters, build_cache.last_used_at(), Timestamp::now())?;
+        let Some(_lock) =
+            FileLock::attempt_existing(&build_cache.lock_path()).ok().flatten().filter(|_| matches_filters)
+        else {
             return Ok(0);
         };
-        let size_before = cache.size();
-        cache.clear();
-        Ok(size_before.saturating_sub(cache.size()))
+        let size_before = build_cache.size();
+        build_cache.clear();
+        Ok(size_before.saturating_sub(build_cache.size()))
     }
 
     /// The disk usage of the whole build cache, reported as a single Docker cache record.
@@ -131,9 +133,9 @@ impl Cache {
     }
 
     fn is_under_disk_pressure(&self) -> bool {
-        rustix::fs::statvfs(&self.directory).is_ok_and(|disk| {
-            let to_bytes = |blocks: u64| blocks.saturating_mul(disk.f_frsize);
-            should_evict_cache(to_bytes(disk.f_bavail), to_bytes(disk.f_blocks), || self.size())
+        rustix::fs::statvfs(&self.directory).is_ok_and(|fs_stats| {
+            let to_bytes = |blocks: u64| blocks.saturating_mul(fs_stats.f_frsize);
+            should_evict_cache(to_bytes(fs_stats.f_bavail), to_bytes(fs_stats.f_blocks), || self.size())
         })
     }
 
@@ -151,15 +153,15 @@ impl Cache {
 /// so it is pruned even without `all`.
 fn matches_prune_filters(filters: &Filters, used_at: Timestamp, now: Timestamp) -> Result<bool> {
     filters.reject_unknown_keys(&FILTERS)?;
-    let ages = ["until", "unused-for"].into_iter().flat_map(|key| filters.values(key));
-    let limits = ages.map(|text| parse_time_arg(text, now)).collect::<Result<Vec<_>>>()?;
-    let [in_use, shared, private] = ["inuse", "shared", "private"].map(|key| filters.flag(key));
+    let age_filters = ["until", "unused-for"].into_iter().flat_map(|key| filters.values(key));
+    let limits = age_filters.map(|text| parse_time_arg(text, now)).collect::<Result<Vec<_>>>()?;
+    let [in_use_filter, shared_filter, private_filter] = ["inuse", "shared", "private"].map(|key| filters.flag(key));
     Ok(limits.iter().all(|limit| used_at <= *limit)
-        && in_use? != Some(true)
-        && shared? != Some(true)
-        && private? != Some(false)
+        && in_use_filter? != Some(true)
+        && shared_filter? != Some(true)
+        && private_filter? != Some(false)
         && filters.names("id")?.has(BUILDAH)
-        && filters.any_value_matches("type", |kind| kind == KIND)
+        && filters.any_value_matches("type", |record_type| record_type == KIND)
         && filters.any_value_matches("parent", str::is_empty)
         && filters.any_value_matches("description", str::is_empty)
         && filters.matches_label_filters(&BTreeMap::new()))
@@ -177,14 +179,14 @@ pub(super) fn cached_base_image_name(id: &ImageId) -> String {
 }
 
 /// The names in buildah's list that may now refer to another image, locally or at their registry.
-fn mutable_image_names(listed: &str) -> impl Iterator<Item = &str> {
-    listed.lines().filter(|name| !name.ends_with(":<none>") && !name.starts_with(BASE_IMAGE_PREFIX))
+fn mutable_image_names(image_listing: &str) -> impl Iterator<Item = &str> {
+    image_listing.lines().filter(|name| !name.ends_with(":<none>") && !name.starts_with(BASE_IMAGE_PREFIX))
 }
 
 /// Whether to remove the cache because the disk is nearly full and the cache is larger than the free space. The size is
 /// slow to compute, so it is read only for a nearly full disk.
-fn should_evict_cache(free: u64, total: u64, size: impl FnOnce() -> u64) -> bool {
-    free < total / 10 && size() > free
+fn should_evict_cache(free_bytes: u64, total_bytes: u64, cache_size: impl FnOnce() -> u64) -> bool {
+    free_bytes < total_bytes / 10 && cache_size() > free_bytes
 }
 
 #[cfg(test)]
@@ -224,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn build_cache_cleanup_selects_mutable_tags_but_not_id_names() {
+    fn build_cache_cleanup_selects_tagged_images_but_not_base_images_cached_by_id() {
         let cached_name = cached_base_image_name(&ImageId(Digest::of(b"{}")));
         let listed =
             format!("<none>:<none>\n{cached_name}:latest\ndocker.io/library/alpine:latest\nquay.io/x:<none>\n");

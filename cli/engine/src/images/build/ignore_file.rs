@@ -25,7 +25,7 @@ pub(super) fn normalised_ignore_patterns(request: &BuildImage) -> Option<String>
 /// Removes a byte order mark, and the spaces around a pattern and after its `!`.
 fn trim_patterns(text: &str) -> String {
     let lines = text.trim_start_matches('\u{feff}').lines().map(|line| match line.trim().strip_prefix('!') {
-        Some(exception) => format!("!{}\n", exception.trim()),
+        Some(negated_pattern) => format!("!{}\n", negated_pattern.trim()),
         None => format!("{}\n", line.trim()),
     });
     lines.collect()

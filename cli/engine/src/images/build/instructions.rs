@@ -15,14 +15,16 @@ pub(super) fn reject_unknown(request: &BuildImage) -> Result<()> {
         return Ok(());
     }
     let text = request.read_dockerfile().unwrap_or_default();
-    let Some((line, instruction)) = first_unknown(&text) else { return Ok(()) };
-    Err(Error::bad_argument(format!("dockerfile parse error on line {line}: unknown instruction: {instruction}")))
+    let Some((line_number, instruction)) = first_unknown(&text) else { return Ok(()) };
+    Err(Error::bad_argument(format!(
+        "dockerfile parse error on line {line_number}: unknown instruction: {instruction}"
+    )))
 }
 
 /// The line number and name of the first unknown instruction. Text after a here-document or an `escape` directive is left for buildah to
 /// check.
 fn first_unknown(text: &str) -> Option<(usize, &str)> {
-    let mut is_continued = false;
+    let mut is_continuation = false;
     for (index, line) in text.trim_start_matches('\u{feff}').lines().map(str::trim).enumerate() {
         if let Some(comment) = line.strip_prefix('#') {
             if comment.trim_start().to_ascii_lowercase().starts_with("escape") {
@@ -30,15 +32,17 @@ fn first_unknown(text: &str) -> Option<(usize, &str)> {
             }
             continue;
         }
-        let Some(word) = line.split_whitespace().next() else { continue };
-        let is_instruction = !is_continued && !word.ends_with('\\');
-        if is_instruction && !KNOWN.split(' ').any(|known| known.eq_ignore_ascii_case(word)) {
-            return Some((index + 1, word));
+        let Some(first_token) = line.split_whitespace().next() else { continue };
+        let is_instruction = !is_continuation && !first_token.ends_with('\\');
+        if is_instruction
+            && !KNOWN.split(' ').any(|known_instruction| known_instruction.eq_ignore_ascii_case(first_token))
+        {
+            return Some((index + 1, first_token));
         }
         if line.contains("<<") {
             return None;
         }
-        is_continued = line.ends_with('\\');
+        is_continuation = line.ends_with('\\');
     }
     None
 }

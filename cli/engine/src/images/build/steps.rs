@@ -12,7 +12,7 @@ use crate::error::{Error, Result};
 /// The binary name under which skep acts only as an OCI runtime.
 const NAME: &str = "skep-oci";
 
-/// The containers of one build.
+/// The containers that run the steps of one image build.
 pub(super) struct StepContainers {
     state: PathBuf,
 }
@@ -25,17 +25,17 @@ impl StepContainers {
 
     /// The flags that make buildah use `program` as its OCI runtime. A symlink to it is created in `directory`.
     pub(super) fn runtime_flags(&self, program: &Path, directory: &Path) -> Result<[String; 2]> {
-        let link = directory.join(NAME);
-        symlink(program, &link).map_err(Error::file("create link", &link))?;
-        Ok([format!("--runtime={}", link.display()), format!("--runtime-flag=root={}", self.state.display())])
+        let symlink_path = directory.join(NAME);
+        symlink(program, &symlink_path).map_err(Error::file("create link", &symlink_path))?;
+        Ok([format!("--runtime={}", symlink_path.display()), format!("--runtime-flag=root={}", self.state.display())])
     }
 
     /// Deletes containers that are still running, such as after a killed build.
     pub(super) fn delete_all(&self) {
         let containers = Containers::new(self.state.clone());
-        for step in containers.list().unwrap_or_default() {
-            if let Err(error) = containers.delete(&step.id, true) {
-                tracing::warn!(container.id = step.id, %error, "cannot delete a step container of a finished build");
+        for step_container in containers.list().unwrap_or_default() {
+            if let Err(error) = containers.delete(&step_container.id, true) {
+                tracing::warn!(container.id = step_container.id, %error, "cannot delete a step container of a finished build");
             }
         }
         remove_directory_or_warn(&self.state);
@@ -48,7 +48,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn buildah_runtime_flags_name_a_skep_oci_symlink_to_the_binary() {
+    fn buildah_runtime_flag_points_to_a_symlink_to_the_skep_binary() {
         let directory = tempfile::tempdir().unwrap();
         let roots = Roots { run_root: "/run/skep".into(), ..Roots::default() };
         let flags = StepContainers::for_build(&roots, Path::new("/a/builds/x"))

@@ -21,14 +21,14 @@ impl Version {
     }
 
     fn parse(text: &str) -> Option<Self> {
-        let mut numbers =
+        let mut version_parts =
             text.split_once("version ")?.1.split(['.', ' ', '-']).map(|number| number.trim().parse().ok());
-        Some(Self(numbers.next()??, numbers.next()??))
+        Some(Self(version_parts.next()??, version_parts.next()??))
     }
 
-    /// The flag that pulls base images `always`, or only if they are missing. Since buildah 1.35, `--pull=false` means never.
-    pub(super) fn pull_flag(self, always: bool) -> &'static str {
-        match always {
+    /// The flag that pulls base images `always_pull`, or only if they are missing. Since buildah 1.35, `--pull=false` means never.
+    pub(super) fn pull_flag(self, always_pull: bool) -> &'static str {
+        match always_pull {
             true if self >= Self(1, 24) => "--pull=always",
             true => "--pull-always",
             false if self >= Self(1, 35) => "--pull=missing",

@@ -52,9 +52,9 @@ impl Source {
     /// The spec that a crashed task would be replaced with. This is the previous spec while an update is waiting for a dependency, is
     /// paused or is in its canary phase.
     fn admitted_task_spec(&self) -> &TaskSpec {
-        let state = self.service.update_status.as_ref().map(|status| status.state);
+        let update_state = self.service.update_status.as_ref().map(|status| status.state);
         let uses_previous_spec =
-            self.is_spec_withheld || matches!(state, Some(UpdateState::Paused | UpdateState::Canary));
+            self.is_spec_withheld || matches!(update_state, Some(UpdateState::Paused | UpdateState::Canary));
         &self.service.previous_spec.as_ref().filter(|_| uses_previous_spec).unwrap_or(&self.service.spec).task
     }
 
@@ -104,11 +104,11 @@ impl Source {
                 task.placement.constraints.extend(unsupported_nodes.map(|node| format!("node.id!={}", node.id)));
             }
         }
-        let templates = self.template_context(location);
+        let expansion_context = self.template_context(location);
         for mount in task.container.mounts.iter_mut().filter(|mount| is_persistent(mount)) {
             mount.bind_create_source = false;
             if location.is_some() || !mount.source.contains(".Node") {
-                mount.source = expand(&templates, &mount.source)?;
+                mount.source = expand(&expansion_context, &mount.source)?;
             }
         }
         Ok(())
@@ -146,9 +146,9 @@ impl Source {
 
     /// Expands the variables that depend only on the service, such as a database name. The node expands the others.
     fn expand_service_variables(&self, container: &mut ContainerSpec) -> Result<()> {
-        let templates = self.template_context(None);
+        let expansion_context = self.template_context(None);
         for variable in container.env.iter_mut().filter(|it| !it.contains(".Node") && !it.contains(".Task")) {
-            *variable = escape_template(&expand(&templates, variable)?);
+            *variable = escape_template(&expand(&expansion_context, variable)?);
         }
         Ok(())
     }
@@ -195,7 +195,7 @@ fn apply_options(container: &mut ContainerSpec, options: &OneOffOptions) -> Resu
     }
     for variable in &options.env {
         let name = variable.split('=').next();
-        container.env.retain(|other| other.split('=').next() != name);
+        container.env.retain(|existing_variable| existing_variable.split('=').next() != name);
         container.secrets.retain(|secret| !secret.is_env || Some(secret.target.as_str()) != name);
         container.env.push(escape_template(variable));
     }
@@ -229,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn one_off_task_ignores_withheld_spec_even_without_update_status() {
+    fn one_off_task_uses_the_previous_spec_while_a_service_update_is_held_back() {
         let mut source = Source { is_spec_withheld: true, ..source() };
         source.service.previous_spec.get_or_insert_default().task.container.image = "old".into();
         assert_eq!(source.admitted_task_spec().container.image, "old");
@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn one_off_task_creates_no_second_volume_writer_or_empty_copy() {
+    fn one_off_task_is_rejected_if_it_would_add_a_second_writer_or_get_an_empty_volume() {
         let mut source = source();
         let task = derive(&source, VolumeAccess::ReadOnly).unwrap();
         assert_eq!((task.container.mounts[0].source.as_str(), task.container.mounts[0].read_only), ("db-2", true));

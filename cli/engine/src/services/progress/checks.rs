@@ -50,13 +50,13 @@ impl Swarm {
         let response = request_across_elections(|| self.client().list_services(ListServicesRequest {})).await?;
         let services: Vec<Service> = response.services.into_iter().map(Service::from).collect();
         let events_for_service = |service: &Service| {
-            let converged = Event::Converged(service.id.to_string());
+            let converged_event = Event::Converged(service.id.to_string());
             match service.update_status.clone().map(|status| (status.state, status.message)) {
                 _ if service.spec.schedule.is_some() => vec![next_run_event(service)],
                 _ if service.spec.mode.is_job() => vec![Event::JobComplete],
                 Some((UpdateState::Canary, message)) => vec![Event::Canary(message)],
-                Some((UpdateState::RollbackCompleted, message)) => vec![converged, Event::RolledBack(message)],
-                _ => vec![converged],
+                Some((UpdateState::RollbackCompleted, message)) => vec![converged_event, Event::RolledBack(message)],
+                _ => vec![converged_event],
             }
         };
         Ok(ids
@@ -73,7 +73,7 @@ impl Swarm {
     pub async fn refresh_release(&self, release: &Release) -> Result<Option<Release>> {
         let request = GetReleaseRequest { stack: release.stack.clone(), number: release.number, with_document: false };
         match request_across_elections(|| self.client().get_release(request.clone())).await {
-            Ok(response) => Ok(response.release.filter(|current| current.id == release.id)),
+            Ok(response) => Ok(response.release.filter(|current_release| current_release.id == release.id)),
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
             Err(error) => Err(error),
         }
@@ -97,16 +97,16 @@ impl Swarm {
     }
 }
 
-async fn request_across_elections<T, F>(request: impl Fn() -> F) -> Result<T>
+async fn request_across_elections<T, F>(send_request: impl Fn() -> F) -> Result<T>
 where
     F: Future<Output = std::result::Result<T, skep_cluster::Error>>,
 {
-    let attempts = async {
-        match request().await {
-            Err(error) if error.is_retryable() => retry_request(error, &request).await,
+    let request_with_retries = async {
+        match send_request().await {
+            Err(error) if error.is_retryable() => retry_request(error, &send_request).await,
             response => response,
         }
     };
     let timeout_error = |_| Error::new(ErrorKind::Unavailable, "the managers do not answer: see `skep node ls`");
-    Ok(timeout(REQUEST_TIMEOUT, attempts).await.map_err(timeout_error)??)
+    Ok(timeout(REQUEST_TIMEOUT, request_with_retries).await.map_err(timeout_error)??)
 }

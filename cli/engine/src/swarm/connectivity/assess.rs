@@ -18,7 +18,7 @@ pub(super) struct Observation {
     pub probe: ProbeCallerResponse,
     pub tunnels: BTreeMap<Ipv4Addr, TunnelState>,
     pub tunnel_error: Option<String>,
-    /// Whether the leader's datagrams arrive, if that was tested.
+    /// Whether the leader's UDP datagrams reach this node's data path port; `None` if that was not tested.
     pub receives_udp: Option<bool>,
     /// The managers see this node at an address that it does not have.
     pub is_behind_nat: bool,
@@ -34,9 +34,9 @@ impl Observation {
     }
 
     pub(super) fn assess(&self) -> ConnectivityReport {
-        let probe = &self.probe;
+        let probe_response = &self.probe;
         let mut problems: Vec<Finding> = self.membership_problem().into_iter().collect();
-        if let Some(leader) = &probe.leader {
+        if let Some(leader) = &probe_response.leader {
             let inbound_problem = self.inbound_problem(leader);
             // A wrong advertised address would explain all the problems checked below. If the leader can reach this node, the address is
             // correct.
@@ -46,32 +46,40 @@ impl Observation {
             problems.extend(inbound_problem);
             problems.extend(self.peer_problems(leader, self.receives_udp));
         }
-        let peer_findings: Vec<Vec<Finding>> = probe.others.iter().map(|peer| self.peer_problems(peer, None)).collect();
-        let is_isolated_leader = probe.leader.is_none() && peer_findings.iter().all(|findings| !findings.is_empty());
+        let peer_findings: Vec<Vec<Finding>> =
+            probe_response.others.iter().map(|peer| self.peer_problems(peer, None)).collect();
+        let is_isolated_leader =
+            probe_response.leader.is_none() && peer_findings.iter().all(|findings| !findings.is_empty());
         let mut warnings: Vec<Finding> = peer_findings.into_iter().flatten().collect();
         if is_isolated_leader {
             problems.append(&mut warnings);
         }
-        warnings.extend(probe.leader.iter().chain(&probe.others).filter_map(|peer| self.mtu_warning(peer)));
-        if !probe.has_ingress_network {
+        warnings.extend(
+            probe_response.leader.iter().chain(&probe_response.others).filter_map(|peer| self.mtu_warning(peer)),
+        );
+        if !probe_response.has_ingress_network {
             warnings.push(Finding::new(
                 "the tunnel was not checked, because the swarm has no ingress network",
                 "run `skep network doctor` once this node has tasks on an overlay",
             ));
         }
-        ConnectivityReport { role: if probe.is_manager { Role::Manager } else { Role::Worker }, problems, warnings }
+        ConnectivityReport {
+            role: if probe_response.is_manager { Role::Manager } else { Role::Worker },
+            problems,
+            warnings,
+        }
     }
 
     fn membership_problem(&self) -> Option<Finding> {
-        let probe = &self.probe;
+        let probe_response = &self.probe;
         let cause = if self.agent_error.is_empty() { String::new() } else { format!(": {}", self.agent_error) };
-        if probe.is_manager && !probe.is_reachable_voter {
-            let port = probe.advertise_addr.rsplit(':').next().unwrap_or_default();
+        if probe_response.is_manager && !probe_response.is_reachable_voter {
+            let port = probe_response.advertise_addr.rsplit(':').next().unwrap_or_default();
             let remedy = format!("if they cannot connect, {}", self.open_here(&format!("{port}/tcp")));
             Some(Finding::new(format!("this manager is not in the other managers' quorum{cause}"), remedy))
-        } else if !probe.is_ready || !self.is_active {
+        } else if !probe_response.is_ready || !self.is_active {
             Some(Finding::new(format!("this node is not ready{cause}"), SEE_AGENT))
-        } else if probe.is_manager && !self.has_locked_keys {
+        } else if probe_response.is_manager && !self.has_locked_keys {
             Some(Finding::new("this manager's keys are not encrypted with the swarm's unlock key yet", SEE_AGENT))
         } else {
             None
@@ -79,19 +87,24 @@ impl Observation {
     }
 
     fn address_problem(&self, leader: &ProbedNode) -> Option<Finding> {
-        let (advertised, source) = (&self.probe.caller.as_ref()?.data_path_addr, &self.probe.source_addr);
-        if *advertised == leader.data_path_addr {
+        let (advertised_address, source_address) =
+            (&self.probe.caller.as_ref()?.data_path_addr, &self.probe.source_addr);
+        if *advertised_address == leader.data_path_addr {
             return Some(Finding::new(
-                format!("this node and {} both advertise {advertised}", leader.hostname),
+                format!("this node and {} both advertise {advertised_address}", leader.hostname),
                 "give each node an --advertise-addr on a network that they share",
             ));
         }
         // Ignore a source address that is not IPv4, because the tunnels between nodes use only IPv4.
-        if advertised.is_empty() || advertised == source || source.parse::<Ipv4Addr>().ok()?.is_loopback() {
+        if advertised_address.is_empty()
+            || advertised_address == source_address
+            || source_address.parse::<Ipv4Addr>().ok()?.is_loopback()
+        {
             return None;
         }
-        let mismatch_message = format!("it advertises {advertised}, but the managers see it as {source}");
-        let rejoin_remedy = format!("leave the swarm and join again with --advertise-addr {source}");
+        let mismatch_message =
+            format!("it advertises {advertised_address}, but the managers see it as {source_address}");
+        let rejoin_remedy = format!("leave the swarm and join again with --advertise-addr {source_address}");
         Some(match self.is_behind_nat {
             true => Finding::new(
                 format!("this node is behind NAT: {mismatch_message}"),
@@ -100,7 +113,7 @@ impl Observation {
             false => Finding::new(
                 format!("this node may use the wrong address: {mismatch_message}"),
                 format!(
-                    "if the other nodes have no route to {advertised}, {rejoin_remedy} and no other --data-path-addr"
+                    "if the other nodes have no route to {advertised_address}, {rejoin_remedy} and no other --data-path-addr"
                 ),
             ),
         })
@@ -208,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn connectivity_fault_to_peer_is_warning_unless_leader_reaches_no_node() {
+    fn connectivity_check_only_warns_of_an_unreachable_peer_unless_the_leader_reaches_no_node() {
         assert_eq!(counts(|_| ()), (0, 0));
         let silence = |it: &mut Observation| it.tunnels.extend([(Ipv4Addr::new(10, 0, 0, 3), TunnelState::Silent)]);
         assert_eq!(counts(silence), (0, 1));
@@ -238,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn connectivity_check_requires_manager_to_vote_and_lock_its_keys() {
+    fn connectivity_check_reports_a_manager_that_is_not_a_raft_voter_or_lacks_autolock() {
         assert!(report(|it| it.probe.is_manager = true).format_problems().contains("open 2399/tcp on this node"));
         let voter = report(|it| (it.probe.is_manager, it.probe.is_reachable_voter) = (true, true));
         assert!(voter.format_problems().contains("unlock key"));

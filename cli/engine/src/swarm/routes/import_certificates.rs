@@ -30,12 +30,12 @@ impl Swarm {
     pub async fn import_certificates(
         &self,
         file: &[u8],
-        mut report: impl FnMut(&str, CertificateOutcome),
+        mut report_outcome: impl FnMut(&str, CertificateOutcome),
     ) -> Result<()> {
         for certificate in acme_json::parse(file).map_err(Error::bad_argument)? {
             for host in &certificate.hosts {
                 let Some(pem) = certificate.pem.clone() else {
-                    report(
+                    report_outcome(
                         host,
                         CertificateOutcome::Refused("its certificate or key is missing or damaged".to_owned()),
                     );
@@ -43,13 +43,13 @@ impl Swarm {
                 };
                 let response =
                     self.client().import_certificate(ImportCertificateRequest { host: host.clone(), pem }).await?;
-                let outcome = match response.outcome() {
+                let import_outcome = match response.outcome() {
                     CertificateImport::Imported => CertificateOutcome::Imported,
                     CertificateImport::Unchanged => CertificateOutcome::Unchanged,
                     CertificateImport::Skipped => CertificateOutcome::Skipped(response.reason),
                     CertificateImport::Refused => CertificateOutcome::Refused(response.reason),
                 };
-                report(host, outcome);
+                report_outcome(host, import_outcome);
             }
         }
         Ok(())

@@ -41,7 +41,7 @@ pub enum KeyOutcome {
     Renewed,
     /// No proxy serves the certificate, so the swarm keeps none.
     Discarded,
-    /// The key is in this secret, which only the user can replace.
+    /// The certificate's private key is in the named secret, which only the user can replace.
     InSecret(String),
     /// The step failed. The message has the cause and the remedy.
     Failed(String),
@@ -66,17 +66,20 @@ impl std::fmt::Display for KeyOutcome {
 type Report<'a> = &'a mut (dyn FnMut(&str, KeyOutcome) + Send);
 
 impl Swarm {
-    /// Gives route hosts new TLS keys, and waits until the connected proxies have them. `report` is called with each host name, or the ACME
+    /// Gives route hosts new TLS keys, and waits until the connected proxies have them. `report_outcome` is called with each host name, or the ACME
     /// account's URL, and its outcomes. A failure for one host is reported as an outcome and does not stop the others.
     ///
     /// # Errors
     /// [`crate::ErrorKind::NotFound`] for an unknown host, [`crate::ErrorKind::NotAManager`] if this node is not a manager. Also fails if
     /// no proxy confirms the new keys.
-    pub async fn renew_route_keys(&self, options: &RenewKeys, report: Report<'_>) -> Result<()> {
+    pub async fn renew_route_keys(&self, options: &RenewKeys, report_outcome: Report<'_>) -> Result<()> {
         let key_listing = self.client().list_route_keys(ListRouteKeysRequest { hosts: options.hosts.clone() }).await?;
         let count = key_listing.keys.len();
-        let mut keys =
-            if options.revoke { self.revoke_certificates(key_listing.keys, report).await } else { key_listing.keys };
+        let mut keys = if options.revoke {
+            self.revoke_certificates(key_listing.keys, report_outcome).await
+        } else {
+            key_listing.keys
+        };
         if options.new_account && !key_listing.acme_account_url.is_empty() {
             let outcome = match keys.len() == count {
                 true => self.deactivate_account(&key_listing.acme_account_url).await,
@@ -84,18 +87,18 @@ impl Swarm {
                     KeyOutcome::Failed("the account stays active, because the remaining revocations need it".into())
                 }
             };
-            report(&key_listing.acme_account_url, outcome);
+            report_outcome(&key_listing.acme_account_url, outcome);
         }
         for key in &keys {
             self.client().renew_route_key(request_for(key)).await?;
             if !key.secret.is_empty() {
-                report(&key.host, KeyOutcome::InSecret(key.secret.clone()));
+                report_outcome(&key.host, KeyOutcome::InSecret(key.secret.clone()));
             } else if !key.is_served {
-                report(&key.host, KeyOutcome::Discarded);
+                report_outcome(&key.host, KeyOutcome::Discarded);
             }
         }
         keys.retain(|key| key.is_served);
-        self.wait_for_renewals(keys, report).await
+        self.wait_for_renewals(keys, report_outcome).await
     }
 
     /// The served hosts whose last attempt to get a certificate has failed.
@@ -136,24 +139,24 @@ impl Swarm {
     }
 
     /// Revokes the certificates of `keys`, and returns the keys that may now be replaced.
-    async fn revoke_certificates(&self, keys: Vec<RouteKey>, report: Report<'_>) -> Vec<RouteKey> {
-        let mut replaceable = Vec::new();
+    async fn revoke_certificates(&self, keys: Vec<RouteKey>, report_outcome: Report<'_>) -> Vec<RouteKey> {
+        let mut replaceable_keys = Vec::new();
         for key in keys {
             if key.is_revocable {
                 if let Err(error) = self.client().revoke_route_key(request_for(&key)).await {
                     let reason =
                         format!("cannot revoke, so not renewed: {error}; try again, or renew without --revoke");
-                    report(&key.host, KeyOutcome::Failed(reason));
+                    report_outcome(&key.host, KeyOutcome::Failed(reason));
                     continue;
                 }
-                report(&key.host, KeyOutcome::Revoked);
+                report_outcome(&key.host, KeyOutcome::Revoked);
             }
             if key.is_internal {
-                report(&key.host, KeyOutcome::NotRevocable);
+                report_outcome(&key.host, KeyOutcome::NotRevocable);
             }
-            replaceable.push(key);
+            replaceable_keys.push(key);
         }
-        replaceable
+        replaceable_keys
     }
 
     async fn deactivate_account(&self, url: &str) -> KeyOutcome {
@@ -164,21 +167,21 @@ impl Swarm {
         }
     }
 
-    async fn wait_for_renewals(&self, mut pending: Vec<RouteKey>, report: Report<'_>) -> Result<()> {
-        let (mut last_progress, mut has_renewed) = (Instant::now(), false);
-        while !pending.is_empty() {
+    async fn wait_for_renewals(&self, mut pending_keys: Vec<RouteKey>, report_outcome: Report<'_>) -> Result<()> {
+        let (mut last_progress_at, mut has_renewed) = (Instant::now(), false);
+        while !pending_keys.is_empty() {
             tokio::time::sleep(POLL_INTERVAL).await;
             let key_listing = self.client().list_route_keys(ListRouteKeysRequest::default()).await?;
             let current_keys: BTreeMap<_, _> = key_listing.keys.iter().map(|key| (&key.host, key)).collect();
-            let timed_out = last_progress.elapsed() > PROGRESS_TIMEOUT;
-            pending.retain(|old_key| {
+            let timed_out = last_progress_at.elapsed() > PROGRESS_TIMEOUT;
+            pending_keys.retain(|old_key| {
                 let Some(outcome) = renewal_outcome(old_key, current_keys.get(&old_key.host).copied(), timed_out)
                 else {
                     return true;
                 };
-                last_progress = Instant::now();
+                last_progress_at = Instant::now();
                 has_renewed |= outcome == KeyOutcome::Renewed;
-                report(&old_key.host, outcome);
+                report_outcome(&old_key.host, outcome);
                 false
             });
         }
@@ -193,7 +196,7 @@ fn request_for(key: &RouteKey) -> RouteKeyRequest {
     RouteKeyRequest { host: key.host.clone(), fingerprint: key.fingerprint.clone() }
 }
 
-/// `None` while the renewal is in progress.
+/// The outcome of renewing a host's certificate key; `None` while the renewal is in progress.
 fn renewal_outcome(old_key: &RouteKey, current_key: Option<&RouteKey>, timed_out: bool) -> Option<KeyOutcome> {
     let Some(current_key) = current_key else { return Some(KeyOutcome::Discarded) };
     if !current_key.fingerprint.is_empty()

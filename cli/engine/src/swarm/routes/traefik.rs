@@ -35,11 +35,11 @@ impl RouteContext {
 /// When [`Swarm::import_traefik`] stores a configuration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ImportMode {
-    /// Never store the configuration.
+    /// Never store the imported Traefik configuration.
     DryRun,
     /// Only if the configuration is complete, and no route would be exposed more widely or stop being served.
     IfSafe,
-    /// Always store the configuration.
+    /// Always store the imported Traefik configuration.
     Force,
 }
 
@@ -49,32 +49,32 @@ impl Swarm {
     /// # Errors
     /// The leader is unreachable.
     pub async fn route_context(&self) -> Result<RouteContext> {
-        let stored = match self.client().get_route_context(GetRouteContextRequest {}).await {
+        let stored_context = match self.client().get_route_context(GetRouteContextRequest {}).await {
             Err(error) if error.kind() == ErrorKind::NotSupported => api::RouteContext::default(),
             result => result?,
         };
-        let api::TraefikConfig { static_options, dynamic_options } = stored.config.unwrap_or_default();
+        let api::TraefikConfig { static_options, dynamic_options } = stored_context.config.unwrap_or_default();
         let context = Context {
             traefik: Some(Arc::new(TraefikConfig::parse(&static_options, &dynamic_options))),
-            dns_domains: stored.dns_domains,
-            acme_hosts: stored.acme_hosts.into_iter().collect(),
-            has_fallback_certificate: stored.has_fallback_certificate,
+            dns_domains: stored_context.dns_domains,
+            acme_hosts: stored_context.acme_hosts.into_iter().collect(),
+            has_fallback_certificate: stored_context.has_fallback_certificate,
         };
         Ok(RouteContext {
             imported: Configuration { static_options, dynamic_options },
-            version: stored.version,
+            version: stored_context.version,
             context,
         })
     }
 
-    /// All services, oldest first. Those that run Traefik, and the one that `traefik` names, come with their configs.
+    /// All services, oldest first. Those that run Traefik, and the one that `traefik_service` names, come with their configs.
     ///
     /// # Errors
     /// The leader is unreachable.
-    pub async fn services_to_check(&self, traefik: Option<&str>) -> Result<Vec<Service>> {
+    pub async fn services_to_check(&self, traefik_service: Option<&str>) -> Result<Vec<Service>> {
         let mut services = Vec::new();
         for (mut service, spec) in self.list_oldest_first().await? {
-            if service.is_traefik() || traefik == Some(service.name.as_str()) {
+            if service.is_traefik() || traefik_service == Some(service.name.as_str()) {
                 for (path, kind, name) in mounted_blobs(&spec) {
                     service.mounts.insert(path, self.read_mounted_blob(kind, name).await?);
                 }
@@ -99,29 +99,30 @@ impl Swarm {
     async fn list_oldest_first(&self) -> Result<Vec<(Service, ServiceSpec)>> {
         let mut services = self.client().list_services(ListServicesRequest {}).await?.services;
         services.sort_by_key(|service| service.meta.map(|meta| meta.created_at_ns));
-        let convert = |stored: &api::Service| {
-            let spec = to_docker_spec(stored.spec.as_ref());
+        let convert_service = |stored_service: &api::Service| {
+            let spec = to_docker_spec(stored_service.spec.as_ref());
             let mut service = to_checked_service(&spec);
-            service.is_on_ingress |= stored.endpoint.as_ref().is_some_and(|endpoint| !endpoint.route_ports.is_empty());
+            service.is_on_ingress |=
+                stored_service.endpoint.as_ref().is_some_and(|endpoint| !endpoint.route_ports.is_empty());
             (service, spec)
         };
-        Ok(services.iter().map(convert).collect())
+        Ok(services.iter().map(convert_service).collect())
     }
 
     /// Replaces the imported configuration, and returns whether it was replaced. Adds the routes that regress to the report.
     ///
     /// # Errors
-    /// The configuration is too large, another import has finished since `observed` was read, or a manager is too old.
+    /// The configuration is too large, another import has finished since `observed_context` was read, or a manager is too old.
     pub async fn import_traefik(
         &self,
-        observed: &RouteContext,
+        observed_context: &RouteContext,
         Configuration { static_options, dynamic_options }: Configuration,
         mode: ImportMode,
         report: &mut Report,
     ) -> Result<bool> {
         let request = SetTraefikConfigRequest {
             config: Some(api::TraefikConfig { static_options, dynamic_options }),
-            seen_version: observed.version,
+            seen_version: observed_context.version,
             force: mode == ImportMode::Force,
             dry_run: mode == ImportMode::DryRun || mode == ImportMode::IfSafe && report.is_incomplete,
         };
@@ -133,15 +134,19 @@ impl Swarm {
     }
 
     /// The routes that the swarm will have with these specs, with the services' names as their IDs. `None` unless a spec has Traefik labels
-    /// and the swarm is configured to read such labels. The services in `pruned` are included only if they have a spec.
-    pub(crate) async fn preview_labels(&self, specs: &[&ServiceSpec], pruned: &[&str]) -> Result<Option<Resolved>> {
+    /// and the swarm is configured to read such labels. The services in `pruned_services` are included only if they have a spec.
+    pub(crate) async fn preview_labels(
+        &self,
+        specs: &[&ServiceSpec],
+        pruned_services: &[&str],
+    ) -> Result<Option<Resolved>> {
         let has_labels = specs.iter().any(|spec| spec.labels.iter().flatten().any(|(key, _)| is_traefik_label(key)));
         if !has_labels || !self.reads_traefik_labels().await? {
             return Ok(None);
         }
         let mut services = Vec::from_iter(self.list_oldest_first().await?.into_iter().map(|(service, _)| service));
         let has_spec = |name: &String| specs.iter().any(|spec| spec.name.as_ref() == Some(name));
-        services.retain(|service| !pruned.contains(&service.name.as_str()) || has_spec(&service.name));
+        services.retain(|service| !pruned_services.contains(&service.name.as_str()) || has_spec(&service.name));
         for changed_service in specs.iter().map(|spec| to_checked_service(spec)) {
             match services.iter_mut().find(|service| service.name == changed_service.name) {
                 Some(service) => *service = changed_service,
