@@ -23,8 +23,9 @@ pub fn prefix_of(binary: &Path) -> Option<&Path> {
 
 /// The file that a restart executes, for a process that was started from `started_from`. A package supersedes /usr/local.
 pub fn installed_binary(started_from: &Path) -> PathBuf {
-    let is_superseded = started_from == Path::new("/usr/local/bin/skep") && package_marker(Path::new("/usr")).exists();
-    if is_superseded { PathBuf::from("/usr/bin/skep") } else { started_from.to_owned() }
+    let has_packaged_binary =
+        started_from == Path::new("/usr/local/bin/skep") && package_marker(Path::new("/usr")).exists();
+    if has_packaged_binary { PathBuf::from("/usr/bin/skep") } else { started_from.to_owned() }
 }
 
 /// Where `swarm upgrade` keeps the binary that ran before `binary`.

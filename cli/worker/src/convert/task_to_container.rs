@@ -30,30 +30,30 @@ pub(crate) fn task_container_name(task: &Task) -> String {
     }
 }
 
-/// Builds a task's container configuration; `assigned` looks up a network assigned to this node.
+/// Builds a task's container configuration; `find_assigned_network` looks up a network assigned to this node.
 pub(crate) fn container_config(
     task: &Task,
     hostname: &str,
-    assigned: impl Fn(&str) -> Option<AssignedNetworkInfo>,
+    find_assigned_network: impl Fn(&str) -> Option<AssignedNetworkInfo>,
 ) -> Result<ContainerConfig, ExecutorError> {
-    let templates = TemplateContext::new(task, hostname);
+    let template_context = TemplateContext::new(task, hostname);
     let (spec, container) = (&task.spec, &task.spec.container);
-    let (network, endpoints) = build_network_endpoints(task, assigned)?;
+    let (network, endpoints) = build_network_endpoints(task, find_assigned_network)?;
     let mut config = ContainerConfig {
         image: container.image.clone(),
         name: Some(task_container_name(task)),
         cmd: container.args.clone(),
         entrypoint: (!container.command.is_empty()).then(|| container.command.clone()),
-        env: container.env.iter().map(|variable| templates.expand(variable)).collect::<Result<_, _>>()?,
+        env: container.env.iter().map(|variable| template_context.expand(variable)).collect::<Result<_, _>>()?,
         working_dir: non_empty(&container.dir),
         user: non_empty(&container.user),
-        hostname: non_empty(&templates.expand(&container.hostname)?),
+        hostname: non_empty(&template_context.expand(&container.hostname)?),
         init: container.init.then_some(true),
         tty: container.tty,
         stdin_open: container.open_stdin,
         stdin_once: skep_cluster::one_off::is_one_off(&task.service_annotations),
         labels: task_container_labels(task),
-        mounts: build_mount_specs(container, &templates)?,
+        mounts: build_mount_specs(container, &template_context)?,
         secret_env: container.secrets.iter().filter(|it| it.is_env).map(|it| it.target.clone()).collect(),
         memory_files: blob_references(container)
             .filter(|(_, reference)| !reference.is_env)
@@ -113,10 +113,13 @@ pub fn task_container_labels(task: &Task) -> BTreeMap<String, String> {
 }
 
 /// `DOCKER_RESOURCE_KIND` variables, with the names or the count of the units assigned to the task.
-fn generic_resource_env_vars(assigned: &Resources) -> Vec<String> {
+fn generic_resource_env_vars(assigned_resources: &Resources) -> Vec<String> {
     let format_variable = |kind: &String, value: String| format!("DOCKER_RESOURCE_{}={value}", kind.to_uppercase());
-    let named = assigned.named.iter().map(|(kind, units)| format_variable(kind, units.names.join(",")));
-    named.chain(assigned.generic.iter().map(|(kind, count)| format_variable(kind, count.to_string()))).collect()
+    let named_resource_vars =
+        assigned_resources.named.iter().map(|(kind, units)| format_variable(kind, units.names.join(",")));
+    named_resource_vars
+        .chain(assigned_resources.generic.iter().map(|(kind, count)| format_variable(kind, count.to_string())))
+        .collect()
 }
 
 fn non_empty(text: &str) -> Option<String> {
@@ -125,10 +128,10 @@ fn non_empty(text: &str) -> Option<String> {
 
 fn build_network_endpoints(
     task: &Task,
-    assigned: impl Fn(&str) -> Option<AssignedNetworkInfo>,
+    find_assigned_network: impl Fn(&str) -> Option<AssignedNetworkInfo>,
 ) -> Result<(NetworkMode, Vec<EndpointConfig>), ExecutorError> {
-    let targets = task.spec.networks.iter().map(|network| network.target.as_str());
-    match targets.into_iter().find(|target| matches!(*target, "host" | "none")) {
+    let network_targets = task.spec.networks.iter().map(|network| network.target.as_str());
+    match network_targets.into_iter().find(|target| matches!(*target, "host" | "none")) {
         Some("host") => return Ok((NetworkMode::Host, Vec::new())),
         Some(_) => return Ok((NetworkMode::None, Vec::new())),
         None => {}
@@ -142,13 +145,13 @@ fn build_network_endpoints(
             endpoints.push((false, local));
             continue;
         }
-        // The network's assignment arrives with the task's; the task waits until then.
-        let info = assigned(id)
+        // The managers assign the network to this node together with the task; the task waits until that assignment arrives.
+        let network_info = find_assigned_network(id)
             .ok_or_else(|| ExecutorError::Temporary(format!("network {id} has not reached this node yet")))?;
-        if info.is_local {
+        if network_info.is_local {
             let local_endpoint = EndpointConfig {
                 network: id.to_string(),
-                network_name: Some(info.name),
+                network_name: Some(network_info.name),
                 aliases: attachment.aliases.clone(),
                 ..EndpointConfig::default()
             };
@@ -162,23 +165,25 @@ fn build_network_endpoints(
         let endpoint = EndpointConfig {
             network: id.to_string(),
             overlay: true,
-            network_name: Some(info.name),
+            network_name: Some(network_info.name),
             address: Some(address),
             aliases: attachment.aliases.clone(),
-            published: if info.ingress { ingress_published_ports(task) } else { Vec::new() },
-            route_ports: if info.ingress { route_ports(task) } else { Vec::new() },
+            published: if network_info.ingress { ingress_published_ports(task) } else { Vec::new() },
+            route_ports: if network_info.ingress { route_ports(task) } else { Vec::new() },
             ..EndpointConfig::default()
         };
-        endpoints.push((info.ingress, endpoint));
+        endpoints.push((network_info.ingress, endpoint));
     }
     for (_, endpoint) in &mut endpoints {
-        let requested = task.spec.networks.iter().find(|requested| requested.target.as_str() == endpoint.network);
-        let options = requested.map(|requested| requested.driver_opts.clone()).unwrap_or_default();
+        let requested_network =
+            task.spec.networks.iter().find(|requested_network| requested_network.target.as_str() == endpoint.network);
+        let options =
+            requested_network.map(|requested_network| requested_network.driver_opts.clone()).unwrap_or_default();
         (endpoint.interface, endpoint.sysctls) =
             parse_interface_options(options).map_err(|error| ExecutorError::Fatal(error.to_string()))?;
     }
-    // eth0 is on the service's own network, where users look for it; the routing mesh comes after.
-    endpoints.sort_by_key(|(ingress, _)| *ingress);
+    // Sort the ingress network last, so that eth0 is on the service's own network, where users expect it.
+    endpoints.sort_by_key(|(is_ingress, _)| *is_ingress);
     Ok((NetworkMode::Endpoints, endpoints.into_iter().map(|(_, endpoint)| endpoint).collect()))
 }
 
@@ -200,7 +205,7 @@ pub(crate) fn ingress_published_ports(task: &Task) -> Vec<PublishedPort> {
 /// The ports that HTTP proxies dial, each with its container port.
 pub(crate) fn route_ports(task: &Task) -> Vec<(u16, u16)> {
     let mut ports: Vec<u16> =
-        task.endpoint.route_ports.iter().filter_map(|usage| to_nonzero_port(usage.port)).collect();
+        task.endpoint.route_ports.iter().filter_map(|route_port| to_nonzero_port(route_port.port)).collect();
     ports.dedup();
     ports.into_iter().map(|port| (skep_cluster::model::dialled_port(task.id.as_str(), port), port)).collect()
 }
@@ -226,17 +231,20 @@ fn host_mode_port_mappings(task: &Task) -> Vec<PortMapping> {
         .collect()
 }
 
-fn build_mount_specs(container: &ContainerSpec, templates: &TemplateContext) -> Result<Vec<MountSpec>, ExecutorError> {
+fn build_mount_specs(
+    container: &ContainerSpec,
+    template_context: &TemplateContext,
+) -> Result<Vec<MountSpec>, ExecutorError> {
     let to_mount_spec = |proto_mount: &Mount| {
         let mut spec = mount::from_proto_mount(proto_mount);
         if spec.kind == mount::Kind::Bind {
             spec.relabel =
                 mount::relabel::from_container_labels(&container.labels, &spec.source).map_err(ExecutorError::Fatal)?;
         }
-        spec.source = templates.expand(&spec.source)?;
-        spec.target = templates.expand(&spec.target)?;
+        spec.source = template_context.expand(&spec.source)?;
+        spec.target = template_context.expand(&spec.target)?;
         for value in spec.volume_options.values_mut().chain(spec.volume_labels.values_mut()) {
-            *value = templates.expand(value)?;
+            *value = template_context.expand(value)?;
         }
         mount::to_runtime_mount(&spec).map_err(ExecutorError::Fatal)
     };
@@ -245,9 +253,9 @@ fn build_mount_specs(container: &ContainerSpec, templates: &TemplateContext) -> 
 
 /// The images mounted into a task's container, besides its own.
 pub(crate) fn mounted_images(task: &Task, hostname: &str) -> Result<Vec<String>, ExecutorError> {
-    let templates = TemplateContext::new(task, hostname);
+    let template_context = TemplateContext::new(task, hostname);
     let image_mounts = task.spec.container.mounts.iter().filter(|mount| mount.r#type() == MountType::Image);
-    image_mounts.map(|mount| templates.expand(&mount.source)).collect()
+    image_mounts.map(|mount| template_context.expand(&mount.source)).collect()
 }
 
 fn to_memory_file(kind: BlobKind, reference: &BlobReference) -> MemoryFile {
@@ -255,12 +263,12 @@ fn to_memory_file(kind: BlobKind, reference: &BlobReference) -> MemoryFile {
 }
 
 fn to_container_limits(spec: &TaskSpec) -> Limits {
-    let (limits, reserved) = (&spec.resources.limits, &spec.resources.reservations);
-    let if_positive = |value: i64| (value > 0).then_some(value);
+    let (limits, reservations) = (&spec.resources.limits, &spec.resources.reservations);
+    let positive_or_none = |value: i64| (value > 0).then_some(value);
     let cgroup = CgroupLimits {
-        memory: if_positive(limits.memory_bytes),
-        memory_reservation: if_positive(reserved.memory_bytes),
-        pids: if_positive(spec.resources.limit_pids),
+        memory: positive_or_none(limits.memory_bytes),
+        memory_reservation: positive_or_none(reservations.memory_bytes),
+        pids: positive_or_none(spec.resources.limit_pids),
         // A container's swap limit covers memory plus swap.
         memory_swap: spec.resources.swap_bytes.map(|swap| match swap {
             0.. => limits.memory_bytes.saturating_add(swap),
@@ -269,7 +277,10 @@ fn to_container_limits(spec: &TaskSpec) -> Limits {
         memory_swappiness: spec.resources.memory_swappiness,
         ..CgroupLimits::default()
     };
-    Limits { nano_cpus: if_positive(limits.nano_cpus).map(|cpus| cpus.max(skep_common::limits::NANO_CPUS_MIN)), cgroup }
+    Limits {
+        nano_cpus: positive_or_none(limits.nano_cpus).map(|cpus| cpus.max(skep_common::limits::NANO_CPUS_MIN)),
+        cgroup,
+    }
 }
 
 /// The update that brings a container's limits to its task's; `None` if they match. A removed limit is set to the
@@ -311,7 +322,7 @@ fn to_runtime_health_check(check: &ModelHealthCheck) -> HealthCheck {
     }
 }
 
-/// Whole seconds, rounded up.
+/// The container's stop grace period in whole seconds, rounded up.
 pub(crate) fn stop_grace_period_seconds(container: &ContainerSpec) -> i64 {
     let nanoseconds = container.stop_grace_period_ns.unwrap_or(GRACE_DEFAULT_NS).max(0);
     nanoseconds / duration::SECOND_NS + i64::from(nanoseconds % duration::SECOND_NS > 0)
@@ -446,7 +457,7 @@ mod tests {
     }
 
     #[test]
-    fn task_limits_update_adds_and_removes_limits() {
+    fn resource_limit_update_adds_and_removes_container_cpu_and_memory_limits() {
         let mut spec = TaskSpec::default();
         let none = to_container_limits(&spec);
         assert_eq!(compute_limits_update(&none, &spec), None);

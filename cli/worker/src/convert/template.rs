@@ -37,8 +37,8 @@ impl TemplateContext {
         if !text.contains("{{") {
             return Ok(text.to_owned());
         }
-        let expanded = template::compile_verbatim(text).and_then(|template| self.render(&template));
-        expanded.map_err(|error| ExecutorError::Fatal(format!("cannot expand {text:?}: {error}")))
+        let expanded_text = template::compile_verbatim(text).and_then(|template| self.render(&template));
+        expanded_text.map_err(|error| ExecutorError::Fatal(format!("cannot expand {text:?}: {error}")))
     }
 
     /// The file contents of a task's secrets and configs, in the order of [`blob_references`], or a template error.
@@ -50,11 +50,11 @@ impl TemplateContext {
     ) -> Vec<Result<Vec<u8>, ExecutorError>> {
         assigned
             .iter()
-            .map(|item| {
-                if item.is_template {
-                    self.render_secret_or_config(task, item, assigned)
+            .map(|secret_or_config| {
+                if secret_or_config.is_template {
+                    self.render_secret_or_config(task, secret_or_config, assigned)
                 } else {
-                    Ok(item.data.to_vec())
+                    Ok(secret_or_config.data.to_vec())
                 }
             })
             .collect()
@@ -63,42 +63,47 @@ impl TemplateContext {
     fn render_secret_or_config(
         &self,
         task: &Task,
-        item: &AssignedBlob,
-        all: &[Arc<AssignedBlob>],
+        secret_or_config: &AssignedBlob,
+        secrets_and_configs: &[Arc<AssignedBlob>],
     ) -> Result<Vec<u8>, ExecutorError> {
-        let is_config = item.kind() == BlobKind::Config;
+        let is_config = secret_or_config.kind() == BlobKind::Config;
         let render_error = |message: Option<&str>| {
             let message = message.filter(|_| is_config).map(|message| format!(": {message}")).unwrap_or_default();
-            ExecutorError::Fatal(format!("{} {} cannot be expanded{message}", item.kind(), item.name))
+            ExecutorError::Fatal(format!(
+                "{} {} cannot be expanded{message}",
+                secret_or_config.kind(),
+                secret_or_config.name
+            ))
         };
-        let text = std::str::from_utf8(&item.data).map_err(|_| render_error(Some("it is not text")))?;
-        let missing = Arc::new(OnceLock::<(&str, String)>::new());
-        let lookup = |name: &'static str, entries: Vec<(String, String)>| {
-            let missing = Arc::clone(&missing);
-            let find = move |lookup_key: &str| match entries.iter().find(|(key, _)| key == lookup_key) {
+        let text = std::str::from_utf8(&secret_or_config.data).map_err(|_| render_error(Some("it is not text")))?;
+        let missing_target = Arc::new(OnceLock::<(&str, String)>::new());
+        let build_lookup = |name: &'static str, entries: Vec<(String, String)>| {
+            let missing_target = Arc::clone(&missing_target);
+            let find_value = move |lookup_key: &str| match entries.iter().find(|(key, _)| key == lookup_key) {
                 Some((_, value)) => Ok(value.clone()),
                 // As in Docker, an unset variable expands to an empty string.
                 None if name == "env" => Ok(String::new()),
                 None => {
-                    missing.set((name, lookup_key.to_owned())).ok();
+                    missing_target.set((name, lookup_key.to_owned())).ok();
                     Err("not found".to_owned())
                 }
             };
-            (name, Box::new(find) as Lookup)
+            (name, Box::new(find_value) as Lookup)
         };
         let [secret, config, env] = TEMPLATE_LOOKUPS;
         let lookups = vec![
-            lookup(secret, text_blobs_by_target(task, all, BlobKind::Secret)),
-            lookup(config, text_blobs_by_target(task, all, BlobKind::Config)),
-            lookup(env, self.expand_env_vars(task)?),
+            build_lookup(secret, text_blobs_by_target(task, secrets_and_configs, BlobKind::Secret)),
+            build_lookup(config, text_blobs_by_target(task, secrets_and_configs, BlobKind::Config)),
+            build_lookup(env, self.expand_env_vars(task)?),
         ];
         let template = template::compile_with_lookups(text, lookups).map_err(|message| render_error(Some(&message)))?;
-        let rendered = self.render(&template).map_err(|message| {
+        let rendered_text = self.render(&template).map_err(|message| {
             let cost_error = message.contains(template::TOO_COSTLY).then_some(template::TOO_COSTLY);
-            let missing = missing.get().map(|(kind, target)| target_not_found_message(kind, target, text));
-            render_error(missing.as_deref().or(cost_error))
+            let missing_target =
+                missing_target.get().map(|(kind, target)| target_not_found_message(kind, target, text));
+            render_error(missing_target.as_deref().or(cost_error))
         })?;
-        Ok(rendered.into_bytes())
+        Ok(rendered_text.into_bytes())
     }
 
     /// Returns the task's environment variables with their templates expanded.
@@ -122,11 +127,15 @@ fn target_not_found_message(kind: &str, target: &str, template: &str) -> String 
 }
 
 /// A task's secrets or configs by target. Only text ones, since binary data cannot be part of a template.
-fn text_blobs_by_target(task: &Task, assigned: &[Arc<AssignedBlob>], kind_filter: BlobKind) -> Vec<(String, String)> {
+fn text_blobs_by_target(
+    task: &Task,
+    secrets_and_configs: &[Arc<AssignedBlob>],
+    kind_filter: BlobKind,
+) -> Vec<(String, String)> {
     let matching_items =
-        blob_references(&task.spec.container).zip(assigned).filter(|((kind, _), _)| *kind == kind_filter);
-    let to_text_entry = |((_, reference), item): ((BlobKind, &BlobReference), &Arc<AssignedBlob>)| {
-        Some((reference.target.clone(), String::from_utf8(item.data.to_vec()).ok()?))
+        blob_references(&task.spec.container).zip(secrets_and_configs).filter(|((kind, _), _)| *kind == kind_filter);
+    let to_text_entry = |((_, reference), secret_or_config): ((BlobKind, &BlobReference), &Arc<AssignedBlob>)| {
+        Some((reference.target.clone(), String::from_utf8(secret_or_config.data.to_vec()).ok()?))
     };
     matching_items.filter_map(to_text_entry).collect()
 }

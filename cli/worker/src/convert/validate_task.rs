@@ -38,7 +38,7 @@ fn check_interfaces(task: &TaskSpec) -> Result<()> {
     for attachment in &task.networks {
         let (interface, sysctls) = parse_interface_options(attachment.driver_opts.clone())?;
         if let Some(name) = &interface
-            && sandbox.endpoints.iter().any(|other| other.interface == interface)
+            && sandbox.endpoints.iter().any(|other_endpoint| other_endpoint.interface == interface)
         {
             return Err(Error::bad_argument(format!("two interfaces of a container cannot be called {name}")));
         }

@@ -26,7 +26,7 @@ pub(super) use self::transport::{connection_error, retry_after};
 const NONCE_ROUNDS: usize = 10;
 const BAD_NONCE: &str = "badNonce";
 
-/// A client that connects when it is first used.
+/// An ACME client that connects when it is first used.
 pub(super) fn client(settings: ClientSettings) -> Arc<dyn AcmeClient> {
     Arc::new(Client { settings, session: Mutex::default(), pacer: Arc::default(), delays: Mutex::default() })
 }
@@ -49,14 +49,18 @@ impl Client {
         Ok(Account::builder_with_http(Box::new(Transport::new(server, self.settings.clone(), self.pacer.clone())?)))
     }
 
-    /// Runs `requests` with the account's session. Only the last request may change anything, because all are repeated if the server
+    /// Runs `send_requests` with the account's session. Only the last request may change anything, because all are repeated if the server
     /// rejects a nonce.
-    async fn with_account<T, F>(&self, account: &AcmeAccount, requests: impl Fn(Account) -> F) -> Result<T, AcmeError>
+    async fn with_account<T, F>(
+        &self,
+        account: &AcmeAccount,
+        send_requests: impl Fn(Account) -> F,
+    ) -> Result<T, AcmeError>
     where
         F: Future<Output = Result<T, Error>>,
     {
-        let cached = lock(&self.session).clone().filter(|(cached, _)| cached == account);
-        let session = match cached {
+        let cached_account = lock(&self.session).clone().filter(|(cached_account, _)| cached_account == account);
+        let session = match cached_account {
             Some((_, session)) => session,
             None => {
                 let (key, directory) = (account.key_der.clone().into(), account.server.directory.clone());
@@ -66,7 +70,7 @@ impl Client {
                 session
             }
         };
-        let result = retry_bad_nonce(|| async { requests(session.clone()).await.map_err(convert_error) }).await;
+        let result = retry_bad_nonce(|| async { send_requests(session.clone()).await.map_err(convert_error) }).await;
         if result.as_ref().is_err_and(|error| !matches!(error, AcmeError::Problem(it) if !it.kind.is_empty())) {
             // Drop the cached session, because the ACME directory or the host's trusted certificates may have changed.
             *lock(&self.session) = None;
@@ -79,14 +83,14 @@ impl Client {
         &self,
         account: &AcmeAccount,
         url: &str,
-        requests: impl Fn(Account) -> F,
+        send_requests: impl Fn(Account) -> F,
     ) -> Result<T, AcmeError>
     where
         F: Future<Output = Result<T, Error>>,
     {
-        let (result, delay) = skep_http::with_retry_after(self.with_account(account, requests)).await;
-        if let (Ok(_), Some(delay)) = (&result, delay) {
-            lock(&self.delays).insert(url.to_owned(), delay);
+        let (result, retry_delay) = skep_http::with_retry_after(self.with_account(account, send_requests)).await;
+        if let (Ok(_), Some(retry_delay)) = (&result, retry_delay) {
+            lock(&self.delays).insert(url.to_owned(), retry_delay);
         }
         result
     }
@@ -95,14 +99,15 @@ impl Client {
         &self,
         server: &AcmeServer,
         email: &str,
-        binding: Option<&ExternalAccountKey>,
+        external_account_key: Option<&ExternalAccountKey>,
     ) -> Result<AcmeAccount, AcmeError> {
         retry_bad_nonce(|| async move {
             let contact = format!("mailto:{email}");
             let request =
                 NewAccount { contact: &[&contact], terms_of_service_agreed: true, only_return_existing: false };
-            let created = self.builder(server)?.create(&request, server.directory.clone(), binding).await;
-            let (session, credentials) = created.map_err(convert_error)?;
+            let create_result =
+                self.builder(server)?.create(&request, server.directory.clone(), external_account_key).await;
+            let (session, credentials) = create_result.map_err(convert_error)?;
             let key_der = credentials.private_key().secret_pkcs8_der().to_vec();
             let account = AcmeAccount { server: server.clone(), url: session.id().to_owned(), key_der };
             *lock(&self.session) = Some((account.clone(), session));
@@ -115,12 +120,12 @@ impl Client {
         &self,
         account: &AcmeAccount,
         host: &str,
-        replaces: Option<CertificateIdentifier<'static>>,
+        replaced_certificate: Option<CertificateIdentifier<'static>>,
     ) -> Result<String, AcmeError> {
         let identifiers = &[host.parse().map_or_else(|_| Identifier::Dns(host.to_owned()), Identifier::Ip)];
-        let replaces = &replaces;
+        let replaced_certificate = &replaced_certificate;
         self.with_account(account, |session| async move {
-            let order = match replaces {
+            let order = match replaced_certificate {
                 Some(certificate) => NewOrder::new(identifiers).replaces(certificate.clone()),
                 None => NewOrder::new(identifiers),
             };
@@ -150,9 +155,14 @@ impl AcmeClient for Client {
         self.with_account(account, |session| async move { session.update_contacts(&[contact.as_str()]).await }).await
     }
 
-    async fn new_order(&self, account: &AcmeAccount, host: &str, replaces: Option<&str>) -> Result<String, AcmeError> {
-        if let Some(certificate) = replaces.and_then(certificate_identifier) {
-            // Fall back to a plain order, because `replaces` only exempts the order from rate limits. It fails if the server lacks ACME
+    async fn new_order(
+        &self,
+        account: &AcmeAccount,
+        host: &str,
+        replaced_chain_pem: Option<&str>,
+    ) -> Result<String, AcmeError> {
+        if let Some(certificate) = replaced_chain_pem.and_then(certificate_identifier) {
+            // Fall back to a plain order, because `replaced_chain_pem` only exempts the order from rate limits. It fails if the server lacks ACME
             // Renewal Information (ARI), if the certificate belongs to a lost account, or if a previous leader has already used it.
             match self.create_order(account, host, Some(certificate)).await {
                 Err(AcmeError::Protocol(_)) => {}
@@ -217,9 +227,10 @@ impl AcmeClient for Client {
                 Err(Error::Unsupported(_)) => return Ok(None),
                 result => result?,
             };
-            let window = [info.suggested_window.start, info.suggested_window.end];
-            let [start, end] = window.map(|time| time.unix_timestamp().saturating_mul(1_000_000_000));
-            Ok(Some(RenewalInfo { window_ns: start..end, retry_after }))
+            let renewal_window = [info.suggested_window.start, info.suggested_window.end];
+            let [window_start, window_end] =
+                renewal_window.map(|time| time.unix_timestamp().saturating_mul(1_000_000_000));
+            Ok(Some(RenewalInfo { window_ns: window_start..window_end, retry_after }))
         })
         .await
     }
@@ -244,14 +255,16 @@ impl AcmeClient for Client {
     }
 }
 
-async fn retry_bad_nonce<T, F: Future<Output = Result<T, AcmeError>>>(attempt: impl Fn() -> F) -> Result<T, AcmeError> {
+async fn retry_bad_nonce<T, F: Future<Output = Result<T, AcmeError>>>(
+    send_request: impl Fn() -> F,
+) -> Result<T, AcmeError> {
     for _ in 1..NONCE_ROUNDS {
-        match attempt().await {
+        match send_request().await {
             Err(AcmeError::Problem(problem)) if problem.kind == BAD_NONCE => {}
             result => return result,
         }
     }
-    attempt().await
+    send_request().await
 }
 
 async fn read_order(session: Account, url: &str) -> Result<OrderState, Error> {
@@ -276,11 +289,12 @@ async fn read_order(session: Account, url: &str) -> Result<OrderState, Error> {
     {
         return Ok(OrderState::Processing);
     }
-    let offered = [ChallengeKind::Http, ChallengeKind::TlsAlpn, ChallengeKind::Dns].into_iter().filter_map(|kind| {
-        let token = challenges.iter().find(|challenge| challenge.r#type == challenge_type(kind))?.token.clone();
-        Some(OfferedChallenge { kind, key_authorization: format!("{token}.{}", session.key_thumbprint()), token })
-    });
-    Ok(OrderState::Pending(offered.collect()))
+    let offered_challenges =
+        [ChallengeKind::Http, ChallengeKind::TlsAlpn, ChallengeKind::Dns].into_iter().filter_map(|kind| {
+            let token = challenges.iter().find(|challenge| challenge.r#type == challenge_type(kind))?.token.clone();
+            Some(OfferedChallenge { kind, key_authorization: format!("{token}.{}", session.key_thumbprint()), token })
+        });
+    Ok(OrderState::Pending(offered_challenges.collect()))
 }
 
 fn challenge_type(kind: ChallengeKind) -> ChallengeType {
@@ -293,21 +307,23 @@ fn challenge_type(kind: ChallengeKind) -> ChallengeType {
 
 /// The ACME identifier of the chain's leaf certificate. `None` if the leaf has no authority key identifier.
 fn certificate_identifier(chain_pem: &str) -> Option<CertificateIdentifier<'static>> {
-    let leaf = CertificateDer::from_pem_slice(chain_pem.as_bytes()).ok()?;
-    CertificateIdentifier::try_from(&leaf).ok()
+    let leaf_certificate = CertificateDer::from_pem_slice(chain_pem.as_bytes()).ok()?;
+    CertificateIdentifier::try_from(&leaf_certificate).ok()
 }
 
 fn convert_problem(problem: &Problem) -> AcmeProblem {
-    // An order has one name, so there is at most one subproblem.
+    // Each ACME order is for one host name, so there is at most one subproblem.
     let subproblem = problem.subproblems.first();
-    let kind = subproblem
+    let problem_type = subproblem
         .and_then(|subproblem| subproblem.r#type.as_deref())
         .or(problem.r#type.as_deref())
         .unwrap_or_default();
-    let detail =
-        subproblem.and_then(|subproblem| subproblem.detail.as_deref()).or(problem.detail.as_deref()).unwrap_or(kind);
+    let detail = subproblem
+        .and_then(|subproblem| subproblem.detail.as_deref())
+        .or(problem.detail.as_deref())
+        .unwrap_or(problem_type);
     AcmeProblem {
-        kind: kind.strip_prefix("urn:ietf:params:acme:error:").unwrap_or_default().to_owned(),
+        kind: problem_type.strip_prefix("urn:ietf:params:acme:error:").unwrap_or_default().to_owned(),
         detail: detail.to_owned(),
         status: problem.status.unwrap_or_default(),
         retry_after: None,
@@ -317,9 +333,9 @@ fn convert_problem(problem: &Problem) -> AcmeProblem {
 fn convert_error(error: Error) -> AcmeError {
     match error {
         Error::Api(problem) => AcmeError::Problem(convert_problem(&problem)),
-        Error::Other(other) => {
-            other.downcast::<AcmeError>().map_or_else(|other| AcmeError::Protocol(other.to_string()), |error| *error)
-        }
-        other => AcmeError::Protocol(other.to_string()),
+        Error::Other(other_error) => other_error
+            .downcast::<AcmeError>()
+            .map_or_else(|other_error| AcmeError::Protocol(other_error.to_string()), |error| *error),
+        other_error => AcmeError::Protocol(other_error.to_string()),
     }
 }

@@ -54,7 +54,7 @@ pub(super) struct TaskController {
 /// The process of the container's shim.
 #[derive(Clone, Copy, Default)]
 struct Shim {
-    /// The PID at the last observation.
+    /// The shim's PID when the container's state was last read.
     observed: Option<i32>,
     /// The PID whose exit was already reported, even if the container's state still names it.
     ended: Option<i32>,
@@ -74,8 +74,8 @@ impl TaskController {
 
     /// Returns a function that stores the cause for [`Controller::take_failure_cause`].
     fn cause_setter(&self) -> impl Fn(TaskCause) + Send + Sync + use<> {
-        let stored = Arc::clone(&self.failure_cause);
-        move |cause| *stored.lock().unwrap_or_else(PoisonError::into_inner) = Some(cause)
+        let cause_slot = Arc::clone(&self.failure_cause);
+        move |cause| *cause_slot.lock().unwrap_or_else(PoisonError::into_inner) = Some(cause)
     }
 
     /// Runs blocking work, passing it the runtime and the container's ID, if any.
@@ -122,12 +122,12 @@ impl TaskController {
         if container.pre_stop.is_empty() {
             return Ok(None);
         }
-        let running = self.with_container(|executor, id| {
+        let running_lookup = self.with_container(|executor, id| {
             let is_running =
                 |id: &String| executor.runtime.record(id).is_ok_and(|(_, state)| state.status == Status::Running);
             Ok(id.filter(is_running))
         });
-        match running.await? {
+        match running_lookup.await? {
             Some(id) => Ok(Some(hooks::run_pre_stop_hooks(&self.executor, &id, container).await)),
             None => Ok(None),
         }
@@ -171,10 +171,11 @@ impl Controller for TaskController {
             .await
             .inspect_err(|_| set_cause(TaskReason::ImageUnavailable.into()))?;
         self.wait_for_networks().await.inspect_err(|_| set_cause(TaskReason::NetworkUnavailable.into()))?;
-        let (executor, task, removed) = (Arc::clone(&self.executor), Arc::clone(&self.task), Arc::clone(&self.removed));
-        let create = move || {
-            let removed = removed.lock().unwrap_or_else(PoisonError::into_inner);
-            if *removed {
+        let (executor, task, removed_flag) =
+            (Arc::clone(&self.executor), Arc::clone(&self.task), Arc::clone(&self.removed));
+        let create_container = move || {
+            let removed_flag = removed_flag.lock().unwrap_or_else(PoisonError::into_inner);
+            if *removed_flag {
                 return Err(ExecutorError::Temporary(
                     "cannot create the container: the task was removed from this node".to_owned(),
                 ));
@@ -187,13 +188,13 @@ impl Controller for TaskController {
                 let config = task_to_container::container_config(&task, &hostname(), |network| {
                     executor.assigned_network(network)
                 })?;
-                let created = executor.runtime.create_for_start(&config).map_err(from_runtime_error)?;
-                tracing::debug!(container.id = %created.id, "created");
-                executor.set_task_container(&task, Some(created.id));
+                let created_container = executor.runtime.create_for_start(&config).map_err(from_runtime_error)?;
+                tracing::debug!(container.id = %created_container.id, "created");
+                executor.set_task_container(&task, Some(created_container.id));
                 Ok(())
             })
         };
-        self.executor.starts.run_with_permit(create).await
+        self.executor.starts.run_with_permit(create_container).await
     }
 
     async fn adjust(&self, task: &Task) -> Result<(), ExecutorError> {
@@ -208,9 +209,9 @@ impl Controller for TaskController {
                 executor.runtime.update(&id, &Update { limits, ..Update::default() }).map_err(from_runtime_error)?;
             }
             let ports = task_to_container::ingress_published_ports(&desired);
-            let is_mesh = |network: &str| executor.assigned_network(network).is_some_and(|info| info.ingress);
+            let is_ingress = |network: &str| executor.assigned_network(network).is_some_and(|info| info.ingress);
             let endpoint =
-                record.config.endpoints.iter().find(|endpoint| endpoint.overlay && is_mesh(&endpoint.network));
+                record.config.endpoints.iter().find(|endpoint| endpoint.overlay && is_ingress(&endpoint.network));
             let route_ports = task_to_container::route_ports(&desired);
             if let Some(endpoint) = endpoint.filter(|endpoint| endpoint.route_ports != route_ports) {
                 executor.runtime.set_route_ports(&id, &endpoint.network, &route_ports).map_err(from_runtime_error)?;
@@ -228,16 +229,16 @@ impl Controller for TaskController {
     async fn start(
         &self,
         secrets_and_configs: &[Arc<AssignedBlob>],
-        lease: Option<Duration>,
+        lease_duration: Option<Duration>,
     ) -> Result<(), ExecutorError> {
         let called_at = Instant::now();
-        let contents =
+        let rendered_contents =
             TemplateContext::new(&self.task, &hostname()).render_secrets_and_configs(&self.task, secrets_and_configs);
-        let (files, variables) = split_files_and_variables(&self.task, contents);
-        let contents = files.into_iter().chain(variables).collect::<Result<Vec<_>, _>>()?;
+        let (file_contents, env_contents) = split_files_and_variables(&self.task, rendered_contents);
+        let rendered_contents = file_contents.into_iter().chain(env_contents).collect::<Result<Vec<_>, _>>()?;
         let task = Arc::clone(&self.task);
         let set_cause = self.cause_setter();
-        let start = self.bind_work_to_container(move |executor, id| {
+        let start_container = self.bind_work_to_container(move |executor, id| {
             let id = id.ok_or_else(|| {
                 ExecutorError::Fatal("cannot start the task: its container no longer exists".to_owned())
             })?;
@@ -248,8 +249,9 @@ impl Controller for TaskController {
             // The container may have been created long ago, even before a reboot.
             probe::check_task_data(&executor.runtime, &task, &set_cause)?;
             // Deduct the time spent waiting on a busy host from the lease.
-            let remaining_lease = || lease.map(|lease| lease.saturating_sub(called_at.elapsed()));
-            let options = StartOptions { contents: &contents, lease: remaining_lease() };
+            let remaining_lease =
+                || lease_duration.map(|lease_duration| lease_duration.saturating_sub(called_at.elapsed()));
+            let options = StartOptions { contents: &rendered_contents, lease: remaining_lease() };
             let start_result = executor.runtime.start_with(&id, options);
             // The shim refuses to start a container whose lease has run out meanwhile.
             if start_result.is_err() && remaining_lease() == Some(Duration::ZERO) {
@@ -261,10 +263,10 @@ impl Controller for TaskController {
             tracing::debug!(container.id = %id, "started");
             Ok(())
         });
-        let start = self.executor.starts.run_with_permit(start);
+        let start_container = self.executor.starts.run_with_permit(start_container);
         match is_one_off(&self.task.service_annotations) {
-            true => self.executor.one_off_clients.start_for_client(&self.task.id, start).await,
-            false => start.await,
+            true => self.executor.one_off_clients.start_for_client(&self.task.id, start_container).await,
+            false => start_container.await,
         }
     }
 
@@ -279,12 +281,12 @@ impl Controller for TaskController {
         }
     }
 
-    async fn lease(&self, remaining: Duration) -> Result<(), ExecutorError> {
+    async fn lease(&self, remaining_lease: Duration) -> Result<(), ExecutorError> {
         let called_at = Instant::now();
         self.with_container(move |executor, id| match id {
-            Some(id) => {
-                ignore_if_stopped(executor.runtime.lease(&id, Some(remaining.saturating_sub(called_at.elapsed()))))
-            }
+            Some(id) => ignore_if_stopped(
+                executor.runtime.lease(&id, Some(remaining_lease.saturating_sub(called_at.elapsed()))),
+            ),
             None => Ok(()),
         })
         .await
@@ -293,23 +295,24 @@ impl Controller for TaskController {
     async fn refresh(&self, secrets_and_configs: &[Arc<AssignedBlob>]) -> Result<(), ExecutorError> {
         // A file with a broken template keeps its contents and does not block the other files: a password change may be urgent.
         let mut render_error = None;
-        let contents =
+        let rendered_contents =
             TemplateContext::new(&self.task, &hostname()).render_secrets_and_configs(&self.task, secrets_and_configs);
-        let (files, _) = split_files_and_variables(&self.task, contents);
-        let contents: Vec<_> =
+        let (files, _) = split_files_and_variables(&self.task, rendered_contents);
+        let rendered_contents: Vec<_> =
             files.into_iter().map(|content| content.map_err(|error| render_error = Some(error)).ok()).collect();
-        let references =
-            blob_references(&self.task.spec.container).zip(secrets_and_configs).filter(|((_, it), _)| !it.is_env);
+        let file_references = blob_references(&self.task.spec.container)
+            .zip(secrets_and_configs)
+            .filter(|((_, mount_reference), _)| !mount_reference.is_env);
         // One-off tasks get no reload signal, because the signal that reloads the service would kill most other commands.
         let sends_reload_signal = !is_one_off(&self.task.service_annotations);
-        let signals: Vec<_> = references
-            .map(|((_, reference), new)| {
-                reference.reload_signal(new).filter(|_| sends_reload_signal).map(str::to_owned)
+        let reload_signals: Vec<_> = file_references
+            .map(|((_, reference), new_content)| {
+                reference.reload_signal(new_content).filter(|_| sends_reload_signal).map(str::to_owned)
             })
             .collect();
         self.with_container(move |executor, id| {
             let Some(id) = id else { return Ok(()) };
-            match executor.runtime.replace_files(&id, &contents, &signals) {
+            match executor.runtime.replace_files(&id, &rendered_contents, &reload_signals) {
                 // The container exited in the meantime.
                 Err(Error::NotRunning(_)) => Ok(()),
                 Err(error) if error.is_not_found() => Ok(()),
@@ -321,10 +324,10 @@ impl Controller for TaskController {
 
     async fn observe(&self) -> Result<ContainerObservation, ExecutorError> {
         let (task, shim) = (Arc::clone(&self.task), Arc::clone(&self.shim));
-        let poll = self.bind_work_to_container(move |executor, id| {
+        let read_state = self.bind_work_to_container(move |executor, id| {
             let Some(id) = id else { return Ok(ContainerObservation::default()) };
             let (record, state) = match executor.runtime.cached_container_record(&id) {
-                Ok(found) => found,
+                Ok(record_and_state) => record_and_state,
                 Err(error) if error.is_not_found() => return Ok(ContainerObservation::default()),
                 Err(error) => return Err(from_runtime_error(error)),
             };
@@ -337,20 +340,20 @@ impl Controller for TaskController {
             let hooks_left = hooks::is_post_start_pending(&executor.container_directory(&id), &task.spec.container);
             let ports =
                 if record.resolved.ports.is_empty() { Vec::new() } else { bound_host_ports(&executor.runtime, &id) };
-            let mut observed = to_container_observation(&id, &state, has_health_check, ports);
+            let mut observation = to_container_observation(&id, &state, has_health_check, ports);
             let first_denial = || executor.runtime.selinux_denials(&record).into_iter().next();
             if has_exited && state.exit_code != 0 && !state.stopped_by_user {
-                observed.error = observed.error.or_else(first_denial);
-            } else if observed.healthy == Some(false) {
-                observed.health_output.extend(first_denial().map(|first_denial| format!(" ({first_denial})")));
+                observation.error = observation.error.or_else(first_denial);
+            } else if observation.healthy == Some(false) {
+                observation.health_output.extend(first_denial().map(|first_denial| format!(" ({first_denial})")));
             }
-            Ok(ContainerObservation { hooks_left, ..observed })
+            Ok(ContainerObservation { hooks_left, ..observation })
         });
-        let observed = self.executor.observations.run_with_permit(poll).await?;
-        if observed.running && self.lacks_client() {
+        let observation = self.executor.observations.run_with_permit(read_state).await?;
+        if observation.running && self.lacks_client() {
             self.shutdown().await?;
         }
-        Ok(observed)
+        Ok(observation)
     }
 
     async fn changed(&self) {
@@ -379,7 +382,7 @@ impl Controller for TaskController {
         self.with_container(|executor, id| {
             let Some(id) = id else { return Ok(0) };
             let (_, state) = executor.runtime.record(&id).map_err(from_runtime_error)?;
-            Ok(state.init.map_or(0, |init| sockets::inbound_connection_count(init.pid)))
+            Ok(state.init.map_or(0, |init_process| sockets::inbound_connection_count(init_process.pid)))
         })
         .await
     }
@@ -408,17 +411,18 @@ impl Controller for TaskController {
     }
 
     async fn remove(&self) -> Result<(), ExecutorError> {
-        let (executor, task, removed) = (Arc::clone(&self.executor), Arc::clone(&self.task), Arc::clone(&self.removed));
-        let remove = move || {
-            let mut removed = removed.lock().unwrap_or_else(PoisonError::into_inner);
-            *removed = true;
+        let (executor, task, removed_flag) =
+            (Arc::clone(&self.executor), Arc::clone(&self.task), Arc::clone(&self.removed));
+        let removal_work = move || {
+            let mut removed_flag = removed_flag.lock().unwrap_or_else(PoisonError::into_inner);
+            *removed_flag = true;
             if let Some(id) = executor.find_task_container(&task)? {
                 remove_container(&executor.runtime, &id)?;
             }
             executor.set_task_container(&task, None);
             Ok(())
         };
-        self.executor.removals.run_with_permit(remove).await
+        self.executor.removals.run_with_permit(removal_work).await
     }
 
     async fn open(&self, end: &TunnelEnd) -> Result<OpenedTunnel, TunnelOpenError> {
@@ -489,10 +493,11 @@ fn to_container_observation(
         (false, true) if state.stopped_by_user && healthy == Some(false) => Some("unhealthy container".to_owned()),
         (false, true) => None,
     };
-    let last_check = state.health.as_ref().and_then(|health| health.log.last()).filter(|check| check.exit_code != 0);
+    let last_check =
+        state.health.as_ref().and_then(|health| health.log.last()).filter(|health_probe| health_probe.exit_code != 0);
     let output_tokens: Vec<&str> = last_check
         .iter()
-        .flat_map(|check| check.output.split(char::is_control))
+        .flat_map(|health_probe| health_probe.output.split(char::is_control))
         .flat_map(str::split_whitespace)
         .collect();
     ContainerObservation {
@@ -505,7 +510,7 @@ fn to_container_observation(
         has_health_check,
         container: ContainerStatus {
             container_id: id.to_owned(),
-            pid: state.init.map_or(0, |init| init.pid.into()),
+            pid: state.init.map_or(0, |init_process| init_process.pid.into()),
             exit_code: state.exit_code,
             oom_killed: state.oom_killed,
             health: to_container_health(healthy).into(),
@@ -528,8 +533,8 @@ fn to_container_health(healthy: Option<bool>) -> ContainerHealth {
 fn bound_host_ports(runtime: &Runtime, id: &str) -> Vec<PortConfig> {
     let Ok(id) = SandboxId::new(id) else { return Vec::new() };
     let sandbox = runtime.net().sandbox(&id).ok().flatten();
-    let bound = sandbox.map(|sandbox| sandbox.ports).unwrap_or_default();
-    bound
+    let bound_ports = sandbox.map(|sandbox| sandbox.ports).unwrap_or_default();
+    bound_ports
         .iter()
         .map(|port| PortConfig {
             protocol: to_api_protocol(port.protocol),

@@ -17,7 +17,7 @@ impl Client {
 #[async_trait]
 impl DnsClient for Client {
     fn validate(&self, secret: &[u8]) -> Result<DnsTiming, String> {
-        parse(secret).map(|solver| DnsTiming::new(solver.timeout, solver.delay))
+        parse(secret).map(|dns_solver| DnsTiming::new(dns_solver.timeout, dns_solver.delay))
     }
 
     async fn record_name(&self, secret: &[u8], host: &str) -> Result<String, String> {

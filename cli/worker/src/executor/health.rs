@@ -19,7 +19,7 @@ use skep_common::duration::nanoseconds;
 use self::tunnels::{Replies, TunnelTracker};
 use super::{ExecutorState, run_on_own_thread};
 
-/// How long a report waits for one measurement.
+/// How long the node's health report waits for one measurement, such as a disk's usage.
 const TIMEOUT: Duration = Duration::from_secs(10);
 const PING_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -28,10 +28,10 @@ const PING_TIMEOUT: Duration = Duration::from_secs(2);
 struct Measurement<T>(Option<BoxFuture<'static, Result<T, ExecutorError>>>);
 
 impl<T: Send + 'static> Measurement<T> {
-    async fn take(&mut self, limit: Duration, work: impl FnOnce() -> T + Send + 'static) -> Result<T, String> {
+    async fn take(&mut self, time_limit: Duration, work: impl FnOnce() -> T + Send + 'static) -> Result<T, String> {
         let pending_call = self.0.get_or_insert_with(|| Box::pin(run_on_own_thread(|| Ok(work()))));
-        let result = tokio::time::timeout(limit, pending_call).await;
-        let result = result.map_err(|_| format!("no answer within {} seconds", limit.as_secs()))?;
+        let result = tokio::time::timeout(time_limit, pending_call).await;
+        let result = result.map_err(|_| format!("no answer within {} seconds", time_limit.as_secs()))?;
         self.0 = None;
         result.map_err(|error| error.to_string())
     }
@@ -40,7 +40,7 @@ impl<T: Send + 'static> Measurement<T> {
 /// A file system's device number, if it could be measured, and its usage.
 type Disk = (Option<u64>, FilesystemUsage);
 
-/// The state that lasts from one report to the next.
+/// The sampling state that is kept from one node health report to the next.
 #[derive(Default)]
 pub(super) struct HealthSampler {
     disks: [Measurement<Option<Disk>>; 3],
@@ -62,12 +62,15 @@ impl HealthSampler {
         let proxy = Arc::clone(&executor.proxy);
         let routes = self.routes.take(TIMEOUT, move || proxy.route_failures());
         let peers = executor.lock_endpoint_cache().tunnel_peers();
-        let (targets, executor) = (self.tunnels.next_targets(peers), Arc::clone(executor));
-        let pings = self.pings.take(TIMEOUT, move || ping(&executor, &targets));
-        let (disks, routes, replies) = tokio::join!(disks, routes, pings);
+        let (ping_targets, executor) = (self.tunnels.next_targets(peers), Arc::clone(executor));
+        let ping_future = self.pings.take(TIMEOUT, move || ping(&executor, &ping_targets));
+        let (disks, routes, ping_replies) = tokio::join!(disks, routes, ping_future);
 
         let mut seen_devices = BTreeSet::new();
-        let disks = disks.into_iter().flatten().filter(|(device, _)| device.is_none_or(|it| seen_devices.insert(it)));
+        let disks = disks
+            .into_iter()
+            .flatten()
+            .filter(|(device, _)| device.is_none_or(|device_number| seen_devices.insert(device_number)));
         let routes = routes.ok().flatten();
         let to_api = |failure: skep_proxy::RouteFailure| RouteFailure {
             route: failure.route,
@@ -75,7 +78,7 @@ impl HealthSampler {
             duration_ns: nanoseconds(failure.duration),
             error: failure.error,
         };
-        self.tunnels.record(&replies.unwrap_or_default());
+        self.tunnels.record(&ping_replies.unwrap_or_default());
         NodeHealth {
             disks: disks.map(|(_, usage)| usage).collect(),
             routes_incomplete: routes.is_none(),
@@ -122,7 +125,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn hung_node_health_measurement_is_reported_and_not_restarted() {
+    async fn hung_node_health_check_times_out_and_is_not_started_a_second_time() {
         let (release, released) = std::sync::mpsc::channel();
         let (mut measurement, short) = (Measurement::default(), Duration::from_millis(1));
         assert!(measurement.take(short, move || released.recv().unwrap()).await.is_err());

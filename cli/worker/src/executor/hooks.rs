@@ -33,7 +33,8 @@ const INTERRUPTED: &str = "the agent ended while a post_start hook ran";
 
 /// Whether the `post_start` hooks have yet to succeed in the container with this directory.
 pub(super) fn is_post_start_pending(directory: &Path, container: &ContainerSpec) -> bool {
-    let hooks_succeeded = || fs::metadata(directory.join(POST_START)).is_ok_and(|reason| reason.len() == 0);
+    let hooks_succeeded =
+        || fs::metadata(directory.join(POST_START)).is_ok_and(|marker_metadata| marker_metadata.len() == 0);
     !container.post_start.is_empty() && !hooks_succeeded()
 }
 
@@ -65,27 +66,27 @@ pub(super) async fn run_post_start_hooks(
 
 /// Runs the `pre_stop` hooks; none can prevent the stop. Returns the seconds left of the grace period.
 pub(super) async fn run_pre_stop_hooks(executor: &ExecutorState, id: &str, container: &ContainerSpec) -> i64 {
-    let grace = stop_grace_period_seconds(container);
+    let grace_seconds = stop_grace_period_seconds(container);
     match create_marker_if_absent(executor.container_directory(id).join(PRE_STOP), "").await {
-        Ok(Some(_)) => return grace,
+        Ok(Some(_)) => return grace_seconds,
         Ok(None) => {}
         Err(error) => tracing::warn!(container.id = %id, %error, "cannot record the pre_stop hooks; a restarted \
                          agent would run them again"),
     }
     let started_at = Instant::now();
     let hooks_future = exec_lifecycle_hooks(&executor.runtime, id, "pre_stop", to_exec_options(&container.pre_stop));
-    match tokio::time::timeout(Duration::from_secs(grace.unsigned_abs()), hooks_future).await {
+    match tokio::time::timeout(Duration::from_secs(grace_seconds.unsigned_abs()), hooks_future).await {
         Ok(Ok(())) => {}
         Ok(Err(error)) => tracing::warn!(container.id = %id, error = chain_of(&error), "a hook failed"),
         Err(_) => tracing::warn!(container.id = %id, "the pre_stop hooks took the whole grace period"),
     }
-    grace.saturating_sub_unsigned(started_at.elapsed().as_secs()).max(0)
+    grace_seconds.saturating_sub_unsigned(started_at.elapsed().as_secs()).max(0)
 }
 
 /// Creates the marker file. Returns its content if it already existed.
 async fn create_marker_if_absent(path: PathBuf, text: &'static str) -> Result<Option<String>, ExecutorError> {
     run_on_blocking_pool(move || match fs::read_to_string(&path) {
-        Ok(existing) => Ok(Some(existing)),
+        Ok(existing_content) => Ok(Some(existing_content)),
         Err(error) if error.kind() == ErrorKind::NotFound => write_marker_file(&path, text).map(|()| None),
         Err(error) => Err(ExecutorError::Temporary(format!("cannot read {}: {error}", path.display()))),
     })

@@ -25,7 +25,7 @@ use crate::images::image_gc::{Candidate, choose_candidates, used_percent};
 
 /// How often the file system's usage is read.
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
-/// The extra pause after a collection that could not free enough.
+/// The extra pause after an image garbage collection that could not free enough disk space.
 const EXHAUSTED_PAUSE: Duration = Duration::from_secs(50);
 /// The minimum interval between warnings that the disk stays full.
 const WARNING_INTERVAL: Duration = Duration::from_secs(3600);
@@ -42,7 +42,7 @@ pub(crate) struct ImageCollector {
     policy: OnceLock<ImageGcPolicy>,
     /// The state of each repository, keyed by its name.
     repositories: Mutex<BTreeMap<String, RepositoryState>>,
-    /// Held during a collection.
+    /// Held while an image garbage collection runs.
     collecting: tokio::sync::Mutex<()>,
     removal_count: AtomicU64,
 }
@@ -56,22 +56,30 @@ struct RepositoryState {
 }
 
 impl ImageCollector {
-    pub(super) fn new(runtime: Runtime, sharing: ImageSharing, registries: Arc<Registries>) -> Self {
-        let (policy, repositories, collecting, removal_count) = Default::default();
-        Self { runtime, sharing, registries, policy, repositories, collecting, removal_count }
+    pub(super) fn new(runtime: Runtime, image_sharing: ImageSharing, registries: Arc<Registries>) -> Self {
+        let (policy, repositories, collection_lock, removal_count) = Default::default();
+        Self {
+            runtime,
+            sharing: image_sharing,
+            registries,
+            policy,
+            repositories,
+            collecting: collection_lock,
+            removal_count,
+        }
     }
 
-    /// Collects whenever the usage is above the high watermark. Never returns.
+    /// Removes unused images whenever the disk usage is above the high watermark. Never returns.
     pub(crate) async fn run(self: Arc<Self>, policy: ImageGcPolicy) {
         let policy = *self.policy.get_or_init(|| policy);
         let mut last_warning: Option<Instant> = None;
         loop {
             sleep(POLL_INTERVAL).await;
-            let (reason, pause) = match self.relieve_pressure(policy).await {
-                Ok(percent) if percent <= policy.high_percent => continue,
-                Ok(percent) => {
+            let (reason, retry_delay) = match self.relieve_pressure(policy).await {
+                Ok(used_percent) if used_percent <= policy.high_percent => continue,
+                Ok(used_percent) => {
                     let reason = format!(
-                        "the disk is {percent}% full, and the remaining images are in use, recent, or not confirmed by a \
+                        "the disk is {used_percent}% full, and the remaining images are in use, recent, or not confirmed by a \
                          registry; see `skep system df`"
                     );
                     (reason, EXHAUSTED_PAUSE)
@@ -87,14 +95,14 @@ impl ImageCollector {
                 let record = move || runtime.journal().record(Subject::Image, "disk_pressure", "", attributes);
                 skep_common::blocking::spawn_blocking(record).await.ok();
             }
-            sleep(pause).await;
+            sleep(retry_delay).await;
         }
     }
 
     /// Collects images if disk usage is above the high watermark. Returns the resulting usage in percent.
     async fn relieve_pressure(&self, policy: ImageGcPolicy) -> Result<u8> {
         match self.read_used_percent().await? {
-            percent if percent <= policy.high_percent => Ok(percent),
+            used_percent if used_percent <= policy.high_percent => Ok(used_percent),
             _ => self.collect(policy).await,
         }
     }
@@ -128,8 +136,8 @@ impl ImageCollector {
         let mut unreachable_registries = BTreeSet::new();
         for candidate in self.list_candidates(policy.min_age).await? {
             // Measure the disk usage again for each image, because shared layers make the freed space unpredictable.
-            let percent = self.read_used_percent().await?;
-            if percent <= policy.low_percent {
+            let used_percent = self.read_used_percent().await?;
+            if used_percent <= policy.low_percent {
                 break;
             }
             // The leader is asked again, as a service may have been created while the registry was answering.
@@ -137,7 +145,7 @@ impl ImageCollector {
                 && !self.sharing.fetch_service_images().await?.contains(&candidate.image)
             {
                 let runtime = self.runtime.clone();
-                let is_removed = run_blocking(move || remove_image(&runtime, &candidate, percent)).await?;
+                let is_removed = run_blocking(move || remove_image(&runtime, &candidate, used_percent)).await?;
                 self.removal_count.fetch_add(is_removed.into(), Ordering::Relaxed);
             }
         }
@@ -148,9 +156,9 @@ impl ImageCollector {
     async fn read_used_percent(&self) -> Result<u8> {
         let path = self.runtime.images().directory().to_owned();
         run_blocking(move || {
-            let disk = rustix::fs::statvfs(&path).map_err(|errno| Error::file("measure", &path)(errno.into()))?;
-            let bytes = used_percent(disk.f_blocks, disk.f_bfree, disk.f_bavail);
-            Ok(bytes.max(used_percent(disk.f_files, disk.f_ffree, disk.f_ffree)))
+            let fs_stats = rustix::fs::statvfs(&path).map_err(|errno| Error::file("measure", &path)(errno.into()))?;
+            let bytes = used_percent(fs_stats.f_blocks, fs_stats.f_bfree, fs_stats.f_bavail);
+            Ok(bytes.max(used_percent(fs_stats.f_files, fs_stats.f_ffree, fs_stats.f_ffree)))
         })
         .await
     }
@@ -159,8 +167,8 @@ impl ImageCollector {
         let (runtime, services) = (self.runtime.clone(), self.sharing.fetch_service_images().await?);
         run_blocking(move || {
             let store = runtime.images();
-            let candidate = |image: Image| Some(Candidate { last_used: store.last_used_at(&image.id)?, image });
-            let images = store.list()?.into_iter().filter_map(candidate).collect();
+            let to_candidate = |image: Image| Some(Candidate { last_used: store.last_used_at(&image.id)?, image });
+            let images = store.list()?.into_iter().filter_map(to_candidate).collect();
             let mut used_by_containers = BTreeSet::new();
             for container in runtime.list(true)? {
                 used_by_containers.insert(container.image_id);
@@ -174,31 +182,31 @@ impl ImageCollector {
         .await
     }
 
-    /// Whether the image could be pulled again by each of its names. Registries that fail are added to `unreachable` and skipped
+    /// Whether the image could be pulled again by each of its names. Registries that fail are added to `unreachable_registries` and skipped
     /// afterwards.
-    async fn is_retrievable(&self, image: &Image, unreachable: &mut BTreeSet<String>) -> bool {
+    async fn is_retrievable(&self, image: &Image, unreachable_registries: &mut BTreeSet<String>) -> bool {
         let mut names = [image.references.as_slice(), &image.repo_digests].concat();
         // Also check the image's own manifest, because a registry may keep an index and delete the manifests in it.
         names
             .extend(image.repo_digests.first().zip(image.manifest).map(|(name, digest)| name.with_digest_only(digest)));
-        if names.iter().any(|name| unreachable.contains(name.domain()) || self.was_denied(name, &image.id)) {
+        if names.iter().any(|name| unreachable_registries.contains(name.domain()) || self.was_denied(name, &image.id)) {
             return false;
         }
-        let mut confirmed = BTreeSet::new();
+        let mut confirmed_names = BTreeSet::new();
         for name in &names {
-            if confirmed.contains(name) {
+            if confirmed_names.contains(name) {
                 continue;
             }
             let error = match self.resolve_at_registry(name).await {
                 Ok(digest) if names.contains(&name.with_digest_only(digest)) => {
-                    confirmed.insert(name.with_digest_only(digest));
+                    confirmed_names.insert(name.with_digest_only(digest));
                     continue;
                 }
                 Ok(_) => Error::conflict("the tag names another image there"),
                 Err(error) => error,
             };
             if error.is_retryable() {
-                unreachable.insert(name.domain().to_owned());
+                unreachable_registries.insert(name.domain().to_owned());
             } else {
                 self.with_repository(name, |state| state.denied.insert(image.id, Instant::now()));
             }
@@ -214,24 +222,26 @@ impl ImageCollector {
         let registry_auth = self.with_repository(name, |state| state.registry_auth.clone());
         // A malformed header can be ignored here, because it has already made its task fail.
         options.credentials = Credentials::from_registry_auth_header(&registry_auth).ok().flatten();
-        let lookup = async {
-            let resolved = resolve_digest(name, &options).await;
+        let digest_lookup = async {
+            let resolve_result = resolve_digest(name, &options).await;
             // A task's credentials may have expired while the node's own credentials are still valid.
-            match resolved {
+            match resolve_result {
                 Err(error) if !error.is_retryable() && options.credentials.is_some() => {
                     options.credentials = None;
                     resolve_digest(name, &options).await
                 }
-                resolved => resolved,
+                resolve_result => resolve_result,
             }
         };
-        let resolved = timeout(REGISTRY_TIMEOUT, lookup).await;
-        Ok(resolved.map_err(|_| Error::new(ErrorKind::Unavailable, "the registry did not answer in time"))??.digest)
+        let resolve_result = timeout(REGISTRY_TIMEOUT, digest_lookup).await;
+        Ok(resolve_result
+            .map_err(|_| Error::new(ErrorKind::Unavailable, "the registry did not answer in time"))??
+            .digest)
     }
 
     fn was_denied(&self, name: &Reference, id: &ImageId) -> bool {
         self.with_repository(name, |state| {
-            state.denied.retain(|_, time| time.elapsed() < DENIAL_TTL);
+            state.denied.retain(|_, denied_at| denied_at.elapsed() < DENIAL_TTL);
             state.denied.contains_key(id)
         })
     }
@@ -244,14 +254,14 @@ impl ImageCollector {
 /// Removes an image and reports that. Returns false if it has come into use since it was chosen.
 fn remove_image(runtime: &Runtime, Candidate { image, last_used }: &Candidate, disk_percent: u8) -> Result<bool> {
     let id = image.id.to_string();
-    let removed = runtime.images().remove_if_unchanged(image, *last_used, &|id| runtime.image_users(id))?;
-    if !removed.contains(&Removed::Deleted(id.clone())) {
+    let removals = runtime.images().remove_if_unchanged(image, *last_used, &|id| runtime.image_users(id))?;
+    if !removals.contains(&Removed::Deleted(id.clone())) {
         return Ok(false);
     }
     let name = image.references.first().or(image.repo_digests.first());
     let name = name.map(Reference::familiar_reference).unwrap_or_default();
     tracing::info!(image = name, %last_used, disk_percent, "removed an unused image to free disk space");
-    log_removal_events(runtime, std::slice::from_ref(image), &removed);
+    log_removal_events(runtime, std::slice::from_ref(image), &removals);
     let attributes = BTreeMap::from([("diskPercent".to_owned(), disk_percent.to_string())]);
     runtime.journal().record_image_event("evict", &id, &name, &attributes);
     Ok(true)

@@ -80,8 +80,8 @@ impl Neighbour for Peer {
 
 impl ImageSharing {
     pub(super) fn new(images: ImageStore) -> Self {
-        let (listed, active_pulls, peers) = (Mutex::default(), Mutex::default(), RwLock::default());
-        Self(Arc::new(Shared { images, listed, active_pulls, peers }))
+        let (image_list_cache, active_pulls, peers) = (Mutex::default(), Mutex::default(), RwLock::default());
+        Self(Arc::new(Shared { images, listed: image_list_cache, active_pulls, peers }))
     }
 
     /// Sets the peers to pull from.
@@ -98,14 +98,14 @@ impl ImageSharing {
     }
 
     /// Registers a pull, so that peers can wait for its blobs.
-    pub(super) fn register_pull(&self, image: &Digest) -> Arc<ActivePull> {
+    pub(super) fn register_pull(&self, image_digest: &Digest) -> Arc<ActivePull> {
         let mut active_pulls = self.0.active_pulls.lock().unwrap_or_else(PoisonError::into_inner);
         active_pulls.retain(|_, pull| pull.strong_count() > 0);
-        if let Some(existing) = active_pulls.get(image).and_then(Weak::upgrade) {
-            return existing;
+        if let Some(existing_pull) = active_pulls.get(image_digest).and_then(Weak::upgrade) {
+            return existing_pull;
         }
         let new_pull = Arc::new(ActivePull::default());
-        active_pulls.insert(*image, Arc::downgrade(&new_pull));
+        active_pulls.insert(*image_digest, Arc::downgrade(&new_pull));
         new_pull
     }
 
@@ -137,7 +137,7 @@ impl ImageSharing {
             (list_local_only_images(&self.0.images)?, self.0.images.images_by_repo_digest()?);
         by_digest.extend(local_only.iter().map(|image| (image.digest, image.id)));
         let mut by_digest = Vec::from_iter(by_digest);
-        // Newest first, because the leader stores only a limited number.
+        // List the newest images first, because the leader stores only a limited number of them.
         by_digest.sort_by_cached_key(|(_, id)| Reverse(self.0.images.last_checked_at(id)));
         local_only.sort_by_cached_key(|image| Reverse(self.0.images.last_checked_at(&image.id)));
         let images = by_digest.iter().map(|(digest, _)| digest.to_string()).collect();
@@ -155,8 +155,8 @@ impl ImageSharing {
             return Ok(file);
         }
         let (local_images, image_digest) = (self.list_local_images()?, image.to_string());
-        let local = local_images.tagged.iter().find(|local| local.digest == image_digest);
-        let Some(tag) = local.and_then(|local| local.name.parse().ok()) else { return Ok(None) };
+        let local_image = local_images.tagged.iter().find(|local_image| local_image.digest == image_digest);
+        let Some(tag) = local_image.and_then(|local_image| local_image.name.parse().ok()) else { return Ok(None) };
         pin_tag_to_digest(images, &tag)?;
         open_blob_for_peer(images, image, digest)
     }
@@ -169,12 +169,12 @@ impl ImageSharing {
 
     /// Waits until a blob is available, or its pull has progressed.
     async fn wait_for_blob(&self, request: &BlobRequest, last_progress: u64) -> Result<BlobStatus, ExecutorError> {
-        let started = Instant::now();
+        let started_at = Instant::now();
         loop {
             // Read the progress before checking the disk: once a pull has ended, its blobs are on disk.
             let progress = self.pull_progress(&request.image);
-            let (sharing, blob_request) = (self.clone(), *request);
-            let file = run_on_blocking_pool(move || sharing.open_blob(&blob_request).map_err(from_store_error));
+            let (image_sharing, blob_request) = (self.clone(), *request);
+            let file = run_on_blocking_pool(move || image_sharing.open_blob(&blob_request).map_err(from_store_error));
             match (file.await?, progress) {
                 (Some(file), _) => return Ok(BlobStatus::Here(file)),
                 (None, None) => {
@@ -182,7 +182,7 @@ impl ImageSharing {
                     let reason = format!("{digest} of image {image} is not on this node");
                     return Err(ExecutorError::Fatal(reason));
                 }
-                (None, Some(progress)) if progress != last_progress && started.elapsed() >= PROGRESS_INTERVAL => {
+                (None, Some(progress)) if progress != last_progress && started_at.elapsed() >= PROGRESS_INTERVAL => {
                     return Ok(BlobStatus::Coming(progress));
                 }
                 (None, Some(_)) => sleep(BLOB_POLL_INTERVAL).await,
@@ -197,11 +197,11 @@ fn from_store_error(error: StoreError) -> ExecutorError {
 
 /// How an image that only this node can supply is advertised.
 fn to_image_location(OwnImage { tag, digest, platforms, .. }: OwnImage) -> ImagePlaces {
-    let platform = |Platform { os, architecture, .. }: Platform| api::Platform { architecture, os };
+    let to_api_platform = |Platform { os, architecture, .. }: Platform| api::Platform { architecture, os };
     ImagePlaces {
         name: tag.canonical(),
         digest: digest.to_string(),
-        platforms: platforms.into_iter().map(platform).collect(),
+        platforms: platforms.into_iter().map(to_api_platform).collect(),
         ..ImagePlaces::default()
     }
 }
@@ -256,9 +256,9 @@ fn read_blob_chunk(file: &File) -> Result<Bytes, ExecutorError> {
 #[async_trait]
 impl ImageShelf for ImageSharing {
     async fn images(&self) -> TellImagesRequest {
-        let sharing = self.clone();
-        let listing = run_on_blocking_pool(move || sharing.list_local_images().map_err(from_store_error));
-        listing
+        let image_sharing = self.clone();
+        let list_future = run_on_blocking_pool(move || image_sharing.list_local_images().map_err(from_store_error));
+        list_future
             .await
             .inspect_err(
                 |error| tracing::warn!(%error, "cannot list local images; they are not offered to other nodes"),
@@ -271,10 +271,10 @@ impl ImageShelf for ImageSharing {
             let reason = format!("{image} or {digest} is not a valid digest");
             return stream::iter([Err(ExecutorError::Fatal(reason))]).boxed();
         };
-        let (sharing, request) = (self.clone(), BlobRequest { image, digest });
-        stream::unfold((sharing, TransferState::Waiting(0)), move |(sharing, state)| async move {
-            let (chunk, state) = next_blob_chunk(&sharing, &request, state).await?;
-            Some((chunk, (sharing, state)))
+        let (image_sharing, request) = (self.clone(), BlobRequest { image, digest });
+        stream::unfold((image_sharing, TransferState::Waiting(0)), move |(image_sharing, state)| async move {
+            let (chunk, state) = next_blob_chunk(&image_sharing, &request, state).await?;
+            Some((chunk, (image_sharing, state)))
         })
         .boxed()
     }

@@ -9,7 +9,7 @@ use tokio::sync::Semaphore;
 
 use super::run_on_blocking_pool;
 
-/// Work that takes longer is waiting for something other than a CPU, such as a volume's server, and releases its
+/// Work that holds a permit for longer than this is waiting for something other than a CPU, such as a volume's server, and releases the
 /// permit.
 const MAX_PERMIT_HOLD: Duration = Duration::from_millis(500);
 
@@ -48,7 +48,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn limiter_does_not_wait_forever_for_hung_operation() {
+    async fn concurrency_limiter_runs_the_next_operation_when_one_hangs() {
         let (limiter, (release, released)) = (Limiter::new(1), channel());
         let mut hanging = pin!(limiter.run_with_permit(move || Ok(released.recv().is_ok())));
         assert!(hanging.as_mut().now_or_never().is_none());

@@ -25,45 +25,54 @@ const MAX_REPORTED_PORTS: usize = 200;
 /// desired network state, `intent`. Returns the ports of processes that listen only on loopback, which now get no traffic.
 pub(super) fn reserve_mesh_ports(executor: &ExecutorState, intent: &mut NodeIntent) -> BTreeSet<Port> {
     let previous_intent = {
-        let mut cached = executor.lock_networks();
+        let mut cached_state = executor.lock_networks();
         // A port left to a local process is retried each time, since the process may have exited.
-        cached.reserved_intent.replace(intent.clone()).filter(|_| cached.listened.is_empty())
+        cached_state.reserved_intent.replace(intent.clone()).filter(|_| cached_state.listened.is_empty())
     };
-    let in_use = reserve_changed_ports(&mut executor.lock_mesh_ports(), intent, previous_intent.as_ref());
+    let ports_in_use = reserve_changed_ports(&mut executor.lock_mesh_ports(), intent, previous_intent.as_ref());
     // A port published only on loopback would take all the clients of a process that listens only on loopback.
-    let on_loopback = in_use.iter().filter(|(address, ..)| address.is_loopback());
+    let on_loopback = ports_in_use.iter().filter(|(address, ..)| address.is_loopback());
     let on_loopback: BTreeSet<Port> = on_loopback.map(|(_, port, protocol)| (*protocol, *port)).collect();
-    let mut in_use: BTreeSet<Port> = in_use.into_iter().map(|(_, port, protocol)| (protocol, port)).collect();
-    if !in_use.is_empty() {
+    let mut ports_in_use: BTreeSet<Port> =
+        ports_in_use.into_iter().map(|(_, port, protocol)| (protocol, port)).collect();
+    if !ports_in_use.is_empty() {
         let used_by_containers = container_ports(executor);
-        in_use.retain(|port| !used_by_containers.contains(port));
+        ports_in_use.retain(|port| !used_by_containers.contains(port));
     }
-    let (conflicting_ports, loopback_only_ports): (BTreeSet<Port>, BTreeSet<Port>) = in_use
+    let (conflicting_ports, loopback_only_ports): (BTreeSet<Port>, BTreeSet<Port>) = ports_in_use
         .into_iter()
         .partition(|it @ (protocol, port)| is_listened_on(*port, *protocol, on_loopback.contains(it)));
     remove_conflicting_ports(intent, &conflicting_ports);
-    let cached = std::mem::replace(&mut executor.lock_networks().listened, conflicting_ports.clone());
-    for (protocol, port) in conflicting_ports.difference(&cached) {
+    let cached_state = std::mem::replace(&mut executor.lock_networks().listened, conflicting_ports.clone());
+    for (protocol, port) in conflicting_ports.difference(&cached_state) {
         tracing::warn!(port, %protocol, "a process on this node already listens on a published port; the service is \
                          not reachable there");
     }
     loopback_only_ports
 }
 
-/// Returns the ports that are already in use. If backends or services have changed since `before`, only the changed
+/// Returns the ports that are already in use. If backends or services have changed since `previous_intent`, only the changed
 /// ports are checked.
-fn reserve_changed_ports(held: &mut HeldPorts, intent: &NodeIntent, before: Option<&NodeIntent>) -> Vec<HostPort> {
-    let Some(before) = before.filter(|before| before.networks == intent.networks && *before != intent) else {
-        let desired = ingress_host_ports(intent, intent.services.iter());
-        held.retain(&desired);
-        return held.reserve_ports(&desired);
+fn reserve_changed_ports(
+    held_ports: &mut HeldPorts,
+    intent: &NodeIntent,
+    previous_intent: Option<&NodeIntent>,
+) -> Vec<HostPort> {
+    let Some(previous_intent) = previous_intent
+        .filter(|previous_intent| previous_intent.networks == intent.networks && *previous_intent != intent)
+    else {
+        let desired_ports = ingress_host_ports(intent, intent.services.iter());
+        held_ports.retain(&desired_ports);
+        return held_ports.reserve_ports(&desired_ports);
     };
-    let (old, new): (Vec<_>, Vec<_>) = intent.services.diff_against(&before.services).unzip();
-    let (old, new) =
-        (ingress_host_ports(before, old.into_iter().flatten()), ingress_host_ports(intent, new.into_iter().flatten()));
-    let retained_ports: BTreeSet<&HostPort> = new.iter().collect();
-    old.iter().filter(|port| !retained_ports.contains(port)).for_each(|port| held.release(port));
-    held.reserve_ports(&new)
+    let (old_entries, new_entries): (Vec<_>, Vec<_>) = intent.services.diff_against(&previous_intent.services).unzip();
+    let (old_entries, new_entries) = (
+        ingress_host_ports(previous_intent, old_entries.into_iter().flatten()),
+        ingress_host_ports(intent, new_entries.into_iter().flatten()),
+    );
+    let retained_ports: BTreeSet<&HostPort> = new_entries.iter().collect();
+    old_entries.iter().filter(|port| !retained_ports.contains(port)).for_each(|port| held_ports.release(port));
+    held_ports.reserve_ports(&new_entries)
 }
 
 fn remove_conflicting_ports(intent: &mut NodeIntent, conflicting_ports: &BTreeSet<Port>) {
@@ -77,10 +86,10 @@ fn remove_conflicting_ports(intent: &mut NodeIntent, conflicting_ports: &BTreeSe
 
 /// The ports on which local processes listen for remote clients, as far as the managers need them.
 pub(super) fn listening_ports_to_report(executor: &ExecutorState) -> Vec<ListenedPort> {
-    let (used_by_containers, standalone) = (container_ports(executor), standalone_container_ports(executor));
-    let mut reported = {
+    let (used_by_containers, standalone_ports) = (container_ports(executor), standalone_container_ports(executor));
+    let mut reported_ports = {
         let mut networks = executor.lock_networks();
-        networks.of_singles.clone_from(&standalone);
+        networks.of_singles.clone_from(&standalone_ports);
         &networks.listened | &(&networks.displaced & &used_by_containers)
     };
     for protocol in PortProtocol::ALL {
@@ -92,20 +101,20 @@ pub(super) fn listening_ports_to_report(executor: &ExecutorState) -> Vec<Listene
                 !used_by_containers.contains(&(protocol, *port))
                     && !executor.lock_mesh_ports().holds_port(*port, protocol)
             });
-        let capacity = MAX_REPORTED_PORTS.saturating_sub(reported.len());
-        reported.extend(host_process_ports.take(capacity).map(|port| (protocol, port)));
+        let remaining_capacity = MAX_REPORTED_PORTS.saturating_sub(reported_ports.len());
+        reported_ports.extend(host_process_ports.take(remaining_capacity).map(|port| (protocol, port)));
     }
-    let capacity = MAX_REPORTED_PORTS.saturating_sub(reported.len());
-    reported.extend(standalone.into_iter().take(capacity));
+    let remaining_capacity = MAX_REPORTED_PORTS.saturating_sub(reported_ports.len());
+    reported_ports.extend(standalone_ports.into_iter().take(remaining_capacity));
     let port =
         |(protocol, port): Port| ListenedPort { protocol: to_api_protocol(protocol).into(), port: u32::from(port) };
-    reported.into_iter().map(port).collect()
+    reported_ports.into_iter().map(port).collect()
 }
 
 /// Whether the ports of standalone containers have changed since the last report.
 pub(super) fn standalone_ports_changed(executor: &ExecutorState) -> bool {
-    let standalone = standalone_container_ports(executor);
-    executor.lock_networks().of_singles != standalone
+    let standalone_ports = standalone_container_ports(executor);
+    executor.lock_networks().of_singles != standalone_ports
 }
 
 /// The externally reachable ports of standalone containers, except ephemeral ones. The managers already know the tasks'
@@ -121,7 +130,9 @@ fn standalone_container_ports(executor: &ExecutorState) -> BTreeSet<Port> {
         sandboxes.retain(|sandbox| !task_container_ids.contains(sandbox.id.as_str()));
     }
     // A container's exit is reported before its network is torn down.
-    sandboxes.retain(|it| executor.runtime.record(it.id.as_str()).is_ok_and(|(_, state)| state.status.is_active()));
+    sandboxes.retain(|port_owner| {
+        executor.runtime.record(port_owner.id.as_str()).is_ok_and(|(_, state)| state.status.is_active())
+    });
     let ports = sandboxes.iter().flat_map(|sandbox| &sandbox.ports);
     let server_ports = ports.filter(|port| !port.host_ip.is_loopback() && port.host_port <= MAX_SERVER_PORT);
     server_ports.map(|port| (port.protocol, port.host_port)).collect()
@@ -168,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn mesh_port_reservation_checks_changed_ports_or_all_if_unchanged() {
+    fn routing_mesh_rechecks_only_changed_ports_or_all_ports_if_none_changed() {
         let listener = TcpListener::bind((Ipv4Addr::new(127, 0, 4, 1), 0)).unwrap();
         let number = listener.local_addr().unwrap().port();
         let address = |last| IpAddr::from([127, 0, 4, last]);

@@ -34,7 +34,7 @@ pub(super) fn search_logs(
     tasks: Vec<Arc<Task>>,
     options: LogOptions,
 ) -> BoxStream<'static, Batch> {
-    let started = run_on_blocking_pool(move || {
+    let search_setup = run_on_blocking_pool(move || {
         let query = to_query(&search, &options)?;
         if !options.follow {
             return Ok(search_files(executor, search, tasks, query));
@@ -42,7 +42,7 @@ pub(super) fn search_logs(
         let follow_task = |task| follow_matches(Arc::clone(&executor), task, options.clone(), query.filter.clone());
         Ok(select_all(tasks.into_iter().map(follow_task)).boxed())
     });
-    stream::once(started).try_flatten().boxed()
+    stream::once(search_setup).try_flatten().boxed()
 }
 
 fn to_query(search: &LogSearch, options: &LogOptions) -> Result<LogQuery, ExecutorError> {
@@ -58,27 +58,28 @@ fn to_query(search: &LogSearch, options: &LogOptions) -> Result<LogQuery, Execut
         _ => None,
     };
     query.tail = options.tail.map(|lines| usize::try_from(lines).unwrap_or(usize::MAX));
-    let resume_at = |(task, last): (&String, &i64)| Some((task.clone(), timestamp(last.saturating_add(1))?));
+    let resume_at =
+        |(task, last_time_ns): (&String, &i64)| Some((task.clone(), timestamp(last_time_ns.saturating_add(1))?));
     query.resume_at = search.last_ns.iter().filter_map(resume_at).collect();
     Ok(query)
 }
 
 /// Searches the log files on a dedicated thread, because a slow client blocks the search.
 fn search_files(
-    machine: Arc<ExecutorState>,
+    executor: Arc<ExecutorState>,
     search: LogSearch,
     tasks: Vec<Arc<Task>>,
     query: LogQuery,
 ) -> BoxStream<'static, Batch> {
     let (sender, mut receiver) = mpsc::channel(1);
-    let outcome = run_on_own_thread(move || {
-        let mut sink =
+    let search_result = run_on_own_thread(move || {
+        let mut batcher =
             Batcher { search, tasks, sender, batch: Vec::new(), bytes: 0, sent: Instant::now(), has_found: false };
-        machine.runtime.search_task_logs(&query, &mut sink).map_err(from_runtime_error)?;
-        sink.flush();
+        executor.runtime.search_task_logs(&query, &mut batcher).map_err(from_runtime_error)?;
+        batcher.flush();
         Ok(Vec::new())
     });
-    stream::select(stream::once(outcome), stream::poll_fn(move |context| receiver.poll_recv(context))).boxed()
+    stream::select(stream::once(search_result), stream::poll_fn(move |context| receiver.poll_recv(context))).boxed()
 }
 
 fn follow_matches(
@@ -93,14 +94,14 @@ fn follow_matches(
     let mut joiner = LineJoiner::default();
     // When the log ends, stdout and stderr may each have an unfinished line.
     let entries = stream_task_entries(executor, task, options).map_ok(Some).chain(stream::iter([Ok(None), Ok(None)]));
-    let matches = entries.try_filter_map(move |entry| {
+    let matching_lines = entries.try_filter_map(move |entry| {
         let line = match entry {
             Some(entry) => joiner.join(entry),
             None => joiner.take_unfinished(),
         };
         ready(Ok(line.filter(|line| filter.accepts(line)).map(|line| to_messages(&owner, &line).collect())))
     });
-    matches.boxed()
+    matching_lines.boxed()
 }
 
 /// A log message that carries only a task's identity and a timestamp, without log data.
@@ -141,7 +142,8 @@ impl Batcher {
 impl LogSink for Batcher {
     fn select(&mut self, owner: &LogOwner) -> bool {
         let LogSearch { stack, references, .. } = &self.search;
-        let is_selected = stack.as_ref() == Some(&owner.stack) || references.iter().any(|it| owner.is_named(it));
+        let is_selected =
+            stack.as_ref() == Some(&owner.stack) || references.iter().any(|reference| owner.is_named(reference));
         if is_selected && !mem::replace(&mut self.has_found, true) {
             self.batch.push(marker(owner, Timestamp::UNIX_EPOCH));
         }
@@ -164,10 +166,10 @@ impl LogSink for Batcher {
         self.batch.extend(to_messages(owner, &line));
     }
 
-    fn searched(&mut self, owner: &LogOwner, until: Timestamp) {
+    fn searched(&mut self, owner: &LogOwner, searched_until: Timestamp) {
         // Only a search with a pattern needs a position marker. Otherwise the last line itself tells a following client where to continue.
         if self.search.pattern.is_some() {
-            let marker = marker(owner, until);
+            let marker = marker(owner, searched_until);
             self.batch.push(LogMessage { timestamp_ns: marker.timestamp_ns.max(1), ..marker });
         }
     }

@@ -101,7 +101,7 @@ struct ExecutorState {
     containers: Mutex<Option<HashMap<TaskId, String>>>,
     /// The networks assigned to this node.
     networks: Mutex<Networks>,
-    /// The endpoints and services on those networks.
+    /// The cached endpoints and services of the networks that are assigned to this node.
     endpoint_cache: Mutex<network::EndpointCache>,
     /// The ports of the routing mesh.
     ports: Mutex<HeldPorts>,
@@ -111,9 +111,9 @@ struct ExecutorState {
     standalone_changed: Arc<Notify>,
     /// Wakes tasks that wait for container changes.
     watcher: watch::Watcher,
-    /// Limits concurrent creations and starts.
+    /// Limits concurrent container creations and starts.
     starts: Limiter,
-    /// Limits concurrent removals.
+    /// Limits concurrent container removals.
     removals: Limiter,
     one_off_clients: one_off::OneOffClients,
     /// Limits how many containers have their state read at once.
@@ -181,30 +181,32 @@ impl Networks {
 
     /// For each network, why standalone containers cannot join it. A VXLAN ID conflict is not reported if the managers
     /// will resolve it.
-    fn join_errors_by_network(&self, desired: &[AssignedNetwork]) -> BTreeMap<String, Option<String>> {
+    fn join_errors_by_network(&self, desired_networks: &[AssignedNetwork]) -> BTreeMap<String, Option<String>> {
         let join_error_for = |network: &AssignedNetwork| {
             let managers_will_resolve =
                 self.clashing.contains(&network.vni) && !network.driver_options.contains_key(VXLAN_OPTION);
             let reason = self.refused.get(&network.id).or(self.failed.get(&network.id));
             (network.id.to_string(), reason.filter(|_| !managers_will_resolve).cloned())
         };
-        desired.iter().map(join_error_for).collect()
+        desired_networks.iter().map(join_error_for).collect()
     }
 
     /// Records which networks are missing, and the error of the data plane as a whole, if any. Networks that were
     /// already set up remain.
-    fn record_network_failures(&mut self, desired: &[AssignedNetwork], error: Option<String>) {
+    fn record_network_failures(&mut self, desired_networks: &[AssignedNetwork], error: Option<String>) {
         if let Some(reason) = &error {
-            let missing = desired.iter().filter(|network| !self.configured.contains_key(&network.id));
-            self.failed.extend(missing.map(|network| (network.id.clone(), reason.clone())));
+            let unconfigured_networks =
+                desired_networks.iter().filter(|network| !self.configured.contains_key(&network.id));
+            self.failed.extend(unconfigured_networks.map(|network| (network.id.clone(), reason.clone())));
         }
         self.error = error;
         let failures: Vec<_> = self.incomplete.iter().chain(&self.refused).chain(&self.failed).collect();
         let is_decided = |id: &NetworkId| {
-            desired.iter().any(|network| network.id == *id) || failures.iter().any(|(failed_id, _)| *failed_id == id)
+            desired_networks.iter().any(|network| network.id == *id)
+                || failures.iter().any(|(failed_id, _)| *failed_id == id)
         };
         self.lacked.retain(|(id, _)| !is_decided(id));
-        // Bounded, because the node is not notified when the swarm removes a network.
+        // Limit the list of remembered network failures, because the node is not notified when the swarm removes a network.
         self.lacked.drain(..self.lacked.len().saturating_sub(MAX_REMEMBERED_FAILURES));
         self.lacked.extend(failures.into_iter().map(|(id, reason)| (id.clone(), reason.clone())));
     }
@@ -222,7 +224,7 @@ impl NodeExecutor {
             None
         });
         let proxy = Supervisor::new(runtime.clone(), certificate_bundle.clone());
-        let pulls = pulls::Pulls::new(runtime.clone(), registries);
+        let image_puller = pulls::Pulls::new(runtime.clone(), registries);
         let state = ExecutorState {
             runtime,
             containers: Mutex::default(),
@@ -236,21 +238,21 @@ impl NodeExecutor {
             removals: Limiter::new(MAX_CONCURRENT_REMOVALS),
             one_off_clients: one_off::OneOffClients::default(),
             observations: Limiter::new(MAX_CONCURRENT_OBSERVES),
-            pulls,
+            pulls: image_puller,
             tried: Arc::default(),
             has_left: RwLock::default(),
         };
         let state = Arc::new(state);
-        let http = ClientSettings::new(certificate_bundle);
+        let http_settings = ClientSettings::new(certificate_bundle);
         Ok(Self {
             volumes: Arc::new(volumes::NodeVolumes::new(Arc::clone(&state))),
             state,
             health: tokio::sync::Mutex::default(),
             upgrader: None,
             engine: None,
-            dns: Arc::new(dns::Client::new(http.clone())),
-            webhooks: Arc::new(webhook::Sender::new(http.clone())),
-            acme: acme::client(http),
+            dns: Arc::new(dns::Client::new(http_settings.clone())),
+            webhooks: Arc::new(webhook::Sender::new(http_settings.clone())),
+            acme: acme::client(http_settings),
         })
     }
 
@@ -310,12 +312,12 @@ impl ExecutorState {
             return;
         }
         let (net, probe_flag) = (self.runtime.net().clone(), Arc::clone(&self.tried));
-        let work = move || {
+        let run_probe = move || {
             let is_conclusive =
                 net.probe_and_fix_checksums().inspect_err(|error| tracing::debug!(%error, "checksum probe failed"));
             probe_flag.store(is_conclusive.unwrap_or(false), Ordering::Relaxed);
         };
-        if std::thread::Builder::new().name("checksums".to_owned()).spawn(work).is_err() {
+        if std::thread::Builder::new().name("checksums".to_owned()).spawn(run_probe).is_err() {
             self.tried.store(false, Ordering::Relaxed);
         }
     }
@@ -406,9 +408,9 @@ async fn run_on_own_thread<T: Send + 'static>(
 ) -> Result<T, ExecutorError> {
     let span = tracing::Span::current();
     let (sender, receiver) = tokio::sync::oneshot::channel();
-    let spawned =
+    let spawn_result =
         std::thread::Builder::new().name("waiting".to_owned()).spawn(move || sender.send(span.in_scope(work)));
-    spawned.map_err(|error| ExecutorError::Temporary(format!("cannot start a thread: {error}")))?;
+    spawn_result.map_err(|error| ExecutorError::Temporary(format!("cannot start a thread: {error}")))?;
     receiver.await.map_err(|_| interrupted_error())?
 }
 
@@ -418,16 +420,17 @@ impl Executor for NodeExecutor {
         let (state, engine) = (Arc::clone(&self.state), self.engine.clone());
         let data_path = data_path_addr.parse().unwrap_or(Ipv4Addr::UNSPECIFIED);
         run_on_blocking_pool(move || {
-            let cpus = i64::try_from(processor_count()).unwrap_or(i64::MAX);
+            let cpu_count = i64::try_from(processor_count()).unwrap_or(i64::MAX);
             // If the advertised settings cannot be read, the managers keep the node's previous description.
-            let advertised = engine.map(|engine| engine.advertised()).transpose().map_err(from_engine_error)?;
-            let (engine_labels, generic_resources) = advertised.unwrap_or_default();
+            let labels_and_resources =
+                engine.map(|engine| engine.advertised()).transpose().map_err(from_engine_error)?;
+            let (engine_labels, generic_resources) = labels_and_resources.unwrap_or_default();
             let underlay = state.runtime.net().underlay_info(data_path).map_err(from_net_error)?;
             Ok(NodeDescription {
                 hostname: hostname(),
                 platform: Some(Platform { architecture: std::env::consts::ARCH.to_owned(), os: "linux".to_owned() }),
                 resources: Some(Resources {
-                    nano_cpus: cpus.saturating_mul(NANO_CPUS_PER_CPU),
+                    nano_cpus: cpu_count.saturating_mul(NANO_CPUS_PER_CPU),
                     memory_bytes: i64::try_from(memory_bytes()).unwrap_or(i64::MAX),
                     ..generic_resources
                 }),
@@ -456,8 +459,8 @@ impl Executor for NodeExecutor {
                 state
                     .lock_networks()
                     .record_network_failures(&network.tables.networks, result.as_ref().err().map(ToString::to_string));
-                let outcomes = state.lock_networks().join_errors_by_network(&network.tables.networks);
-                state.runtime.net().store_network_outcomes(&outcomes);
+                let join_errors = state.lock_networks().join_errors_by_network(&network.tables.networks);
+                state.runtime.net().store_network_outcomes(&join_errors);
                 state.proxy.configure(&network);
                 result
             })
@@ -497,8 +500,9 @@ impl Executor for NodeExecutor {
         let sample_usage = move |task: Arc<Task>| {
             // A task that exits meanwhile reports no usage.
             let id = state.find_task_container(&task).ok()??;
-            let UsageSample { counted, received_bytes, sent_bytes } = state.runtime.usage(&id).ok()??;
-            let cgroup::Usage { cpu_ns, memory_bytes, read_bytes, written_bytes } = counted;
+            let UsageSample { counted: usage_counters, received_bytes, sent_bytes } =
+                state.runtime.usage(&id).ok()??;
+            let cgroup::Usage { cpu_ns, memory_bytes, read_bytes, written_bytes } = usage_counters;
             Some((task, Usage { cpu_ns, memory_bytes, received_bytes, sent_bytes, read_bytes, written_bytes }))
         };
         run_on_blocking_pool(move || Ok(tasks.into_iter().filter_map(sample_usage).collect())).await.unwrap_or_default()
@@ -565,10 +569,10 @@ impl Executor for NodeExecutor {
         skep_http::resolve_host_name(name).await.map_err(ExecutorError::Temporary)
     }
 
-    async fn examine_network(&self, repair: bool) -> Result<Vec<u8>, ExecutorError> {
+    async fn examine_network(&self, should_repair: bool) -> Result<Vec<u8>, ExecutorError> {
         let (state, engine) = (Arc::clone(&self.state), self.engine.clone());
         run_on_blocking_pool(move || {
-            let mut findings = state.runtime.examine_network(repair).map_err(from_runtime_error)?;
+            let mut findings = state.runtime.examine_network(should_repair).map_err(from_runtime_error)?;
             findings.extend(state.lock_networks().diagnose_failed_networks());
             findings.extend(state.proxy.diagnose_firewall());
             findings.extend(engine.iter().flat_map(|engine| engine.diagnose()));

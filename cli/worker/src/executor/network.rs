@@ -30,30 +30,30 @@ pub(super) fn configure_data_plane(
     executor: &ExecutorState,
     network: &NodeNetwork,
 ) -> Result<NetworkConfigResult, ExecutorError> {
-    let tables = &network.tables;
-    if tables.networks.is_empty() && tables.endpoints.is_empty() && network.data_path_addr.is_empty() {
+    let network_tables = &network.tables;
+    if network_tables.networks.is_empty() && network_tables.endpoints.is_empty() && network.data_path_addr.is_empty() {
         *executor.lock_networks() = Networks::default();
         *executor.lock_endpoint_cache() = EndpointCache::default();
         executor.lock_mesh_ports().retain(&[]);
         reconcile_node_local_networks(executor.runtime.net(), &[]);
         return executor.runtime.net().teardown_node().map(|()| NetworkConfigResult::default()).map_err(from_net_error);
     }
-    let (mut intent, mut refused) = build_node_intent(network, &mut executor.lock_endpoint_cache())?;
-    refused.extend(reconcile_node_local_networks(executor.runtime.net(), &tables.networks));
-    let blocked_ports = listeners::reserve_mesh_ports(executor, &mut intent);
-    if executor.lock_networks().last_checked.is_none_or(|at| at.elapsed() > NAMESPACE_CHECK_INTERVAL) {
+    let (mut node_intent, mut rejected_networks) = build_node_intent(network, &mut executor.lock_endpoint_cache())?;
+    rejected_networks.extend(reconcile_node_local_networks(executor.runtime.net(), &network_tables.networks));
+    let blocked_ports = listeners::reserve_mesh_ports(executor, &mut node_intent);
+    if executor.lock_networks().last_checked.is_none_or(|checked_at| checked_at.elapsed() > NAMESPACE_CHECK_INTERVAL) {
         executor.runtime.restore_namespaces();
         executor.lock_networks().last_checked = Some(Instant::now());
     }
-    let report = executor.runtime.net().apply_node(&intent).map_err(from_net_error)?;
+    let report = executor.runtime.net().apply_node(&node_intent).map_err(from_net_error)?;
     for (protocol, port) in blocked_ports.iter().filter(|_| report.operations > 0) {
         tracing::warn!(port, %protocol, "a process on this node listens on a port that is forwarded to a service, \
                          and will receive no traffic");
     }
-    let (mut failed, mut errors, mut clashing) = (HashMap::new(), Vec::new(), BTreeSet::new());
+    let (mut failed_networks, mut errors, mut conflicting_vnis) = (HashMap::new(), Vec::new(), BTreeSet::new());
     for failure in report.failures {
         if let Error::VxlanIdentifierTaken { vni, .. } = failure.error {
-            clashing.insert(vni);
+            conflicting_vnis.insert(vni);
         }
         let reason = chain_of(&failure.error);
         let name = failure.network.as_ref().map_or("", NetworkId::as_str);
@@ -64,10 +64,10 @@ pub(super) fn configure_data_plane(
                          the affected tasks may be unreachable"
         );
         match failure.network {
-            Some(id) if !failure.error.is_retryable() => _ = refused.insert(id.as_str().into(), reason),
+            Some(id) if !failure.error.is_retryable() => _ = rejected_networks.insert(id.as_str().into(), reason),
             Some(id) => {
                 errors.push(format!("network {id}: {reason}"));
-                failed.insert(id.as_str().into(), reason);
+                failed_networks.insert(id.as_str().into(), reason);
             }
             None => errors.push(reason),
         }
@@ -75,29 +75,31 @@ pub(super) fn configure_data_plane(
     let missing = {
         let mut network_state = executor.lock_networks();
         // Tasks may join only now that their networks exist. A network whose update partly failed still exists.
-        failed.retain(|id, _| !network_state.configured.contains_key(id));
-        let is_configured = |id: &model::NetworkId| !refused.contains_key(id) && !failed.contains_key(id);
-        let configured = tables.networks.iter().filter(|network| is_configured(&network.id));
+        failed_networks.retain(|id, _| !network_state.configured.contains_key(id));
+        let is_configured =
+            |id: &model::NetworkId| !rejected_networks.contains_key(id) && !failed_networks.contains_key(id);
+        let configured_networks = network_tables.networks.iter().filter(|network| is_configured(&network.id));
         let to_network_info = |assignment: &AssignedNetwork| AssignedNetworkInfo {
             name: assignment.name.clone(),
             ingress: assignment.ingress,
             is_local: !assignment.driver.is_empty(),
         };
-        let configured = configured.map(|assignment| (assignment.id.clone(), to_network_info(assignment))).collect();
+        let configured_networks =
+            configured_networks.map(|assignment| (assignment.id.clone(), to_network_info(assignment))).collect();
         let previous_state = std::mem::take(&mut *network_state);
-        let incomplete = collect_incomplete_network_reasons(&report.left_out, &previous_state.incomplete);
-        let displaced = report.displaced.iter().map(|conflict| (conflict.protocol, conflict.port)).collect();
+        let incomplete_networks = collect_incomplete_network_reasons(&report.left_out, &previous_state.incomplete);
+        let displaced_ports = report.displaced.iter().map(|conflict| (conflict.protocol, conflict.port)).collect();
         *network_state = Networks {
-            configured,
-            refused,
-            failed: failed.clone(),
-            incomplete,
+            configured: configured_networks,
+            refused: rejected_networks,
+            failed: failed_networks.clone(),
+            incomplete: incomplete_networks,
             error: None,
-            clashing,
-            displaced,
+            clashing: conflicting_vnis,
+            displaced: displaced_ports,
             ..previous_state
         };
-        failed.into_iter().collect()
+        failed_networks.into_iter().collect()
     };
     // Logged only when something changed, not for every change to an unrelated task.
     for conflict in report.displaced.iter().filter(|_| report.operations > 0) {
@@ -119,13 +121,15 @@ pub(super) fn configure_data_plane(
     Ok(NetworkConfigResult { missing, trouble: error_summary, changes: report.operations })
 }
 
-/// One reason for each incomplete network. Logs the reasons that are not in `previous`.
+/// One reason for each incomplete network. Logs the reasons that are not in `previous_reasons`.
 fn collect_incomplete_network_reasons(
     left_out: &[(NetworkId, Error)],
-    previous: &HashMap<model::NetworkId, String>,
+    previous_reasons: &HashMap<model::NetworkId, String>,
 ) -> HashMap<model::NetworkId, String> {
     let reasons: HashMap<_, _> = left_out.iter().map(|(id, error)| (id.as_str().into(), chain_of(error))).collect();
-    for (id, reason) in reasons.iter().filter(|(id, reason)| previous.get::<model::NetworkId>(id) != Some(reason)) {
+    for (id, reason) in
+        reasons.iter().filter(|(id, reason)| previous_reasons.get::<model::NetworkId>(id) != Some(reason))
+    {
         tracing::error!(network.id = %id, error = reason, "cannot set up a service or endpoint on this network; it is skipped");
     }
     reasons
@@ -133,10 +137,10 @@ fn collect_incomplete_network_reasons(
 
 /// Reports the port conflicts and network failures on this host.
 pub(super) fn build_network_report(executor: &ExecutorState) -> NetworkReport {
-    let listened = listeners::listening_ports_to_report(executor);
+    let listening_ports = listeners::listening_ports_to_report(executor);
     let failures =
         executor.lock_networks().lacked.iter().map(|(id, reason)| (id.to_string(), reason.clone())).collect();
-    NetworkReport { listened, failures, proxy_error: executor.proxy.error() }
+    NetworkReport { listened: listening_ports, failures, proxy_error: executor.proxy.error() }
 }
 
 /// Creates and removes this host's part of the swarm's non-overlay networks. Returns the reasons for those that failed.
@@ -146,18 +150,18 @@ pub(super) fn reconcile_node_local_networks(
 ) -> HashMap<model::NetworkId, String> {
     let node_local: Vec<&AssignedNetwork> = assigned.iter().filter(|network| !network.driver.is_empty()).collect();
     let local_networks = net.networks().list().unwrap_or_default();
-    for existing in local_networks.iter().filter(|network| network.is_swarms) {
+    for existing_network in local_networks.iter().filter(|network| network.is_swarms) {
         // A network that still has a container is removed on the next pass.
-        if !node_local.iter().any(|network| network.id.as_str() == existing.id.as_str())
-            && let Err(error) = net.remove_network(existing.id.as_str())
+        if !node_local.iter().any(|network| network.id.as_str() == existing_network.id.as_str())
+            && let Err(error) = net.remove_network(existing_network.id.as_str())
         {
-            tracing::debug!(network.id = %existing.id, %error, "cannot remove an unassigned swarm network yet");
+            tracing::debug!(network.id = %existing_network.id, %error, "cannot remove an unassigned swarm network yet");
         }
     }
-    let missing = node_local
+    let missing_networks = node_local
         .into_iter()
         .filter(|node_local| !local_networks.iter().any(|network| network.id.as_str() == node_local.id.as_str()));
-    let create = |network: &AssignedNetwork| -> Result<(), String> {
+    let create_local_network = |network: &AssignedNetwork| -> Result<(), String> {
         let driver = [NetworkDriver::Macvlan, NetworkDriver::Ipvlan, NetworkDriver::Bridge]
             .into_iter()
             .find(|driver| driver.name() == network.driver)
@@ -171,7 +175,7 @@ pub(super) fn reconcile_node_local_networks(
         };
         net.networks().create(&spec).map(drop).map_err(|error| chain_of(&error))
     };
-    missing.filter_map(|network| Some((network.id.clone(), create(network).err()?))).collect()
+    missing_networks.filter_map(|network| Some((network.id.clone(), create_local_network(network).err()?))).collect()
 }
 
 /// The host addresses and ports on which the routing mesh accepts traffic for these services.
@@ -186,8 +190,8 @@ pub(super) fn ingress_host_ports<'a>(
     };
     let ports = services.into_iter().flat_map(|service| &service.ports);
     let host_ports = ports.flat_map(|port| {
-        let hosts: Vec<IpAddr> = port.host_ip.map_or_else(wildcard_addresses, |address| vec![address]);
-        hosts.into_iter().map(|host| (host, port.published, port.protocol))
+        let host_ips: Vec<IpAddr> = port.host_ip.map_or_else(wildcard_addresses, |address| vec![address]);
+        host_ips.into_iter().map(|host| (host, port.published, port.protocol))
     });
     host_ports.collect()
 }
@@ -210,26 +214,26 @@ fn build_node_intent(
     network: &NodeNetwork,
     cache: &mut EndpointCache,
 ) -> Result<(NodeIntent, HashMap<model::NetworkId, String>), ExecutorError> {
-    let mut refused = HashMap::new();
+    let mut rejected_networks = HashMap::new();
     let mut intent = NodeIntent::new(network.node_id.to_string(), parse_address(&network.data_path_addr)?);
-    let tables = &network.tables;
-    let port = tables.data_path_port;
+    let network_tables = &network.tables;
+    let port = network_tables.data_path_port;
     intent.data_path_port =
         u16::try_from(port).map_err(|_| invalid_assignment_error("the data path port", &port.to_string()))?;
-    intent.underlay_mtu = Some(tables.underlay_mtu).filter(|mtu| *mtu > 0);
-    intent.untranslated = tables.untranslated;
-    for assigned in tables.networks.iter().filter(|network| network.driver.is_empty()) {
-        match to_overlay_intent(assigned, tables.keeps_source) {
+    intent.underlay_mtu = Some(network_tables.underlay_mtu).filter(|mtu| *mtu > 0);
+    intent.untranslated = network_tables.untranslated;
+    for assigned_network in network_tables.networks.iter().filter(|network| network.driver.is_empty()) {
+        match to_overlay_intent(assigned_network, network_tables.keeps_source) {
             Ok(overlay) => intent.networks.push(overlay),
             Err(error) => {
-                tracing::error!(network.id = %assigned.id, network.name = assigned.name, %error, "skipping a network: its assignment from the managers is invalid");
-                refused.insert(assigned.id.clone(), error.to_string());
+                tracing::error!(network.id = %assigned_network.id, network.name = assigned_network.name, %error, "skipping a network: its assignment from the managers is invalid");
+                rejected_networks.insert(assigned_network.id.clone(), error.to_string());
             }
         }
     }
     (intent.endpoints, intent.services) = (cache.refresh_endpoints(network), cache.refresh_services(network));
     intent.sealed = encrypted_peers(&intent, &network.keys);
-    Ok((intent, refused))
+    Ok((intent, rejected_networks))
 }
 
 /// The last assigned endpoints and services with their parsed form, so that only the few changed ones among thousands
@@ -247,51 +251,58 @@ impl EndpointCache {
     /// that the nodes do not all ping the same one first.
     pub(super) fn tunnel_peers(&self) -> Option<Vec<(model::NodeId, Ipv4Addr)>> {
         let local_id = self.node_id.as_ref()?;
-        let balancers = self.endpoints.0.iter().filter(|it| it.task_id.is_empty() && it.names.is_empty());
-        let remote_balancers = balancers.filter(|it| it.node_id != *local_id);
-        let peers: BTreeSet<_> =
-            remote_balancers.map(|it| (it.node_id < *local_id, &it.node_id, &it.node_addr)).collect();
+        let balancer_endpoints =
+            self.endpoints.0.iter().filter(|endpoint| endpoint.task_id.is_empty() && endpoint.names.is_empty());
+        let remote_balancers = balancer_endpoints.filter(|endpoint| endpoint.node_id != *local_id);
+        let peers: BTreeSet<_> = remote_balancers
+            .map(|endpoint| (endpoint.node_id < *local_id, &endpoint.node_id, &endpoint.node_addr))
+            .collect();
         Some(peers.into_iter().filter_map(|(_, id, address)| Some((id.clone(), address.parse().ok()?))).collect())
     }
 
     fn refresh_endpoints(&mut self, network: &NodeNetwork) -> Endpoints {
         self.node_id = Some(network.node_id.clone());
-        let ((cached, parsed), assigned) = (&mut self.endpoints, &network.tables.endpoints);
+        let ((cached_endpoints, parsed_endpoints), assigned_endpoints) =
+            (&mut self.endpoints, &network.tables.endpoints);
         // This node's load balancer endpoints are set up with their networks.
-        let is_local_balancer =
-            |it: &NetworkEndpoint| it.node_id == network.node_id && it.task_id.is_empty() && it.names.is_empty();
-        for (old, new) in assigned.diff_against(cached) {
-            if let Some(old) = old.and_then(|old| to_overlay_endpoint(old).ok()) {
-                parsed.remove(&old.key());
+        let is_local_balancer = |endpoint: &NetworkEndpoint| {
+            endpoint.node_id == network.node_id && endpoint.task_id.is_empty() && endpoint.names.is_empty()
+        };
+        for (old_endpoint, new_endpoint) in assigned_endpoints.diff_against(cached_endpoints) {
+            if let Some(old_endpoint) = old_endpoint.and_then(|old_endpoint| to_overlay_endpoint(old_endpoint).ok()) {
+                parsed_endpoints.remove(&old_endpoint.key());
             }
-            match new.filter(|new| !is_local_balancer(new)).map(|new| (to_overlay_endpoint(new), &new.address)) {
-                Some((Ok(new), _)) => parsed.insert(new),
+            match new_endpoint
+                .filter(|new_endpoint| !is_local_balancer(new_endpoint))
+                .map(|new_endpoint| (to_overlay_endpoint(new_endpoint), &new_endpoint.address))
+            {
+                Some((Ok(new_endpoint), _)) => parsed_endpoints.insert(new_endpoint),
                 Some((Err(error), address)) => {
                     tracing::error!(address, %error, "skipping an endpoint: its assignment from the managers is invalid")
                 }
                 None => {}
             }
         }
-        cached.clone_from(assigned);
-        parsed.clone()
+        cached_endpoints.clone_from(assigned_endpoints);
+        parsed_endpoints.clone()
     }
 
     fn refresh_services(&mut self, network: &NodeNetwork) -> Services {
-        let ((cached, parsed), assigned) = (&mut self.services, &network.tables.services);
-        for (old, new) in assigned.diff_against(cached) {
-            if let Some(old) = old.and_then(|old| to_service_intent(old).ok()) {
-                parsed.remove(&old.key());
+        let ((cached_services, parsed_services), assigned_services) = (&mut self.services, &network.tables.services);
+        for (old_service, new_service) in assigned_services.diff_against(cached_services) {
+            if let Some(old_service) = old_service.and_then(|old_service| to_service_intent(old_service).ok()) {
+                parsed_services.remove(&old_service.key());
             }
-            match new.map(|new| (to_service_intent(new), &new.service_id)) {
-                Some((Ok(new), _)) => _ = parsed.insert(new),
+            match new_service.map(|new_service| (to_service_intent(new_service), &new_service.service_id)) {
+                Some((Ok(new_service), _)) => _ = parsed_services.insert(new_service),
                 Some((Err(error), id)) => {
                     tracing::error!(service.id = %id, %error, "skipping a service: its assignment from the managers is invalid")
                 }
                 None => {}
             }
         }
-        cached.clone_from(assigned);
-        parsed.clone()
+        cached_services.clone_from(assigned_services);
+        parsed_services.clone()
     }
 }
 
@@ -301,8 +312,8 @@ fn encrypted_peers(intent: &NodeIntent, keys: &[NetworkKey]) -> Option<Vec<Encry
     let outbound_key = keys.get(keys.len().saturating_sub(2))?;
     let esp_key =
         |key: &NetworkKey, from, to| NumberedEspKey { number: key.number, seal: Seal(key.derive_esp_key(from, to)) };
-    let encrypted = intent.networks.iter().filter(|network| network.encrypted);
-    let on_them = encrypted.flat_map(|network| intent.endpoints.on_network(&network.id));
+    let encrypted_networks = intent.networks.iter().filter(|network| network.encrypted);
+    let on_them = encrypted_networks.flat_map(|network| intent.endpoints.on_network(&network.id));
     let nodes: BTreeSet<Ipv4Addr> =
         on_them.map(|endpoint| endpoint.node_address).filter(|node| *node != local_address).collect();
     let to_peer = |node| EncryptedPeer {
@@ -313,32 +324,35 @@ fn encrypted_peers(intent: &NodeIntent, keys: &[NetworkKey]) -> Option<Vec<Encry
     Some(nodes.into_iter().map(to_peer).collect())
 }
 
-fn to_overlay_intent(assigned: &AssignedNetwork, keeps_source: bool) -> Result<OverlayIntent, ExecutorError> {
+fn to_overlay_intent(
+    assigned_network: &AssignedNetwork,
+    preserves_source_ip: bool,
+) -> Result<OverlayIntent, ExecutorError> {
     let parse_subnet =
         |text: &String| text.parse::<Ipv4Net>().map_err(|_| invalid_assignment_error("the subnet", text));
-    let subnet = parse_subnet(&assigned.subnet)?;
-    let extra_subnets = assigned.more_subnets.iter().map(parse_subnet);
-    let mtu = match assigned.driver_options.get(MTU_OPTION) {
+    let subnet = parse_subnet(&assigned_network.subnet)?;
+    let extra_subnets = assigned_network.more_subnets.iter().map(parse_subnet);
+    let mtu = match assigned_network.driver_options.get(MTU_OPTION) {
         Some(text) => Some(text.parse().map_err(|_| invalid_assignment_error("the MTU", text))?),
         None => None,
     };
     Ok(OverlayIntent {
-        id: parse_network_id(&assigned.id)?,
-        name: assigned.name.clone(),
+        id: parse_network_id(&assigned_network.id)?,
+        name: assigned_network.name.clone(),
         subnet,
-        ipv6_subnet: match assigned.ipv6_subnet.as_str() {
+        ipv6_subnet: match assigned_network.ipv6_subnet.as_str() {
             "" => None,
             text => Some(text.parse().map_err(|_| invalid_assignment_error("the IPv6 subnet", text))?),
         },
-        gateway: parse_address(&assigned.gateway)?,
+        gateway: parse_address(&assigned_network.gateway)?,
         more_subnets: extra_subnets.collect::<Result<_, _>>()?,
-        vni: assigned.vni,
-        ingress: assigned.ingress,
-        keeps_source: assigned.ingress && keeps_source,
+        vni: assigned_network.vni,
+        ingress: assigned_network.ingress,
+        keeps_source: assigned_network.ingress && preserves_source_ip,
         mtu,
-        internal: assigned.internal,
-        encrypted: model::is_encrypted(&assigned.driver_options).map_err(ExecutorError::Fatal)?,
-        lb_address: match assigned.lb_address.as_str() {
+        internal: assigned_network.internal,
+        encrypted: model::is_encrypted(&assigned_network.driver_options).map_err(ExecutorError::Fatal)?,
+        lb_address: match assigned_network.lb_address.as_str() {
             "" => None,
             text => Some(parse_address(text)?),
         },
@@ -368,16 +382,16 @@ fn to_service_intent(service: &NetworkService) -> Result<ServiceIntent, Executor
     let number =
         |value: u32| u16::try_from(value).map_err(|_| invalid_assignment_error("the port", &value.to_string()));
     let mut ports = Vec::new();
-    for published in &service.ports {
+    for published_port in &service.ports {
         ports.push(PublishedPort {
-            host_ip: match published.host_ip.as_str() {
+            host_ip: match published_port.host_ip.as_str() {
                 "" => None,
                 text => Some(text.parse().map_err(|_| invalid_assignment_error("the host address", text))?),
             },
-            published: number(published.published_port)?,
-            target: number(published.target_port)?,
-            protocol: to_net_protocol(published.protocol),
-            masquerade: published.masquerade,
+            published: number(published_port.published_port)?,
+            target: number(published_port.target_port)?,
+            protocol: to_net_protocol(published_port.protocol),
+            masquerade: published_port.masquerade,
         });
     }
     Ok(ServiceIntent {
@@ -408,7 +422,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn network_assignments_convert_to_node_intent() {
+    fn network_assignments_convert_to_the_desired_network_state_of_the_node() {
         let endpoint = |node: &str, task: &str, address: &str| {
             Arc::new(NetworkEndpoint {
                 network_id: "net1".into(),

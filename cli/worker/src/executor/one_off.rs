@@ -16,9 +16,9 @@ use tokio::sync::watch;
 
 use super::ExecutorState;
 
-/// How long a created container waits for its client.
+/// How long the created container of a one-off task waits for its client to attach.
 const ATTACH_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long an attached client waits for the start. The leader gives up on the tunnel after a minute.
+/// How long an attached client waits for the one-off task's container to start. The leader gives up on the tunnel after a minute.
 const START_TIMEOUT: Duration = Duration::from_secs(55);
 
 /// The attached clients by task, each with the outcome of the start once that is known.
@@ -26,21 +26,21 @@ const START_TIMEOUT: Duration = Duration::from_secs(55);
 pub(super) struct OneOffClients(watch::Sender<BTreeMap<TaskId, Option<Result<(), String>>>>);
 
 impl OneOffClients {
-    /// Runs `start` when the task's client has attached, and passes the outcome on to it.
+    /// Runs `start_future` when the task's client has attached, and passes the outcome on to it.
     pub(super) async fn start_for_client(
         &self,
         task: &TaskId,
-        start: impl Future<Output = Result<(), ExecutorError>>,
+        start_future: impl Future<Output = Result<(), ExecutorError>>,
     ) -> Result<(), ExecutorError> {
         if tokio::time::timeout(ATTACH_TIMEOUT, self.wait_until_attached_is(task, true)).await.is_err() {
             return Err(ExecutorError::Fatal("no client has attached to the one-off task".to_owned()));
         }
-        let outcome = start.await.map_err(|error| error.to_string());
+        let start_result = start_future.await.map_err(|error| error.to_string());
         self.0.send_modify(|clients| {
-            clients.entry(task.clone()).and_modify(|client| *client = Some(outcome.clone()));
+            clients.entry(task.clone()).and_modify(|client| *client = Some(start_result.clone()));
         });
         // The client has received the error, so there is no retry.
-        outcome.map_err(ExecutorError::Fatal)
+        start_result.map_err(ExecutorError::Fatal)
     }
 
     pub(super) fn is_attached(&self, task: &TaskId) -> bool {
@@ -83,32 +83,33 @@ impl Attended for Attachment {
 
 /// Attaches the client to the task's created container, and waits until the task's controller has started the container.
 pub(super) async fn attach_and_start(
-    machine: &Arc<ExecutorState>,
+    executor: &Arc<ExecutorState>,
     task: &TaskId,
     container: String,
     stdin: bool,
 ) -> Result<OpenedTunnel, TunnelOpenError> {
-    let error = match open_tunnel(machine, task, container.clone(), stdin).await {
+    let error = match open_tunnel(executor, task, container.clone(), stdin).await {
         Ok(tunnel) => return Ok(tunnel),
         Err(error) => error,
     };
-    let runtime = machine.runtime.clone();
+    let runtime = executor.runtime.clone();
     let exit_code = run_blocking(move || Ok(runtime.record(&container)?.1.exit_code)).await;
     Err(TunnelOpenError { message: chain_of(&error), exit_code: exit_code.unwrap_or(1).max(1) })
 }
 
 async fn open_tunnel(executor: &ExecutorState, task: &TaskId, container: String, stdin: bool) -> Result<OpenedTunnel> {
     let (runtime, clients) = (executor.runtime.clone(), &executor.one_off_clients);
-    let attach = Attach { stdin, stdout: true, stderr: true };
-    let Ahead::Awaited(pending_attach) = run_blocking(move || Ok(runtime.attach_ahead(&container, attach)?)).await?
+    let attach_options = Attach { stdin, stdout: true, stderr: true };
+    let Ahead::Awaited(pending_attach) =
+        run_blocking(move || Ok(runtime.attach_ahead(&container, attach_options)?)).await?
     else {
         return Err(Error::conflict("the one-off task has lost its client, and is stopping"));
     };
     clients.0.send_modify(|clients| drop(clients.insert(task.clone(), None)));
     let attachment = Attachment { clients: clients.clone(), task: task.clone(), peer: None };
     let start_timeout_error = || Error::conflict("the node did not start the task in time");
-    let outcome = tokio::time::timeout(START_TIMEOUT, clients.wait_for_start(task)).await;
-    outcome.ok().flatten().ok_or_else(start_timeout_error)?.map_err(Error::conflict)?;
+    let start_result = tokio::time::timeout(START_TIMEOUT, clients.wait_for_start(task)).await;
+    start_result.ok().flatten().ok_or_else(start_timeout_error)?.map_err(Error::conflict)?;
     to_tunnel(pending_attach.accept()?.ok_or_else(start_timeout_error)?, attachment)
 }
 

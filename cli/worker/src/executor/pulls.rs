@@ -88,10 +88,10 @@ impl fmt::Display for PullFailure {
 }
 
 impl From<PullFailure> for ExecutorError {
-    fn from(refusal: PullFailure) -> Self {
-        match refusal.retryable {
-            true => Self::Temporary(refusal.reason),
-            false => Self::Fatal(refusal.reason),
+    fn from(failure: PullFailure) -> Self {
+        match failure.retryable {
+            true => Self::Temporary(failure.reason),
+            false => Self::Fatal(failure.reason),
         }
     }
 }
@@ -135,12 +135,20 @@ pub(super) struct Pulls {
 impl Pulls {
     /// Pulls into this host's store, with the given registry options.
     pub(super) fn new(runtime: Runtime, registries: Registries) -> Self {
-        let sharing = ImageSharing::new(runtime.images().clone());
-        let (pulled, settling) = (PullMetrics::default(), Arc::default());
+        let image_sharing = ImageSharing::new(runtime.images().clone());
+        let (pull_metrics, is_sync_scheduled) = (PullMetrics::default(), Arc::default());
         let registries = Arc::new(registries);
-        let collector = Arc::new(ImageCollector::new(runtime.clone(), sharing.clone(), Arc::clone(&registries)));
-        let pulls = Self { runtime, registries, slots: Mutex::default(), pulled, settling, sharing, collector };
-        // The previous agent may have exited before syncing.
+        let collector = Arc::new(ImageCollector::new(runtime.clone(), image_sharing.clone(), Arc::clone(&registries)));
+        let pulls = Self {
+            runtime,
+            registries,
+            slots: Mutex::default(),
+            pulled: pull_metrics,
+            settling: is_sync_scheduled,
+            sharing: image_sharing,
+            collector,
+        };
+        // The previous agent may have exited before it synced the pulled images to disk.
         pulls.schedule_disk_sync();
         pulls
     }
@@ -151,14 +159,14 @@ impl Pulls {
             return;
         }
         let (images, sync_scheduled) = (self.runtime.images().clone(), Arc::clone(&self.settling));
-        let work = move || {
+        let delayed_sync = move || {
             thread::sleep(SYNC_DELAY);
             sync_scheduled.store(false, Ordering::Relaxed);
             if let Err(error) = images.make_durable() {
                 tracing::warn!(error = chain_of(&error), "cannot sync images to disk; a power cut could lose them");
             }
         };
-        if thread::Builder::new().name("settling".to_owned()).spawn(work).is_err() {
+        if thread::Builder::new().name("settling".to_owned()).spawn(delayed_sync).is_err() {
             self.settling.store(false, Ordering::Relaxed);
         }
     }
@@ -168,11 +176,11 @@ impl Pulls {
     /// # Errors
     /// The image is not local and cannot be pulled: `Temporary` if a retry may succeed.
     pub(super) async fn ensure_image(&self, image: &str, registry_auth: &str) -> Result<(), ExecutorError> {
-        let outcome = self.find_or_pull_image(image, registry_auth).await;
-        if outcome.is_err() {
+        let pull_result = self.find_or_pull_image(image, registry_auth).await;
+        if pull_result.is_err() {
             self.pulled.failures.inc();
         }
-        outcome
+        pull_result
     }
 
     async fn find_or_pull_image(&self, image: &str, registry_auth: &str) -> Result<(), ExecutorError> {
@@ -191,19 +199,20 @@ impl Pulls {
         let requested_at = Instant::now();
         let slot = self.get_or_create_pull_slot(image, registry_auth);
         let mut last_attempt = slot.lock().await;
-        let outcome = match last_attempt.as_ref().and_then(|last_attempt| last_attempt.cached_outcome(requested_at)) {
-            Some(outcome) => outcome,
+        let pull_result = match last_attempt.as_ref().and_then(|last_attempt| last_attempt.cached_outcome(requested_at))
+        {
+            Some(pull_result) => pull_result,
             None => {
-                let started = Instant::now();
+                let started_at = Instant::now();
                 let span = tracing::info_span!(target: TRACED, "pull", image, error = Empty);
-                let outcome = traced(span, self.pull_from_peers_or_registry(&reference, registry_auth)).await;
-                self.pulled.took.observe(started.elapsed().as_secs_f64());
-                *last_attempt = Some(PullAttempt { ended: Instant::now(), outcome: outcome.clone() });
-                outcome
+                let pull_result = traced(span, self.pull_from_peers_or_registry(&reference, registry_auth)).await;
+                self.pulled.took.observe(started_at.elapsed().as_secs_f64());
+                *last_attempt = Some(PullAttempt { ended: Instant::now(), outcome: pull_result.clone() });
+                pull_result
             }
         };
         drop(last_attempt);
-        match outcome {
+        match pull_result {
             Ok(()) => Ok(()),
             Err(failure) if self.is_image_local(image).await? => {
                 tracing::warn!(image, error = failure.reason, "cannot pull the image; using the local copy");
@@ -229,23 +238,23 @@ impl Pulls {
         let (images, reference) = (self.runtime.images().clone(), reference.clone());
         run_on_blocking_pool(move || {
             // An image that cannot be served to peers has no digest.
-            let pinned = pin_tag_to_digest(&images, &reference).ok().flatten();
-            Ok(pinned.as_ref().and_then(Reference::digest) == reference.digest())
+            let pinned_image = pin_tag_to_digest(&images, &reference).ok().flatten();
+            Ok(pinned_image.as_ref().and_then(Reference::digest) == reference.digest())
         })
         .await
     }
 
     fn get_or_create_pull_slot(&self, image: &str, registry_auth: &str) -> PullSlot {
-        let mut slots = self.slots.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut pull_slots = self.slots.lock().unwrap_or_else(PoisonError::into_inner);
         // Drop entries that have no waiters and no cached failure.
-        slots.retain(|_, slot| {
+        pull_slots.retain(|_, slot| {
             Arc::strong_count(slot) > 1
                 || slot
                     .try_lock()
                     .map_or(true, |last_attempt| last_attempt.as_ref().is_some_and(PullAttempt::is_cached_failure))
         });
         let key = PullKey { image: image.to_owned(), registry_auth: registry_auth.to_owned() };
-        Arc::clone(slots.entry(key).or_default())
+        Arc::clone(pull_slots.entry(key).or_default())
     }
 
     async fn pull_from_peers_or_registry(&self, reference: &Reference, registry_auth: &str) -> Result<(), PullFailure> {
@@ -259,22 +268,22 @@ impl Pulls {
             return self.pull_with_options(reference, &options, &NoProgress).await;
         };
         let active_pull = self.sharing.register_pull(digest);
-        let mut unreachable;
-        (options.neighbours, unreachable) =
+        let mut unreachable_peers;
+        (options.neighbours, unreachable_peers) =
             self.sharing.find_peers_with_image(digest, &active_pull, Effort::Quick).await;
         let mut pull_result = self.pull_with_options(reference, &options, &*active_pull).await;
-        if pull_result.is_err() && !unreachable.is_empty() {
+        if pull_result.is_err() && !unreachable_peers.is_empty() {
             // Retry with the peers that were skipped as unreachable, because one may have the only copy of the image.
-            (options.neighbours, unreachable) =
+            (options.neighbours, unreachable_peers) =
                 self.sharing.find_peers_with_image(digest, &active_pull, Effort::LastResort).await;
             if !options.neighbours.is_empty() {
                 pull_result = self.pull_with_options(reference, &options, &*active_pull).await;
             }
         }
-        pull_result.map_err(|failure| match unreachable.is_empty() {
+        pull_result.map_err(|failure| match unreachable_peers.is_empty() {
             true => failure,
             false => {
-                let reason = format!("cannot get the image: {}; the registry: {failure}", unreachable.join("; "));
+                let reason = format!("cannot get the image: {}; the registry: {failure}", unreachable_peers.join("; "));
                 PullFailure { reason, ..failure }
             }
         })
@@ -286,9 +295,9 @@ impl Pulls {
         options: &PullOptions,
         progress: &dyn Progress,
     ) -> Result<(), PullFailure> {
-        let pull = || pull_and_log_event(&self.runtime, reference, options, progress);
-        let mut removals = self.collector.removal_count();
-        let mut pull_result = pull().await;
+        let run_pull = || pull_and_log_event(&self.runtime, reference, options, progress);
+        let mut last_removal_count = self.collector.removal_count();
+        let mut pull_result = run_pull().await;
         for policy in self.collector.policies_for_failed_pull() {
             if !pull_result.as_ref().is_err_and(is_disk_full) {
                 break;
@@ -298,9 +307,9 @@ impl Pulls {
                 break;
             }
             // A concurrent image collection may have freed the disk space.
-            if removals != self.collector.removal_count() {
-                removals = self.collector.removal_count();
-                pull_result = pull().await;
+            if last_removal_count != self.collector.removal_count() {
+                last_removal_count = self.collector.removal_count();
+                pull_result = run_pull().await;
             }
         }
         if !options.neighbours.is_empty() {

@@ -28,20 +28,20 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) async fn open_container_tunnel(
     executor: &Arc<ExecutorState>,
     task: &Arc<Task>,
-    end: &TunnelEnd,
+    tunnel_end: &TunnelEnd,
 ) -> Result<OpenedTunnel, TunnelOpenError> {
-    let (executor, task, end) = (Arc::clone(executor), Arc::clone(task), end.clone());
-    let opened = run_on_blocking_pool(move || {
+    let (executor, task, tunnel_end) = (Arc::clone(executor), Arc::clone(task), tunnel_end.clone());
+    let open_future = run_on_blocking_pool(move || {
         let Some(id) = executor.find_task_container(&task)? else {
             return Ok(Err(tunnel_open_error("the task has no container", 1)));
         };
-        Ok(match end {
-            TunnelEnd::Program(program) => exec_in_container(&executor, &id, program),
+        Ok(match tunnel_end {
+            TunnelEnd::Program(exec_spec) => exec_in_container(&executor, &id, exec_spec),
             TunnelEnd::Attach { stdin } => {
-                let attach = Attach { stdin, stdout: true, stderr: true };
+                let attach_options = Attach { stdin, stdout: true, stderr: true };
                 executor
                     .runtime
-                    .attach(&id, attach)
+                    .attach(&id, attach_options)
                     .map(TunnelTarget::session)
                     .map_err(|error| from_runtime_error(&error))
             }
@@ -56,7 +56,7 @@ pub(super) async fn open_container_tunnel(
             TunnelEnd::Examination { .. } => Err(tunnel_open_error("diagnostics apply to a node, not to a task", 1)),
         })
     });
-    let target = opened.await.map_err(|error| tunnel_open_error(&error.to_string(), 1))??;
+    let target = open_future.await.map_err(|error| tunnel_open_error(&error.to_string(), 1))??;
     target
         .into_opened()
         .map_err(|error| tunnel_open_error(&format!("cannot watch the container's streams: {error}"), 1))
@@ -121,9 +121,9 @@ fn spawn_copy_thread(
     tunnel_socket.set_nonblocking(true).map_err(socketpair_error)?;
     let (result_sender, result_receiver) = oneshot::channel();
     // The thread exits once the other end of its socket is closed.
-    let spawned =
+    let spawn_result =
         std::thread::Builder::new().name("copying".to_owned()).spawn(move || result_sender.send(work(thread_socket)));
-    spawned.map_err(|error| tunnel_open_error(&format!("cannot start a thread: {error}"), 1))?;
+    spawn_result.map_err(|error| tunnel_open_error(&format!("cannot start a thread: {error}"), 1))?;
     Ok(TunnelTarget::Copy(tunnel_socket, result_receiver))
 }
 
@@ -208,14 +208,15 @@ fn connect_to_container_port(executor: &ExecutorState, id: &str, port: u16) -> R
     let ContainerDetails { state, sandbox, .. } =
         executor.runtime.details(id).map_err(|error| from_runtime_error(&error))?;
     let route_target = sandbox.and_then(|sandbox| {
-        let is_ingress = |network: &str| executor.assigned_network(network).is_some_and(|assigned| assigned.ingress);
+        let is_ingress =
+            |network: &str| executor.assigned_network(network).is_some_and(|network_info| network_info.ingress);
         Some(sandbox.route_target(sandbox.endpoints.iter().find(|endpoint| is_ingress(endpoint.network.as_str()))?))
     });
-    let init = state
+    let init_process = state
         .init
         .filter(|_| state.status.is_active())
         .ok_or_else(|| from_runtime_error(&Error::NotRunning(id.into())))?;
-    let namespace = format!("/proc/{}/ns/net", init.pid);
+    let namespace = format!("/proc/{}/ns/net", init_process.pid);
     let connect_to = |address: IpAddr| TcpStream::connect_timeout(&SocketAddr::from((address, port)), CONNECT_TIMEOUT);
     let try_connect = || {
         let route_attempt = route_target.map(|address| connect_from_loopback(address, port));

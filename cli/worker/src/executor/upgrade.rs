@@ -35,7 +35,7 @@ use self::trial::{Trial, TrialStore};
 use super::run_on_blocking_pool;
 use crate::installation::{self, BINARY_BYTES_MAX};
 
-/// A sender that stalls for this long is dropped, so that the upgrade can be run again.
+/// A sender of the new binary that stalls for this long is dropped, so that the upgrade can be run again.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a program may take to start, to print its version, or to exit.
 const PROGRAM_TIMEOUT: Duration = Duration::from_secs(30);
@@ -64,7 +64,7 @@ pub struct AgentBinary {
     roots: Roots,
     trials: TrialStore,
     running_sha256: OnceCell<String>,
-    /// Held while the file is replaced, also by blocking work that outlives its request.
+    /// Held while the agent's binary is replaced, also by blocking work that outlives its request.
     installing: Arc<Mutex<()>>,
     /// Cancelled when a manager asks for a restart.
     pub restart: CancellationToken,
@@ -95,8 +95,8 @@ impl AgentBinary {
     }
 
     async fn running_sha256(&self) -> Result<String, ExecutorError> {
-        let checksum = || run_without_retry(|| binaries::sha256_of(Path::new(binaries::RUNNING)));
-        self.running_sha256.get_or_try_init(checksum).await.cloned()
+        let compute_checksum = || run_without_retry(|| binaries::sha256_of(Path::new(binaries::RUNNING)));
+        self.running_sha256.get_or_try_init(compute_checksum).await.cloned()
     }
 
     fn is_on_trial(&self) -> bool {
@@ -139,8 +139,8 @@ impl Upgrader for AgentBinary {
         }
         // A rollback record written by another skep version may have a different format.
         Ok(match self.trials.load_failed() {
-            Ok(Some(trial)) if trial.old_sha256 == running_sha256 && !self.is_restart_pending() => {
-                Rollback::Performed(trial.failure.unwrap_or_else(|| "the new agent did not come up".to_owned()))
+            Ok(Some(upgrade_trial)) if upgrade_trial.old_sha256 == running_sha256 && !self.is_restart_pending() => {
+                Rollback::Performed(upgrade_trial.failure.unwrap_or_else(|| "the new agent did not come up".to_owned()))
             }
             _ => Rollback::Available,
         })
@@ -151,21 +151,21 @@ impl Upgrader for AgentBinary {
     }
 
     async fn install(&self, sha256: &str, content: BoxStream<'static, Bytes>) -> Result<(), ExecutorError> {
-        let (guard, path) = (self.lock_installation().await?, self.path());
+        let (install_guard, path) = (self.lock_installation().await?, self.path());
         if binaries::is_packaged(&path) {
             return Err(ExecutorError::Fatal(format!("a package owns {}: upgrade it with apt or dnf", path.display())));
         }
-        let staged = StagedFile::sibling_of(&path, ".skep.upgrade").map_err(to_executor_error)?;
-        let received = receive_binary_file(&staged.0, content).await;
-        let actual_sha256 = received.map_err(Error::file("write", &staged.0)).map_err(to_executor_error)?;
+        let staged_file = StagedFile::sibling_of(&path, ".skep.upgrade").map_err(to_executor_error)?;
+        let receive_result = receive_binary_file(&staged_file.0, content).await;
+        let actual_sha256 = receive_result.map_err(Error::file("write", &staged_file.0)).map_err(to_executor_error)?;
         if actual_sha256 != sha256 {
             return Err(ExecutorError::Fatal(format!("wrong checksum: received {actual_sha256}, expected {sha256}")));
         }
         run_without_retry(move || {
-            let _guard = guard;
-            require_runnable(&staged.0)?;
+            let _guard = install_guard;
+            require_runnable(&staged_file.0)?;
             binaries::keep_running(&path)?;
-            staged.rename_to(&path)
+            staged_file.rename_to(&path)
         })
         .await
     }
@@ -174,14 +174,16 @@ impl Upgrader for AgentBinary {
         self.restart_within(DEFAULT_TRIAL_LIMIT).await
     }
 
-    async fn restart_within(&self, limit: Duration) -> Result<(), ExecutorError> {
-        let (guard, old_sha256) = (self.lock_installation().await?, self.running_sha256().await?);
-        let (path, roots, restart) = (self.path(), self.roots.clone(), self.restart.clone());
+    async fn restart_within(&self, connect_timeout: Duration) -> Result<(), ExecutorError> {
+        let (install_guard, old_sha256) = (self.lock_installation().await?, self.running_sha256().await?);
+        let (path, roots, restart_token) = (self.path(), self.roots.clone(), self.restart.clone());
         run_without_retry(move || {
-            let _guard = guard;
+            let _guard = install_guard;
             require_runnable(&path)?;
-            let trial = describe_trial(path, old_sha256, limit)?;
-            begin_trial(&trial, &roots).map(|()| restart.cancel()).map_err(|error| abort_trial(&trial, &roots, error))
+            let upgrade_trial = describe_trial(path, old_sha256, connect_timeout)?;
+            begin_trial(&upgrade_trial, &roots)
+                .map(|()| restart_token.cancel())
+                .map_err(|error| abort_trial(&upgrade_trial, &roots, error))
         })
         .await
     }
@@ -192,13 +194,13 @@ fn require_runnable(binary: &Path) -> Result<()> {
     version.map(drop).map_err(|error| error.because("the new binary does not run, so the old agent keeps running"))
 }
 
-fn describe_trial(binary: PathBuf, old_sha256: String, limit: Duration) -> Result<Trial> {
+fn describe_trial(binary: PathBuf, old_sha256: String, connect_timeout: Duration) -> Result<Trial> {
     let pid = std::process::id().cast_signed();
     Ok(Trial {
         new_sha256: binaries::sha256_of(&binary)?,
         binary,
         old_sha256,
-        limit,
+        limit: connect_timeout,
         pid,
         start_ticks: procfs::start_ticks(pid).ok_or_else(|| failure("cannot read /proc/self/stat"))?,
         boot_id: procfs::boot_id(),
@@ -215,18 +217,19 @@ fn process_arguments() -> Result<Vec<OsString>> {
 }
 
 /// Starts the trial of a new binary. The watchdog is started before the new binary changes any systemd unit.
-fn begin_trial(trial: &Trial, roots: &Roots) -> Result<()> {
-    let (store, previous) = (TrialStore::new(&roots.root), installation::previous_binary(&trial.binary));
-    binaries::keep_running(&trial.binary)?;
+fn begin_trial(upgrade_trial: &Trial, roots: &Roots) -> Result<()> {
+    let (trial_store, previous_path) =
+        (TrialStore::new(&roots.root), installation::previous_binary(&upgrade_trial.binary));
+    binaries::keep_running(&upgrade_trial.binary)?;
     // Run the saved old binary once, because systemd would not report why it cannot execute it.
-    program::run(&previous, &["--version"], PROGRAM_TIMEOUT)?;
-    store.begin(trial)?;
-    Supervisor::of_this_process().start_watchdog(&previous, roots)?;
-    if !wait_until(PROGRAM_TIMEOUT, || store.is_watched()) {
+    program::run(&previous_path, &["--version"], PROGRAM_TIMEOUT)?;
+    trial_store.begin(upgrade_trial)?;
+    Supervisor::of_this_process().start_watchdog(&previous_path, roots)?;
+    if !wait_until(PROGRAM_TIMEOUT, || trial_store.is_watched()) {
         return Err(failure("the upgrade's watchdog does not start: see the node's log"));
     }
     // Allow the installer three quarters of the time limit, so that a hung one is killed before the watchdog needs its lock.
-    binaries::refresh_installation(&trial.binary, trial.limit / 4 * 3)
+    binaries::refresh_installation(&upgrade_trial.binary, upgrade_trial.limit / 4 * 3)
 }
 
 /// Undoes [`begin_trial`], and adds to `error` that the old agent keeps running and whether restoring its files failed.
@@ -266,11 +269,11 @@ async fn receive_binary_file(path: &Path, mut content: BoxStream<'static, Bytes>
     Ok(binaries::finalize_hex_digest(hasher))
 }
 
-/// Blocks until `condition` holds, and returns whether it did within `limit`.
-fn wait_until(limit: Duration, condition: impl Fn() -> bool) -> bool {
+/// Blocks until `condition` holds, and returns whether it did within `timeout`.
+fn wait_until(timeout: Duration, condition: impl Fn() -> bool) -> bool {
     let start = Instant::now();
     while !condition() {
-        if start.elapsed() >= limit {
+        if start.elapsed() >= timeout {
             return false;
         }
         std::thread::sleep(POLL_INTERVAL);

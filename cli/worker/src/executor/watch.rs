@@ -45,19 +45,19 @@ impl Watcher {
     /// A watcher that watches nothing yet.
     pub(super) fn new() -> io::Result<Self> {
         let inotify = inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK)?;
-        let shared = Arc::new(Shared { inotify, waiting: Mutex::default() });
-        spawn_event_reader(&shared)?;
-        Ok(Self { shared })
+        let watcher_state = Arc::new(Shared { inotify, waiting: Mutex::default() });
+        spawn_event_reader(&watcher_state)?;
+        Ok(Self { shared: watcher_state })
     }
 
     /// Watches for files that are replaced in a directory.
     pub(super) fn watch_directory(&self, directory: &Path) -> io::Result<DirectoryWatch> {
         let mut waiters = self.shared.waiting.lock().unwrap_or_else(PoisonError::into_inner);
         let flags = WatchFlags::MOVED_TO | WatchFlags::DELETE_SELF | WatchFlags::ONLYDIR;
-        let descriptor = inotify::add_watch(&self.shared.inotify, directory, flags)?;
-        let notify = waiters.get(&descriptor).and_then(Weak::upgrade).unwrap_or_default();
-        waiters.insert(descriptor, Arc::downgrade(&notify));
-        Ok(DirectoryWatch { shared: Arc::clone(&self.shared), descriptor, notify })
+        let watch_descriptor = inotify::add_watch(&self.shared.inotify, directory, flags)?;
+        let notify = waiters.get(&watch_descriptor).and_then(Weak::upgrade).unwrap_or_default();
+        waiters.insert(watch_descriptor, Arc::downgrade(&notify));
+        Ok(DirectoryWatch { shared: Arc::clone(&self.shared), descriptor: watch_descriptor, notify })
     }
 }
 
@@ -94,21 +94,21 @@ pub(super) async fn wait_for_exit(pid: i32) -> io::Result<()> {
 }
 
 /// Reads events on a dedicated thread until the watcher is dropped.
-fn spawn_event_reader(shared: &Arc<Shared>) -> io::Result<()> {
-    let inotify = shared.inotify.try_clone()?;
-    let shared = Arc::downgrade(shared);
+fn spawn_event_reader(watcher_state: &Arc<Shared>) -> io::Result<()> {
+    let inotify = watcher_state.inotify.try_clone()?;
+    let watcher_state = Arc::downgrade(watcher_state);
     let read_events = move || {
-        while shared.strong_count() > 0 {
+        while watcher_state.strong_count() > 0 {
             let mut poll_fds = [PollFd::new(inotify.as_fd(), PollFlags::POLLIN)];
             // Interrupted or timed out: check again whether the watcher still exists.
             if !matches!(poll(&mut poll_fds, PollTimeout::from(POLL_TIMEOUT_MS)), Ok(1..)) {
                 continue;
             }
-            let Some(shared) = shared.upgrade() else { return };
+            let Some(watcher_state) = watcher_state.upgrade() else { return };
             let mut buffer = [MaybeUninit::uninit(); BUFFER];
             let mut events = inotify::Reader::new(&inotify, &mut buffer);
             while let Ok(event) = events.next() {
-                let waiters = shared.waiting.lock().unwrap_or_else(PoisonError::into_inner);
+                let waiters = watcher_state.waiting.lock().unwrap_or_else(PoisonError::into_inner);
                 if let Some(notify) = waiters.get(&event.wd()).and_then(Weak::upgrade) {
                     // `notify_one` stores the notification for a waiter that arrives later.
                     notify.notify_one();

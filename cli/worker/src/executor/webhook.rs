@@ -25,7 +25,7 @@ impl WebhookSender for Sender {
         let url = Url::parse(&request.url).map_err(|error| format!("the URL is invalid: {error}"))?;
         let host = url.host_str().ok_or("the URL has no host")?.to_owned();
         let authority = url.port().map_or_else(|| host.clone(), |port| format!("{host}:{port}"));
-        // Some services put the token into the host name.
+        // Some webhook providers put the secret token into the host name, so remove the host from error messages.
         let redact = |error: String| ellipsis(&error.replace(host.trim_matches(['[', ']']), "HOST"), ERROR_CHARS_MAX);
         let client = skep_http::http_client(&authority, &self.0).map_err(redact)?;
         let builder = match request.body {

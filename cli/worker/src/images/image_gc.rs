@@ -35,9 +35,9 @@ impl ImageGcPolicy {
 
 /// The used share of blocks or inodes, rounded up as by df(1): those reserved for root do not count as available. 0 if the file
 /// system has no limit, like btrfs for inodes.
-pub(crate) fn used_percent(total: u64, free: u64, available: u64) -> u8 {
-    let used = u128::from(total.saturating_sub(free));
-    u8::try_from((used * 100).div_ceil((used + u128::from(available)).max(1))).unwrap_or(100)
+pub(crate) fn used_percent(total_space: u64, free_space: u64, available_space: u64) -> u8 {
+    let used_space = u128::from(total_space.saturating_sub(free_space));
+    u8::try_from((used_space * 100).div_ceil((used_space + u128::from(available_space)).max(1))).unwrap_or(100)
 }
 
 /// A local image and when it was last used.
@@ -47,11 +47,11 @@ pub(crate) struct Candidate {
     pub(crate) last_used: Timestamp,
 }
 
-/// The images that may be removed once their registries confirm having them, least recently used first. `in_containers` holds the IDs of
+/// The images that may be removed once their registries confirm having them, least recently used first. `images_in_use` holds the IDs of
 /// the images that containers use.
 pub(crate) fn choose_candidates(
     mut images: Vec<Candidate>,
-    in_containers: &BTreeSet<String>,
+    images_in_use: &BTreeSet<String>,
     services: &ServiceImages,
     min_age: Duration,
     now: Timestamp,
@@ -59,7 +59,7 @@ pub(crate) fn choose_candidates(
     images.retain(|Candidate { image, last_used }| {
         // Use the absolute difference, so that a last-use time that a wrong clock set in the future does not protect the image until then.
         now.duration_since(*last_used).unsigned_abs() >= min_age
-            && !in_containers.contains(&image.id.to_string())
+            && !images_in_use.contains(&image.id.to_string())
             && !services.contains(image)
             && may_be_in_registry(image)
     });

@@ -14,7 +14,7 @@ use skep_proxy::process::Ports;
 use skep_routes::config::{Backends, Entry, ExternalServer, Settings, Task};
 use skep_routes::{ForwardAuth, Middleware, Target};
 
-/// A service's ID and a port that routes name.
+/// A proxy route's target: a service ID and a port.
 type TargetKey = (String, u16);
 
 /// The proxy's configuration entries, and the state that they were derived from.
@@ -25,7 +25,7 @@ pub(super) struct Configuration {
     endpoints: KeyedSet<NetworkEndpoint>,
     /// The IDs of the tasks that take new requests, by address.
     tasks: BTreeMap<TargetKey, BTreeMap<SocketAddr, String>>,
-    /// How many routes use each target, and each authentication server outside the swarm.
+    /// How many routes use each target (service and port), and each authentication server outside the swarm.
     targets: BTreeMap<TargetKey, isize>,
     external_urls: BTreeMap<String, isize>,
 }
@@ -50,20 +50,20 @@ impl Configuration {
         }
     }
 
-    pub(super) fn update(&mut self, assigned: &ProxyEntries, endpoints: &KeyedSet<NetworkEndpoint>) {
+    pub(super) fn update(&mut self, assigned_entries: &ProxyEntries, endpoints: &KeyedSet<NetworkEndpoint>) {
         let mut changed_targets = self.update_tasks(endpoints);
-        let previous = std::mem::replace(&mut self.assigned, assigned.clone());
-        for difference in previous.diff(assigned) {
-            if let DiffItem::Remove(key, old) | DiffItem::Update { old: (key, old), .. } = difference {
-                self.count_uses(old, -1, &mut changed_targets);
+        let previous_entries = std::mem::replace(&mut self.assigned, assigned_entries.clone());
+        for difference in previous_entries.diff(assigned_entries) {
+            if let DiffItem::Remove(key, old_entry) | DiffItem::Update { old: (key, old_entry), .. } = difference {
+                self.count_uses(old_entry, -1, &mut changed_targets);
                 self.entries.remove(key);
             }
-            if let DiffItem::Add(_, new) | DiffItem::Update { new: (_, new), .. } = difference {
-                self.count_uses(new, 1, &mut changed_targets);
-                self.put(Arc::clone(new));
+            if let DiffItem::Add(_, new_entry) | DiffItem::Update { new: (_, new_entry), .. } = difference {
+                self.count_uses(new_entry, 1, &mut changed_targets);
+                self.put(Arc::clone(new_entry));
             }
         }
-        for (url, _) in self.external_urls.extract_if(.., |_, uses| *uses == 0) {
+        for (url, _) in self.external_urls.extract_if(.., |_, use_count| *use_count == 0) {
             self.entries.remove(&Entry::ExternalServer(ExternalServer { url, ..ExternalServer::default() }).key());
         }
         for target in changed_targets {
@@ -71,16 +71,16 @@ impl Configuration {
         }
     }
 
-    /// Returns the targets whose tasks may have changed.
+    /// Updates the backend tasks from the endpoint table, and returns the route targets whose tasks may have changed.
     fn update_tasks(&mut self, endpoints: &KeyedSet<NetworkEndpoint>) -> BTreeSet<TargetKey> {
         let mut changed_targets = BTreeSet::new();
-        let previous = std::mem::replace(&mut self.endpoints, endpoints.clone());
-        let (old, new): (Vec<_>, Vec<_>) = endpoints.diff_against(&previous).unzip();
-        for (target, task) in old.into_iter().flatten().flat_map(|endpoint| served_targets(endpoint)) {
+        let previous_endpoints = std::mem::replace(&mut self.endpoints, endpoints.clone());
+        let (old_endpoints, new_endpoints): (Vec<_>, Vec<_>) = endpoints.diff_against(&previous_endpoints).unzip();
+        for (target, task) in old_endpoints.into_iter().flatten().flat_map(|endpoint| served_targets(endpoint)) {
             self.tasks.entry(target.clone()).or_default().remove(&task.address);
             changed_targets.insert(target);
         }
-        for (target, task) in new.into_iter().flatten().flat_map(|endpoint| served_targets(endpoint)) {
+        for (target, task) in new_endpoints.into_iter().flatten().flat_map(|endpoint| served_targets(endpoint)) {
             self.tasks.entry(target.clone()).or_default().insert(task.address, task.id);
             changed_targets.insert(target);
         }
@@ -112,7 +112,7 @@ impl Configuration {
             self.tasks.remove(target);
         }
         let entry = Entry::Backends(Backends { service_id: target.0.clone(), port: target.1, tasks });
-        if self.targets.get(target).is_some_and(|uses| *uses > 0) {
+        if self.targets.get(target).is_some_and(|use_count| *use_count > 0) {
             self.put(Arc::new(entry));
         } else {
             self.targets.remove(target);
@@ -121,7 +121,7 @@ impl Configuration {
     }
 }
 
-/// The targets for which an endpoint takes new requests. Only those on the ingress network have route ports.
+/// The route targets for which a task's endpoint accepts new requests. Only endpoints on the ingress network have route ports.
 fn served_targets(endpoint: &NetworkEndpoint) -> impl Iterator<Item = (TargetKey, Task)> {
     endpoint.route_ports.keys().filter(|_| endpoint.serving && !endpoint.draining).filter_map(|port| {
         let port = u16::try_from(*port).ok()?;
@@ -130,20 +130,22 @@ fn served_targets(endpoint: &NetworkEndpoint) -> impl Iterator<Item = (TargetKey
     })
 }
 
-/// The update that takes a proxy from the entries in `before` to `entries`. If `before` is `None`, the proxy's entries are unknown and the
+/// The update that takes a proxy from the entries in `previous_entries` to `entries`. If `previous_entries` is `None`, the proxy's entries are unknown and the
 /// update is complete.
-pub(super) fn update_between(before: Option<&ProxyEntries>, entries: &ProxyEntries) -> Update {
-    let Some(before) = before else {
+pub(super) fn update_between(previous_entries: Option<&ProxyEntries>, entries: &ProxyEntries) -> Update {
+    let Some(previous_entries) = previous_entries else {
         return Update { complete: true, put: entries.values().cloned().collect(), remove: Vec::new() };
     };
-    let mut update = Update::default();
-    for difference in before.diff(entries) {
+    let mut config_update = Update::default();
+    for difference in previous_entries.diff(entries) {
         match difference {
-            DiffItem::Add(_, new) | DiffItem::Update { new: (_, new), .. } => update.put.push(Arc::clone(new)),
-            DiffItem::Remove(key, _) => update.remove.push(key.clone()),
+            DiffItem::Add(_, new_entry) | DiffItem::Update { new: (_, new_entry), .. } => {
+                config_update.put.push(Arc::clone(new_entry))
+            }
+            DiffItem::Remove(key, _) => config_update.remove.push(key.clone()),
         }
     }
-    update
+    config_update
 }
 
 #[cfg(test)]
@@ -173,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn proxy_backends_are_serving_target_tasks_and_only_changes_are_sent() {
+    fn proxy_config_lists_serving_tasks_as_backends_and_sends_only_changes() {
         let target = |service: &str| Some(Target { service_id: service.to_owned(), port: 80, ..Target::default() });
         let url = "http://auth.test/";
         let auth = |target| Middleware::ForwardAuth(ForwardAuth { url: url.into(), target, ..ForwardAuth::default() });

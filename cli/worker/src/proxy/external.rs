@@ -39,11 +39,11 @@ struct Lookup {
 }
 
 impl ExternalServers {
-    pub(super) fn new(bundle: Option<PathBuf>) -> Self {
-        Self { bundle, lookups: BTreeMap::new() }
+    pub(super) fn new(ca_bundle_path: Option<PathBuf>) -> Self {
+        Self { bundle: ca_bundle_path, lookups: BTreeMap::new() }
     }
 
-    /// Returns the new results for `urls`. A failure yields none, so the last addresses stay in use.
+    /// Returns the new DNS lookup results for `urls`. A failed lookup yields no entry, so the last addresses stay in use.
     pub(super) fn poll(&mut self, urls: &BTreeSet<&str>) -> Vec<Arc<Entry>> {
         self.lookups.retain(|url, _| urls.contains(url.as_str()));
         let new_urls: BTreeSet<&str> = urls.iter().copied().filter(|url| !self.lookups.contains_key(*url)).collect();
@@ -55,10 +55,10 @@ impl ExternalServers {
                 }
             }
         }
-        let (started, mut entries) = (Instant::now(), Vec::new());
+        let (start_time, mut entries) = (Instant::now(), Vec::new());
         for (url, lookup) in &mut self.lookups {
             let result = match new_urls.contains(url.as_str()) {
-                true => lookup.results.recv_timeout(FIRST_RESULT_WAIT.saturating_sub(started.elapsed())).ok(),
+                true => lookup.results.recv_timeout(FIRST_RESULT_WAIT.saturating_sub(start_time.elapsed())).ok(),
                 false => lookup.results.try_recv().ok(),
             };
             if let Some(result) = result {
@@ -73,22 +73,22 @@ impl ExternalServers {
     }
 }
 
-fn spawn_lookup(url: String, bundle: Option<PathBuf>) -> std::io::Result<Lookup> {
-    let (sender, results) = mpsc::sync_channel(1);
+fn spawn_lookup(url: String, ca_bundle_path: Option<PathBuf>) -> std::io::Result<Lookup> {
+    let (sender, result_rx) = mpsc::sync_channel(1);
     thread::Builder::new().name("proxy-resolver".to_owned()).spawn(move || {
         loop {
-            let result = resolve(&url, bundle.as_deref());
-            let pause = if result.is_ok() { REFRESH_INTERVAL } else { RETRY_INTERVAL };
+            let result = resolve(&url, ca_bundle_path.as_deref());
+            let next_lookup_delay = if result.is_ok() { REFRESH_INTERVAL } else { RETRY_INTERVAL };
             if sender.send(result).is_err() {
                 return;
             }
-            thread::sleep(pause);
+            thread::sleep(next_lookup_delay);
         }
     })?;
-    Ok(Lookup { results, error: None })
+    Ok(Lookup { results: result_rx, error: None })
 }
 
-fn resolve(url: &str, bundle: Option<&Path>) -> Result<ExternalServer, String> {
+fn resolve(url: &str, ca_bundle_path: Option<&Path>) -> Result<ExternalServer, String> {
     let uri: Uri = url.parse().map_err(|error| format!("a forward-auth URL is invalid: {error}"))?;
     let (host, is_https) = (uri.host().unwrap_or_default().trim_matches(['[', ']']), uri.scheme_str() == Some("https"));
     let port = uri.port_u16().unwrap_or(if is_https { 443 } else { 80 });
@@ -103,12 +103,12 @@ fn resolve(url: &str, bundle: Option<&Path>) -> Result<ExternalServer, String> {
     Ok(ExternalServer {
         url: url.to_owned(),
         addresses: addresses.into_iter().map(|address| SocketAddr::new(address, port)).collect(),
-        roots_pem: if is_https { read_roots(bundle)? } else { String::new() },
+        roots_pem: if is_https { read_roots(ca_bundle_path)? } else { String::new() },
     })
 }
 
-fn read_roots(bundle: Option<&Path>) -> Result<String, String> {
-    let path = bundle.or_else(|| SYSTEM_BUNDLES.into_iter().map(Path::new).find(|path| path.exists()));
+fn read_roots(ca_bundle_path: Option<&Path>) -> Result<String, String> {
+    let path = ca_bundle_path.or_else(|| SYSTEM_BUNDLES.into_iter().map(Path::new).find(|path| path.exists()));
     let path = path.ok_or("forward-auth over HTTPS needs root certificates: install the package ca-certificates")?;
     let pem =
         fs::read(path).map_err(|error| format!("cannot read the root certificates {}: {error}", path.display()))?;

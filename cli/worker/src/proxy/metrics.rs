@@ -54,16 +54,16 @@ fn count(mut encoder: MetricEncoder<'_>, value: u64) -> fmt::Result {
     encoder.encode_counter::<NoLabelSet, u64, u64>(&value, None)
 }
 
-/// The buckets add up to the number of requests, whatever the proxy has sent.
+/// Encodes the request duration histogram. Its buckets add up to the number of requests, even if the proxy has sent inconsistent counts.
 fn encode_durations(mut encoder: MetricEncoder<'_>, route: &RouteMetrics) -> fmt::Result {
-    let total = route.requests.values().copied().fold(0, u64::saturating_add);
-    let (mut buckets, mut remaining) = (Vec::new(), total);
-    for (bound, requests) in DURATION_BUCKETS.into_iter().zip(route.duration_buckets) {
-        buckets.push((bound, requests.min(remaining)));
-        remaining = remaining.saturating_sub(requests);
+    let total_requests = route.requests.values().copied().fold(0, u64::saturating_add);
+    let (mut buckets, mut remaining_requests) = (Vec::new(), total_requests);
+    for (upper_bound, requests) in DURATION_BUCKETS.into_iter().zip(route.duration_buckets) {
+        buckets.push((upper_bound, requests.min(remaining_requests)));
+        remaining_requests = remaining_requests.saturating_sub(requests);
     }
-    buckets.push((f64::INFINITY, remaining));
-    encoder.encode_histogram::<NoLabelSet>(route.duration_seconds, total, &buckets, None)
+    buckets.push((f64::INFINITY, remaining_requests));
+    encoder.encode_histogram::<NoLabelSet>(route.duration_seconds, total_requests, &buckets, None)
 }
 
 #[cfg(test)]

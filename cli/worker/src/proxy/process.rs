@@ -117,8 +117,8 @@ impl Process {
         }
         let (Ok(socket), monitor) = (self.client.as_fd().try_clone_to_owned(), monitor.clone()) else { return };
         let wait_for_hangup = move || {
-            let mut sockets = [PollFd::new(socket.as_fd(), PollFlags::empty())];
-            while poll(&mut sockets, PollTimeout::NONE) == Err(Errno::EINTR) {}
+            let mut poll_fds = [PollFd::new(socket.as_fd(), PollFlags::empty())];
+            while poll(&mut poll_fds, PollTimeout::NONE) == Err(Errno::EINTR) {}
             monitor.unpark();
         };
         self.is_watched = thread::Builder::new().name("proxy-exit".to_owned()).spawn(wait_for_hangup).is_ok();
@@ -139,11 +139,13 @@ impl ProcessId {
 
     /// Kills the process if it still runs, reaps it if it is a child, and removes its socket.
     pub(super) fn kill(&self) {
-        let (pid, started) = (Pid::from_raw(self.pid), Instant::now());
-        let exists = || ProcessStat::of(self.pid).is_some_and(|stat| Some(stat.start_ticks) == self.start_ticks);
-        while exists() && started.elapsed() < EXIT_TIMEOUT {
+        let (pid, start_time) = (Pid::from_raw(self.pid), Instant::now());
+        let process_exists =
+            || ProcessStat::of(self.pid).is_some_and(|stat| Some(stat.start_ticks) == self.start_ticks);
+        while process_exists() && start_time.elapsed() < EXIT_TIMEOUT {
             kill(pid, Signal::SIGKILL).ok();
-            // An adopted process is a child too if the agent has executed a new binary.
+            // A proxy process found through its control socket can also be a child of the agent, if the agent has since executed a new
+            // binary.
             if waitpid(pid, Some(WaitPidFlag::WNOHANG)).is_err() && procfs::start_ticks(self.pid).is_none() {
                 break;
             }

@@ -41,7 +41,7 @@ pub(super) struct Processes {
     error: Option<String>,
 }
 
-/// Delays starts after the second failure in a row.
+/// Delays restarts of the proxy after the second failure in a row.
 #[derive(Default)]
 pub(super) struct Backoff {
     pub(super) retry_at: Option<Instant>,
@@ -92,17 +92,17 @@ impl Processes {
             self.call_each(|process| process.configure(&configuration.entries));
             self.ensure_current_process(ports, namespace, &configuration.entries);
         }
-        let is_off = configuration.is_some() && ports.is_none();
-        if is_off || namespace.is_none() {
+        let is_proxy_disabled = configuration.is_some() && ports.is_none();
+        if is_proxy_disabled || namespace.is_none() {
             self.listeners.clear();
         }
         // A process in a removed namespace reaches no task, and keeps the ingress network's VXLAN ID in use.
         self.stop_where(|process| {
-            is_off || process.namespace.is_some_and(|process_netns| Some(process_netns) != namespace)
+            is_proxy_disabled || process.namespace.is_some_and(|process_netns| Some(process_netns) != namespace)
         });
     }
 
-    /// Whether no process runs or should run.
+    /// Whether no proxy process runs or should run.
     pub(super) fn is_idle(&self) -> bool {
         self.running.is_empty() && self.desired_ports.is_none()
     }
@@ -155,8 +155,8 @@ impl Processes {
     }
 
     fn ingress_namespace(&self) -> Option<FileId> {
-        let (nsfs, _) = file_id("/proc/self/ns/net")?;
-        file_id(self.runtime.net().paths().ingress_namespace_file()).filter(|(device, _)| *device == nsfs)
+        let (nsfs_device, _) = file_id("/proc/self/ns/net")?;
+        file_id(self.runtime.net().paths().ingress_namespace_file()).filter(|(device, _)| *device == nsfs_device)
     }
 
     /// Starts a process with this binary, namespace and ports unless there is one, and then retires all others.
@@ -208,14 +208,17 @@ impl Processes {
     }
 
     fn listen_on(&self, port: u16, flag: &str) -> Result<Vec<TcpListener>, String> {
-        let port_in_use_error = |user: &str| {
+        let port_in_use_error = |port_owner: &str| {
             format!(
-                "port {port} is in use by {user}: stop that, or choose another port with `skep swarm update {flag}`"
+                "port {port} is in use by {port_owner}: stop that, or choose another port with `skep swarm update {flag}`"
             )
         };
         // A container's port forwarding rules capture the traffic even if its shim could not reserve the port.
         for sandbox in self.runtime.net().sandboxes().unwrap_or_default() {
-            if sandbox.ports.iter().any(|bound| (bound.protocol, bound.host_port) == (PortProtocol::Tcp, port))
+            if sandbox
+                .ports
+                .iter()
+                .any(|bound_port| (bound_port.protocol, bound_port.host_port) == (PortProtocol::Tcp, port))
                 && let Ok((record, _)) = self.runtime.record(sandbox.id.as_str())
             {
                 return Err(port_in_use_error(&format!("container {}", record.name)));
@@ -272,7 +275,7 @@ fn retire(process: &mut Process) -> io::Result<()> {
     }
 }
 
-/// Makes text that may come from the proxy fit for logs and terminals.
+/// Sanitizes text that may come from the proxy process, so that it is safe for logs and terminals.
 pub(super) fn printable(text: &str) -> String {
     ellipsis(text, MAX_ERROR_CHARS).replace(char::is_control, " ")
 }

@@ -68,8 +68,8 @@ impl Supervisor {
 
     /// Gives proxies longer to respond, on slow machines.
     pub fn scale_timeout(&self, factor: f64) {
-        let scaled = Duration::try_from_secs_f64(RESPONSE_TIMEOUT.as_secs_f64() * factor);
-        lock(&self.state).processes.timeout = scaled.unwrap_or_default().max(RESPONSE_TIMEOUT);
+        let scaled_timeout = Duration::try_from_secs_f64(RESPONSE_TIMEOUT.as_secs_f64() * factor);
+        lock(&self.state).processes.timeout = scaled_timeout.unwrap_or_default().max(RESPONSE_TIMEOUT);
     }
 
     /// Blocks until every proxy process has applied the assignment or is dead. Failures go to [`Self::error`], and are retried.
@@ -103,7 +103,7 @@ impl Supervisor {
         }
     }
 
-    /// Returns when the error or the ports have changed. Cancel safe.
+    /// Returns when the proxy's error or listening ports have changed. Cancel safe.
     pub(crate) async fn wait_for_report_change(&self) {
         self.report_changed.notified().await;
     }
@@ -121,7 +121,7 @@ impl Supervisor {
         lock(&self.state).processes.query(Client::metrics).map(ProxyMetrics)
     }
 
-    /// The routes whose tasks refuse the proxy; `None` if that is unknown. Blocks.
+    /// The routes whose backend tasks refuse the proxy's connections; `None` if that is unknown. Blocks.
     pub(crate) fn route_failures(&self) -> Option<Vec<RouteFailure>> {
         let mut state = lock(&self.state);
         match state.processes.is_idle() {
@@ -131,10 +131,11 @@ impl Supervisor {
     }
 
     fn reconcile(self: &Arc<Self>, state: &mut State) {
-        let State { configuration, external, processes, monitor } = state;
-        let resolved = external.poll(&configuration.as_ref().map(Configuration::external_urls).unwrap_or_default());
+        let State { configuration, external: external_resolver, processes, monitor: monitor_thread } = state;
+        let resolved_servers =
+            external_resolver.poll(&configuration.as_ref().map(Configuration::external_urls).unwrap_or_default());
         if let Some(configuration) = configuration {
-            resolved.into_iter().for_each(|server| configuration.put(server));
+            resolved_servers.into_iter().for_each(|server| configuration.put(server));
         }
         // Report the ports as the proxy's now. They are bound long before the proxy has started, and would meanwhile appear to be in use by
         // another process.
@@ -145,27 +146,27 @@ impl Supervisor {
         }
         processes.reconcile(configuration.as_ref());
 
-        if monitor.is_none() && !processes.is_idle() {
+        if monitor_thread.is_none() && !processes.is_idle() {
             let supervisor = Arc::downgrade(self);
             match thread::Builder::new().name("proxy-monitor".to_owned()).spawn(move || run_monitor(&supervisor)) {
-                Ok(handle) => *monitor = Some(handle.thread().clone()),
+                Ok(handle) => *monitor_thread = Some(handle.thread().clone()),
                 Err(error) => tracing::warn!(%error, "cannot start the thread that monitors the proxy; retrying"),
             }
         }
-        if let Some(monitor) = monitor {
-            processes.running.iter_mut().for_each(|process| process.notify_on_exit(monitor));
+        if let Some(monitor_thread) = monitor_thread {
+            processes.running.iter_mut().for_each(|process| process.notify_on_exit(monitor_thread));
         }
-        let errors: Vec<&str> = processes.errors().chain(external.errors()).map(String::as_str).collect();
+        let errors: Vec<&str> = processes.errors().chain(external_resolver.errors()).map(String::as_str).collect();
         let ports = processes.listening_ports().chain(desired_ports()).collect();
         self.publish(&Report { ports, error: printable(&errors.join("; ")) });
     }
 
     fn publish(&self, report: &Report) {
-        let previous = lock(&self.report).replace(report.clone()).unwrap_or_default();
-        if previous.error != report.error && !report.error.is_empty() {
+        let previous_report = lock(&self.report).replace(report.clone()).unwrap_or_default();
+        if previous_report.error != report.error && !report.error.is_empty() {
             tracing::warn!(error = report.error, "the proxy is not working as configured");
         }
-        if previous != *report {
+        if previous_report != *report {
             self.report_changed.notify_one();
         }
     }

@@ -82,15 +82,15 @@ impl Backup<'_> {
         if self.volumes.is_empty() {
             return Err(Error::bad_argument("a backup needs a volume"));
         }
-        let mut pins = Vec::new();
+        let mut volume_guards = Vec::new();
         for (index, name) in self.volumes.iter().enumerate() {
             if self.volumes[..index].contains(name) {
                 return Err(Error::bad_argument(format!("volume {name} is named twice")));
             }
-            pins.push(volumes.pin(name)?);
+            volume_guards.push(volumes.pin(name)?);
             catalog::check_expected(name, &identity::get(&volumes, name)?, self.expected.get(name))?;
         }
-        Ok(pins)
+        Ok(volume_guards)
     }
 
     /// Saves the backup set, unless an earlier attempt already did. Returns the set and the number of snapshots that the retention policy
@@ -101,17 +101,17 @@ impl Backup<'_> {
         request: &BackupRequest<'_>,
     ) -> Result<(Selection, u64)> {
         let entries = repository.list()?.entries;
-        let saved = match (self.find_or_upload(repository, request, &entries), self.run_post_hook_if_due()) {
+        let saved_snapshots = match (self.find_or_upload(repository, request, &entries), self.run_post_hook_if_due()) {
             (Err(error), Err(hook)) => {
                 return Err(Error::conflict(format!("{}; {}", chain_of(&error), chain_of(&hook))));
             }
-            (saved, hook) => hook.and(saved)?,
+            (saved_snapshots, hook) => hook.and(saved_snapshots)?,
         };
         if let Some(message) = self.load_state()?.post_hook_error {
             return Err(Error::conflict(message));
         }
-        let forgotten = repository.apply_retention(request, &saved.entries)?;
-        Ok((saved, forgotten))
+        let expired_count = repository.apply_retention(request, &saved_snapshots.entries)?;
+        Ok((saved_snapshots, expired_count))
     }
 
     fn find_or_upload(
@@ -121,20 +121,20 @@ impl Backup<'_> {
         entries: &[CatalogEntry],
     ) -> Result<Selection> {
         let (volumes, _pins) = (self.runtime.volumes(), self.pin()?);
-        let mut saved = match request.find_saved(entries, &identity::get(&volumes, &self.volumes[0])?) {
+        let mut saved_snapshots = match request.find_saved(entries, &identity::get(&volumes, &self.volumes[0])?) {
             Some(entries) => Selection { entries, notes: Vec::new() },
             None => self.upload(repository, request, entries)?,
         };
-        for entry in &saved.entries {
+        for entry in &saved_snapshots.entries {
             let name = catalog::Snapshot::parse(entry).volume();
             if let Err(error) = identity::update(&volumes, name, |identity| request.record_saved(identity, entry)) {
-                saved.notes.push(format!(
+                saved_snapshots.notes.push(format!(
                     "volume {name} cannot record this backup, so the next one may start a new origin: {}",
                     chain_of(&error)
                 ));
             }
         }
-        Ok(saved)
+        Ok(saved_snapshots)
     }
 
     fn upload(
@@ -144,33 +144,34 @@ impl Backup<'_> {
         entries: &[CatalogEntry],
     ) -> Result<Selection> {
         let (volumes, cloners) = (self.runtime.volumes(), self.cloners()?);
-        let mut saved = Selection { entries: Vec::new(), notes: Vec::from_iter(self.capture(&cloners)?) };
+        let mut saved_snapshots = Selection { entries: Vec::new(), notes: Vec::from_iter(self.capture(&cloners)?) };
         let request = BackupRequest { now_ns: now_ns(), ..*request };
-        for VolumeCloner { volume, staging, .. } in &cloners {
-            let mut plan = None;
-            let stored =
-                identity::update(&volumes, volume, |identity| plan = Some(request.plan(entries, volume, identity)));
+        for VolumeCloner { volume, staging: staging_volume, .. } in &cloners {
+            let mut snapshot_plan = None;
+            let update_result = identity::update(&volumes, volume, |identity| {
+                snapshot_plan = Some(request.plan(entries, volume, identity))
+            });
             // Continue if the identity cannot be written, because a full or read-only disk needs its backup most. The caller reports an
             // identity that stays unwritable.
-            let mut plan = match stored.ok().and(plan) {
-                Some(plan) => plan,
+            let mut snapshot_plan = match update_result.ok().and(snapshot_plan) {
+                Some(snapshot_plan) => snapshot_plan,
                 None => request.plan(entries, volume, &mut identity::get(&volumes, volume)?),
             };
-            saved.notes.append(&mut plan.notes);
-            let (source, pass) = match self.policy.consistency() {
+            saved_snapshots.notes.append(&mut snapshot_plan.notes);
+            let (source, copy_pass) = match self.policy.consistency() {
                 BackupConsistency::None => (volumes.data(volume), Pass::Live),
-                BackupConsistency::Pause | BackupConsistency::Stop => (staging.data(), Pass::Final),
+                BackupConsistency::Pause | BackupConsistency::Stop => (staging_volume.data(), Pass::Final),
             };
-            saved.entries.push(repository.back_up(
+            saved_snapshots.entries.push(repository.back_up(
                 &source,
-                pass,
+                copy_pass,
                 format!("/volumes/{volume}"),
-                plan,
+                snapshot_plan,
                 request.now_ns,
             )?);
         }
-        saved.notes.dedup();
-        Ok(saved)
+        saved_snapshots.notes.dedup();
+        Ok(saved_snapshots)
     }
 
     /// Prepares the files that are uploaded. Returns a note if the containers were frozen for long.
@@ -181,17 +182,17 @@ impl Backup<'_> {
                 self.run_pre_hook()?;
                 // A partial copy may have filled the disk that the containers write to.
                 let remove_copies = |_: &Error| cloners.iter().for_each(|cloner| drop(cloner.staging.remove()));
-                let frozen = clone::copy_paused(cloners).inspect_err(remove_copies)?;
-                Ok((frozen > SHORT_FREEZE).then(|| {
+                let freeze_duration = clone::copy_paused(cloners).inspect_err(remove_copies)?;
+                Ok((freeze_duration > SHORT_FREEZE).then(|| {
                     format!(
-                        "the containers were paused for {frozen:.1?}: a file system with reflinks, or a dump with consistency \
+                        "the containers were paused for {freeze_duration:.1?}: a file system with reflinks, or a dump with consistency \
                          none, avoids that"
                     )
                 }))
             }
             BackupConsistency::Stop => {
-                for VolumeCloner { volume, staging, .. } in cloners {
-                    if !self.load_state()?.is_staged || !staging.exists()? {
+                for VolumeCloner { volume, staging: staging_volume, .. } in cloners {
+                    if !self.load_state()?.is_staged || !staging_volume.exists()? {
                         return Err(Error::conflict(format!(
                             "the copy of volume {volume} for this backup is missing, as after a reboot: start the backup again"
                         )));
@@ -265,9 +266,9 @@ impl Backup<'_> {
         Ok(files::load(&self.state_file()).map_err(skep_runtime::Error::from)?.unwrap_or_default())
     }
 
-    fn update_state(&self, change: impl FnOnce(&mut BackupState)) -> Result<()> {
+    fn update_state(&self, modify_state: impl FnOnce(&mut BackupState)) -> Result<()> {
         let mut state = self.load_state()?;
-        change(&mut state);
+        modify_state(&mut state);
         files::make_directory(&self.operation.run_directory())?;
         Ok(files::store(&self.state_file(), &state, Durability::Volatile)?)
     }

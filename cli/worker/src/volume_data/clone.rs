@@ -35,11 +35,11 @@ impl VolumeCloner<'_> {
     pub(super) fn copy_live(&self) -> Result<()> {
         self.staging.open(&BTreeMap::new(), &BTreeMap::new())?;
         thread::scope(|scope| {
-            let copy = thread::Builder::new().spawn_scoped(scope, || {
+            let copy_thread = thread::Builder::new().spawn_scoped(scope, || {
                 skep_runtime::lower_thread_priority();
                 self.copy(Pass::Live, self.progress)
             });
-            copy.map_err(thread_error)?.join().unwrap_or_else(|_| Err(panic_error()))
+            copy_thread.map_err(thread_error)?.join().unwrap_or_else(|_| Err(panic_error()))
         })
     }
 
@@ -55,31 +55,31 @@ impl VolumeCloner<'_> {
 /// Runs the final copy pass, so that the staging volumes match their sources exactly. Fails if a container that can write to them is
 /// running.
 pub(super) fn copy_stopped(cloners: &[VolumeCloner<'_>]) -> Result<()> {
-    let mut gates = Vec::new();
+    let mut volume_guards = Vec::new();
     for cloner in cloners {
         cloner.staging.open(&BTreeMap::new(), &BTreeMap::new())?;
-        gates.push(cloner.runtime.volumes().exclude_writers(cloner.volume)?);
+        volume_guards.push(cloner.runtime.volumes().exclude_writers(cloner.volume)?);
     }
     cloners.iter().try_for_each(|cloner| cloner.copy(Pass::Final, cloner.progress))
 }
 
 /// Makes exact copies, with the writers of all volumes frozen for the last pass. Returns the length of that freeze.
 pub(super) fn copy_paused(cloners: &[VolumeCloner<'_>]) -> Result<Duration> {
-    let Some(first) = cloners.first() else { return Ok(Duration::ZERO) };
+    let Some(first_cloner) = cloners.first() else { return Ok(Duration::ZERO) };
     let volumes = cloners.iter().map(|cloner| cloner.volume).collect();
-    let copy = PausedCopy { runtime: first.runtime, progress: first.progress, cloners, volumes };
+    let paused_copy = PausedCopy { runtime: first_cloner.runtime, progress: first_cloner.progress, cloners, volumes };
     for _ in 0..FREEZE_ATTEMPTS {
-        let started = Instant::now();
+        let start_time = Instant::now();
         cloners.iter().try_for_each(VolumeCloner::copy_live)?;
-        if started.elapsed() > CATCH_UP_AFTER {
+        if start_time.elapsed() > CATCH_UP_AFTER {
             cloners.iter().try_for_each(VolumeCloner::copy_live)?;
         }
-        let (frozen, frozen_at) = copy.freeze()?;
-        if copy.copy_and_thaw(frozen, frozen_at)? {
+        let (freeze_guard, frozen_at) = paused_copy.freeze()?;
+        if paused_copy.copy_and_thaw(freeze_guard, frozen_at)? {
             return Ok(frozen_at.elapsed());
         }
     }
-    Err(copy.unstable_error())
+    Err(paused_copy.unstable_error())
 }
 
 /// The final copy pass over a set of volumes, made while the containers that write to them are frozen.
@@ -92,37 +92,38 @@ struct PausedCopy<'a> {
 
 impl PausedCopy<'_> {
     fn freeze(&self) -> Result<(FrozenVolume, Instant)> {
-        let started = Instant::now();
-        while started.elapsed() < FREEZE_LIMIT {
+        let start_time = Instant::now();
+        while start_time.elapsed() < FREEZE_LIMIT {
             check_not_cancelled(self.progress)?;
             let frozen_at = Instant::now();
-            let frozen = self.runtime.freeze_volumes(&self.volumes, FREEZE_LIMIT).map_err(|error| {
+            let freeze_guard = self.runtime.freeze_volumes(&self.volumes, FREEZE_LIMIT).map_err(|error| {
                 Error::from(error).because(format!(
                     "cannot pause the containers of {} (try consistency stop or none)",
                     self.subject()
                 ))
             })?;
-            match frozen {
-                Some(frozen) => return Ok((frozen, frozen_at)),
+            match freeze_guard {
+                Some(freeze_guard) => return Ok((freeze_guard, frozen_at)),
                 None => thread::sleep(POLL_INTERVAL),
             }
         }
         Err(self.unstable_error())
     }
 
-    /// Returns whether the writers stayed frozen. The copy has its own thread, so that a stalled disk cannot delay the thaw.
-    fn copy_and_thaw(&self, frozen: FrozenVolume, frozen_at: Instant) -> Result<bool> {
+    /// Copies the volumes, and returns whether the containers that write to them stayed frozen. The copy has its own thread, so that a
+    /// stalled disk cannot delay the thaw.
+    fn copy_and_thaw(&self, freeze_guard: FrozenVolume, frozen_at: Instant) -> Result<bool> {
         let pass_progress = &Progress::default();
         thread::scope(|scope| {
             let (sender, result_rx) = mpsc::channel();
-            let copy = move || {
+            let copy_volumes = move || {
                 drop(sender.send(self.cloners.iter().try_for_each(|cloner| cloner.copy(Pass::Final, pass_progress))))
             };
-            thread::Builder::new().spawn_scoped(scope, copy).map_err(thread_error)?;
+            thread::Builder::new().spawn_scoped(scope, copy_volumes).map_err(thread_error)?;
             let result = loop {
                 match result_rx.recv_timeout(POLL_INTERVAL) {
-                    Ok(result) if frozen.is_intact() => break result.map(|()| true),
-                    _ if frozen.has_expired() => break Err(self.suspended_error()),
+                    Ok(result) if freeze_guard.is_intact() => break result.map(|()| true),
+                    _ if freeze_guard.has_expired() => break Err(self.suspended_error()),
                     _ if frozen_at.elapsed() >= FREEZE_LIMIT => break Err(self.limit_error()),
                     Ok(_) => break Ok(false),
                     Err(RecvTimeoutError::Disconnected) => break Err(panic_error()),
@@ -132,7 +133,7 @@ impl PausedCopy<'_> {
                     break Err(error);
                 }
             };
-            drop(frozen);
+            drop(freeze_guard);
             pass_progress.cancelled.store(true, Ordering::Relaxed);
             result
         })

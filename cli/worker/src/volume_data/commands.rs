@@ -37,11 +37,11 @@ pub struct RepositoryFiles {
 
 impl RepositoryFiles {
     fn read(&self) -> Result<Access> {
-        let read = |path: &PathBuf| {
+        let read_file = |path: &PathBuf| {
             std::fs::read(path).map_err(|error| Error::bad_argument(format!("cannot read {}: {error}", path.display())))
         };
-        let credentials = self.credentials_file.as_ref().map(read).transpose()?.unwrap_or_default();
-        Ok(Access { url: self.url.clone(), password: read(&self.password_file)?, credentials })
+        let credentials = self.credentials_file.as_ref().map(read_file).transpose()?.unwrap_or_default();
+        Ok(Access { url: self.url.clone(), password: read_file(&self.password_file)?, credentials })
     }
 
     fn open(&self) -> Result<RepositoryClient> {
@@ -49,7 +49,7 @@ impl RepositoryFiles {
     }
 }
 
-/// What to restore on this host. Empty fields do not restrict the choice.
+/// Selects the backup to restore on this host. Empty fields do not restrict the choice of snapshot.
 #[derive(Debug, Clone, Default)]
 #[non_exhaustive]
 pub struct RestoreOptions {
@@ -115,37 +115,40 @@ fn choose_items(
     query: &RestoreQuery<'_>,
 ) -> Result<(Vec<RestoreItem>, Vec<String>)> {
     skep_common::names::check_volume_name(query.volume).map_err(skep_runtime::Error::InvalidVolumeName)?;
-    let (current, writer) = (identity::read_unless_damaged(volumes, query.volume)?, identity::host_writer(volumes));
-    let selection =
-        repository.select(listing, &RestoreQuery { current: current.as_ref(), writer: Some(&writer), ..*query })?;
+    let (current_identity, backup_writer) =
+        (identity::read_unless_damaged(volumes, query.volume)?, identity::host_writer(volumes));
+    let selected_snapshots = repository.select(
+        listing,
+        &RestoreQuery { current: current_identity.as_ref(), writer: Some(&backup_writer), ..*query },
+    )?;
     let to_item = |entry: CatalogEntry| RestoreItem {
         volume: Snapshot::parse(&entry).volume().to_owned(),
         snapshot: Some(entry),
         ..RestoreItem::default()
     };
-    Ok((selection.entries.into_iter().map(to_item).collect(), selection.notes))
+    Ok((selected_snapshots.entries.into_iter().map(to_item).collect(), selected_snapshots.notes))
 }
 
 /// Writes a volume's files as a tar archive. Returns a warning for each running container that can write to it.
 pub fn export_volume(runtime: &Runtime, name: &str, output: impl Write) -> Result<Vec<String>> {
     let volumes = runtime.volumes();
     let _pin = volumes.pin(name)?;
-    let writers = volumes.users(name)?.into_iter().filter(|user| user.is_active && user.can_write);
+    let writing_containers = volumes.users(name)?.into_iter().filter(|user| user.is_active && user.can_write);
     export_tree(&volumes.data(name), output).map_err(from_volumes_error)?;
     let format_warning = |container: String| {
         format!("running container {container} can write to volume {name}: stop it for a consistent archive")
     };
-    Ok(writers.map(|user| format_warning(user.record.name)).collect())
+    Ok(writing_containers.map(|user| format_warning(user.record.name)).collect())
 }
 
 /// Creates a volume from a tar archive, completely or not at all. Returns a note on where replaced files were kept, or "".
-pub fn import_volume(runtime: &Runtime, name: &str, input: impl Read, replace: bool) -> Result<String> {
+pub fn import_volume(runtime: &Runtime, name: &str, input: impl Read, replace_existing: bool) -> Result<String> {
     let volumes = runtime.volumes();
     let operation = volumes.start_local_operation()?;
-    let destination = Destination::new(volumes.clone(), &operation, name, replace)?;
+    let destination = Destination::new(volumes.clone(), &operation, name, replace_existing)?;
     destination.check_unused()?;
     destination.import(|data| import_tree(input, data).map_err(from_volumes_error))?;
-    Ok(install(&volumes, &operation, &[name.to_owned()], replace)?.concat())
+    Ok(install(&volumes, &operation, &[name.to_owned()], replace_existing)?.concat())
 }
 
 /// Backs up several volumes at the same instant, as one set. With a retention, it also prunes the repository once a day.
@@ -155,10 +158,10 @@ pub fn back_up_volumes(
     repository: &RepositoryFiles,
     policy: &BackupPolicy,
 ) -> Result<Selection> {
-    let (progress, expected) = (&Progress::default(), &BTreeMap::new());
+    let (progress, expected_data) = (&Progress::default(), &BTreeMap::new());
     let volumes = runtime.volumes();
     let (operation, hook_target) = (&volumes.start_local_operation()?, HookTarget::OnlyContainer);
-    let backup = Backup { runtime, operation, volumes: names, expected, policy, hook_target, progress };
+    let backup = Backup { runtime, operation, volumes: names, expected: expected_data, policy, hook_target, progress };
     let _pins = backup.pin()?;
     let requires_stop = policy.consistency() == BackupConsistency::Stop;
     for name in names.iter().filter(|_| requires_stop) {
@@ -180,15 +183,15 @@ pub fn back_up_volumes(
     let mut repository = RepositoryClient::open_or_create(&repository.read()?, progress)?;
     let stage_result =
         if requires_stop { backup.stage(Pass::Live).and_then(|()| backup.stage(Pass::Final)) } else { Ok(()) };
-    let saved = stage_result.and_then(|()| backup.save(&mut repository, &request));
-    let (mut saved, _) = saved.inspect_err(|_| drop(backup.run_post_hook_if_due()))?;
-    if let Err(error) = last_backups.record(&saved.entries) {
-        saved.notes.push(format!("a check will not notice if this backup is deleted: {}", chain_of(&error)));
+    let saved_snapshots = stage_result.and_then(|()| backup.save(&mut repository, &request));
+    let (mut saved_snapshots, _) = saved_snapshots.inspect_err(|_| drop(backup.run_post_hook_if_due()))?;
+    if let Err(error) = last_backups.record(&saved_snapshots.entries) {
+        saved_snapshots.notes.push(format!("a check will not notice if this backup is deleted: {}", chain_of(&error)));
     }
     if policy.keep.is_some_and(|keep| keep != BackupRetention::default()) {
         repository.prune_if_due().map_err(|error| error.because("the backup was saved, but the prune failed"))?;
     }
-    Ok(saved)
+    Ok(saved_snapshots)
 }
 
 /// Atomically restores a volume and the volumes that were saved with it. Returns the snapshots that were used.
@@ -197,18 +200,19 @@ pub fn restore_volumes(
     options: &RestoreOptions,
     repository: &RepositoryFiles,
 ) -> Result<StartRestoreResponse> {
-    let RestoreOptions { volume, restore_as, at, origin, from_host: host, .. } = options;
+    let RestoreOptions { volume, restore_as, at: snapshot_selector, origin, from_host: host, .. } = options;
     let volumes = runtime.volumes();
     let (operation, mut repository) = (volumes.start_local_operation()?, repository.open()?);
-    let listing = repository.list()?;
-    let is_fork = !restore_as.is_empty() && restore_as != volume;
-    let is_single_volume = options.is_single_volume || is_fork;
-    let query = RestoreQuery { volume, at, origin, host, is_single_volume, ..RestoreQuery::default() };
-    let (mut items, mut notes) = choose_items(&volumes, &mut repository, &listing, &query)?;
-    if is_fork {
-        (items[0].volume, items[0].is_fork) = (restore_as.clone(), true);
+    let snapshot_listing = repository.list()?;
+    let restores_as_copy = !restore_as.is_empty() && restore_as != volume;
+    let is_single_volume = options.is_single_volume || restores_as_copy;
+    let query =
+        RestoreQuery { volume, at: snapshot_selector, origin, host, is_single_volume, ..RestoreQuery::default() };
+    let (mut restore_items, mut notes) = choose_items(&volumes, &mut repository, &snapshot_listing, &query)?;
+    if restores_as_copy {
+        (restore_items[0].volume, restore_items[0].is_fork) = (restore_as.clone(), true);
     }
-    let names = Vec::from_iter(items.iter().map(|item| item.volume.clone()));
+    let names = Vec::from_iter(restore_items.iter().map(|item| item.volume.clone()));
     let destinations = names.iter().map(|name| Destination::new(volumes.clone(), &operation, name, true));
     let destinations = destinations.collect::<Result<Vec<_>>>()?;
     let unused_check = destinations.iter().try_for_each(Destination::check_unused);
@@ -216,22 +220,23 @@ pub fn restore_volumes(
         notes.extend(unused_check.err().map(|error| format!("the restore would be refused now: {error}")));
     } else {
         unused_check?;
-        for (destination, item) in destinations.iter().zip(&items) {
-            destination.download(&mut repository, &listing.entries, item)?;
+        for (destination, item) in destinations.iter().zip(&restore_items) {
+            destination.download(&mut repository, &snapshot_listing.entries, item)?;
         }
         notes.extend(install(&volumes, &operation, &names, true)?);
     }
-    Ok(StartRestoreResponse { items, notes, node: hostname(), ..StartRestoreResponse::default() })
+    Ok(StartRestoreResponse { items: restore_items, notes, node: hostname(), ..StartRestoreResponse::default() })
 }
 
 /// Restores the snapshots of one backup into scratch volumes, and runs a command on them in a container without a network.
 pub fn verify_backup(runtime: &Runtime, options: &VerifyOptions, repository: &RepositoryFiles) -> Result<Verification> {
-    let VerifyOptions { volume, at, origin, from_host: host, image, mounts, command, timeout } = options;
+    let VerifyOptions { volume, at: snapshot_selector, origin, from_host: host, image, mounts, command, timeout } =
+        options;
     let mut repository = repository.open()?;
-    let listing = repository.list()?;
-    let query = RestoreQuery { volume, at, origin, host, ..RestoreQuery::default() };
-    let (items, notes) = choose_items(&runtime.volumes(), &mut repository, &listing, &query)?;
-    if let Some(name) = mounts.keys().find(|name| items.iter().all(|item| item.volume != **name)) {
+    let snapshot_listing = repository.list()?;
+    let query = RestoreQuery { volume, at: snapshot_selector, origin, host, ..RestoreQuery::default() };
+    let (restore_items, notes) = choose_items(&runtime.volumes(), &mut repository, &snapshot_listing, &query)?;
+    if let Some(name) = mounts.keys().find(|name| restore_items.iter().all(|item| item.volume != **name)) {
         return Err(Error::bad_argument(format!(
             "cannot mount volume {name}: it was not saved together with {volume}"
         )));
@@ -240,7 +245,7 @@ pub fn verify_backup(runtime: &Runtime, options: &VerifyOptions, repository: &Re
     let verifier = Verifier {
         runtime,
         operation: &runtime.volumes().start_local_operation()?,
-        items: &items,
+        items: &restore_items,
         template: ContainerConfig { image: image.clone(), mounts, ..ContainerConfig::default() },
         contents: &[],
         command,
@@ -248,7 +253,7 @@ pub fn verify_backup(runtime: &Runtime, options: &VerifyOptions, repository: &Re
         progress: &Progress::default(),
     };
     let (exit_code, output) = verifier.run(&mut repository)?;
-    Ok(Verification { items, notes, output, exit_code })
+    Ok(Verification { items: restore_items, notes, output, exit_code })
 }
 
 /// The snapshots that skep has saved in a repository, oldest first.
@@ -267,12 +272,12 @@ pub fn list_backup_catalog(repository: &RepositoryFiles) -> Result<ListCatalogRe
     })
 }
 
-/// Looks for missing and damaged objects, and has later backups upload their data again.
+/// Checks the backup repository for missing and damaged objects, and makes later backups upload their data again.
 pub fn check_backups(runtime: &Runtime, repository: &RepositoryFiles, reads_data: bool) -> Result<CheckReport> {
     let mut client = repository.open()?;
-    let mut report = client.check(reads_data)?;
-    report.problems.extend(LastBackups::new(runtime, &repository.url).find_lost(|| Ok(client.list()?.entries))?);
-    Ok(report)
+    let mut check_report = client.check(reads_data)?;
+    check_report.problems.extend(LastBackups::new(runtime, &repository.url).find_lost(|| Ok(client.list()?.entries))?);
+    Ok(check_report)
 }
 
 /// Removes the given snapshots and all other snapshots of their backup sets, and returns the removed ones. Their data stays until it is
@@ -282,10 +287,10 @@ pub fn remove_backups(
     repository: &RepositoryFiles,
     removal: &SnapshotRemoval,
 ) -> Result<Vec<CatalogEntry>> {
-    let removed = repository.open()?.remove(&identity::host_writer(&runtime.volumes()), removal)?;
-    let forget_result = LastBackups::new(runtime, &repository.url).forget(&removed);
+    let removed_snapshots = repository.open()?.remove(&identity::host_writer(&runtime.volumes()), removal)?;
+    let forget_result = LastBackups::new(runtime, &repository.url).forget(&removed_snapshots);
     forget_result.map_err(|error| error.because("the snapshots were removed, but this host cannot record that"))?;
-    Ok(removed)
+    Ok(removed_snapshots)
 }
 
 /// Marks the data that no snapshot needs, and deletes what was marked a day ago.
@@ -297,11 +302,11 @@ pub fn prune_backups(repository: &RepositoryFiles) -> Result<()> {
 pub fn fetch_swarm_snapshot_from(
     runtime: &Runtime,
     repository: &RepositoryFiles,
-    at: &str,
+    snapshot_selector: &str,
     origin: &str,
     file: &Path,
     key_file: &Path,
 ) -> Result<Selection> {
-    let query = RestoreQuery { at, origin, ..RestoreQuery::default() };
+    let query = RestoreQuery { at: snapshot_selector, origin, ..RestoreQuery::default() };
     swarm_state::fetch(&runtime.volumes(), &repository.read()?, &query, file, key_file)
 }

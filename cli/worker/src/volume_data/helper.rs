@@ -1,6 +1,7 @@
 //! The backup helper: a re-executed process that does all repository work, so that its threads and memory stay out of the agent.
 //!
-//! Its standard input is a socket with one JSON message a line, in both directions. Secrets reach it only that way.
+//! The backup helper's standard input is a socket that carries one JSON message per line, in both directions. Secrets reach the helper only
+//! through this socket.
 
 use std::io::{self, BufRead, BufReader, Write};
 use std::os::fd::AsFd;
@@ -74,12 +75,12 @@ fn serve(stdin: impl AsFd, environment: Environment) -> io::Result<()> {
     let socket = UnixStream::from(stdin.as_fd().try_clone_to_owned()?);
     let progress = Progress::default();
     let bytes = progress.bytes.clone();
-    let (request_sender, requests) = mpsc::channel();
-    let (response_sender, responses) = mpsc::channel();
+    let (request_sender, request_rx) = mpsc::channel();
+    let (response_sender, response_rx) = mpsc::channel();
     // The worker thread is not joined: the process must exit even if the worker is waiting for a server.
     thread::Builder::new().stack_size(8 << 20).spawn(move || {
         let mut repository = None;
-        for request in requests {
+        for request in request_rx {
             let response = execute(request, &mut repository, &environment, &progress).unwrap_or_else(|error| {
                 Response::Failed { message: error.to_string(), is_retryable: error.is_retryable() }
             });
@@ -89,10 +90,10 @@ fn serve(stdin: impl AsFd, environment: Environment) -> io::Result<()> {
     for line in BufReader::new(&socket).lines() {
         request_sender.send(serde_json::from_str(&line?)?).map_err(|_| io::ErrorKind::BrokenPipe)?;
         let response = loop {
-            let received = responses.recv_timeout(PROGRESS_INTERVAL);
+            let recv_result = response_rx.recv_timeout(PROGRESS_INTERVAL);
             send_message(&socket, &Response::Progress(bytes.load(Ordering::Relaxed)))?;
-            if !matches!(received, Err(RecvTimeoutError::Timeout)) {
-                break received.map_err(io::Error::other)?;
+            if !matches!(recv_result, Err(RecvTimeoutError::Timeout)) {
+                break recv_result.map_err(io::Error::other)?;
             }
         };
         send_message(&socket, &response)?;
@@ -102,27 +103,29 @@ fn serve(stdin: impl AsFd, environment: Environment) -> io::Result<()> {
 
 fn execute(
     request: Request,
-    opened: &mut Option<Repository>,
+    open_repository: &mut Option<Repository>,
     environment: &Environment,
     progress: &Progress,
 ) -> skep_volumes::Result<Response> {
     let mut outcome = Outcome::default();
-    match (request, opened.as_ref()) {
-        (Request::Open { access, create }, _) => *opened = Some(Repository::open(&access, environment, create)?),
+    match (request, open_repository.as_ref()) {
+        (Request::Open { access, create }, _) => {
+            *open_repository = Some(Repository::open(&access, environment, create)?)
+        }
         (_, None) => {
             return Ok(Response::Failed { message: "the repository is not open".to_owned(), is_retryable: false });
         }
         (Request::List, Some(repository)) => {
-            let listing = repository.list()?;
-            (outcome.snapshots, outcome.damaged) = (listing.snapshots, listing.unreadable);
+            let snapshot_listing = repository.list()?;
+            (outcome.snapshots, outcome.damaged) = (snapshot_listing.snapshots, snapshot_listing.unreadable);
         }
         (Request::BackUp { source, is_live, name, parent, tags, time }, Some(repository)) => {
-            let pass = if is_live { Pass::Live } else { Pass::Final };
+            let copy_pass = if is_live { Pass::Live } else { Pass::Final };
             let new_snapshot = NewSnapshot { name, hostname: skep_base::host::hostname(), tags, time };
             outcome.snapshots.push(repository.back_up_after(
                 parent.as_deref(),
                 Path::new(&source),
-                pass,
+                copy_pass,
                 &new_snapshot,
                 progress,
             )?);

@@ -17,9 +17,9 @@ const OUTPUT_TAIL_BYTES: usize = 1000;
 /// Where hooks run.
 #[derive(Clone, Copy)]
 pub(crate) enum HookTarget<'a> {
-    /// In the only running container of the volume.
+    /// Run the hook in the only running container that mounts the volume.
     OnlyContainer,
-    /// In a task of the service with this name or ID; of any service if it is empty.
+    /// Run the hook in a task of the service with this name or ID, or of any service if the string is empty.
     Service(&'a str),
 }
 
@@ -31,19 +31,20 @@ impl HookTarget<'_> {
         let is_starting =
             |user: &VolumeUser| user.state.health.as_ref().is_some_and(|it| it.status == HealthStatus::Starting);
         loop {
-            let mut users =
+            let mut volume_users =
                 volumes.iter().map(|name| runtime.volumes().users(name)).collect::<Result<Vec<_>, _>>()?.concat();
-            users.sort_by(|a, b| a.record.id.cmp(&b.record.id));
-            users.dedup_by(|a, b| a.record.id == b.record.id);
-            users.retain(|user| matches!(user.state.status, Status::Running | Status::Paused) && self.includes(user));
-            if matches!(self, Self::OnlyContainer) && users.len() != 1 {
+            volume_users.sort_by(|a, b| a.record.id.cmp(&b.record.id));
+            volume_users.dedup_by(|a, b| a.record.id == b.record.id);
+            volume_users
+                .retain(|user| matches!(user.state.status, Status::Running | Status::Paused) && self.includes(user));
+            if matches!(self, Self::OnlyContainer) && volume_users.len() != 1 {
                 return Err(Error::conflict(format!(
                     "backup hooks need exactly one running container that uses volume {volume}, but there are {}",
-                    users.len()
+                    volume_users.len()
                 )));
             }
             let has_timed_out = Instant::now() >= deadline;
-            match users
+            match volume_users
                 .into_iter()
                 .find(|user| user.state.status == Status::Running && (has_timed_out || !is_starting(user)))
             {
@@ -84,8 +85,8 @@ impl Hook<'_> {
         let session = runtime
             .exec(container, &options)
             .map_err(|error| Error::from(error).because(format!("cannot run the {name}")))?;
-        let mut tail = Vec::new();
-        let reason = match self.wait_for_exit(&session, &mut tail, progress) {
+        let mut output_tail = Vec::new();
+        let reason = match self.wait_for_exit(&session, &mut output_tail, progress) {
             Ok(0) => return Ok(()),
             Ok(code) => format!("exit code {code}"),
             Err(error) => {
@@ -94,20 +95,20 @@ impl Hook<'_> {
                 chain_of(&error)
             }
         };
-        let output = String::from_utf8_lossy(&tail).replace(char::is_control, " ");
+        let output = String::from_utf8_lossy(&output_tail).replace(char::is_control, " ");
         let output = if output.trim().is_empty() { "no output" } else { output.trim() };
         Err(Error::conflict(format!("the {name} failed ({reason}): {output}")))
     }
 
-    fn wait_for_exit(&self, session: &Session, tail: &mut Vec<u8>, progress: &Progress) -> Result<i32> {
+    fn wait_for_exit(&self, session: &Session, output_tail: &mut Vec<u8>, progress: &Progress) -> Result<i32> {
         let read_error = |error: io::Error| Error::conflict(format!("cannot read its output: {error}"));
         let mut socket = session.socket();
         socket
             .set_nonblocking(false)
             .and_then(|()| socket.set_read_timeout(Some(POLL_INTERVAL)))
             .map_err(read_error)?;
-        let (started, mut decoder, mut buffer) = (Instant::now(), OutputDecoder::default(), [0; 8192]);
-        while started.elapsed() < self.timeout {
+        let (start_time, mut decoder, mut buffer) = (Instant::now(), OutputDecoder::default(), [0; 8192]);
+        while start_time.elapsed() < self.timeout {
             check_not_cancelled(progress)?;
             match socket.read(&mut buffer) {
                 Ok(0) => return Ok(session.peer().after_hang_up()?),
@@ -117,10 +118,10 @@ impl Hook<'_> {
             }
             while let Some(output) = decoder.decode()? {
                 match output {
-                    Output::Stdout(bytes) | Output::Stderr(bytes) => tail.extend(bytes),
+                    Output::Stdout(bytes) | Output::Stderr(bytes) => output_tail.extend(bytes),
                     Output::Ended(code) => return Ok(code),
                 }
-                tail.drain(..tail.len().saturating_sub(OUTPUT_TAIL_BYTES));
+                output_tail.drain(..output_tail.len().saturating_sub(OUTPUT_TAIL_BYTES));
             }
         }
         Err(Error::conflict(format!("timed out after {} s", self.timeout.as_secs())))

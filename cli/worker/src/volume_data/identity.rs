@@ -52,9 +52,12 @@ fn from_stored(stored: StoredIdentity<IdentityRecord>) -> DataIdentity {
     stored.value.map_or(initial_identity, DataIdentity::from)
 }
 
-fn apply(stored: StoredIdentity<IdentityRecord>, change: impl FnOnce(&mut DataIdentity)) -> IdentityRecord {
-    let mut identity = from_stored(stored);
-    change(&mut identity);
+fn apply(
+    stored_identity: StoredIdentity<IdentityRecord>,
+    modify_identity: impl FnOnce(&mut DataIdentity),
+) -> IdentityRecord {
+    let mut identity = from_stored(stored_identity);
+    modify_identity(&mut identity);
     identity.into()
 }
 
@@ -72,7 +75,7 @@ pub(crate) fn get(volumes: &Volumes, name: &str) -> Result<DataIdentity> {
 pub(crate) fn read(volumes: &Volumes, name: &str) -> Result<Option<DataIdentity>> {
     match volumes.identity(name) {
         Err(skep_runtime::Error::NoSuchVolume(_)) => Ok(None),
-        stored => Ok(Some(from_stored(stored?))),
+        stored_identity => Ok(Some(from_stored(stored_identity?))),
     }
 }
 
@@ -84,14 +87,21 @@ pub(crate) fn read_unless_damaged(volumes: &Volumes, name: &str) -> Result<Optio
     }
 }
 
-/// Changes the identity durably, under the lock of all volumes.
-pub(crate) fn update(volumes: &Volumes, name: &str, change: impl FnOnce(&mut DataIdentity)) -> Result<DataIdentity> {
-    Ok(volumes.update_identity(name, |stored| apply(stored, change))?.into())
+/// Durably updates a volume's data identity, while holding the lock that covers all volumes.
+pub(crate) fn update(
+    volumes: &Volumes,
+    name: &str,
+    modify_identity: impl FnOnce(&mut DataIdentity),
+) -> Result<DataIdentity> {
+    Ok(volumes.update_identity(name, |stored_identity| apply(stored_identity, modify_identity))?.into())
 }
 
 /// Changes the identity that a staging volume is installed with. It starts with a new ID.
-pub(crate) fn update_staged(staging: &StagingVolume<'_>, change: impl FnOnce(&mut DataIdentity)) -> Result<()> {
-    Ok(staging.update_identity(|stored| apply(stored, change))?)
+pub(crate) fn update_staged(
+    staging_volume: &StagingVolume<'_>,
+    modify_identity: impl FnOnce(&mut DataIdentity),
+) -> Result<()> {
+    Ok(staging_volume.update_identity(|stored_identity| apply(stored_identity, modify_identity))?)
 }
 
 /// This host's identity as a writer of snapshots. The hostname is part of the ID, because a cloned host usually gets a new hostname.

@@ -25,14 +25,15 @@ impl<'a> LastBackups<'a> {
         Self { runtime, url: url.trim_end_matches('/') }
     }
 
-    pub(super) fn record(&self, saved: &[CatalogEntry]) -> Result<()> {
-        let by_volume = saved.iter().map(|it| (Snapshot::parse(it).volume().to_owned(), from_entry(it.clone())));
-        self.update(|last_snapshots| last_snapshots.extend(by_volume))
+    pub(super) fn record(&self, saved_snapshots: &[CatalogEntry]) -> Result<()> {
+        let snapshots_by_volume =
+            saved_snapshots.iter().map(|it| (Snapshot::parse(it).volume().to_owned(), from_entry(it.clone())));
+        self.update(|last_snapshots| last_snapshots.extend(snapshots_by_volume))
     }
 
-    pub(super) fn forget(&self, removed: &[CatalogEntry]) -> Result<()> {
+    pub(super) fn forget(&self, removed_snapshots: &[CatalogEntry]) -> Result<()> {
         self.update(|last_snapshots| {
-            last_snapshots.retain(|_, snapshot| removed.iter().all(|entry| entry.id != snapshot.id))
+            last_snapshots.retain(|_, snapshot| removed_snapshots.iter().all(|entry| entry.id != snapshot.id))
         })
     }
 
@@ -44,10 +45,12 @@ impl<'a> LastBackups<'a> {
         let repo_snapshots = Vec::from_iter(entries.iter().map(Snapshot::parse));
         for (volume, snapshot) in last_snapshots {
             let entry = to_entry(snapshot);
-            let saved = Snapshot::parse(&entry);
-            let current = identity::read_unless_damaged(&self.runtime.volumes(), &volume)?;
-            if current.is_some_and(|data| data.id == saved.data_id())
-                && !repo_snapshots.iter().any(|it| it.origin() == saved.origin() && it.sequence() >= saved.sequence())
+            let saved_snapshot = Snapshot::parse(&entry);
+            let current_identity = identity::read_unless_damaged(&self.runtime.volumes(), &volume)?;
+            if current_identity.is_some_and(|data| data.id == saved_snapshot.data_id())
+                && !repo_snapshots
+                    .iter()
+                    .any(|it| it.origin() == saved_snapshot.origin() && it.sequence() >= saved_snapshot.sequence())
             {
                 problems.push(format!("snapshot {:.8}, the last backup of volume {volume}, is missing", entry.id));
             }
@@ -67,12 +70,12 @@ impl<'a> LastBackups<'a> {
         Ok(files::load(&self.file()).map_err(skep_runtime::Error::from)?.unwrap_or_default())
     }
 
-    fn update(&self, change: impl FnOnce(&mut BTreeMap<String, skep_volumes::Snapshot>)) -> Result<()> {
+    fn update(&self, modify_snapshots: impl FnOnce(&mut BTreeMap<String, skep_volumes::Snapshot>)) -> Result<()> {
         let directory = self.directory();
         files::make_directory(&directory)?;
         let _lock = FileLock::directory(&directory)?;
         let mut records = self.load()?;
-        change(records.entry(self.url.to_owned()).or_default());
+        modify_snapshots(records.entry(self.url.to_owned()).or_default());
         Ok(files::store(&self.file(), &records, Durability::Durable)?)
     }
 }

@@ -28,7 +28,7 @@ impl Mark {
         })
     }
 
-    /// Empty if the volume does not have this mark.
+    /// Reads the volume's marker file; empty if the volume does not have this marker.
     pub(crate) fn read(self, volume: &Volume) -> Result<String> {
         let path = self.path(volume);
         let content = match fs::read(&path) {
@@ -38,9 +38,9 @@ impl Mark {
         Ok(String::from_utf8_lossy(&content).strip_prefix(&format!("{}\n", volume.name)).unwrap_or_default().to_owned())
     }
 
-    /// An empty value removes the mark. The next probe repeats a write that has failed.
+    /// Writes the volume's marker file, or removes it if the value is empty. The next volume probe retries a failed write.
     pub(crate) fn write_or_log(self, volume: &Volume, value: &str) {
-        if self.read(volume).is_ok_and(|stored| stored == value) {
+        if self.read(volume).is_ok_and(|stored_value| stored_value == value) {
             return;
         }
         let write_result = match value {

@@ -26,8 +26,8 @@ pub(crate) struct Listing {
 }
 
 pub(super) fn to_entry(Snapshot { id, time, hostname, tags, bytes }: Snapshot) -> CatalogEntry {
-    let limit = if time < Timestamp::UNIX_EPOCH { i64::MIN } else { i64::MAX };
-    CatalogEntry { id, time_ns: i64::try_from(time.as_nanosecond()).unwrap_or(limit), hostname, bytes, tags }
+    let saturated_ns = if time < Timestamp::UNIX_EPOCH { i64::MIN } else { i64::MAX };
+    CatalogEntry { id, time_ns: i64::try_from(time.as_nanosecond()).unwrap_or(saturated_ns), hostname, bytes, tags }
 }
 
 pub(super) fn from_entry(CatalogEntry { id, time_ns, hostname, bytes, tags }: CatalogEntry) -> Snapshot {
@@ -38,7 +38,7 @@ fn to_timestamp(time_ns: i64) -> Timestamp {
     Timestamp::from_nanosecond(time_ns.into()).unwrap_or_default()
 }
 
-/// An open repository. The helper is killed when this is dropped, or when the thread that opened it ends.
+/// An open backup repository. The helper process is killed when this is dropped, or when the thread that opened it ends.
 pub(crate) struct RepositoryClient {
     helper: Child,
     socket: BufReader<UnixStream>,
@@ -56,8 +56,8 @@ impl RepositoryClient {
         Self::start(access, true, progress)
     }
 
-    fn start(access: &Access, create: bool, progress: &Progress) -> Result<Self> {
-        let spawn = || -> io::Result<Self> {
+    fn start(repository_access: &Access, create_if_missing: bool, progress: &Progress) -> Result<Self> {
+        let spawn_helper = || -> io::Result<Self> {
             let (parent_end, helper_end) = UnixStream::pair()?;
             parent_end.set_read_timeout(Some(PROGRESS_INTERVAL))?;
             let mut command = Command::new("/proc/self/exe");
@@ -70,36 +70,36 @@ impl RepositoryClient {
             })
         };
         let mut client =
-            spawn().map_err(|error| to_error(format!("cannot start the backup helper: {error}"), false))?;
-        client.call(&Request::Open { access: access.clone(), create })?;
+            spawn_helper().map_err(|error| to_error(format!("cannot start the backup helper: {error}"), false))?;
+        client.call(&Request::Open { access: repository_access.clone(), create: create_if_missing })?;
         Ok(client)
     }
 
     /// Whether checks, backups and restores repair the damage that they meet, as they do by default.
-    pub(crate) fn with_repairs(mut self, repairs: bool) -> Self {
-        self.repairs = repairs;
+    pub(crate) fn with_repairs(mut self, enable_repairs: bool) -> Self {
+        self.repairs = enable_repairs;
         self
     }
 
     pub(crate) fn list(&mut self) -> Result<Listing> {
-        let Outcome { mut snapshots, damaged, .. } = self.call(&Request::List)?;
+        let Outcome { mut snapshots, damaged: damaged_ids, .. } = self.call(&Request::List)?;
         snapshots.retain(|snapshot| snapshot.tags.iter().any(|tag| tag == SKEP_TAG));
-        let note = damaged.first().map(|id| {
+        let damage_note = damaged_ids.first().map(|id| {
             format!("snapshot {id:.8} cannot be read, so a newer backup may be lost: run `skep backup check`")
         });
-        Ok(Listing { entries: snapshots.into_iter().map(to_entry).collect(), note })
+        Ok(Listing { entries: snapshots.into_iter().map(to_entry).collect(), note: damage_note })
     }
 
     /// Chooses the set of snapshots to restore. The other snapshots are examined only if that set is damaged.
     pub(crate) fn select(&mut self, listing: &Listing, query: &RestoreQuery<'_>) -> Result<Selection> {
         let query = RestoreQuery { now_ns: super::now_ns(), ..*query };
-        let mut selection = catalog::select(&listing.entries, &query)?;
-        if !self.find_damaged(&selection.entries)?.is_empty() {
-            let damaged = &self.find_damaged(&listing.entries)?;
-            selection = catalog::select(&listing.entries, &RestoreQuery { damaged, ..query })?;
+        let mut selected_snapshots = catalog::select(&listing.entries, &query)?;
+        if !self.find_damaged(&selected_snapshots.entries)?.is_empty() {
+            let damaged_ids = &self.find_damaged(&listing.entries)?;
+            selected_snapshots = catalog::select(&listing.entries, &RestoreQuery { damaged: damaged_ids, ..query })?;
         }
-        selection.notes.extend(listing.note.clone());
-        Ok(selection)
+        selected_snapshots.notes.extend(listing.note.clone());
+        Ok(selected_snapshots)
     }
 
     pub(super) fn find_damaged(&mut self, entries: &[CatalogEntry]) -> Result<Vec<String>> {
@@ -115,7 +115,7 @@ impl RepositoryClient {
         plan: SnapshotPlan,
         time_ns: i64,
     ) -> Result<CatalogEntry> {
-        let saved = self.call(&Request::BackUp {
+        let backup_result = self.call(&Request::BackUp {
             source: source.into(),
             is_live: matches!(pass, Pass::Live),
             name,
@@ -123,7 +123,7 @@ impl RepositoryClient {
             tags: plan.tags,
             time: to_timestamp(time_ns),
         });
-        let mut outcome = self.repair_after(saved)?;
+        let mut outcome = self.repair_after(backup_result)?;
         outcome
             .snapshots
             .pop()
@@ -151,39 +151,44 @@ impl RepositoryClient {
     /// Removes whole backup sets from the repository, and returns the removed snapshots.
     pub(crate) fn remove(&mut self, writer: &BackupWriter, removal: &SnapshotRemoval) -> Result<Vec<CatalogEntry>> {
         let entries = self.list()?.entries;
-        let damaged = if removal.force { Vec::new() } else { self.find_damaged(&entries)? };
-        let selected = catalog::select_for_removal(&entries, &damaged, writer, removal)?;
-        self.call(&Request::Remove { ids: selected.iter().map(|entry| entry.id.clone()).collect() })?;
-        Ok(selected)
+        let damaged_ids = if removal.force { Vec::new() } else { self.find_damaged(&entries)? };
+        let selected_snapshots = catalog::select_for_removal(&entries, &damaged_ids, writer, removal)?;
+        self.call(&Request::Remove { ids: selected_snapshots.iter().map(|entry| entry.id.clone()).collect() })?;
+        Ok(selected_snapshots)
     }
 
-    /// Removes the snapshots that the retention policy no longer keeps now that `saved` has been added, and returns their number.
-    pub(super) fn apply_retention(&mut self, request: &BackupRequest<'_>, saved: &[CatalogEntry]) -> Result<u64> {
-        let removed = self.remove_expired(request, saved);
-        removed.map_err(|error| error.because("the backup was saved, but old snapshots cannot be removed"))
+    /// Removes the snapshots that the retention policy no longer keeps now that `saved_snapshots` has been added, and returns their number.
+    pub(super) fn apply_retention(
+        &mut self,
+        request: &BackupRequest<'_>,
+        saved_snapshots: &[CatalogEntry],
+    ) -> Result<u64> {
+        let removal_result = self.remove_expired(request, saved_snapshots);
+        removal_result.map_err(|error| error.because("the backup was saved, but old snapshots cannot be removed"))
     }
 
-    fn remove_expired(&mut self, request: &BackupRequest<'_>, saved: &[CatalogEntry]) -> Result<u64> {
+    fn remove_expired(&mut self, request: &BackupRequest<'_>, saved_snapshots: &[CatalogEntry]) -> Result<u64> {
         if request.policy.keep.is_none() {
             return Ok(0);
         }
         let entries = self.list()?.entries;
-        if request.expired(&entries, saved, &[])?.is_empty() {
+        if request.expired(&entries, saved_snapshots, &[])?.is_empty() {
             return Ok(0);
         }
-        let damaged = self.call(&Request::FindDamaged { ids: request.governed_ids(&entries, saved) })?.damaged;
-        if let Some(entry) = saved.iter().find(|entry| damaged.contains(&entry.id)) {
+        let damaged_ids =
+            self.call(&Request::FindDamaged { ids: request.governed_ids(&entries, saved_snapshots) })?.damaged;
+        if let Some(entry) = saved_snapshots.iter().find(|entry| damaged_ids.contains(&entry.id)) {
             let id = &entry.id;
             return Err(Error::conflict(format!(
                 "the new snapshot {id:.8} is damaged: run `skep backup check`, and back up again"
             )));
         }
-        let ids = request.expired(&entries, saved, &damaged)?;
+        let ids = request.expired(&entries, saved_snapshots, &damaged_ids)?;
         let count = ids.len() as u64;
         self.call(&Request::Remove { ids }).map(|_| count)
     }
 
-    /// Looks for damage. After a repair, later backups upload the damaged data again.
+    /// Checks the backup repository for damage. After a repair, later backups upload the damaged data again.
     pub(crate) fn check(&mut self, reads_data: bool) -> Result<CheckReport> {
         let mut options = CheckOptions::default();
         (options.reads_data, options.repairs) = (reads_data, self.repairs);

@@ -21,8 +21,13 @@ pub(crate) struct Destination<'a> {
 }
 
 impl<'a> Destination<'a> {
-    pub(crate) fn new(volumes: Volumes, operation: &'a VolumeOperation, name: &'a str, replace: bool) -> Result<Self> {
-        Ok(Self { volumes, staging: operation.staging(name)?, name, replace })
+    pub(crate) fn new(
+        volumes: Volumes,
+        operation: &'a VolumeOperation,
+        name: &'a str,
+        replace_existing: bool,
+    ) -> Result<Self> {
+        Ok(Self { volumes, staging: operation.staging(name)?, name, replace: replace_existing })
     }
 
     /// Refuses now what [`install`] would refuse after the copy, for callers that cannot stop tasks.
@@ -31,23 +36,25 @@ impl<'a> Destination<'a> {
         Ok(self.volumes.check_stopped(self.name, |_| true)?)
     }
 
-    /// Calls `write` to fill an empty staging volume, which gets the labels and the size limit of the volume that it replaces.
-    fn fill(&self, write: impl FnOnce(&Path) -> Result<()>) -> Result<()> {
+    /// Calls `write_files` to fill an empty staging volume, which gets the labels and the size limit of the volume that it replaces.
+    fn fill(&self, write_files: impl FnOnce(&Path) -> Result<()>) -> Result<()> {
         self.staging.remove()?;
         match self.volumes.get(self.name) {
             Ok(volume) => self.staging.open(&volume.labels, &volume.options)?,
             Err(error) if error.is_not_found() => self.staging.open(&BTreeMap::new(), &BTreeMap::new())?,
             Err(error) => return Err(error.into()),
         }
-        write(&self.staging.data())?;
+        write_files(&self.staging.data())?;
         Ok(self.staging.mark_complete()?)
     }
 
-    /// Calls `write` to fill the staging volume with data of unknown origin.
-    pub(super) fn import(&self, write: impl FnOnce(&Path) -> Result<()>) -> Result<()> {
-        self.fill(write)?;
-        let Some(previous) = identity::read_unless_damaged(&self.volumes, self.name)? else { return Ok(()) };
-        identity::update_staged(&self.staging, |staged| *staged = catalog::replacement_identity(&staged.id, &previous))
+    /// Calls `write_files` to fill the staging volume with data of unknown origin.
+    pub(super) fn import(&self, write_files: impl FnOnce(&Path) -> Result<()>) -> Result<()> {
+        self.fill(write_files)?;
+        let Some(previous_identity) = identity::read_unless_damaged(&self.volumes, self.name)? else { return Ok(()) };
+        identity::update_staged(&self.staging, |staged_identity| {
+            *staged_identity = catalog::replacement_identity(&staged_identity.id, &previous_identity)
+        })
     }
 
     /// The snapshot that an earlier attempt has restored.
@@ -71,8 +78,9 @@ impl<'a> Destination<'a> {
         let local_identity = identity::read_unless_damaged(&self.volumes, self.name)?;
         self.fill(|data| {
             files::store(&self.staging.state(), &from_entry(snapshot.clone()), Durability::Durable)?;
-            identity::update_staged(&self.staging, |staged| {
-                *staged = catalog::restored_identity(item, entries, local_identity.as_ref(), &staged.id);
+            identity::update_staged(&self.staging, |staged_identity| {
+                *staged_identity =
+                    catalog::restored_identity(item, entries, local_identity.as_ref(), &staged_identity.id);
             })?;
             repository.restore(&snapshot.id, data)
         })?;
@@ -85,19 +93,21 @@ pub(crate) fn install(
     volumes: &Volumes,
     operation: &VolumeOperation,
     names: &[String],
-    replace: bool,
+    replace_existing: bool,
 ) -> Result<Vec<String>> {
     for name in names {
-        let staging = operation.staging(name)?;
+        let staging_volume = operation.staging(name)?;
         // The previous volume was in use during the copy, so its generation may have risen.
-        if staging.is_complete()?
-            && let Some(previous) = identity::read_unless_damaged(volumes, name)?
+        if staging_volume.is_complete()?
+            && let Some(previous_identity) = identity::read_unless_damaged(volumes, name)?
         {
-            let min_generation = catalog::moved_identity(&previous).generation;
-            identity::update_staged(&staging, |staged| staged.generation = staged.generation.max(min_generation))?;
+            let min_generation = catalog::moved_identity(&previous_identity).generation;
+            identity::update_staged(&staging_volume, |staged_identity| {
+                staged_identity.generation = staged_identity.generation.max(min_generation)
+            })?;
         }
     }
-    let retained = names.iter().zip(operation.install_all(names, replace)?);
+    let retained = names.iter().zip(operation.install_all(names, replace_existing)?);
     Ok(retained
         .filter_map(|(name, retained)| Some(format!("the previous files of {name} are kept as volume {}", retained?)))
         .collect())

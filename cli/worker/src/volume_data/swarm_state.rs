@@ -44,9 +44,10 @@ impl SwarmState {
                 for (name, content) in [(STATE_FILE, &self.content), (KEY_FILE, &self.key)] {
                     files::replace(&directory.join(name), content, 0o600, Durability::Volatile)?;
                 }
-                let plan = request.plan(&entries, "", &mut identity);
-                let notes = plan.notes.clone();
-                let entry = repository.back_up(&directory, Pass::Final, "/swarm".to_owned(), plan, request.now_ns)?;
+                let snapshot_plan = request.plan(&entries, "", &mut identity);
+                let notes = snapshot_plan.notes.clone();
+                let entry =
+                    repository.back_up(&directory, Pass::Final, "/swarm".to_owned(), snapshot_plan, request.now_ns)?;
                 Selection { entries: vec![entry], notes }
             }
         };
@@ -71,9 +72,10 @@ pub(super) fn fetch(
     files::make_directory(&directory)?;
     // Do not repair the repository, because this fetch may only be the start of a restore drill.
     let mut repository = RepositoryClient::open(access, &Progress::default())?.with_repairs(false);
-    let listing = repository.list()?;
-    let selection = repository.select(&listing, &RestoreQuery { is_single_volume: true, ..*query })?;
-    let snapshot = &selection.entries[0];
+    let snapshot_listing = repository.list()?;
+    let selected_snapshots =
+        repository.select(&snapshot_listing, &RestoreQuery { is_single_volume: true, ..*query })?;
+    let snapshot = &selected_snapshots.entries[0];
     repository.restore(&snapshot.id, &directory)?;
     for name in [STATE_FILE, KEY_FILE] {
         if !directory.join(name).symlink_metadata().is_ok_and(|status| status.is_file()) {
@@ -88,7 +90,7 @@ pub(super) fn fetch(
         fs::remove_file(key_file).ok();
         Error::file("write", file)(error)
     })?;
-    Ok(selection)
+    Ok(selected_snapshots)
 }
 
 /// Creates `target` with mode 0600, completely or not at all.

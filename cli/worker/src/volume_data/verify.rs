@@ -61,14 +61,14 @@ impl Verifier<'_> {
     }
 
     fn wait_for_exit(&self, id: &str) -> Result<i32> {
-        let started = Instant::now();
+        let start_time = Instant::now();
         loop {
             check_not_cancelled(self.progress)?;
             let (_, state) = self.runtime.record(id)?;
             if !state.status.is_active() {
                 return Ok(state.exit_code);
             }
-            if let Some(timeout) = self.timeout.filter(|timeout| started.elapsed() > *timeout) {
+            if let Some(timeout) = self.timeout.filter(|timeout| start_time.elapsed() > *timeout) {
                 let message =
                     format!("the command timed out after {timeout:?}: raise --timeout\n{}", self.read_output(id)?);
                 return Err(Error::conflict(message.trim_end()));
@@ -78,12 +78,12 @@ impl Verifier<'_> {
     }
 
     fn read_output(&self, id: &str) -> Result<String> {
-        let mut tail = Vec::new();
+        let mut output_tail = Vec::new();
         for entry in self.runtime.logs(id, LogOptions { tail: Some(OUTPUT_BYTES_MAX), ..LogOptions::default() })? {
-            tail.extend(entry?.line);
-            tail.drain(..tail.len().saturating_sub(OUTPUT_BYTES_MAX));
+            output_tail.extend(entry?.line);
+            output_tail.drain(..output_tail.len().saturating_sub(OUTPUT_BYTES_MAX));
         }
-        Ok(String::from_utf8_lossy(&tail).replace(|it: char| it.is_control() && !matches!(it, '\n' | '\t'), " "))
+        Ok(String::from_utf8_lossy(&output_tail).replace(|it: char| it.is_control() && !matches!(it, '\n' | '\t'), " "))
     }
 }
 
@@ -96,17 +96,18 @@ pub(super) fn volume_mount(name: &str, subpath: &str, target: &str) -> MountSpec
     MountSpec { kind, target: target.to_owned(), read_only: false }
 }
 
-/// Takes from `template` only what cannot reach the host, the network or live data. Volumes without a snapshot become anonymous.
+/// Copies from `base_config` only the container settings that give no access to the host, the network or live data. Volumes without a
+/// snapshot become anonymous.
 fn isolate(
-    template: ContainerConfig,
+    base_config: ContainerConfig,
     scratch_volumes: &BTreeMap<&str, &str>,
     command: &[String],
 ) -> Result<ContainerConfig> {
     let is_restored = |mount: &MountSpec| matches!(&mount.kind, MountType::Volume { name, .. } if scratch_volumes.contains_key(name.as_str()));
-    if !template.mounts.iter().any(is_restored) {
+    if !base_config.mounts.iter().any(is_restored) {
         return Err(Error::bad_argument("the container would mount none of the restored volumes"));
     }
-    let mounts = template.mounts.into_iter().filter_map(|mount| match &mount.kind {
+    let mounts = base_config.mounts.into_iter().filter_map(|mount| match &mount.kind {
         MountType::Bind { .. } => None,
         MountType::Volume { name, subpath, .. } => Some(match scratch_volumes.get(name.as_str()) {
             Some(name) => volume_mount(name, subpath, &mount.target),
@@ -121,22 +122,22 @@ fn isolate(
         network: NetworkMode::None,
         health: Some(HealthCheck { test: vec!["NONE".to_owned()], ..HealthCheck::default() }),
         log: LogConfig { driver: "json-file".to_owned(), options: log_options.into() },
-        image: template.image,
-        env: template.env,
-        working_dir: template.working_dir,
-        user: template.user,
-        group_add: template.group_add,
-        hostname: template.hostname,
-        init: template.init,
-        memory_files: template.memory_files,
-        secret_env: template.secret_env,
-        limits: template.limits,
-        ulimits: template.ulimits,
-        shm_size: template.shm_size,
-        cap_add: template.cap_add,
-        cap_drop: template.cap_drop,
-        security_opt: template.security_opt,
-        userns_mode: template.userns_mode,
+        image: base_config.image,
+        env: base_config.env,
+        working_dir: base_config.working_dir,
+        user: base_config.user,
+        group_add: base_config.group_add,
+        hostname: base_config.hostname,
+        init: base_config.init,
+        memory_files: base_config.memory_files,
+        secret_env: base_config.secret_env,
+        limits: base_config.limits,
+        ulimits: base_config.ulimits,
+        shm_size: base_config.shm_size,
+        cap_add: base_config.cap_add,
+        cap_drop: base_config.cap_drop,
+        security_opt: base_config.security_opt,
+        userns_mode: base_config.userns_mode,
         ..ContainerConfig::default()
     })
 }

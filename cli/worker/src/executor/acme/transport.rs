@@ -43,7 +43,8 @@ impl Pacer {
     }
 }
 
-/// Unused nonces, newest first. instant-acme would drop the last one of each call, and fetch another for the next.
+/// Unused ACME nonces, newest first. Without this cache, instant-acme would discard the last nonce of each call and fetch a new one for the
+/// next call.
 #[derive(Default)]
 struct Nonces(Mutex<VecDeque<(Instant, HeaderValue)>>);
 
@@ -57,7 +58,7 @@ impl Nonces {
     }
 
     fn take(&self, now: Instant) -> Option<HeaderValue> {
-        lock(&self.0).pop_front().filter(|(received, _)| now - *received < NONCE_AGE_MAX).map(|(_, nonce)| nonce)
+        lock(&self.0).pop_front().filter(|(received_at, _)| now - *received_at < NONCE_AGE_MAX).map(|(_, nonce)| nonce)
     }
 }
 
@@ -72,10 +73,14 @@ pub(super) struct Transport {
 }
 
 impl Transport {
-    pub(super) fn new(server: &AcmeServer, mut settings: ClientSettings, pacer: Arc<Pacer>) -> Result<Self, AcmeError> {
+    pub(super) fn new(
+        server: &AcmeServer,
+        mut settings: ClientSettings,
+        rate_limiter: Arc<Pacer>,
+    ) -> Result<Self, AcmeError> {
         // instant-acme panics on an invalid URL.
-        let directory = server.directory.parse::<Uri>().ok();
-        let authority = directory.as_ref().and_then(Uri::authority);
+        let directory_uri = server.directory.parse::<Uri>().ok();
+        let authority = directory_uri.as_ref().and_then(Uri::authority);
         let authority = authority.ok_or_else(|| AcmeError::Protocol(format!("{} is not a URL", server.directory)))?;
         let roots = (!server.ca_pem.is_empty()).then(|| memory_file(server.ca_pem.trim_start_matches('\u{feff}')));
         let roots =
@@ -84,33 +89,34 @@ impl Transport {
             settings.certificate_bundle = Some(format!("/proc/self/fd/{}", file.as_raw_fd()).into());
         }
         let client = skep_http::http_client(authority.as_str(), &settings).map_err(AcmeError::Unreachable)?;
-        Ok(Self { client, pacer, nonces: Arc::default(), _roots: roots.map(Arc::new) })
+        Ok(Self { client, pacer: rate_limiter, nonces: Arc::default(), _roots: roots.map(Arc::new) })
     }
 
     async fn send(&self, request: Request<BodyWrapper<Bytes>>) -> Result<BytesResponse, AcmeError> {
-        let (mut head, body) = request.into_parts();
-        let is_nonce_request = head.method == Method::HEAD;
+        let (mut request_parts, body) = request.into_parts();
+        let is_nonce_request = request_parts.method == Method::HEAD;
         if is_nonce_request && let Some(nonce) = self.nonces.take(Instant::now()) {
-            let (mut parts, ()) = Response::new(()).into_parts();
-            parts.headers.insert(REPLAY_NONCE, nonce);
-            return Ok(BytesResponse { parts, body: Box::new(Bytes::new()) });
+            let (mut response_parts, ()) = Response::new(()).into_parts();
+            response_parts.headers.insert(REPLAY_NONCE, nonce);
+            return Ok(BytesResponse { parts: response_parts, body: Box::new(Bytes::new()) });
         }
         tokio::time::sleep(self.pacer.reserve(Instant::now())).await;
         let Ok(body) = body.collect().await;
-        head.headers.insert(USER_AGENT, HeaderValue::from_static(AGENT));
-        let request = self.client.request(head.method, head.uri.to_string()).headers(head.headers);
+        request_parts.headers.insert(USER_AGENT, HeaderValue::from_static(AGENT));
+        let request =
+            self.client.request(request_parts.method, request_parts.uri.to_string()).headers(request_parts.headers);
         let response = request.body(body.to_bytes()).send().await.map_err(|error| connection_error(&error))?;
-        let (mut parts, body) = Response::<reqwest::Body>::from(response).into_parts();
+        let (mut response_parts, body) = Response::<reqwest::Body>::from(response).into_parts();
         let body = Limited::new(body, RESPONSE_BYTES_MAX).collect().await;
         let body = body.map_err(|error| AcmeError::Protocol(format!("cannot read the response: {error}")))?.to_bytes();
         if !is_nonce_request {
-            self.nonces.collect(&mut parts.headers, Instant::now());
+            self.nonces.collect(&mut response_parts.headers, Instant::now());
         }
-        check_response(parts.status, &parts.headers, &body)?;
-        if let Some(delay) = retry_after(&parts.headers) {
+        check_response(response_parts.status, &response_parts.headers, &body)?;
+        if let Some(delay) = retry_after(&response_parts.headers) {
             skep_http::record_retry_after(delay);
         }
-        Ok(BytesResponse { parts, body: Box::new(body) })
+        Ok(BytesResponse { parts: response_parts, body: Box::new(body) })
     }
 }
 
@@ -166,8 +172,8 @@ pub(in crate::executor) fn retry_after(headers: &HeaderMap) -> Option<Duration> 
 /// Classifies an error by its innermost cause.
 pub(in crate::executor) fn connection_error(error: &(dyn StdError + 'static)) -> AcmeError {
     // The error inside an `io::Error` is not its `source`.
-    if let Some(inner) = error.downcast_ref::<io::Error>().and_then(io::Error::get_ref) {
-        return connection_error(inner);
+    if let Some(inner_error) = error.downcast_ref::<io::Error>().and_then(io::Error::get_ref) {
+        return connection_error(inner_error);
     }
     match (error.downcast_ref::<rustls::Error>(), error.source()) {
         (Some(rustls::Error::InvalidCertificate(_) | rustls::Error::General(_)), _) => {

@@ -7,7 +7,7 @@ use skep_cluster::api::NodeHealth;
 use skep_cluster::model::NodeId;
 use skep_net::TunnelState;
 
-/// How many nodes are pinged in a round, apart from those that failed their last ping.
+/// How many nodes are pinged in one tunnel health check, in addition to those that failed their last ping.
 const ROUTINE_MAX: usize = 16;
 /// How many nodes that failed their last ping are pinged in a round.
 const FAILING_MAX: usize = 48;
@@ -39,7 +39,9 @@ impl Tunnel {
     }
 
     fn verdict(&self) -> Option<TunnelState> {
-        self.result.filter(|(_, count)| !self.is_failing() || *count >= FAILURES_MIN).map(|(state, _)| state)
+        self.result
+            .filter(|(_, consecutive_count)| !self.is_failing() || *consecutive_count >= FAILURES_MIN)
+            .map(|(state, _)| state)
     }
 }
 
@@ -51,20 +53,21 @@ impl TunnelTracker {
         let previous_state: BTreeMap<_, _> =
             previous_state.map(|it| ((it.node, it.address), (it.round, it.result))).collect();
         let to_tunnel = |peer: (NodeId, Ipv4Addr)| {
-            let (round, result) = previous_state.get(&peer).copied().unwrap_or_default();
-            Tunnel { node: peer.0, address: peer.1, round, result }
+            let (last_ping_round, result) = previous_state.get(&peer).copied().unwrap_or_default();
+            Tunnel { node: peer.0, address: peer.1, round: last_ping_round, result }
         };
         self.tunnels = peers.map(|peers| peers.into_iter().map(to_tunnel).collect());
         self.round += 1;
-        let mut queue: Vec<&mut Tunnel> = self.tunnels.iter_mut().flatten().collect();
-        queue.sort_by_key(|tunnel| tunnel.round);
-        let (failing, routine): (Vec<_>, Vec<_>) = queue.into_iter().partition(|tunnel| tunnel.is_failing());
-        let mut targets = Vec::new();
-        for tunnel in failing.into_iter().take(FAILING_MAX).chain(routine.into_iter().take(ROUTINE_MAX)) {
+        let mut ping_queue: Vec<&mut Tunnel> = self.tunnels.iter_mut().flatten().collect();
+        ping_queue.sort_by_key(|tunnel| tunnel.round);
+        let (failing_tunnels, other_tunnels): (Vec<_>, Vec<_>) =
+            ping_queue.into_iter().partition(|tunnel| tunnel.is_failing());
+        let mut ping_targets = Vec::new();
+        for tunnel in failing_tunnels.into_iter().take(FAILING_MAX).chain(other_tunnels.into_iter().take(ROUTINE_MAX)) {
             tunnel.round = self.round;
-            targets.push(tunnel.address);
+            ping_targets.push(tunnel.address);
         }
-        targets
+        ping_targets
     }
 
     pub(super) fn record(&mut self, replies: &Replies) {
@@ -79,7 +82,7 @@ impl TunnelTracker {
     /// The part of the node's health report that describes its overlay tunnels.
     pub(super) fn report(&self) -> NodeHealth {
         let tunnels_with_verdict =
-            |verdict| self.tunnels.iter().flatten().filter(move |tunnel| tunnel.verdict() == verdict);
+            |tunnel_state| self.tunnels.iter().flatten().filter(move |tunnel| tunnel.verdict() == tunnel_state);
         let small_packet_peers: Vec<String> =
             tunnels_with_verdict(Some(TunnelState::SmallPacketsOnly)).map(|it| it.address.to_string()).collect();
         let error = format!(

@@ -52,8 +52,8 @@ pub(super) fn is_packaged(binary: &Path) -> bool {
 
 /// Saves the running binary beside `binary` as its previous version, for a rollback.
 pub(super) fn keep_running(binary: &Path) -> Result<()> {
-    let previous = installation::previous_binary(binary);
-    if is_running(&previous) { Ok(()) } else { write_running(&previous, binary) }
+    let previous_path = installation::previous_binary(binary);
+    if is_running(&previous_path) { Ok(()) } else { write_running(&previous_path, binary) }
 }
 
 /// Installs the running binary again, with its systemd units.
@@ -66,20 +66,20 @@ pub(super) fn restore_running(binary: &Path) -> Result<()> {
 }
 
 /// Runs the binary's installer, because each version has its own systemd units and manual pages, and the file needs its SELinux label.
-pub(super) fn refresh_installation(binary: &Path, limit: Duration) -> Result<()> {
+pub(super) fn refresh_installation(binary: &Path, timeout: Duration) -> Result<()> {
     if !is_packaged(binary) && installation::prefix_of(binary).is_some() {
-        program::run(binary, &["system", "install", "--no-start"], limit)?;
+        program::run(binary, &["system", "install", "--no-start"], timeout)?;
     }
     Ok(())
 }
 
 /// Replaces `target` with the running binary. If `candidate` is the running binary's file, it is hard-linked, which needs no disk space.
 fn write_running(target: &Path, candidate: &Path) -> Result<()> {
-    let staged = StagedFile::sibling_of(target, ".skep.copy")?;
-    if !is_running(candidate) || fs::hard_link(candidate, &staged.0).is_err() {
-        copy_running(&staged.0).map_err(Error::file("copy the old binary to", target))?;
+    let staged_file = StagedFile::sibling_of(target, ".skep.copy")?;
+    if !is_running(candidate) || fs::hard_link(candidate, &staged_file.0).is_err() {
+        copy_running(&staged_file.0).map_err(Error::file("copy the old binary to", target))?;
     }
-    staged.rename_to(target)
+    staged_file.rename_to(target)
 }
 
 fn copy_running(target: &Path) -> io::Result<()> {

@@ -16,17 +16,17 @@ use skep_common::human::ellipsis;
 use super::{MESSAGE_CHARS_MAX, failure};
 
 /// Runs a program that has to succeed, logs its warnings, and returns its output.
-pub(super) fn run(program: &Path, arguments: &[&str], limit: Duration) -> Result<String> {
+pub(super) fn run(program: &Path, arguments: &[&str], timeout: Duration) -> Result<String> {
     let mut command = Command::new(program);
     command.args(arguments).env_remove("NOTIFY_SOCKET").stdout(Stdio::piped()).stderr(Stdio::piped());
     let child = spawn(command.process_group(0))?;
     let (process_group, (sender, receiver)) = (Pid::from_raw(child.id().cast_signed()), mpsc::channel());
     let wait_thread = thread::Builder::new().spawn(move || sender.send(child.wait_with_output()).ok());
     let name = format!("`{} {}`", program.display(), arguments.join(" "));
-    let Ok(output) = receiver.recv_timeout(limit) else {
+    let Ok(output) = receiver.recv_timeout(timeout) else {
         killpg(process_group, Signal::SIGKILL).ok();
         wait_thread.map_err(Error::file("wait for", program))?;
-        return Err(failure(format!("{name} did not finish within {} s", limit.as_secs())));
+        return Err(failure(format!("{name} did not finish within {} s", timeout.as_secs())));
     };
     let output = output.map_err(Error::file("wait for", program))?;
     let stderr = String::from_utf8_lossy(&output.stderr);

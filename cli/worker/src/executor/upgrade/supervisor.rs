@@ -67,24 +67,24 @@ impl Supervisor {
     }
 
     /// Kills the agent, which may hang, and starts the installed binary.
-    pub(super) fn restart_agent(self, trial: &Trial, roots: &Roots) -> Result<()> {
+    pub(super) fn restart_agent(self, upgrade_trial: &Trial, roots: &Roots) -> Result<()> {
         if self == Self::Systemd {
             // Errors are ignored, because both `systemctl` calls fail if there is nothing to do.
             systemctl(&["kill", "--kill-who=main", "--signal=KILL", AGENT_UNIT]).ok();
             systemctl(&["reset-failed", AGENT_UNIT]).ok();
             return systemctl(&["restart", "--no-block", AGENT_UNIT]);
         }
-        let holder = agent_pid(&roots.root);
-        for pid in holder.into_iter().chain(trial.is_agent_running().then_some(trial.pid)) {
+        let running_agent_pid = agent_pid(&roots.root);
+        for pid in running_agent_pid.into_iter().chain(upgrade_trial.is_agent_running().then_some(upgrade_trial.pid)) {
             kill(Pid::from_raw(pid), Signal::SIGKILL).ok();
         }
-        if !wait_until(PROGRAM_TIMEOUT, || holder.is_none() || agent_pid(&roots.root) != holder) {
+        if !wait_until(PROGRAM_TIMEOUT, || running_agent_pid.is_none() || agent_pid(&roots.root) != running_agent_pid) {
             return Err(super::failure("the new agent does not exit: start the agent when it has"));
         }
         if wait_until(RESPAWN_TIME, || agent_pid(&roots.root).is_some()) {
             return Ok(());
         }
-        program::spawn(Command::new(&trial.binary).args(&trial.arguments)).map(drop)
+        program::spawn(Command::new(&upgrade_trial.binary).args(&upgrade_trial.arguments)).map(drop)
     }
 
     /// The last line of the agent's log, if the watchdog can read it.
@@ -113,10 +113,10 @@ fn systemctl(arguments: &[&str]) -> Result<()> {
 }
 
 fn watchdog_unit(binary: &Path, roots: &Roots) -> String {
-    let quote = |path: &Path| {
+    let quote_path = |path: &Path| {
         format!("\"{}\"", path.to_string_lossy().replace('\\', r"\\").replace('"', "\\\"").replace('%', "%%"))
     };
-    let (root, run_root) = (quote(&roots.root), quote(&roots.run_root));
+    let (root, run_root) = (quote_path(&roots.root), quote_path(&roots.run_root));
     let arguments = format!("{} {} {root} {run_root}", watchdog::COMMAND, watchdog::UNIT).replace('$', "$$");
     format!(
         "[Unit]\n\
@@ -133,6 +133,6 @@ fn watchdog_unit(binary: &Path, roots: &Roots) -> String {
          [Install]\n\
          WantedBy=multi-user.target\n",
         binary.to_string_lossy().replace('%', "%%"),
-        quote(binary)
+        quote_path(binary)
     )
 }

@@ -21,7 +21,7 @@ use super::POLL_INTERVAL;
 /// How long a new agent must stay connected. It adopts its tasks and programs the network meanwhile.
 const SETTLE_TIME: Duration = Duration::from_secs(2);
 
-/// What the watchdog needs for a rollback.
+/// The record of an unconfirmed agent upgrade, with everything that the watchdog needs to roll it back.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Trial {
     pub binary: PathBuf,
@@ -112,14 +112,14 @@ impl TrialStore {
 
     /// Runs in the upgraded agent. Ends its trial period once the node works, so that the watchdog does not roll it back.
     pub(super) async fn end_when_ready(self, health: Vitals) {
-        let (mut last_unready, mut last_logged) = (Instant::now(), String::new());
+        let (mut last_unready_at, mut last_logged_message) = (Instant::now(), String::new());
         while self.is_undecided() {
             if let Some(reason) = health.unready_reason() {
-                if reason != last_logged {
+                if reason != last_logged_message {
                     tracing::info!("the upgrade is not complete: {reason}");
                 }
-                (last_unready, last_logged) = (Instant::now(), reason);
-            } else if last_unready.elapsed() >= SETTLE_TIME {
+                (last_unready_at, last_logged_message) = (Instant::now(), reason);
+            } else if last_unready_at.elapsed() >= SETTLE_TIME {
                 if let Err(error) = run_blocking(move || self.end()).await {
                     tracing::error!(error = chain_of(&error), "cannot record that the upgrade is complete");
                 }

@@ -1,6 +1,6 @@
 //! `__watchdog MODE ROOT RUN_ROOT`: a process of the old binary that restores it if the new agent fails its trial.
 //!
-//! The watchdog may be killed at any point; the next watchdog continues from the trial's record.
+//! The upgrade watchdog may be killed at any point; the next watchdog continues from the stored record of the new agent's trial run.
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -58,26 +58,26 @@ fn run(supervisor: Supervisor, roots: &Roots) -> Result<()> {
         Err(error) if error.is_not_found() => return supervisor.remove_watchdog(),
         lock => lock?,
     };
-    let mut binary: Option<PathBuf> = None;
-    if let Some(trial) = store.load_undecided()? {
-        binary = Some(trial.binary.clone());
-        if let Some(reason) = wait_for_failure(supervisor, &store, &trial) {
-            store.fail(trial, reason)?;
+    let mut binary_path: Option<PathBuf> = None;
+    if let Some(upgrade_trial) = store.load_undecided()? {
+        binary_path = Some(upgrade_trial.binary.clone());
+        if let Some(reason) = wait_for_failure(supervisor, &store, &upgrade_trial) {
+            store.fail(upgrade_trial, reason)?;
         }
     }
-    if let Some(trial) = store.load_failed()? {
-        roll_back(supervisor, &trial, roots)?;
-        binary = Some(trial.binary);
+    if let Some(upgrade_trial) = store.load_failed()? {
+        roll_back(supervisor, &upgrade_trial, roots)?;
+        binary_path = Some(upgrade_trial.binary);
     }
     supervisor.remove_watchdog()?;
     // Remove the saved binary, because a package's directory must contain only files that the package lists.
-    if let Some(binary) = binary.filter(|binary| binaries::is_packaged(binary)) {
-        files::remove_file(&installation::previous_binary(&binary))?;
+    if let Some(binary_path) = binary_path.filter(|binary_path| binaries::is_packaged(binary_path)) {
+        files::remove_file(&installation::previous_binary(&binary_path))?;
     }
     Ok(())
 }
 
-/// Returns why the new agent has failed, or `None` when the trial has ended.
+/// Returns why the upgraded agent has failed, or `None` when its trial period has ended.
 fn wait_for_failure(supervisor: Supervisor, store: &TrialStore, trial: &Trial) -> Option<String> {
     if trial.boot_id != procfs::boot_id() {
         return Some("the host was restarted before the new agent had connected".to_owned());
@@ -93,12 +93,12 @@ fn wait_for_failure(supervisor: Supervisor, store: &TrialStore, trial: &Trial) -
     })
 }
 
-fn roll_back(supervisor: Supervisor, trial: &Trial, roots: &Roots) -> Result<()> {
-    let is_from_trial = |sha256: String| sha256 == trial.new_sha256 || sha256 == trial.old_sha256;
-    if !trial.binary.exists() || !is_from_trial(binaries::sha256_of(&trial.binary)?) {
-        tracing::warn!("no rollback: {} was replaced or removed during the upgrade", trial.binary.display());
+fn roll_back(supervisor: Supervisor, upgrade_trial: &Trial, roots: &Roots) -> Result<()> {
+    let is_trial_binary = |sha256: String| sha256 == upgrade_trial.new_sha256 || sha256 == upgrade_trial.old_sha256;
+    if !upgrade_trial.binary.exists() || !is_trial_binary(binaries::sha256_of(&upgrade_trial.binary)?) {
+        tracing::warn!("no rollback: {} was replaced or removed during the upgrade", upgrade_trial.binary.display());
         return Ok(());
     }
-    binaries::restore_running(&trial.binary)?;
-    supervisor.restart_agent(trial, roots)
+    binaries::restore_running(&upgrade_trial.binary)?;
+    supervisor.restart_agent(upgrade_trial, roots)
 }

@@ -40,7 +40,7 @@ pub(super) struct NodeVolumes {
 /// An operation that has a step in progress, or has offered its volumes to another node for transfer.
 #[derive(Default)]
 struct ActiveOperation {
-    /// Held until a step's last thread has finished, which can be after its future was dropped.
+    /// Serializes the steps of a volume operation. Held until a step's last thread has finished, which can be after its future was dropped.
     step_lock: Arc<tokio::sync::Mutex<()>>,
     ended: CancellationToken,
     offer: Mutex<Option<Offer>>,
@@ -58,7 +58,7 @@ impl ActiveOperation {
     }
 }
 
-/// Tells the threads of a step or a transfer to stop when its owner is dropped.
+/// When dropped, cancels the threads that run a step of a volume operation or a volume transfer.
 struct CancelOnDrop(Progress);
 
 impl Drop for CancelOnDrop {
@@ -77,15 +77,15 @@ fn to_step_error(error: Error) -> ExecutorError {
 }
 
 impl NodeVolumes {
-    pub(super) fn new(machine: Arc<ExecutorState>) -> Self {
-        let volumes = machine.runtime.volumes();
+    pub(super) fn new(executor_state: Arc<ExecutorState>) -> Self {
+        let volumes = executor_state.runtime.volumes();
         volumes.reserve_space();
         // If the thread cannot be spawned, the leftovers are removed when the next operation ends.
         std::thread::Builder::new()
             .name("volume-cleanup".to_owned())
             .spawn(move || volumes.remove_operation_leftovers())
             .ok();
-        Self { machine, operations: Mutex::default() }
+        Self { machine: executor_state, operations: Mutex::default() }
     }
 
     /// Cancels and releases every volume operation, because this node is leaving the swarm. Failures are logged.
@@ -100,8 +100,9 @@ impl NodeVolumes {
         let release_task = run_on_own_thread(move || {
             let mut ids = volumes.unfinished_operations().map_err(from_runtime_error)?;
             ids.extend(active_ids);
-            let results: Vec<_> = ids.iter().map(|id| volumes.operation(id)?.end(OperationEnd::Release)).collect();
-            results.into_iter().try_for_each(|result| result.map(drop)).map_err(from_runtime_error)
+            let release_results: Vec<_> =
+                ids.iter().map(|id| volumes.operation(id)?.end(OperationEnd::Release)).collect();
+            release_results.into_iter().try_for_each(|result| result.map(drop)).map_err(from_runtime_error)
         });
         if let Err(error) = release_task.await {
             tracing::warn!(%error, "cannot release all volumes; use `skep volume unlock` on those that stay locked");
@@ -114,7 +115,7 @@ impl NodeVolumes {
         operations
     }
 
-    /// Steps without an operation ID, such as a probe, do not wait for each other.
+    /// Returns the state of the volume operation `id`. Requests without an operation ID, such as volume probes, do not wait for each other.
     fn active_operation(&self, id: &str) -> Arc<ActiveOperation> {
         if id.is_empty() {
             Arc::default()
@@ -123,9 +124,14 @@ impl NodeVolumes {
         }
     }
 
-    /// Waits for the operation's previous step.
-    async fn begin_step(&self, active: &Arc<ActiveOperation>, request: &VolumeStep, progress: &Progress) -> Arc<Step> {
-        let guard = Arc::clone(&active.step_lock).lock_owned().await;
+    /// Starts a step of a volume operation, after waiting for that operation's previous step to finish.
+    async fn begin_step(
+        &self,
+        active_operation: &Arc<ActiveOperation>,
+        request: &VolumeStep,
+        progress: &Progress,
+    ) -> Arc<Step> {
+        let step_guard = Arc::clone(&active_operation.step_lock).lock_owned().await;
         let repository = request.repository.clone().unwrap_or_default();
         let operation: VolumeOperation = request.operation.clone().unwrap_or_default();
         Arc::new(Step {
@@ -137,8 +143,8 @@ impl NodeVolumes {
             is_read_only: request.is_read_only,
             access: Access { url: repository.url, password: repository.password, credentials: repository.credentials },
             progress: progress.clone(),
-            _guard: guard,
-            active: Arc::clone(active),
+            _guard: step_guard,
+            active: Arc::clone(active_operation),
         })
     }
 
@@ -148,7 +154,7 @@ impl NodeVolumes {
         request: &VolumeStep,
         source: &dyn VolumeSource,
     ) -> Result<VolumeStepResult, ExecutorError> {
-        let work = match request.action() {
+        let step_fn = match request.action() {
             VolumeAction::Probe => {
                 let request = request.clone();
                 return step.run_on_thread(move |step| probe::run(&step.runtime, &request)).await;
@@ -162,21 +168,21 @@ impl NodeVolumes {
             VolumeAction::OpenRepository => Step::open_repository,
             VolumeAction::ListSnapshots => Step::list_snapshots,
             VolumeAction::RemoveSnapshots => {
-                let removal = request.removal.clone().unwrap_or_default();
-                return step.run_on_thread(move |step| step.remove_snapshots(&removal)).await;
+                let snapshot_removal = request.removal.clone().unwrap_or_default();
+                return step.run_on_thread(move |step| step.remove_snapshots(&snapshot_removal)).await;
             }
             VolumeAction::Prune => Step::prune,
             VolumeAction::Check => Step::check,
             VolumeAction::Verify => return verify::run(&self.machine, step, request).await,
             VolumeAction::BackUpSwarm => return step.back_up_swarm().await,
             VolumeAction::Receive => {
-                let pulls = async {
+                let pull_future = async {
                     if matches!(step.pass(), Pass::Live) {
                         tokio::time::timeout(PULL_TIMEOUT, self.pull_images(request)).await.ok();
                     }
                     Ok(())
                 };
-                tokio::try_join!(transfer::receive_volumes(step, source), pulls)?;
+                tokio::try_join!(transfer::receive_volumes(step, source), pull_future)?;
                 return Ok(VolumeStepResult::default());
             }
             _ => {
@@ -186,7 +192,7 @@ impl NodeVolumes {
                 )));
             }
         };
-        step.run_on_thread(work).await
+        step.run_on_thread(step_fn).await
     }
 
     async fn pull_images(&self, request: &VolumeStep) {
@@ -217,26 +223,27 @@ impl VolumeHost for NodeVolumes {
         bytes: Arc<AtomicU64>,
     ) -> Result<VolumeStepResult, ExecutorError> {
         let id = request.operation.as_ref().map_or("", |operation| operation.id.as_str());
-        let active = self.active_operation(id);
+        let active_operation = self.active_operation(id);
         let progress = CancelOnDrop(Progress { bytes, cancelled: Arc::default() });
-        if let Some(end) = to_operation_end(request.action()) {
+        if let Some(operation_end) = to_operation_end(request.action()) {
             let operation = self.machine.runtime.volumes().operation(id).map_err(from_runtime_error)?;
-            active.cancel();
-            let step = self.begin_step(&active, &request, &progress.0).await;
+            active_operation.cancel();
+            let volume_step = self.begin_step(&active_operation, &request, &progress.0).await;
             // A failure to end the operation is always retryable, because a volume may still be locked.
-            let end_result = step.run_on_thread(move |step| step.end(&operation, end)).await;
+            let end_result =
+                volume_step.run_on_thread(move |volume_step| volume_step.end(&operation, operation_end)).await;
             return end_result.map_err(|error| ExecutorError::Temporary(error.to_string()));
         }
-        let work = async {
+        let step_future = async {
             let machine = Arc::clone(&self.machine);
             run_on_own_thread(move || machine.run_if_still_in_swarm(|| Ok(()))).await?;
-            let step = self.begin_step(&active, &request, &progress.0).await;
-            self.execute(&step, &request, source.as_ref()).await
+            let volume_step = self.begin_step(&active_operation, &request, &progress.0).await;
+            self.execute(&volume_step, &request, source.as_ref()).await
         };
         tokio::select! {
             biased;
-            () = active.ended.cancelled() => Err(ExecutorError::Fatal(format!("volume operation {id} has ended on this node"))),
-            result = work => result,
+            () = active_operation.ended.cancelled() => Err(ExecutorError::Fatal(format!("volume operation {id} has ended on this node"))),
+            result = step_future => result,
         }
     }
 
@@ -244,10 +251,11 @@ impl VolumeHost for NodeVolumes {
         &self,
         operation_id: &str,
         volume: &str,
-        caller: &str,
+        caller_node: &str,
     ) -> Result<Box<dyn Duplex>, ExecutorError> {
-        let active = self.active_operation(operation_id);
-        transfer::start_sending(self.machine.runtime.volumes(), &active, operation_id, volume, caller).await
+        let active_operation = self.active_operation(operation_id);
+        transfer::start_sending(self.machine.runtime.volumes(), &active_operation, operation_id, volume, caller_node)
+            .await
     }
 }
 

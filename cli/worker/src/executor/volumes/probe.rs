@@ -22,41 +22,42 @@ use crate::volume_data::marks::Mark;
 const EXIT_CODE_LOST: i32 = 255;
 
 /// Runs the PROBE step, which examines this node's volumes for the leader. A volume that cannot be examined is left out of the result.
-pub(super) fn run(runtime: &Runtime, step: &VolumeStep) -> Result<VolumeStepResult> {
+pub(super) fn run(runtime: &Runtime, volume_step: &VolumeStep) -> Result<VolumeStepResult> {
     let mut result = VolumeStepResult::default();
-    let Some(probe) = &step.probe else {
+    let Some(probe) = &volume_step.probe else {
         // A leader of 0.2.0 asks only which volumes exist.
-        for name in step.operation.iter().flat_map(|operation| &operation.volumes) {
+        for name in volume_step.operation.iter().flat_map(|operation| &operation.volumes) {
             result.volumes.extend(find_volume(runtime, name)?.map(|volume| volume.name));
         }
         return Ok(result);
     };
-    let mut findings = DataProbeResult::default();
+    let mut probe_findings = DataProbeResult::default();
     for (name, request) in &probe.volumes {
         match probe_volume(runtime, name, request) {
-            Ok(finding) => _ = findings.volumes.insert(name.clone(), finding),
+            Ok(finding) => _ = probe_findings.volumes.insert(name.clone(), finding),
             Err(error) => tracing::warn!(volume = name, error = chain_of(&error), "cannot examine the volume"),
         }
     }
     match probe.survey.as_ref().map(|survey| survey_volumes(runtime, survey)).transpose() {
-        Ok(protected) => findings.protected = protected.unwrap_or_default(),
+        Ok(protected_volumes) => probe_findings.protected = protected_volumes.unwrap_or_default(),
         Err(error) => tracing::warn!(error = chain_of(&error), "cannot list the volumes"),
     }
-    Ok(VolumeStepResult { probe: Some(findings), ..result })
+    Ok(VolumeStepResult { probe: Some(probe_findings), ..result })
 }
 
-/// Marks the volumes of jobs, and returns the readable identities of the volumes that are kept for services.
+/// Marks the volumes that jobs mount, and returns the data identities, where readable, of the volumes that are protected from pruning for
+/// services.
 fn survey_volumes(runtime: &Runtime, survey: &VolumeSurvey) -> Result<BTreeMap<String, DataIdentity>> {
-    let mut protected = BTreeMap::new();
+    let mut protected_volumes = BTreeMap::new();
     for volume in runtime.volumes().list()? {
         Mark::Job.write_or_log(&volume, survey.jobs.get(&volume.name).map_or("", String::as_str));
         if Mark::KeptFor.read(&volume).is_ok_and(|reason| !reason.is_empty())
             && let Ok(Some(identity)) = identity::read(&runtime.volumes(), &volume.name)
         {
-            protected.insert(volume.name, identity);
+            protected_volumes.insert(volume.name, identity);
         }
     }
-    Ok(protected)
+    Ok(protected_volumes)
 }
 
 fn probe_volume(runtime: &Runtime, name: &str, request: &VolumeProbe) -> Result<DataFinding> {
@@ -74,13 +75,16 @@ pub(in crate::executor) fn check_task_data(
     task: &Task,
     set_cause: impl FnOnce(TaskCause),
 ) -> Result<(), ExecutorError> {
-    let expectations = data_guard::expectations(task).map_err(|error| ExecutorError::Temporary(error.to_string()))?;
-    for (name, expected) in expectations {
-        let rule = expected.rule();
-        let finding = examine(runtime, &name, &VolumeProbe { expected: Some(expected), ..VolumeProbe::default() })
-            .map_err(|error| ExecutorError::Temporary(format!("cannot examine volume {name}: {}", chain_of(&error))))?;
-        if data_guard::blocks(rule, finding.problem())
-            && let Some(reason) = data_guard::describe(finding.problem(), &name, &hostname())
+    let data_expectations =
+        data_guard::expectations(task).map_err(|error| ExecutorError::Temporary(error.to_string()))?;
+    for (name, expected_data) in data_expectations {
+        let check_rule = expected_data.rule();
+        let data_finding =
+            examine(runtime, &name, &VolumeProbe { expected: Some(expected_data), ..VolumeProbe::default() }).map_err(
+                |error| ExecutorError::Temporary(format!("cannot examine volume {name}: {}", chain_of(&error))),
+            )?;
+        if data_guard::blocks(check_rule, data_finding.problem())
+            && let Some(reason) = data_guard::describe(data_finding.problem(), &name, &hostname())
         {
             set_cause(TaskCause::data_unavailable(&name));
             return Err(ExecutorError::Temporary(reason));
@@ -93,7 +97,7 @@ pub(in crate::executor) fn check_task_data(
 /// that data.
 pub(super) fn check_not_emptied(runtime: &Runtime, names: &[String]) -> Result<()> {
     for name in names {
-        if read_local_data(runtime, name)?.is_some_and(|local| local.is_emptied) {
+        if read_local_data(runtime, name)?.is_some_and(|local_data| local_data.is_emptied) {
             return Err(Error::conflict(
                 data_guard::describe(DataProblem::Emptied, name, &hostname()).unwrap_or_default(),
             ));
@@ -113,20 +117,23 @@ pub(in crate::executor) fn record_files_after_exit(runtime: &Runtime, mount: &Mo
 
 /// Compares a volume with the probe's expectations. Any change to the volume's identity is on disk when this returns.
 fn examine(runtime: &Runtime, name: &str, request: &VolumeProbe) -> Result<DataFinding> {
-    let Some(initial) = read_local_data(runtime, name)? else {
+    let Some(initial_data) = read_local_data(runtime, name)? else {
         return Ok(DataFinding { identity: None, problem: DataProblem::Missing.into() });
     };
-    let (mut local, new_id) = (initial.clone(), identity::new_id());
-    let mut problem = data_guard::probe(request, Some(&mut local), &new_id);
-    if local.identity != initial.identity {
+    let (mut local_data, new_id) = (initial_data.clone(), identity::new_id());
+    let mut problem = data_guard::probe(request, Some(&mut local_data), &new_id);
+    if local_data.identity != initial_data.identity {
         // Repeat the comparison under the lock, because a backup or a restore may have changed the identity.
-        local.identity = identity::update(&runtime.volumes(), name, |stored| {
-            let mut current = LocalData::new(stored.clone(), initial.is_emptied && *stored == initial.identity);
-            problem = data_guard::probe(request, Some(&mut current), &new_id);
-            *stored = current.identity;
+        local_data.identity = identity::update(&runtime.volumes(), name, |stored_identity| {
+            let mut current_data = LocalData::new(
+                stored_identity.clone(),
+                initial_data.is_emptied && *stored_identity == initial_data.identity,
+            );
+            problem = data_guard::probe(request, Some(&mut current_data), &new_id);
+            *stored_identity = current_data.identity;
         })?;
     }
-    Ok(DataFinding { identity: Some(local.identity), problem: problem.into() })
+    Ok(DataFinding { identity: Some(local_data.identity), problem: problem.into() })
 }
 
 fn find_volume(runtime: &Runtime, name: &str) -> Result<Option<Volume>> {
@@ -164,20 +171,22 @@ fn has_files(volume: &Volume) -> Result<bool> {
 /// Whether the volume's directory last changed during the life of a container that mounts it. A program may legitimately empty its volume,
 /// for example by draining a queue or removing a socket.
 fn was_emptied_by_container(runtime: &Runtime, volume: &Volume) -> Result<bool> {
-    let modified = fs::metadata(&volume.mountpoint).and_then(|metadata| metadata.modified());
-    let Some(modified_at) = modified.ok().and_then(|time| Timestamp::try_from(time).ok()) else { return Ok(false) };
-    let is_volume = |kind: &MountType| matches!(kind, MountType::Volume { name, .. } if *name == volume.name);
-    let mut users =
-        runtime.list(true)?.into_iter().filter(|summary| summary.mounts.iter().any(|mount| is_volume(&mount.kind)));
-    Ok(users.any(|container| {
+    let mtime_result = fs::metadata(&volume.mountpoint).and_then(|metadata| metadata.modified());
+    let Some(modified_at) = mtime_result.ok().and_then(|time| Timestamp::try_from(time).ok()) else { return Ok(false) };
+    let is_this_volume = |kind: &MountType| matches!(kind, MountType::Volume { name, .. } if *name == volume.name);
+    let mut mounting_containers = runtime
+        .list(true)?
+        .into_iter()
+        .filter(|summary| summary.mounts.iter().any(|mount| is_this_volume(&mount.kind)));
+    Ok(mounting_containers.any(|container| {
         let state = &container.state;
         // After a reboot or the loss of the shim, `finished_at` is only the time at which the end was noticed.
-        let end = state.finished_at.filter(|_| state.exit_code != EXIT_CODE_LOST && state.error.is_empty());
+        let exit_time = state.finished_at.filter(|_| state.exit_code != EXIT_CODE_LOST && state.error.is_empty());
         // Check the boot ID and the shim too: a container lost to a reboot or a dead shim is still listed as active while another thread or
         // process repairs its state.
         let is_running = state.status.is_active()
             && state.boot_id == skep_common::procfs::boot_id()
             && state.shim.is_some_and(|shim| shim.is_alive());
-        container.created <= modified_at && (is_running || end.is_some_and(|end| modified_at <= end))
+        container.created <= modified_at && (is_running || exit_time.is_some_and(|exit_time| modified_at <= exit_time))
     }))
 }

@@ -31,9 +31,9 @@ use crate::volume_data::{identity, now_ns};
 pub(super) struct Step {
     pub(super) runtime: Runtime,
     pub(super) operation: api::VolumeOperation,
-    /// Empty while a manager runs release 0.2.0.
+    /// Additional parameters of the volume operation; empty while a manager runs skep 0.2.0.
     pub(super) details: OperationDetails,
-    /// Absent if the leader runs release 0.2.0.
+    /// Identifies the writer of a backup; absent if the leader runs skep 0.2.0.
     pub(super) writer: Option<BackupWriter>,
     pub(super) is_read_only: bool,
     pub(super) policy: BackupPolicy,
@@ -57,7 +57,7 @@ impl Step {
         if self.operation.phase() == VolumePhase::Finalizing { Pass::Final } else { Pass::Live }
     }
 
-    /// The operation's state on this node. Fails if it has ended.
+    /// Opens the volume operation's state on this node. Fails if the operation has ended.
     pub(super) fn open_operation(&self) -> Result<VolumeOperation> {
         let operation = self.runtime.volumes().operation(&self.operation.id)?;
         operation.check_not_ended()?;
@@ -67,9 +67,9 @@ impl Step {
     pub(super) fn offer(&self) -> Result<VolumeStepResult> {
         let operation = self.open_operation()?;
         self.operation.volumes.iter().try_for_each(|name| operation.check_movable(name))?;
-        let mut offer = self.active.lock_offer();
+        let mut transfer_offer = self.active.lock_offer();
         if !self.active.ended.is_cancelled() {
-            offer.get_or_insert_with(Offer::default).allow(&self.operation);
+            transfer_offer.get_or_insert_with(Offer::default).allow(&self.operation);
         }
         Ok(VolumeStepResult::default())
     }
@@ -82,11 +82,15 @@ impl Step {
 
     pub(super) fn install(&self) -> Result<VolumeStepResult> {
         let api::VolumeOperation { volumes: names, replace, .. } = &self.operation;
-        let notes = restore::install(&self.runtime.volumes(), &self.open_operation()?, names, *replace)?;
-        Ok(VolumeStepResult { note: notes.join("; "), identities: self.identities()?, ..VolumeStepResult::default() })
+        let install_notes = restore::install(&self.runtime.volumes(), &self.open_operation()?, names, *replace)?;
+        Ok(VolumeStepResult {
+            note: install_notes.join("; "),
+            identities: self.identities()?,
+            ..VolumeStepResult::default()
+        })
     }
 
-    pub(super) fn end(&self, operation: &VolumeOperation, end: OperationEnd) -> Result<VolumeStepResult> {
+    pub(super) fn end(&self, operation: &VolumeOperation, operation_end: OperationEnd) -> Result<VolumeStepResult> {
         let mut notes = Vec::new();
         if !self.policy.post_hook.is_empty() {
             // Remove the staging volumes first, because they may have filled the disk on which the hook's task has to start.
@@ -94,7 +98,7 @@ impl Step {
             let hook_result = self.backup(operation).run_post_hook_if_due();
             notes.extend(hook_result.err().map(|error| chain_of(&error)));
         }
-        notes.extend(operation.end(end)?.iter().map(|name| format!("the source is kept as volume {name}")));
+        notes.extend(operation.end(operation_end)?.iter().map(|name| format!("the source is kept as volume {name}")));
         self.runtime.volumes().remove_operation_leftovers();
         Ok(VolumeStepResult { note: notes.join("; "), ..VolumeStepResult::default() })
     }
@@ -108,33 +112,33 @@ impl Step {
     pub(super) fn back_up(&self) -> Result<VolumeStepResult> {
         super::probe::check_not_emptied(&self.runtime, &self.operation.volumes)?;
         let operation = self.open_operation()?;
-        let saved = self.save(|repository, request| self.backup(&operation).save(repository, request))?;
-        Ok(VolumeStepResult { identities: self.identities()?, ..saved })
+        let save_result = self.save(|repository, request| self.backup(&operation).save(repository, request))?;
+        Ok(VolumeStepResult { identities: self.identities()?, ..save_result })
     }
 
     pub(super) fn download(&self) -> Result<VolumeStepResult> {
-        let (operation, replace) = (self.open_operation()?, self.operation.replace);
-        let (mut entries, mut pending, mut notes) = (BTreeMap::new(), Vec::new(), Vec::new());
+        let (operation, replace_existing) = (self.open_operation()?, self.operation.replace);
+        let (mut entries, mut pending_downloads, mut notes) = (BTreeMap::new(), Vec::new(), Vec::new());
         for name in &self.operation.volumes {
-            let destination = Destination::new(self.runtime.volumes(), &operation, name, replace)?;
+            let destination = Destination::new(self.runtime.volumes(), &operation, name, replace_existing)?;
             if let Some(entry) = destination.downloaded()? {
                 entries.insert(name, entry);
             } else {
-                destination.staging.check_installable(replace)?;
-                pending.push((name, destination));
+                destination.staging.check_installable(replace_existing)?;
+                pending_downloads.push((name, destination));
             }
         }
-        if !pending.is_empty() {
+        if !pending_downloads.is_empty() {
             let mut repository = self.repository()?;
-            let listing = repository.list()?;
-            for (name, destination) in pending {
-                let item = match self.details.items.iter().find(|item| item.volume == *name) {
-                    Some(item) => item.clone(),
-                    None => self.choose_item(&mut repository, &listing, &mut notes)?,
+            let snapshot_listing = repository.list()?;
+            for (name, destination) in pending_downloads {
+                let restore_item = match self.details.items.iter().find(|restore_item| restore_item.volume == *name) {
+                    Some(restore_item) => restore_item.clone(),
+                    None => self.choose_item(&mut repository, &snapshot_listing, &mut notes)?,
                 };
-                entries.insert(name, destination.download(&mut repository, &listing.entries, &item)?);
+                entries.insert(name, destination.download(&mut repository, &snapshot_listing.entries, &restore_item)?);
             }
-            notes.extend(listing.note);
+            notes.extend(snapshot_listing.note);
         }
         let entries = self.operation.volumes.iter().filter_map(|name| entries.remove(name)).collect();
         Ok(VolumeStepResult { note: notes.join("; "), ..to_entries_result(entries) })
@@ -147,25 +151,37 @@ impl Step {
         listing: &Listing,
         notes: &mut Vec<String>,
     ) -> Result<RestoreItem> {
-        let api::VolumeOperation { snapshot: at, snapshot_volume, snapshot_host: host, series, .. } = &self.operation;
+        let api::VolumeOperation { snapshot: snapshot_selector, snapshot_volume, snapshot_host: host, series, .. } =
+            &self.operation;
         let [name] = &self.operation.volumes[..] else {
             return Err(Error::bad_argument("a restore of several volumes needs a snapshot for each"));
         };
         let volume = if snapshot_volume.is_empty() { name } else { snapshot_volume };
         let mut entries = listing.entries.clone();
         // Select snapshots by the operation's series, because the volume on this node may belong to another replica.
-        entries.retain(|entry| series.is_empty() || entry.id == *at || Snapshot::parse(entry).series() == series);
-        let (current, writer) = (identity::read_unless_damaged(&self.runtime.volumes(), volume)?, self.writer());
-        let (current, writer) = (current.as_ref(), Some(&writer));
-        let query = RestoreQuery { volume, at, host, current, writer, is_single_volume: true, ..Default::default() };
-        let mut selection = repository.select(&Listing { entries, note: None }, &query)?;
-        notes.append(&mut selection.notes);
-        if selection.entries.iter().any(|entry| Snapshot::parse(entry).members().len() > 1) {
+        entries.retain(|entry| {
+            series.is_empty() || entry.id == *snapshot_selector || Snapshot::parse(entry).series() == series
+        });
+        let (current_identity, backup_writer) =
+            (identity::read_unless_damaged(&self.runtime.volumes(), volume)?, self.writer());
+        let (current_identity, backup_writer) = (current_identity.as_ref(), Some(&backup_writer));
+        let query = RestoreQuery {
+            volume,
+            at: snapshot_selector,
+            host,
+            current: current_identity,
+            writer: backup_writer,
+            is_single_volume: true,
+            ..Default::default()
+        };
+        let mut selected_snapshots = repository.select(&Listing { entries, note: None }, &query)?;
+        notes.append(&mut selected_snapshots.notes);
+        if selected_snapshots.entries.iter().any(|entry| Snapshot::parse(entry).members().len() > 1) {
             notes.push(format!("the volumes that were saved together with {volume} are not restored"));
         }
         Ok(RestoreItem {
             volume: name.clone(),
-            snapshot: selection.entries.pop(),
+            snapshot: selected_snapshots.entries.pop(),
             is_fork: name != volume,
             replaces: None,
         })
@@ -183,8 +199,8 @@ impl Step {
 
     pub(super) fn check(&self) -> Result<VolumeStepResult> {
         let mut repository = self.repository()?;
-        let check = Some(repository.check(self.details.reads_data)?);
-        Ok(VolumeStepResult { check, entries: repository.list()?.entries, ..VolumeStepResult::default() })
+        let check_report = Some(repository.check(self.details.reads_data)?);
+        Ok(VolumeStepResult { check: check_report, entries: repository.list()?.entries, ..VolumeStepResult::default() })
     }
 
     pub(super) fn remove_snapshots(&self, removal: &api::SnapshotRemoval) -> Result<VolumeStepResult> {
@@ -197,9 +213,9 @@ impl Step {
     }
 
     pub(super) async fn back_up_swarm(self: &Arc<Self>) -> Result<VolumeStepResult, ExecutorError> {
-        let state = self.read_swarm_state().await.map_err(to_step_error)?;
+        let swarm_state = self.read_swarm_state().await.map_err(to_step_error)?;
         self.run_on_thread(move |step| {
-            step.save(|repository, request| state.save(&step.runtime.volumes(), repository, request))
+            step.save(|repository, request| swarm_state.save(&step.runtime.volumes(), repository, request))
         })
         .await
     }
@@ -232,10 +248,10 @@ impl Step {
         self.operation.volumes.iter().map(read_identity).collect()
     }
 
-    /// Calls `save` to write the operation's snapshots.
+    /// Calls `save_snapshots` to write the operation's snapshots.
     fn save(
         &self,
-        save: impl FnOnce(&mut RepositoryClient, &BackupRequest<'_>) -> Result<(Selection, u64)>,
+        save_snapshots: impl FnOnce(&mut RepositoryClient, &BackupRequest<'_>) -> Result<(Selection, u64)>,
     ) -> Result<VolumeStepResult> {
         let request = BackupRequest {
             writer: &self.writer(),
@@ -248,8 +264,12 @@ impl Step {
             set: &identity::new_id(),
             now_ns: now_ns(),
         };
-        let (saved, forgotten) = save(&mut self.repository()?, &request)?;
-        Ok(VolumeStepResult { forgotten, note: saved.notes.join("; "), ..to_entries_result(saved.entries) })
+        let (saved_snapshots, expired_count) = save_snapshots(&mut self.repository()?, &request)?;
+        Ok(VolumeStepResult {
+            forgotten: expired_count,
+            note: saved_snapshots.notes.join("; "),
+            ..to_entries_result(saved_snapshots.entries)
+        })
     }
 
     fn backup<'a>(&'a self, operation: &'a VolumeOperation) -> Backup<'a> {

@@ -85,7 +85,7 @@ impl Node {
 }
 
 #[tokio::test]
-async fn volume_move_tolerates_early_repeated_and_late_steps() {
+async fn volume_move_tolerates_requests_that_arrive_early_late_or_twice() {
     let source = Node::with_volume();
     let destination = Node::new(source.clone());
     assert!(destination.run(Receive, Copying).await.unwrap_err().is_retryable());
@@ -144,7 +144,7 @@ async fn late_volume_stage_step_does_not_overwrite_final_copy() {
 }
 
 #[tokio::test]
-async fn leaving_the_swarm_unlocks_volumes_and_withdraws_offers() {
+async fn leaving_the_swarm_unlocks_volumes_and_stops_serving_volume_transfers() {
     let node = Node::with_volume();
     node.run(Lock, Finalizing).await.unwrap();
     node.run(VolumeAction::Offer, Finalizing).await.unwrap();

@@ -1,6 +1,6 @@
 //! Copies a volume between nodes: a line of JSON that describes it, then the tree protocol of `skep_volumes`.
 //!
-//! Both ends are threads that block on a socket pair. Closing its other end interrupts them.
+//! The sender and the receiver are threads that each block on one end of a socket pair. Closing the other end interrupts the thread.
 
 use std::collections::BTreeMap;
 use std::io::{self, BufRead, BufReader, Read, Write};
@@ -33,9 +33,9 @@ const BUFFER_BYTES: usize = 256 << 10;
 struct Header {
     labels: BTreeMap<String, String>,
     options: BTreeMap<String, String>,
-    /// The operation has locked the volume, so this transfer can be the final pass.
+    /// Whether the source node has locked the volume, so that this transfer can be the final copy pass.
     is_locked: bool,
-    /// Absent if the source runs release 0.2.0.
+    /// The identity of the volume's data; absent if the source node runs skep 0.2.0.
     identity: Option<IdentityRecord>,
 }
 
@@ -86,8 +86,11 @@ pub(super) async fn start_sending(
     let (socket, stream) = socket_pair()?;
     let (socket, progress) = (Arc::new(socket), Progress::default());
     match active.lock_offer().as_mut() {
-        Some(offer) if offer.destination == caller && offer.volumes.iter().any(|offered| offered == name) => {
-            offer.transfers.push((Arc::downgrade(&socket), CancelOnDrop(progress.clone())));
+        Some(transfer_offer)
+            if transfer_offer.destination == caller
+                && transfer_offer.volumes.iter().any(|offered_volume| offered_volume == name) =>
+        {
+            transfer_offer.transfers.push((Arc::downgrade(&socket), CancelOnDrop(progress.clone())));
         }
         // A restarted agent has forgotten which nodes may read its volumes, until the leader repeats this phase of the move.
         _ => {
@@ -97,22 +100,22 @@ pub(super) async fn start_sending(
         }
     }
     let (operation_id, name) = (operation_id.to_owned(), name.to_owned());
-    let start = move || -> Result<()> {
+    let start_sender = move || -> Result<()> {
         let operation = volumes.operation(&operation_id)?;
         operation.check_not_ended()?;
         let is_locked = operation.has_locked(&name)?;
         let volume = volumes.get(&name)?;
         let identity = Some(identity::get(&volumes, &name)?.into());
         let header = Header { labels: volume.labels, options: volume.options, is_locked, identity };
-        let send = move || {
+        let run_sender = move || {
             if let Err(error) = send_volume(&header, &volume.mountpoint, &socket, &progress) {
                 // The destination node reports the error to the leader.
                 tracing::debug!(volume = name, error = chain_of(&error), "the transfer ended early");
             }
         };
-        std::thread::Builder::new().name("volume-sender".to_owned()).spawn(send).map(drop).map_err(thread_error)
+        std::thread::Builder::new().name("volume-sender".to_owned()).spawn(run_sender).map(drop).map_err(thread_error)
     };
-    run_on_own_thread(move || start().map_err(to_step_error)).await?;
+    run_on_own_thread(move || start_sender().map_err(to_step_error)).await?;
     Ok(Box::new(stream))
 }
 
@@ -126,12 +129,12 @@ fn send_volume(header: &Header, data: &std::path::Path, mut socket: &UnixStream,
 /// Updates the operation's staging volumes from the source node.
 pub(super) async fn receive_volumes(step: &Arc<Step>, source: &dyn VolumeSource) -> Result<(), ExecutorError> {
     for name in step.run_on_thread(volumes_to_receive).await? {
-        let remote = source.connect(&name).await?;
-        let (socket, local) = socket_pair()?;
-        let mut receive = std::pin::pin!(step.run_on_thread(move |step| receive_volume(step, &name, &socket)));
+        let remote_stream = source.connect(&name).await?;
+        let (socket, local_socket) = socket_pair()?;
+        let mut receive_future = std::pin::pin!(step.run_on_thread(move |step| receive_volume(step, &name, &socket)));
         tokio::select! {
-            result = &mut receive => result?,
-            () = relay(remote, local) => receive.await?,
+            result = &mut receive_future => result?,
+            () = relay(remote_stream, local_socket) => receive_future.await?,
         }
     }
     Ok(())
@@ -142,10 +145,11 @@ fn volumes_to_receive(step: &Step) -> Result<Vec<String>> {
     let operation = step.open_operation()?;
     let mut names = Vec::new();
     for name in &step.operation.volumes {
-        let staging = operation.staging(name)?;
-        let is_stale_step = staging.is_installed()? || (matches!(step.pass(), Pass::Live) && staging.is_complete()?);
+        let staging_volume = operation.staging(name)?;
+        let is_stale_step =
+            staging_volume.is_installed()? || (matches!(step.pass(), Pass::Live) && staging_volume.is_complete()?);
         if !is_stale_step {
-            staging.check_installable(step.operation.replace)?;
+            staging_volume.check_installable(step.operation.replace)?;
             names.push(name.clone());
         }
     }
@@ -156,47 +160,48 @@ fn receive_volume(step: &Step, name: &str, socket: &UnixStream) -> Result<()> {
     let (mut input, mut line) = (BufReader::new(socket), Vec::new());
     input.by_ref().take(HEADER_BYTES_MAX).read_until(b'\n', &mut line).map_err(connection_error)?;
     let header: Header = serde_json::from_slice(&line).map_err(connection_error)?;
-    let is_final = matches!(step.pass(), Pass::Final);
-    if is_final && !header.is_locked {
+    let is_final_pass = matches!(step.pass(), Pass::Final);
+    if is_final_pass && !header.is_locked {
         return Err(Error::new(ErrorKind::Unavailable, format!("volume {name} is not locked on the source node")));
     }
-    let source = header.identity.map(DataIdentity::from);
-    if let Some(source) = &source {
-        catalog::check_expected(name, source, step.details.expected.get(name))?;
+    let source_identity = header.identity.map(DataIdentity::from);
+    if let Some(source_identity) = &source_identity {
+        catalog::check_expected(name, source_identity, step.details.expected.get(name))?;
     }
     let operation = step.open_operation()?;
-    let staging = operation.staging(name)?;
-    staging.open(&header.labels, &header.options)?;
-    receive_tree(&staging.data(), &staging.state(), step.pass(), input, socket, &step.progress)
+    let staging_volume = operation.staging(name)?;
+    staging_volume.open(&header.labels, &header.options)?;
+    receive_tree(&staging_volume.data(), &staging_volume.state(), step.pass(), input, socket, &step.progress)
         .map_err(from_volumes_error)?;
-    if is_final {
-        identity::update_staged(&staging, |staged_identity| match &source {
-            Some(source) => *staged_identity = catalog::moved_identity(source),
+    if is_final_pass {
+        identity::update_staged(&staging_volume, |staged_identity| match &source_identity {
+            Some(source_identity) => *staged_identity = catalog::moved_identity(source_identity),
             None => staged_identity.predates_ids = true,
         })?;
-        staging.mark_complete()?;
+        staging_volume.mark_complete()?;
     }
     Ok(())
 }
 
 /// Copies in both directions. The receiving thread sees any failure as an early end of file.
-async fn relay(remote: Box<dyn Duplex>, mut local: tokio::net::UnixStream) {
-    let (remote_reader, mut remote_writer) = tokio::io::split(remote);
-    let (mut local_reader, mut local_writer) = local.split();
-    let download = async {
+async fn relay(remote_stream: Box<dyn Duplex>, mut local_socket: tokio::net::UnixStream) {
+    let (remote_reader, mut remote_writer) = tokio::io::split(remote_stream);
+    let (mut local_reader, mut local_writer) = local_socket.split();
+    let download_future = async {
         let mut reader = tokio::io::BufReader::with_capacity(BUFFER_BYTES, remote_reader);
         tokio::io::copy_buf(&mut reader, &mut local_writer).await.ok();
         local_writer.shutdown().await.ok();
     };
-    let upload = async {
+    let upload_future = async {
         tokio::io::copy(&mut local_reader, &mut remote_writer).await.ok();
         // Keep draining the receiving thread's writes, so that it goes on to read the error that a failed source has sent.
         tokio::io::copy(&mut local_reader, &mut tokio::io::sink()).await.ok();
     };
     tokio::select! {
-        () = download => {}
-        () = upload => {}
+        () = download_future => {}
+        () = upload_future => {}
     }
-    // The source is gone. The thread's writes must neither block nor fail before it has read the rest.
+    // The source node has disconnected. Discard the receiving thread's writes, so that they neither block nor fail before it has read the
+    // remaining data.
     tokio::io::copy(&mut local_reader, &mut tokio::io::sink()).await.ok();
 }
