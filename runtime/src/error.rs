@@ -239,7 +239,7 @@ pub enum Error {
     /// A file could not be read or written.
     #[error("cannot {action} {path}{}", skep_common::files::remedy(source), path = path.display())]
     File {
-        /// The attempted action.
+        /// The file operation that was attempted.
         action: &'static str,
         /// The file's path.
         path: PathBuf,
@@ -392,8 +392,8 @@ impl Error {
         move |source| Self::File { action, path, source }
     }
 
-    pub(crate) fn syscall_error(call: &'static str) -> impl FnOnce(io::Error) -> Self {
-        move |source| Self::System { call, source }
+    pub(crate) fn syscall_error(syscall_name: &'static str) -> impl FnOnce(io::Error) -> Self {
+        move |source| Self::System { call: syscall_name, source }
     }
 }
 

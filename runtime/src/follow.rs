@@ -50,7 +50,7 @@ pub trait Follow {
     /// Blocks until the next entry or the end of the stream.
     ///
     /// # Errors
-    /// As [`Follow::try_next`].
+    /// Same errors as [`Follow::try_next`].
     fn wait_next(&mut self) -> Result<Option<Self::Entry>> {
         loop {
             match self.try_next()? {

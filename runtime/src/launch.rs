@@ -83,14 +83,15 @@ impl Launch {
     /// # Errors
     /// The file is damaged.
     pub(crate) fn load_if_exists(paths: &ContainerPaths) -> Result<Option<Self>> {
-        if let Some(launch) = files::load_json(&paths.launch_file())? {
-            return Ok(Some(launch));
+        if let Some(launch_config) = files::load_json(&paths.launch_file())? {
+            return Ok(Some(launch_config));
         }
-        Ok(files::load_json::<Self>(&paths.legacy_launch_file())?.map(|mut launch| {
-            launch.is_legacy = true;
-            // The release that wrote the legacy file applied no AppArmor profile, and `exec` is confined like the container.
-            launch.container.apparmor = AppArmor::Unconfined;
-            launch
+        Ok(files::load_json::<Self>(&paths.legacy_launch_file())?.map(|mut launch_config| {
+            launch_config.is_legacy = true;
+            // The skep release that wrote the legacy launch file applied no AppArmor profile, and `exec` must be confined in the same way
+            // as the container.
+            launch_config.container.apparmor = AppArmor::Unconfined;
+            launch_config
         }))
     }
 

@@ -33,7 +33,7 @@ use crate::{rootless, shim};
 pub enum EngineHelper<'a> {
     /// The HTTP proxy, with the arguments after its command.
     Proxy(&'a [OsString]),
-    /// The backup helper.
+    /// The helper process that runs a volume backup, restore or prune.
     Backup,
     /// The watchdog of an upgrade, with the arguments after its command.
     Watchdog(&'a [OsString]),
@@ -43,8 +43,8 @@ static RUN_ENGINE_HELPER: OnceLock<fn(EngineHelper<'_>) -> i32> = OnceLock::new(
 
 /// Sets the function that runs the helpers of `skep-engine`. Only for that crate.
 #[doc(hidden)]
-pub fn register_engine_helpers(run: fn(EngineHelper<'_>) -> i32) {
-    RUN_ENGINE_HELPER.set(run).ok();
+pub fn register_engine_helpers(run_helper: fn(EngineHelper<'_>) -> i32) {
+    RUN_ENGINE_HELPER.set(run_helper).ok();
 }
 
 /// Runs a helper and returns its exit code, if skep has started this process as one. A program that names itself as
@@ -119,7 +119,7 @@ pub fn dispatch_hidden_commands() -> Option<i32> {
 
 fn run_engine_helper(helper: EngineHelper<'_>) -> i32 {
     match RUN_ENGINE_HELPER.get() {
-        Some(run) => run(helper),
+        Some(run_helper) => run_helper(helper),
         None => report_failure("this program cannot run the proxy or backups: link it with skep-engine"),
     }
 }

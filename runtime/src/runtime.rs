@@ -51,8 +51,8 @@ impl RuntimeCache {
     /// The host's cgroup hierarchies. Cached because they come from mountinfo, which grows with the number of
     /// containers.
     pub(crate) fn cgroup_hierarchies(&self) -> Result<Vec<Hierarchy>> {
-        if let Some(cached) = self.hierarchies.get() {
-            return Ok(cached.clone());
+        if let Some(cached_hierarchies) = self.hierarchies.get() {
+            return Ok(cached_hierarchies.clone());
         }
         let discovered_hierarchies = cgroup::discover_hierarchies()?;
         if discovered_hierarchies.is_empty() {
@@ -98,8 +98,8 @@ impl Runtime {
 
     /// Forces this load balancer for swarm services; `None` picks the best that the kernel supports.
     #[must_use]
-    pub fn with_load_balancer(mut self, chosen: Option<Backend>) -> Self {
-        self.net = self.net.with_load_balancer(chosen);
+    pub fn with_load_balancer(mut self, backend: Option<Backend>) -> Self {
+        self.net = self.net.with_load_balancer(backend);
         self
     }
 
@@ -191,7 +191,8 @@ impl Runtime {
     /// The containers that were created from an image or mount it, as needed by [`ImageStore::remove`].
     pub fn image_users(&self, image: &ImageId) -> Vec<ImageUser> {
         let image = image.to_string();
-        let mounts_image = |point: &MountPoint| matches!(&point.kind, MountType::Image { id, .. } if *id == image);
+        let mounts_image =
+            |mount_point: &MountPoint| matches!(&mount_point.kind, MountType::Image { id, .. } if *id == image);
         let uses_image = |record: &ContainerRecord| record.image_id == image || record.mounts.iter().any(mounts_image);
         let records = self.load_all_records().unwrap_or_default().into_iter().filter(uses_image);
         records
@@ -293,19 +294,20 @@ impl Runtime {
         }
         // The process that was creating or removing the container with this name may have been killed. Recover that container before taking
         // the lock, which recovery needs to release the name.
-        if let Some(holder) =
-            self.name_reservation_holder(name).filter(|holder| !self.container_paths(holder).config_file().exists())
+        if let Some(holder_id) = self
+            .name_reservation_holder(name)
+            .filter(|holder_id| !self.container_paths(holder_id).config_file().exists())
         {
-            self.repair_container(&holder)?;
+            self.repair_container(&holder_id)?;
         }
         let _lock = FileLock::exclusive(&self.roots.name_reservations_dir().join(".lock"))?;
         let path = self.roots.name_reservations_dir().join(name);
-        if let Some(owner) = self.name_reservation_holder(name).filter(|owner| owner != id) {
+        if let Some(owner_id) = self.name_reservation_holder(name).filter(|owner_id| owner_id != id) {
             // A reservation left by a killed rename is free; a rename in progress holds the lock.
-            let is_stale = !self.is_current_name(&owner, name)
-                && FileLock::attempt_existing(&self.container_paths(&owner).lock_file())?.is_some();
+            let is_stale = !self.is_current_name(&owner_id, name)
+                && FileLock::attempt_existing(&self.container_paths(&owner_id).lock_file())?.is_some();
             if !is_stale {
-                return Err(Error::NameConflict { name: name.to_owned(), id: owner });
+                return Err(Error::NameConflict { name: name.to_owned(), id: owner_id });
             }
         }
         files::remove_file(&path)?;

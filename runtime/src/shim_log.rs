@@ -17,7 +17,7 @@ use crate::kernel::process;
 /// The size in bytes at which the file is rotated to `shims.log.old`.
 const ROTATE_SIZE: u64 = 1 << 20;
 
-/// Sends this process's warnings and errors to the file from now on. If it cannot be opened, they are lost.
+/// Sends this process's warnings and errors to the shim log file from now on. If that file cannot be opened, they are lost.
 pub(crate) fn init(root: &Path) {
     let path = root.join("shims.log");
     if fs::metadata(&path).is_ok_and(|file| file.len() > ROTATE_SIZE) {

@@ -35,9 +35,9 @@ struct Permit(&'static PermitCounter);
 
 impl PermitCounter {
     fn try_acquire(&'static self, limit: usize) -> Option<Permit> {
-        let in_use = self.0.fetch_add(1, Ordering::Relaxed);
+        let permits_in_use = self.0.fetch_add(1, Ordering::Relaxed);
         // A permit over the limit is dropped, and so released, immediately.
-        Some(Permit(self)).filter(|_| in_use < limit)
+        Some(Permit(self)).filter(|_| permits_in_use < limit)
     }
 }
 
@@ -114,7 +114,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn watch_permit_can_be_reacquired_after_drop() {
+    fn inotify_watch_permit_can_be_reacquired_after_drop() {
         static PERMITS: PermitCounter = PermitCounter(AtomicUsize::new(0));
         let permit = PERMITS.try_acquire(1);
         assert!(permit.is_some() && PERMITS.try_acquire(1).is_none());

@@ -77,9 +77,13 @@ impl Devices {
         for (index, device) in spec.devices.iter().enumerate() {
             let name = spec.qualified_device_name(device);
             match self.found.get_mut(&name) {
-                Some(other) if other.path.parent() == Some(directory) => {
-                    other.is_disputed = true;
-                    self.problems.push(format!("{} and {} both define {name}", other.path.display(), path.display()));
+                Some(existing_entry) if existing_entry.path.parent() == Some(directory) => {
+                    existing_entry.is_disputed = true;
+                    self.problems.push(format!(
+                        "{} and {} both define {name}",
+                        existing_entry.path.display(),
+                        path.display()
+                    ));
                 }
                 // Already defined in a directory of higher priority.
                 Some(_) => {}

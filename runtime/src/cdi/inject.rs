@@ -29,18 +29,19 @@ pub(crate) fn inject_cdi_devices(
     for request in requests {
         names.extend(request.resolve_device_names(devices)?);
     }
-    let missing: Vec<&str> = names.iter().filter(|name| devices.get(name).is_none()).map(String::as_str).collect();
-    if !missing.is_empty() {
+    let missing_devices: Vec<&str> =
+        names.iter().filter(|name| devices.get(name).is_none()).map(String::as_str).collect();
+    if !missing_devices.is_empty() {
         let problems = devices.problems().iter().take(MAX_REPORTED_PROBLEMS).map(|problem| format!("; {problem}"));
         let problems: String = problems.collect();
-        return Err(injection_error(format!("unresolvable CDI devices {}{problems}", missing.join(", "))));
+        return Err(injection_error(format!("unresolvable CDI devices {}{problems}", missing_devices.join(", "))));
     }
     // A spec file's shared edits are applied only once.
-    let mut files: Vec<&Arc<Spec>> = Vec::new();
+    let mut applied_specs: Vec<&Arc<Spec>> = Vec::new();
     for (name, (spec, device)) in names.iter().filter_map(|name| Some((name, devices.get(name)?))) {
         let device_error = |problem: String| injection_error(format!("{name}: {problem}"));
-        if !files.iter().any(|file| Arc::ptr_eq(file, spec)) {
-            files.push(spec);
+        if !applied_specs.iter().any(|file| Arc::ptr_eq(file, spec)) {
+            applied_specs.push(spec);
             apply_edits(container, &spec.container_edits).map_err(device_error)?;
         }
         apply_edits(container, &device.container_edits).map_err(device_error)?;
@@ -82,49 +83,50 @@ fn apply_edits(container: &mut KernelConfig, edits: &Edits) -> Result<(), String
 }
 
 /// Fields that the spec omits are taken from the host's device node.
-fn to_device_node(edit: &spec::DeviceNode) -> Result<DeviceNode, String> {
-    let source = edit.host_path.clone().unwrap_or_else(|| PathBuf::from(&edit.path));
-    let kind = match edit.kind.as_str() {
+fn to_device_node(cdi_node: &spec::DeviceNode) -> Result<DeviceNode, String> {
+    let host_path = cdi_node.host_path.clone().unwrap_or_else(|| PathBuf::from(&cdi_node.path));
+    let device_type = match cdi_node.kind.as_str() {
         "" => None,
         "b" => Some('b'),
         "c" | "u" => Some('c'),
-        other => return Err(format!("unsupported device node type {other:?} for {}: use b, c or u", edit.path)),
+        other => return Err(format!("unsupported device node type {other:?} for {}: use b, c or u", cdi_node.path)),
     };
-    let device = Device { source, target: edit.path.clone(), permissions: String::new() };
+    let device = Device { source: host_path, target: cdi_node.path.clone(), permissions: String::new() };
     let host_node = stat_device_node(&device);
-    let explicit = kind.filter(|_| edit.major != 0).map(|kind| (kind, edit.major, edit.minor));
-    let (kind, major, minor) = match (explicit, &host_node) {
-        (Some(explicit), _) => explicit,
-        (None, Ok(host_node)) if kind.is_some_and(|kind| kind != host_node.kind) => {
-            return Err(format!("{} is not a device of type {:?}", device.source.display(), edit.kind));
+    let explicit_device =
+        device_type.filter(|_| cdi_node.major != 0).map(|device_type| (device_type, cdi_node.major, cdi_node.minor));
+    let (device_type, major, minor) = match (explicit_device, &host_node) {
+        (Some(explicit_device), _) => explicit_device,
+        (None, Ok(host_node)) if device_type.is_some_and(|device_type| device_type != host_node.kind) => {
+            return Err(format!("{} is not a device of type {:?}", device.source.display(), cdi_node.kind));
         }
-        (None, Ok(host_node)) if edit.major != 0 => (host_node.kind, edit.major, edit.minor),
+        (None, Ok(host_node)) if cdi_node.major != 0 => (host_node.kind, cdi_node.major, cdi_node.minor),
         (None, Ok(host_node)) => (host_node.kind, host_node.major, host_node.minor),
         (None, Err(error)) => return Err(DisplayChain(error).to_string()),
     };
     let mode =
-        edit.file_mode.or_else(|| host_node.as_ref().ok().map(|host_node| host_node.mode)).unwrap_or(0o666) & 0o777;
-    let permissions = match edit.permissions.as_str() {
+        cdi_node.file_mode.or_else(|| host_node.as_ref().ok().map(|host_node| host_node.mode)).unwrap_or(0o666) & 0o777;
+    let permissions = match cdi_node.permissions.as_str() {
         "" => "rwm",
         "none" => "",
         permissions => permissions,
     };
     Ok(DeviceNode {
         target: device.target,
-        kind,
+        kind: device_type,
         major,
         minor,
         mode,
         permissions: permissions.to_owned(),
-        uid: edit.uid,
-        gid: edit.gid,
+        uid: cdi_node.uid,
+        gid: cdi_node.gid,
     })
 }
 
-fn to_mount(edit: &spec::Mount) -> Result<Mount, String> {
+fn to_mount(cdi_mount: &spec::Mount) -> Result<Mount, String> {
     let mut options: BTreeSet<&str> = BTreeSet::new();
     let mut propagation = Propagation::default();
-    for option in &edit.options {
+    for option in &cdi_mount.options {
         match option.as_str() {
             "bind" | "rbind" | "ro" | "nosuid" | "nodev" | "noexec" => _ = options.insert(option),
             "rw" => _ = options.remove("ro"),
@@ -137,15 +139,17 @@ fn to_mount(edit: &spec::Mount) -> Result<Mount, String> {
             "rslave" => propagation = Propagation::Rslave,
             "shared" => propagation = Propagation::Shared,
             "rshared" => propagation = Propagation::Rshared,
-            _ if edit.kind == "tmpfs" => {}
-            other => return Err(format!("the mount option {other:?} of {} is not supported", edit.container_path)),
+            _ if cdi_mount.kind == "tmpfs" => {}
+            other => {
+                return Err(format!("the mount option {other:?} of {} is not supported", cdi_mount.container_path));
+            }
         }
     }
     let has_option = |option: &str| options.contains(option);
-    let kind = match edit.kind.as_str() {
-        "tmpfs" => MountKind::Tmpfs { options: edit.options.join(",") },
+    let mount_kind = match cdi_mount.kind.as_str() {
+        "tmpfs" => MountKind::Tmpfs { options: cdi_mount.options.join(",") },
         "" | "none" | "bind" => MountKind::Bind {
-            source: edit.host_path.clone(),
+            source: cdi_mount.host_path.clone(),
             subpath: String::new(),
             propagation,
             recursive: has_option("rbind") || !has_option("bind"),
@@ -155,19 +159,19 @@ fn to_mount(edit: &spec::Mount) -> Result<Mount, String> {
             noexec: has_option("noexec"),
             own_ids: false,
         },
-        other => return Err(format!("unsupported mount type {other:?} for {}", edit.container_path)),
+        other => return Err(format!("unsupported mount type {other:?} for {}", cdi_mount.container_path)),
     };
-    Ok(Mount { target: edit.container_path.clone(), read_only: has_option("ro"), kind })
+    Ok(Mount { target: cdi_mount.container_path.clone(), read_only: has_option("ro"), kind: mount_kind })
 }
 
-fn to_hook(edit: &spec::Hook) -> Result<Hook, String> {
-    let stage = match edit.hook_name.as_str() {
+fn to_hook(cdi_hook: &spec::Hook) -> Result<Hook, String> {
+    let hook_stage = match cdi_hook.hook_name.as_str() {
         "prestart" => HookStage::Prestart,
         "createRuntime" => HookStage::CreateRuntime,
         "createContainer" => HookStage::CreateContainer,
         "poststart" => HookStage::Poststart,
         other => return Err(format!("it needs a hook {other:?}, which is not supported")),
     };
-    let (args, env) = (edit.args.clone(), edit.env.clone());
-    Ok(Hook { stage, path: edit.path.clone(), args, env, timeout: edit.timeout })
+    let (args, env) = (cdi_hook.args.clone(), cdi_hook.env.clone());
+    Ok(Hook { stage: hook_stage, path: cdi_hook.path.clone(), args, env, timeout: cdi_hook.timeout })
 }

@@ -76,12 +76,12 @@ impl DeviceRequest {
             // Capped above what any host has; the first missing device is reported.
             1.. => (0..self.count.min(1024)).map(|number| number.to_string()).collect(),
         };
-        let is_available = |kind: &&str| devices.names().any(|name| name.split('=').next() == Some(*kind));
-        let matches_driver = |kind: &&str| self.driver.is_empty() || kind.starts_with(&self.driver);
-        let kind = GPUS.into_iter().filter(matches_driver).find(is_available);
-        let qualify_name = |id: String| match (id.contains('='), kind) {
+        let is_available = |gpu_kind: &&str| devices.names().any(|name| name.split('=').next() == Some(*gpu_kind));
+        let matches_driver = |gpu_kind: &&str| self.driver.is_empty() || gpu_kind.starts_with(&self.driver);
+        let gpu_kind = GPUS.into_iter().filter(matches_driver).find(is_available);
+        let qualify_name = |id: String| match (id.contains('='), gpu_kind) {
             (true, _) => Ok(id),
-            (false, Some(kind)) => Ok(format!("{kind}={id}")),
+            (false, Some(gpu_kind)) => Ok(format!("{gpu_kind}={id}")),
             (false, None) => Err(self.driver_selection_error(": no CDI spec file defines a GPU")),
         };
         ids.into_iter().map(qualify_name).collect()
@@ -97,9 +97,12 @@ impl DeviceRequest {
     }
 
     fn driver_selection_error(&self, reason: &str) -> Error {
-        let lists: Vec<String> = self.capabilities.iter().map(|list| format!("[{}]", list.join(" "))).collect();
-        let (driver, lists) = (&self.driver, lists.join(" "));
-        Error::InvalidConfig(format!("could not select device driver {driver:?} with capabilities: [{lists}]{reason}"))
+        let capability_lists: Vec<String> =
+            self.capabilities.iter().map(|list| format!("[{}]", list.join(" "))).collect();
+        let (driver, capability_lists) = (&self.driver, capability_lists.join(" "));
+        Error::InvalidConfig(format!(
+            "could not select device driver {driver:?} with capabilities: [{capability_lists}]{reason}"
+        ))
     }
 }
 

@@ -10,7 +10,7 @@ use skep_common::names;
 /// A version: major and minor number.
 type Version = (u32, u32);
 
-/// The known versions; each is a superset of the previous one.
+/// The known CDI spec versions; each is a superset of the previous one.
 const VERSIONS: [Version; 10] = [(0, 1), (0, 2), (0, 3), (0, 4), (0, 5), (0, 6), (0, 7), (0, 8), (1, 0), (1, 1)];
 
 /// A CDI spec file.
@@ -129,23 +129,23 @@ impl Spec {
     /// A message that describes the problem.
     pub(super) fn validate(&self) -> Result<(), String> {
         let version = self.parse_cdi_version()?;
-        let (needed, feature) = self.minimum_required_version();
-        if version < needed {
+        let (required_version, feature) = self.minimum_required_version();
+        if version < required_version {
             return Err(format!(
                 "{feature} needs at least version {}.{}.0, but cdiVersion is {}",
-                needed.0, needed.1, self.cdi_version
+                required_version.0, required_version.1, self.cdi_version
             ));
         }
         if self.devices.is_empty() {
             return Err("it defines no devices".to_owned());
         }
-        let mut seen = BTreeSet::new();
+        let mut seen_names = BTreeSet::new();
         for device in &self.devices {
             let name = self.qualified_device_name(device);
             if !names::is_cdi_device(&name) {
                 return Err(format!("{name:?} is not a valid CDI device name: use vendor.com/class=name"));
             }
-            if !seen.insert(&device.name) {
+            if !seen_names.insert(&device.name) {
                 return Err(format!("{name} is defined more than once"));
             }
         }
@@ -158,8 +158,8 @@ impl Spec {
 
     fn parse_cdi_version(&self) -> Result<Version, String> {
         let text = self.cdi_version.strip_prefix('v').unwrap_or(&self.cdi_version);
-        let supported = VERSIONS.into_iter().find(|(major, minor)| text == format!("{major}.{minor}.0"));
-        supported.ok_or_else(|| format!("its version {:?} is not supported (up to 1.1.0)", self.cdi_version))
+        let supported_version = VERSIONS.into_iter().find(|(major, minor)| text == format!("{major}.{minor}.0"));
+        supported_version.ok_or_else(|| format!("its version {:?} is not supported (up to 1.1.0)", self.cdi_version))
     }
 
     /// The minimum version that supports all features used, and the newest of those features.
@@ -167,7 +167,7 @@ impl Spec {
         let any_edits = |test: fn(&Edits) -> bool| self.all_container_edits().any(test);
         let has_annotations = |device: &Device| !device.annotations.is_empty();
         let starts_with_digit = |device: &Device| device.name.starts_with(|c: char| c.is_ascii_digit());
-        let class = self.kind.split_once('/').map_or("", |(_, class)| class);
+        let device_class = self.kind.split_once('/').map_or("", |(_, device_class)| device_class);
         let uses_new_rdt_fields = |edits: &Edits| {
             edits.intel_rdt.iter().any(|rdt| rdt.contains_key("schemata") || rdt.contains_key("enableMonitoring"))
         };
@@ -177,14 +177,14 @@ impl Spec {
             ((0, 7), "intelRdt", any_edits(|edits| edits.intel_rdt.is_some())),
             ((0, 7), "additionalGids", any_edits(|edits| !edits.additional_gids.is_empty())),
             ((0, 6), "annotations", !self.annotations.is_empty() || self.devices.iter().any(has_annotations)),
-            ((0, 6), "a class with a dot", class.contains('.')),
+            ((0, 6), "a class with a dot", device_class.contains('.')),
             ((0, 5), "a device's name that begins with a digit", self.devices.iter().any(starts_with_digit)),
             ((0, 5), "hostPath", any_edits(|edits| edits.device_nodes.iter().any(|node| node.host_path.is_some()))),
             ((0, 4), "a mount's type", any_edits(|edits| edits.mounts.iter().any(|mount| !mount.kind.is_empty()))),
         ];
         requirements
             .into_iter()
-            .find(|(_, _, used)| *used)
+            .find(|(_, _, is_used)| *is_used)
             .map_or(((0, 0), ""), |(version, feature, _)| (version, feature))
     }
 }
@@ -193,8 +193,8 @@ impl Edits {
     fn validate(&self) -> Result<(), String> {
         let is_variable = |text: &String| text.find('=').is_some_and(|at| at > 0) && !text.contains('\0');
         let variables = self.env.iter().chain(self.hooks.iter().flat_map(|hook| &hook.env));
-        if let Some(bad) = variables.into_iter().find(|text| !is_variable(text)) {
-            return Err(format!("invalid environment variable {bad:?}"));
+        if let Some(invalid_variable) = variables.into_iter().find(|text| !is_variable(text)) {
+            return Err(format!("invalid environment variable {invalid_variable:?}"));
         }
         for node in &self.device_nodes {
             if !matches!(node.kind.as_str(), "" | "b" | "c" | "u" | "p") {

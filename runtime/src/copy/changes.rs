@@ -49,13 +49,18 @@ pub struct Change<'a> {
 
 /// Reports every change in name order, each directory before its contents.
 pub(super) fn diff_upper_against_image(
-    upper: &Path,
+    upper_dir: &Path,
     image: &Path,
     on_change: &mut dyn FnMut(&Change<'_>) -> io::Result<()>,
 ) -> io::Result<()> {
-    let (upper, image) = (Rc::new(File::open(upper)?), File::open(image)?);
-    let opaque = overlay::opaque_attribute();
-    Comparison { on_change, silent: Vec::new(), opaque }.compare_directory(&upper, Some(&image), Path::new(""), false)
+    let (upper_dir, image) = (Rc::new(File::open(upper_dir)?), File::open(image)?);
+    let opaque_xattr = overlay::opaque_attribute();
+    Comparison { on_change, silent: Vec::new(), opaque: opaque_xattr }.compare_directory(
+        &upper_dir,
+        Some(&image),
+        Path::new(""),
+        false,
+    )
 }
 
 struct Comparison<'a> {
@@ -79,23 +84,23 @@ impl Comparison<'_> {
     /// Compares a directory. `is_opaque` means that it or an ancestor is opaque, since only the topmost opaque directory is marked.
     fn compare_directory(
         &mut self,
-        upper: &Rc<File>,
+        upper_dir: &Rc<File>,
         image: Option<&File>,
         path: &Path,
         is_opaque: bool,
     ) -> io::Result<()> {
-        let mut names = sorted_directory_names(upper.as_fd())?;
-        let is_opaque = is_opaque || upper.get_xattr(self.opaque).is_ok_and(|value| value.as_deref() == Some(b"y"));
+        let mut names = sorted_directory_names(upper_dir.as_fd())?;
+        let is_opaque = is_opaque || upper_dir.get_xattr(self.opaque).is_ok_and(|value| value.as_deref() == Some(b"y"));
         if let Some(image) = image.filter(|_| is_opaque) {
-            let deleted =
+            let deleted_names =
                 sorted_directory_names(image.as_fd())?.into_iter().filter(|name| names.binary_search(name).is_err());
-            let deleted: Vec<CString> = deleted.collect();
-            names.extend(deleted);
+            let deleted_names: Vec<CString> = deleted_names.collect();
+            names.extend(deleted_names);
             names.sort();
         }
         for entry_name in names {
             match self.compare_entry(
-                upper,
+                upper_dir,
                 image,
                 &entry_name,
                 &path.join(OsStr::from_bytes(entry_name.to_bytes())),
@@ -111,7 +116,7 @@ impl Comparison<'_> {
 
     fn compare_entry(
         &mut self,
-        upper: &Rc<File>,
+        upper_dir: &Rc<File>,
         image: Option<&File>,
         entry_name: &CStr,
         path: &Path,
@@ -123,43 +128,43 @@ impl Comparison<'_> {
         }
         let image_status =
             image.and_then(|image| lstat_at(image.as_fd(), entry_name).ok()).filter(|status| !is_whiteout(status));
-        let now = match lstat_at(upper.as_fd(), entry_name) {
+        let now = match lstat_at(upper_dir.as_fd(), entry_name) {
             Ok(status) => Some(status).filter(|status| !is_whiteout(status)),
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
             Err(error) => return Err(error),
         };
         let Some(now) = now else {
             return match image_status {
-                Some(_) => self.report_change(ChangeKind::Deleted, upper, entry_name, path),
+                Some(_) => self.report_change(ChangeKind::Deleted, upper_dir, entry_name, path),
                 None => Ok(()),
             };
         };
         let reported = match (&image_status, image) {
             (Some(image_status), Some(image))
-                if has_same_metadata(image_status, &now) && has_same_content(image, upper, entry_name, &now)? =>
+                if has_same_metadata(image_status, &now) && has_same_content(image, upper_dir, entry_name, &now)? =>
             {
                 false
             }
             (Some(_), _) => {
-                self.report_change(ChangeKind::Modified, upper, entry_name, path)?;
+                self.report_change(ChangeKind::Modified, upper_dir, entry_name, path)?;
                 true
             }
-            (None, _) if is_mount_placeholder(upper.as_fd(), entry_name, path, &now)? => return Ok(()),
+            (None, _) if is_mount_placeholder(upper_dir.as_fd(), entry_name, path, &now)? => return Ok(()),
             (None, _) => {
-                self.report_change(ChangeKind::Added, upper, entry_name, path)?;
+                self.report_change(ChangeKind::Added, upper_dir, entry_name, path)?;
                 true
             }
         };
         if file_type_of(&now) != SFlag::S_IFDIR {
             return Ok(());
         }
-        let subdirectory = Rc::new(open_directory(upper.as_fd(), entry_name)?);
+        let subdirectory = Rc::new(open_directory(upper_dir.as_fd(), entry_name)?);
         let was_directory = image_status.is_some_and(|image_status| file_type_of(&image_status) == SFlag::S_IFDIR);
         let image =
             image.filter(|_| was_directory).map(|image| open_directory(image.as_fd(), entry_name)).transpose()?;
         let pending_count = self.silent.len();
         if !reported {
-            self.silent.push((Rc::clone(upper), entry_name.to_owned(), path.to_owned()));
+            self.silent.push((Rc::clone(upper_dir), entry_name.to_owned(), path.to_owned()));
         }
         self.compare_directory(&subdirectory, image.as_ref(), path, hidden)?;
         self.silent.truncate(pending_count);
@@ -177,25 +182,27 @@ fn is_whiteout(status: &FileStat) -> bool {
 }
 
 /// Whether two files match in all metadata that is cheap to compare.
-fn has_same_metadata(old: &FileStat, new: &FileStat) -> bool {
+fn has_same_metadata(old_stat: &FileStat, new_stat: &FileStat) -> bool {
     let common_fields = |status: &FileStat| (status.st_mode, status.st_uid, status.st_gid, status.st_rdev);
     // Archives may lack sub-second timestamps.
-    let is_same_time = old.st_mtime == new.st_mtime
-        && (old.st_mtime_nsec == new.st_mtime_nsec || old.st_mtime_nsec == 0 || new.st_mtime_nsec == 0);
-    common_fields(old) == common_fields(new)
-        && (file_type_of(new) == SFlag::S_IFDIR || (is_same_time && old.st_size == new.st_size))
+    let is_same_time = old_stat.st_mtime == new_stat.st_mtime
+        && (old_stat.st_mtime_nsec == new_stat.st_mtime_nsec
+            || old_stat.st_mtime_nsec == 0
+            || new_stat.st_mtime_nsec == 0);
+    common_fields(old_stat) == common_fields(new_stat)
+        && (file_type_of(new_stat) == SFlag::S_IFDIR || (is_same_time && old_stat.st_size == new_stat.st_size))
 }
 
 /// Whether two files of the same type have equal content. Timestamps cannot tell: layers have whole seconds, and a
 /// writer can set them.
-fn has_same_content(image: &File, upper: &File, entry_name: &CStr, status: &FileStat) -> io::Result<bool> {
+fn has_same_content(image: &File, upper_dir: &File, entry_name: &CStr, status: &FileStat) -> io::Result<bool> {
     match file_type_of(status) {
-        SFlag::S_IFLNK => Ok(readlinkat(image, entry_name)? == readlinkat(upper, entry_name)?),
+        SFlag::S_IFLNK => Ok(readlinkat(image, entry_name)? == readlinkat(upper_dir, entry_name)?),
         SFlag::S_IFREG => {
             let (image_file, upper_file) =
-                (open_file(image.as_fd(), entry_name)?, open_file(upper.as_fd(), entry_name)?);
-            let capability = |file: &File| file.get_xattr(CAPABILITY).unwrap_or_default();
-            Ok(capability(&image_file) == capability(&upper_file) && has_same_bytes(image_file, upper_file)?)
+                (open_file(image.as_fd(), entry_name)?, open_file(upper_dir.as_fd(), entry_name)?);
+            let read_capability = |file: &File| file.get_xattr(CAPABILITY).unwrap_or_default();
+            Ok(read_capability(&image_file) == read_capability(&upper_file) && has_same_bytes(image_file, upper_file)?)
         }
         _ => Ok(true),
     }
@@ -220,16 +227,16 @@ fn has_same_bytes(old_file: File, new_file: File) -> io::Result<bool> {
 
 /// Whether a file exists only as the mount point of a standard mount. Docker keeps these below the writable layer.
 fn is_mount_placeholder(parent: BorrowedFd<'_>, entry_name: &CStr, path: &Path, status: &FileStat) -> io::Result<bool> {
-    let names = || sorted_directory_names(open_directory(parent, entry_name)?.as_fd());
+    let list_names = || sorted_directory_names(open_directory(parent, entry_name)?.as_fd());
     let is_directory = file_type_of(status) == SFlag::S_IFDIR;
     Ok(match path.to_str() {
-        Some("dev" | "proc" | "sys") => is_directory && names()?.is_empty(),
+        Some("dev" | "proc" | "sys") => is_directory && list_names()?.is_empty(),
         Some("etc/hostname" | "etc/hosts" | "etc/resolv.conf") => {
             file_type_of(status) == SFlag::S_IFREG && status.st_size == 0
         }
         Some("etc") if is_directory => {
             let directory = open_directory(parent, entry_name)?;
-            for entry_name in names()? {
+            for entry_name in list_names()? {
                 let status = self::lstat_at(directory.as_fd(), &entry_name)?;
                 let path = path.join(OsStr::from_bytes(entry_name.to_bytes()));
                 if !is_mount_placeholder(directory.as_fd(), &entry_name, &path, &status)? {

@@ -77,13 +77,19 @@ impl Runtime {
     }
 
     /// Writes `path` in a container to `archive`, with `path` itself as the first entry. The container need not run.
-    /// With `follow`, a symbolic link is dereferenced.
+    /// With `follow_link`, a symbolic link is dereferenced.
     ///
     /// # Errors
     /// [`Error::NoSuchPath`]; a file cannot be read, or the archive cannot be written.
-    pub fn copy_out(&self, name_or_id: &str, path: &str, follow: bool, archive: &mut (dyn Write + Send)) -> Result<()> {
+    pub fn copy_out(
+        &self,
+        name_or_id: &str,
+        path: &str,
+        follow_link: bool,
+        archive: &mut (dyn Write + Send),
+    ) -> Result<()> {
         let record = self.with_container_root(name_or_id, path, FileScope::All, |root| {
-            pack::pack_path(root, path, follow, archive)
+            pack::pack_path(root, path, follow_link, archive)
         })?;
         self.journal().record_container_event(&record, "archive-path", &[]);
         Ok(())
@@ -105,12 +111,12 @@ impl Runtime {
             Owner::OfArchive => None,
             Owner::User => Some(self.record(name_or_id)?.0.resolved.user).filter(|user| !user.is_empty()),
         };
-        let copy = |root: &Root| {
+        let copy_into_root = |root: &Root| {
             let user = user.map(|spec| resolve_in_root(root, &User { spec, ..User::default() })).transpose();
             let user = user.map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error.message))?;
             unpack::unpack_to_container(root, path, placement, user.map(|user| (user.uid, user.gid)), archive)
         };
-        let record = self.with_container_root(name_or_id, path, FileScope::All, copy)?;
+        let record = self.with_container_root(name_or_id, path, FileScope::All, copy_into_root)?;
         self.journal().record_container_event(&record, "extract-to-dir", &[]);
         Ok(())
     }
@@ -151,29 +157,33 @@ impl Runtime {
         on_change: &mut (dyn FnMut(&Change<'_>) -> io::Result<()> + Send),
     ) -> Result<()> {
         let (record, state) = self.record(name_or_id)?;
-        let mut compare = || {
-            self.with_upper_and_image_dirs(&record, |upper, image| {
-                changes::diff_upper_against_image(upper, image, on_change)
+        let mut diff_layers = || {
+            self.with_upper_and_image_dirs(&record, |upper_dir, image_dir| {
+                changes::diff_upper_against_image(upper_dir, image_dir, on_change)
             })
         };
-        if state.status.is_active() { compare() } else { self.with_stopped_container(&record.id, compare) }
+        if state.status.is_active() { diff_layers() } else { self.with_stopped_container(&record.id, diff_layers) }
     }
 
     /// Writes a container's changes to `archive`, as a layer on top of its image. The container need not run; with
-    /// `pause`, it is paused meanwhile.
+    /// `should_pause`, it is paused meanwhile.
     ///
     /// # Errors
     /// [`Error::NoSuchContainer`]; a file cannot be read, or the archive cannot be written.
-    pub fn pack_changes(&self, name_or_id: &str, pause: bool, archive: &mut (dyn Write + Send)) -> Result<()> {
+    pub fn pack_changes(&self, name_or_id: &str, should_pause: bool, archive: &mut (dyn Write + Send)) -> Result<()> {
         let (record, state) = self.record(name_or_id)?;
-        let mut pack =
-            || self.with_upper_and_image_dirs(&record, |upper, image| pack::pack_changes(upper, image, archive));
+        let mut pack_layer = || {
+            self.with_upper_and_image_dirs(&record, |upper_dir, image_dir| {
+                pack::pack_changes(upper_dir, image_dir, archive)
+            })
+        };
         if !state.status.is_active() {
-            return self.with_stopped_container(&record.id, pack);
+            return self.with_stopped_container(&record.id, pack_layer);
         }
         // An already paused container may be unpaused by another caller before this finishes.
         let can_pause = matches!(state.status, Status::Running | Status::Paused);
-        let pause_guard = (pause && can_pause).then(|| self.hold(&record.id, std::time::Duration::MAX)).transpose();
+        let pause_guard =
+            (should_pause && can_pause).then(|| self.hold(&record.id, std::time::Duration::MAX)).transpose();
         // As in Docker, a container that cannot be paused is packed while it keeps running.
         let pause_guard = pause_guard.inspect_err(|error| {
             tracing::warn!(
@@ -181,8 +191,8 @@ impl Runtime {
                 "cannot pause the container; archiving its files while it runs"
             )
         });
-        pack()?;
-        if pause_guard.ok().flatten().is_some_and(|hold| hold.has_expired()) {
+        pack_layer()?;
+        if pause_guard.ok().flatten().is_some_and(|pause_hold| pause_hold.has_expired()) {
             return Err(Error::Refused(format!(
                 "container {} was unpaused while its files were read, because this process was suspended: try again",
                 record.name
@@ -231,7 +241,7 @@ impl Runtime {
         &self,
         name_or_id: &str,
         path: &str,
-        part: FileScope,
+        file_scope: FileScope,
         work: impl FnOnce(&Root) -> io::Result<()> + Send,
     ) -> Result<ContainerRecord> {
         let (record, state) = self.record(name_or_id)?;
@@ -239,19 +249,19 @@ impl Runtime {
             io::ErrorKind::NotFound => Error::NoSuchPath { path: path.to_owned(), container: name_or_id.to_owned() },
             _ => Error::Copy { path: path.to_owned(), source },
         };
-        if let Some(init) = state.init.filter(|_| state.status.is_active()) {
+        if let Some(init_process) = state.init.filter(|_| state.status.is_active()) {
             // The PID may have been reused by the time a `/proc` entry is opened.
-            let not_running = || Error::NotRunning(record.id.clone());
-            let proc_path = |name: &str| Some(format!("/proc/{}/{name}", init.pid));
+            let not_running_error = || Error::NotRunning(record.id.clone());
+            let proc_path = |name: &str| Some(format!("/proc/{}/{name}", init_process.pid));
             // The container's ID map applies to its files only inside the running container.
-            let ids = record.resolved.own_ids;
-            match part {
+            let id_mapping = record.resolved.own_ids;
+            match file_scope {
                 FileScope::All => {
                     let root = proc_path("root/.").and_then(|path| Root::open(Path::new(&path)).ok());
-                    let root = root.filter(|_| init.is_alive()).ok_or_else(not_running)?;
-                    let result = match ids {
+                    let root = root.filter(|_| init_process.is_alive()).ok_or_else(not_running_error)?;
+                    let result = match id_mapping {
                         Some(id_range) => {
-                            id_range.run_as_container_root(|| work(&root.with_id_map(ids))).unwrap_or_else(Err)
+                            id_range.run_as_container_root(|| work(&root.with_id_map(id_mapping))).unwrap_or_else(Err)
                         }
                         None => work(&root),
                     };
@@ -259,8 +269,8 @@ impl Runtime {
                 }
                 FileScope::Own => {
                     let mounts = proc_path("ns/mnt").and_then(|path| File::open(path).ok());
-                    let mounts = mounts.filter(|_| init.is_alive()).ok_or_else(not_running)?;
-                    let work = || open_rootfs_without_submounts(&mounts, ids).and_then(|root| work(&root));
+                    let mounts = mounts.filter(|_| init_process.is_alive()).ok_or_else(not_running_error)?;
+                    let work = || open_rootfs_without_submounts(&mounts, id_mapping).and_then(|root| work(&root));
                     in_private_mount_namespace(&record.id, || work().map_err(to_copy_error))?;
                 }
             }
@@ -270,12 +280,12 @@ impl Runtime {
         let id = record.id.clone();
         self.with_stopped_container(&id, || {
             let rootfs = Rootfs { volatile: false, ..self.build_rootfs_config(&record)? };
-            let mounts = match part {
+            let mounts = match file_scope {
                 FileScope::All => self.build_kernel_mounts(&record)?,
                 FileScope::Own => Vec::new(),
             };
             in_private_mount_namespace(&id, || {
-                if part == FileScope::All {
+                if file_scope == FileScope::All {
                     self.mount_volumes_for_thread(&record)?;
                 }
                 let root = mount_stopped_container_files(&rootfs, &mounts)?;
@@ -308,16 +318,16 @@ fn in_private_mount_namespace(id: &str, work: impl FnOnce() -> Result<()> + Send
     })
 }
 
-fn syscall_error(call: &'static str) -> impl FnOnce(nix::Error) -> Error {
-    move |error| Error::from(KernelError::System { call, source: error.into() })
+fn syscall_error(syscall_name: &'static str) -> impl FnOnce(nix::Error) -> Error {
+    move |error| Error::from(KernelError::System { call: syscall_name, source: error.into() })
 }
 
 /// Writes the host path `path` to `archive`, as [`Runtime::copy_out`] does for a container.
 ///
 /// # Errors
 /// A file cannot be read, or the archive cannot be written.
-pub fn pack_host_path(path: &str, follow: bool, archive: &mut dyn Write) -> io::Result<()> {
-    pack::pack_path(&Root::open(Path::new("/"))?, &to_absolute_path(path)?, follow, archive)
+pub fn pack_host_path(path: &str, follow_link: bool, archive: &mut dyn Write) -> io::Result<()> {
+    pack::pack_path(&Root::open(Path::new("/"))?, &to_absolute_path(path)?, follow_link, archive)
 }
 
 /// Unpacks an archive from a container to `path` on this host. With `keep_owners`, everything is created as it was
@@ -375,11 +385,11 @@ impl SplitPath {
     fn parse(path: &str) -> Self {
         let content = means_directory_contents(path);
         let mut components: Vec<&str> = Vec::new();
-        for step in path.split('/') {
-            match step {
+        for component in path.split('/') {
+            match component {
                 "" | "." => {}
                 ".." => drop(components.pop()),
-                step => components.push(step),
+                component => components.push(component),
             }
         }
         let name = if content { None } else { components.pop().map(str::to_owned) };
@@ -388,13 +398,13 @@ impl SplitPath {
 
     /// The target of a link in `directory`. Here `..` is resolved physically, not lexically.
     fn from_link_target(directory: &str, link: &str) -> Self {
-        let start = if link.starts_with('/') { "" } else { directory.trim_end_matches('/') };
+        let base_directory = if link.starts_with('/') { "" } else { directory.trim_end_matches('/') };
         let (parent, name) = link.trim_end_matches('/').rsplit_once('/').unwrap_or(("", link));
         match name.trim_end_matches('/') {
-            "" | "." | ".." => Self { parent: format!("{start}/{link}"), name: None, as_directory: true },
+            "" | "." | ".." => Self { parent: format!("{base_directory}/{link}"), name: None, as_directory: true },
             name => {
                 let name = Some(name.to_owned());
-                Self { parent: format!("{start}/{parent}"), name, as_directory: link.ends_with('/') }
+                Self { parent: format!("{base_directory}/{parent}"), name, as_directory: link.ends_with('/') }
             }
         }
     }

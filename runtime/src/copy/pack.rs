@@ -27,27 +27,27 @@ pub(super) const CAPABILITY: &str = "security.capability";
 
 /// Packs `path` below `root`. Entry names start with its base name, with `./` for contents only, or with `/` for the
 /// root: the Docker client renames entries by this prefix.
-pub(super) fn pack_path(root: &Root, path: &str, follow: bool, archive: &mut dyn Write) -> io::Result<()> {
-    let split = SplitPath::parse(path);
+pub(super) fn pack_path(root: &Root, path: &str, follow_link: bool, archive: &mut dyn Write) -> io::Result<()> {
+    let split_path = SplitPath::parse(path);
     let mut packer = Packer::new(archive, root.ids);
-    let target = match &split.name {
+    let target = match &split_path.name {
         None => None,
         Some(name) => {
-            let parent = root.resolve_path(&split.parent, Links::Follow, Missing::Fail)?;
+            let parent = root.resolve_path(&split_path.parent, Links::Follow, Missing::Fail)?;
             let entry_name = CString::new(name.as_bytes())?;
             let status = fstatat(&parent, entry_name.as_c_str(), AtFlags::AT_SYMLINK_NOFOLLOW)?;
-            let follows_link = file_type_of(&status) == SFlag::S_IFLNK && (follow || split.as_directory);
+            let follows_link = file_type_of(&status) == SFlag::S_IFLNK && (follow_link || split_path.as_directory);
             let flags = OFlag::O_PATH | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
             check_copyable(&openat(&parent, entry_name.as_c_str(), flags, Mode::empty())?)?;
-            (!follows_link && !split.as_directory).then_some((parent, entry_name, PathBuf::from(name)))
+            (!follows_link && !split_path.as_directory).then_some((parent, entry_name, PathBuf::from(name)))
         }
     };
     match target {
         Some((parent, entry_name, name)) => packer.append_tree(parent.as_fd(), &entry_name, &name)?,
         None => {
-            let target = super::open_following_links(root, &split)?;
+            let target = super::open_following_links(root, &split_path)?;
             check_copyable(&target)?;
-            packer.append_link_target(&target, Path::new(split.base_name(path)))?;
+            packer.append_link_target(&target, Path::new(split_path.base_name(path)))?;
         }
     }
     packer.finish()
@@ -74,9 +74,9 @@ pub(super) fn pack_directory_contents(directory: &Root, archive: &mut dyn Write)
 }
 
 /// Packs a container's changes as a layer on top of its image.
-pub(super) fn pack_changes(upper: &Path, image: &Path, archive: &mut dyn Write) -> io::Result<()> {
+pub(super) fn pack_changes(upper_dir: &Path, image_dir: &Path, archive: &mut dyn Write) -> io::Result<()> {
     let mut packer = Packer::new(archive, None);
-    diff_upper_against_image(upper, image, &mut |change| packer.append_change(change))?;
+    diff_upper_against_image(upper_dir, image_dir, &mut |change| packer.append_change(change))?;
     packer.finish()
 }
 
@@ -127,16 +127,16 @@ impl<'a> Packer<'a> {
     }
 
     /// Appends the target of a followed symbolic link.
-    fn append_link_target(&mut self, found: &OwnedFd, name: &Path) -> io::Result<()> {
-        let status = fstat(found)?;
+    fn append_link_target(&mut self, target_fd: &OwnedFd, name: &Path) -> io::Result<()> {
+        let status = fstat(target_fd)?;
         match file_type_of(&status) {
             SFlag::S_IFDIR => {
-                let directory = open_directory(found.as_fd(), c".")?;
+                let directory = open_directory(target_fd.as_fd(), c".")?;
                 self.append_directory(&directory, name)?;
                 if is_pseudo_filesystem(&directory) { Ok(()) } else { self.append_children(&directory, name) }
             }
             SFlag::S_IFREG => {
-                let file = File::open(descriptor_path(found))?;
+                let file = File::open(descriptor_path(target_fd))?;
                 self.append_file(&file, name)
             }
             _ => self.append_device_or_fifo(&status, name),
@@ -219,17 +219,17 @@ impl<'a> Packer<'a> {
         if status.st_nlink > 1 {
             match self.names.entry((status.st_dev, status.st_ino)) {
                 Entry::Occupied(mut first_link) => {
-                    let (first_name, remaining) = first_link.get_mut();
-                    *remaining -= 1;
+                    let (first_name, remaining_links) = first_link.get_mut();
+                    *remaining_links -= 1;
                     append_pax_header(&mut self.archive, name, None)?;
                     let mut header = tar_header_from_stat(&status, EntryType::Link, self.ids);
                     let result = self.archive.append_link(&mut header, name, first_name);
-                    if *remaining == 0 {
+                    if *remaining_links == 0 {
                         first_link.remove();
                     }
                     return result;
                 }
-                Entry::Vacant(vacant) => _ = vacant.insert((name.to_owned(), status.st_nlink - 1)),
+                Entry::Vacant(vacant_entry) => _ = vacant_entry.insert((name.to_owned(), status.st_nlink - 1)),
             }
         }
         append_pax_header(&mut self.archive, name, file.get_xattr(CAPABILITY).unwrap_or_default().as_deref())?;
@@ -269,9 +269,9 @@ fn append_pax_header(archive: &mut Builder<impl Write>, name: &Path, capability:
     archive.append_pax_extensions(path.into_iter().chain(capability))
 }
 
-fn tar_header_from_stat(status: &FileStat, kind: EntryType, ids: Option<OwnIds>) -> Header {
+fn tar_header_from_stat(status: &FileStat, kind: EntryType, id_mapping: Option<OwnIds>) -> Header {
     let owner = (status.st_uid, status.st_gid);
-    let (user, group) = ids.map_or(owner, |ids| ids.container_ids_of(owner));
+    let (user, group) = id_mapping.map_or(owner, |id_mapping| id_mapping.container_ids_of(owner));
     let mut header = Header::new_gnu();
     header.set_entry_type(kind);
     header.set_mode(status.st_mode & 0o7777);
@@ -285,8 +285,8 @@ fn tar_header_from_stat(status: &FileStat, kind: EntryType, ids: Option<OwnIds>)
 /// Whether a file is on a kernel pseudo file system, where some files are unreadable and sizes are fake. A directory there is
 /// copied as empty, as in a stopped container.
 fn is_pseudo_filesystem(file: &impl AsFd) -> bool {
-    let kinds = [PROC_SUPER_MAGIC, SYSFS_MAGIC, CGROUP_SUPER_MAGIC, CGROUP2_SUPER_MAGIC];
-    fstatfs(file).is_ok_and(|fs_stat| kinds.contains(&fs_stat.filesystem_type()))
+    let pseudo_fs_types = [PROC_SUPER_MAGIC, SYSFS_MAGIC, CGROUP_SUPER_MAGIC, CGROUP2_SUPER_MAGIC];
+    fstatfs(file).is_ok_and(|fs_stat| pseudo_fs_types.contains(&fs_stat.filesystem_type()))
 }
 
 /// A directory's entry names, sorted.

@@ -511,7 +511,7 @@ fn cp_rejects_socket_or_proc_file_as_its_source() {
 }
 
 #[test]
-fn cp_does_not_replace_the_file_behind_a_descriptor_link() {
+fn cp_does_not_replace_the_file_that_a_proc_fd_link_points_to() {
     let to = TestDirectory::new();
     fs::write(to.path("log"), "old").unwrap();
     let (log, archive) = (File::open(to.path("log")).unwrap(), packed(&source(), "/a/run", false));

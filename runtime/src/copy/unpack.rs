@@ -90,8 +90,8 @@ fn unpack_archive(
 ) -> io::Result<usize> {
     let mut archive = Archive::new(BufReader::with_capacity(CHUNK_BYTES, archive), Options::FILES);
     // The destination is checked even if the archive is empty.
-    let mut next = next_known_entry(&mut archive)?;
-    let is_directory = next.as_ref().is_none_or(|entry| entry.kind == Kind::Directory);
+    let mut next_entry = next_known_entry(&mut archive)?;
+    let is_directory = next_entry.as_ref().is_none_or(|entry| entry.kind == Kind::Directory);
     let target = resolve_copy_destination(root, path, is_directory, placement)?;
     let (root, directory) = open_destination(&target)?;
     let may_replace_kind = placement == Placement::InPlaceOf;
@@ -105,12 +105,12 @@ fn unpack_archive(
         times: Vec::new(),
         left_out: 0,
     };
-    if let (Some(name), Some(entry)) = (target.name, &next) {
+    if let (Some(name), Some(entry)) = (target.name, &next_entry) {
         unpacker.base = Some((path_components(&entry.path)?, name));
     }
-    while let Some(entry) = next {
+    while let Some(entry) = next_entry {
         unpacker.unpack_entry(&mut archive, &entry)?;
-        next = next_known_entry(&mut archive)?;
+        next_entry = next_known_entry(&mut archive)?;
     }
     Ok(unpacker.restore_directory_times())
 }
@@ -132,7 +132,7 @@ fn next_known_entry(archive: &mut Archive<impl BufRead>) -> io::Result<Option<En
 
 /// Determines the name of a copy at its destination, as `docker cp` does.
 fn resolve_copy_destination(root: &Root, path: &str, source_is_dir: bool, placement: Placement) -> io::Result<Target> {
-    let (mut path, mut split) = (path.to_owned(), SplitPath::parse(path));
+    let (mut path, mut split_path) = (path.to_owned(), SplitPath::parse(path));
     for _ in 0..LINKS_MAX {
         let status = match root.resolve_path(&path, Links::Follow, Missing::Fail) {
             Ok(fd) => Some(fstat(&fd)?),
@@ -141,7 +141,7 @@ fn resolve_copy_destination(root: &Root, path: &str, source_is_dir: bool, placem
         };
         let is_directory = status.as_ref().map(|status| file_type_of(status) == SFlag::S_IFDIR);
         if is_directory == Some(true) {
-            return Ok(Target { directory: split.path(), name: None });
+            return Ok(Target { directory: split_path.path(), name: None });
         }
         if placement != Placement::Onto {
             return Err(if status.is_none() { Errno::ENOENT.into() } else { super::not_a_directory_error() });
@@ -150,7 +150,7 @@ fn resolve_copy_destination(root: &Root, path: &str, source_is_dir: bool, placem
             let message = "the destination is a device, which a copy would replace: name a file or a directory";
             return Err(io::Error::new(io::ErrorKind::InvalidInput, message));
         }
-        if is_directory.is_none() && split.as_directory && !source_is_dir {
+        if is_directory.is_none() && split_path.as_directory && !source_is_dir {
             return Err(io::Error::new(
                 io::ErrorKind::NotADirectory,
                 "the destination has to be a directory that exists",
@@ -159,11 +159,11 @@ fn resolve_copy_destination(root: &Root, path: &str, source_is_dir: bool, placem
         if is_directory == Some(false) && source_is_dir {
             return Err(io::Error::new(io::ErrorKind::NotADirectory, "cannot copy a directory onto a file"));
         }
-        let Some(name) = split.name.clone() else { return Err(Errno::ENOENT.into()) };
-        let parent = root.resolve_path(&split.parent, Links::Follow, Missing::Fail)?;
+        let Some(name) = split_path.name.clone() else { return Err(Errno::ENOENT.into()) };
+        let parent = root.resolve_path(&split_path.parent, Links::Follow, Missing::Fail)?;
         let entry_name = CString::new(name.as_bytes())?;
         match nix::fcntl::readlinkat(&parent, entry_name.as_c_str()) {
-            // `/dev/stdout` leads to such a link. Following it would replace the file that the shell has opened.
+            // `/dev/stdout` resolves to a link in `/proc`. Following that link would replace the file that the shell has opened.
             Ok(_) if fstatfs(&parent)?.filesystem_type() == PROC_SUPER_MAGIC => {
                 let message = "the destination is a link in /proc: name a file or a directory, or - for a tar archive";
                 return Err(io::Error::new(io::ErrorKind::InvalidInput, message));
@@ -171,10 +171,10 @@ fn resolve_copy_destination(root: &Root, path: &str, source_is_dir: bool, placem
             // Follow the symlink: its target is replaced or created.
             Ok(link) => {
                 let link = link.into_string().map_err(|_| io::Error::other("the link target is not UTF-8"))?;
-                split = SplitPath::from_link_target(&split.parent, &link);
-                path = split.path();
+                split_path = SplitPath::from_link_target(&split_path.parent, &link);
+                path = split_path.path();
             }
-            Err(_) => return Ok(Target { directory: split.parent, name: Some(name) }),
+            Err(_) => return Ok(Target { directory: split_path.parent, name: Some(name) }),
         }
     }
     Err(Errno::ELOOP.into())
@@ -204,11 +204,11 @@ fn path_components(name: &[u8]) -> io::Result<Vec<String>> {
         io::Error::new(io::ErrorKind::InvalidData, format!("{name:?} is not valid UTF-8"))
     })?;
     let components: Vec<String> =
-        name.split('/').filter(|step| !matches!(*step, "" | ".")).map(str::to_owned).collect();
+        name.split('/').filter(|component| !matches!(*component, "" | ".")).map(str::to_owned).collect();
     if components.len() > LEVELS_MAX {
         return Err(nesting_too_deep_error());
     }
-    match components.iter().any(|step| step == "..") {
+    match components.iter().any(|component| component == "..") {
         true => Err(io::Error::new(
             io::ErrorKind::InvalidData,
             format!("archive entry {name:?} escapes the destination directory"),
@@ -220,10 +220,10 @@ fn path_components(name: &[u8]) -> io::Result<Vec<String>> {
 impl Unpacker {
     /// Where an entry goes, below the root.
     fn rebase_entry_path(&self, mut components: Vec<String>) -> Vec<String> {
-        if let Some((base, name)) = &self.base
-            && components.starts_with(base)
+        if let Some((base_components, name)) = &self.base
+            && components.starts_with(base_components)
         {
-            components.splice(..base.len(), [name.clone()]);
+            components.splice(..base_components.len(), [name.clone()]);
         }
         components
     }
@@ -250,13 +250,13 @@ impl Unpacker {
             self.left_out += 1;
             return Ok(());
         }
-        if self.parent.as_ref().is_none_or(|(cached, _)| *cached != parent) {
+        if self.parent.as_ref().is_none_or(|(cached_path, _)| *cached_path != parent) {
             let parent_fd = self.root.resolve_path(&parent, Links::Follow, Missing::MakeDirectory)?;
             self.parent = Some((parent, parent_fd));
         }
         let Some((_, parent)) = &self.parent else { return Ok(()) };
         let entry_name = CString::new(name)?;
-        let existing = fstatat(parent, entry_name.as_c_str(), AtFlags::AT_SYMLINK_NOFOLLOW).ok();
+        let existing_stat = fstatat(parent, entry_name.as_c_str(), AtFlags::AT_SYMLINK_NOFOLLOW).ok();
         let owner = match self.owners {
             Owners::OfArchive => Some(self.host_owner(entry.owner()?)?),
             Owners::Given(user, group) => Some(self.host_owner((user, group))?),
@@ -266,7 +266,7 @@ impl Unpacker {
             && remove_conflicting_entry(
                 parent,
                 &entry_name,
-                existing.as_ref(),
+                existing_stat.as_ref(),
                 kind == Kind::Directory,
                 self.replaces,
             )?;
@@ -276,13 +276,13 @@ impl Unpacker {
             Kind::Directory if merges_directory => {}
             Kind::Directory => mkdirat(parent, entry_name.as_c_str(), Mode::S_IRWXU)?,
             Kind::File => {
-                return create_regular_file(parent, &entry_name, existing.as_ref(), self.replaces, |file| {
+                return create_regular_file(parent, &entry_name, existing_stat.as_ref(), self.replaces, |file| {
                     write_content(archive, entry, file)?;
                     Self::apply_attributes(entry, owner, attributes::Target::Open(file.as_fd()))
                 });
             }
             Kind::Symlink => symlinkat(entry.link.as_slice(), parent, entry_name.as_c_str())?,
-            Kind::HardLink => return self.create_hard_link(&entry.link, parent, &entry_name, existing.as_ref()),
+            Kind::HardLink => return self.create_hard_link(&entry.link, parent, &entry_name, existing_stat.as_ref()),
             Kind::Fifo => mknod(SFlag::S_IFIFO, 0)?,
             Kind::CharacterDevice => mknod(SFlag::S_IFCHR, entry.device_number()?)?,
             Kind::BlockDevice => mknod(SFlag::S_IFBLK, entry.device_number()?)?,
@@ -301,7 +301,7 @@ impl Unpacker {
         let mode_mask = if owner.is_some() { 0o7777 } else { 0o1777 };
         let keeps_capabilities = owner.is_some() && entry.kind == Kind::File;
         let xattrs = entry.xattrs.iter().filter(|(name, _)| keeps_capabilities && name == CAPABILITY.as_bytes());
-        let changes = Changes {
+        let attribute_changes = Changes {
             owner,
             xattrs: xattrs.map(|(name, value)| (name.as_slice(), Some(value.as_slice()))).collect(),
             ignored_xattr_errors: &[],
@@ -309,22 +309,22 @@ impl Unpacker {
             atime: Some(entry.mtime),
             mtime: Some(entry.mtime),
         };
-        Ok(changes.apply(target)?)
+        Ok(attribute_changes.apply(target)?)
     }
 
     /// Maps the container's IDs to those that this process sees.
     fn host_owner(&self, (user, group): (u32, u32)) -> io::Result<(u32, u32)> {
-        let mapped = self.root.ids.map_or(Some((user, group)), |ids| ids.host_ids_of((user, group)));
-        mapped.ok_or_else(|| io::Error::other(format!("its owner {user}:{group} is not mapped in the container")))
+        let host_ids = self.root.ids.map_or(Some((user, group)), |ids| ids.host_ids_of((user, group)));
+        host_ids.ok_or_else(|| io::Error::other(format!("its owner {user}:{group} is not mapped in the container")))
     }
 
-    /// Creates a hard link to a previously unpacked file. It replaces `existing` only once that file has been found.
+    /// Creates a hard link to a previously unpacked file. It replaces `existing_stat` only once that file has been found.
     fn create_hard_link(
         &self,
         source: &[u8],
         parent: &OwnedFd,
         entry_name: &CString,
-        existing: Option<&FileStat>,
+        existing_stat: Option<&FileStat>,
     ) -> io::Result<()> {
         let missing_error =
             || io::Error::new(io::ErrorKind::InvalidData, "it is a hard link to a file that does not exist");
@@ -336,10 +336,12 @@ impl Unpacker {
         let status = fstatat(&directory, name.as_c_str(), AtFlags::AT_SYMLINK_NOFOLLOW).ok();
         let status = status.filter(|status| file_type_of(status) != SFlag::S_IFDIR).ok_or_else(missing_error)?;
         // tar stores a file that is named twice as a link to itself.
-        if existing.is_some_and(|existing| (existing.st_dev, existing.st_ino) == (status.st_dev, status.st_ino)) {
+        if existing_stat
+            .is_some_and(|existing_stat| (existing_stat.st_dev, existing_stat.st_ino) == (status.st_dev, status.st_ino))
+        {
             return Ok(());
         }
-        remove_conflicting_entry(parent, entry_name, existing, false, self.replaces)?;
+        remove_conflicting_entry(parent, entry_name, existing_stat, false, self.replaces)?;
         Ok(linkat(&directory, name.as_c_str(), parent, entry_name.as_c_str(), AtFlags::empty())?)
     }
 
@@ -355,24 +357,24 @@ impl Unpacker {
     }
 }
 
-/// Creates a file and fills it with `write`. The file replaces `existing` only once it is complete, and is removed after a failure.
+/// Creates a file and fills it with `write_contents`. The file replaces `existing_stat` only once it is complete, and is removed after a failure.
 fn create_regular_file(
     parent: &OwnedFd,
     name: &CString,
-    existing: Option<&FileStat>,
+    existing_stat: Option<&FileStat>,
     may_replace_directory: bool,
-    write: impl FnOnce(&File) -> io::Result<()>,
+    write_contents: impl FnOnce(&File) -> io::Result<()>,
 ) -> io::Result<()> {
-    let temporary_name = existing.map(|_| CString::new(format!(".skep-cp-{:.12}", random_id()))).transpose()?;
+    let temporary_name = existing_stat.map(|_| CString::new(format!(".skep-cp-{:.12}", random_id()))).transpose()?;
     let new_name: &CStr = temporary_name.as_ref().unwrap_or(name);
     let flags = OFlag::O_WRONLY | OFlag::O_CREAT | OFlag::O_EXCL | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
     let file = File::from(openat(parent, new_name, flags, Mode::S_IRUSR | Mode::S_IWUSR)?);
-    let result = write(&file).and_then(|()| {
+    let result = write_contents(&file).and_then(|()| {
         // A program cannot be executed while it is open for writing, and NFS reports write errors on close.
         nix::unistd::close(file)?;
-        let Some(existing) = existing else { return Ok(()) };
-        if file_type_of(existing) == SFlag::S_IFDIR {
-            remove_conflicting_entry(parent, name, Some(existing), false, may_replace_directory)?;
+        let Some(existing_stat) = existing_stat else { return Ok(()) };
+        if file_type_of(existing_stat) == SFlag::S_IFDIR {
+            remove_conflicting_entry(parent, name, Some(existing_stat), false, may_replace_directory)?;
         }
         // rename(2) refuses only the mount points of this process's namespace. It would detach a container's mount.
         match open_unless_mounted(parent.as_fd(), OsStr::from_bytes(name.as_bytes())) {
@@ -394,22 +396,26 @@ fn write_content(archive: &mut Archive<impl BufRead>, entry: &Entry, file: &File
     if entry.sparse.is_some() { file.set_len(entry.size) } else { Ok(()) }
 }
 
-/// Removes a conflicting file; returns true if a directory merges into an existing one. With `replaces`, directories
+/// Removes a conflicting file; returns true if a directory merges into an existing one. With `may_change_type`, directories
 /// and non-directories may replace each other.
 fn remove_conflicting_entry(
     parent: &OwnedFd,
     entry_name: &CString,
-    existing: Option<&FileStat>,
+    existing_stat: Option<&FileStat>,
     by_directory: bool,
-    replaces: bool,
+    may_change_type: bool,
 ) -> io::Result<bool> {
     let conflict_error = |message: &str| Err(io::Error::new(io::ErrorKind::AlreadyExists, message));
-    let Some(existing) = existing else { return Ok(false) };
-    let is_directory = file_type_of(existing) == SFlag::S_IFDIR;
+    let Some(existing_stat) = existing_stat else { return Ok(false) };
+    let is_directory = file_type_of(existing_stat) == SFlag::S_IFDIR;
     match (is_directory, by_directory) {
         (true, true) => return Ok(true),
-        (true, false) if !replaces => return conflict_error("cannot overwrite a directory with a non-directory"),
-        (false, true) if !replaces => return conflict_error("cannot overwrite a non-directory with a directory"),
+        (true, false) if !may_change_type => {
+            return conflict_error("cannot overwrite a directory with a non-directory");
+        }
+        (false, true) if !may_change_type => {
+            return conflict_error("cannot overwrite a non-directory with a directory");
+        }
         _ => {}
     }
     match skep_common::files::remove_tree_at(parent.as_fd(), OsStr::from_bytes(entry_name.as_bytes())) {

@@ -41,7 +41,7 @@ pub(crate) fn start_socket_activator(roots: &Roots, id: &str, source: &Path) -> 
     let (group, mode) =
         source_metadata.map_or_else(|| (docker_group_id(), 0o660), |stat| (Some(stat.gid()), stat.mode() & 0o777));
     files::remove_file(&path)?;
-    let listen = || {
+    let bind_listener = || {
         installed_api::check_available()?;
         let listener = files::open_socket(&paths.run, API_SOCKET, UnixListener::bind)?;
         chown(&path, None, group)?;
@@ -51,12 +51,12 @@ pub(crate) fn start_socket_activator(roots: &Roots, id: &str, source: &Path) -> 
             .args(roots.helper_arguments(id))
             .spawn_detached(Some(listener.as_fd()), None)
     };
-    listen().map_err(Error::file_error("serve the Engine API at", &path))
+    bind_listener().map_err(Error::file_error("serve the Engine API at", &path))
 }
 
 fn docker_group_id() -> Option<u32> {
-    let groups = fs::read_to_string("/etc/group").ok()?;
-    groups.lines().find_map(|line| line.strip_prefix("docker:")?.split(':').nth(1)?.parse().ok())
+    let group_file = fs::read_to_string("/etc/group").ok()?;
+    group_file.lines().find_map(|line| line.strip_prefix("docker:")?.split(':').nth(1)?.parse().ok())
 }
 
 /// The activator's process, whose standard input is the listening socket. Returns its exit code.
@@ -78,26 +78,26 @@ fn run_activator_loop(roots: &Roots, id: &str) -> io::Result<()> {
     // After an upgrade, the kernel appends ` (deleted)` to the path of the old binary.
     let program = std::env::current_exe()?.to_string_lossy().trim_end_matches(" (deleted)").to_owned();
     let path = roots.container_paths(id).api_socket();
-    let inode = || fs::metadata(&path).map(|stat| stat.ino()).ok();
-    let initial_inode = inode();
-    let (mut api, mut next_start) = (None::<Child>, Instant::now());
+    let socket_inode = || fs::metadata(&path).map(|stat| stat.ino()).ok();
+    let initial_inode = socket_inode();
+    let (mut api_process, mut next_start) = (None::<Child>, Instant::now());
     kernel::trim_memory();
     // The container's teardown removes the socket.
-    while initial_inode.is_some() && inode() == initial_inode {
-        api.take_if(|child| !matches!(child.try_wait(), Ok(None)));
-        let may_start = api.is_none() && Instant::now() >= next_start;
+    while initial_inode.is_some() && socket_inode() == initial_inode {
+        api_process.take_if(|child| !matches!(child.try_wait(), Ok(None)));
+        let may_start = api_process.is_none() && Instant::now() >= next_start;
         let mut poll_fds: Vec<_> =
             may_start.then(|| PollFd::new(listener.as_fd(), PollFlags::POLLIN)).into_iter().collect();
-        if poll(&mut poll_fds, CHECK_INTERVAL_MS).is_ok_and(|ready| ready > 0) {
+        if poll(&mut poll_fds, CHECK_INTERVAL_MS).is_ok_and(|ready_count| ready_count > 0) {
             next_start = Instant::now() + RESTART_DELAY;
             let spawn_result = start_api(&program, roots, &listener);
-            api = spawn_result
+            api_process = spawn_result
                 .inspect_err(|error| tracing::warn!(container.id = %id, %error, program, "cannot start the API"))
                 .ok();
         }
     }
-    if let Some(api) = api {
-        kill(Pid::from_raw(api.id().cast_signed()), Signal::SIGTERM)?;
+    if let Some(api_process) = api_process {
+        kill(Pid::from_raw(api_process.id().cast_signed()), Signal::SIGTERM)?;
     }
     Ok(())
 }

@@ -8,7 +8,7 @@ use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::{env, fs, io};
 
-/// Searched if `PATH` is not set.
+/// The directories that are searched for `skep` if `PATH` is not set.
 const DEFAULT_PATH: &str = "/usr/local/bin:/usr/bin";
 
 static IS_REQUIRED: AtomicBool = AtomicBool::new(false);
@@ -18,7 +18,7 @@ pub(crate) fn require() {
     IS_REQUIRED.store(true, Ordering::Relaxed);
 }
 
-/// Fails if no program could serve a container's socket.
+/// Fails if no `skep` binary is available to serve the Engine API on a container's socket.
 pub(super) fn check_available() -> io::Result<()> {
     if IS_REQUIRED.load(Ordering::Relaxed) { find_skep().map(drop) } else { Ok(()) }
 }
@@ -40,13 +40,13 @@ fn find_skep() -> io::Result<PathBuf> {
 }
 
 fn find_in(search_path: &OsStr) -> io::Result<PathBuf> {
-    let identity = |path: &Path| fs::metadata(path).ok().map(|file| (file.dev(), file.ino()));
+    let device_and_inode = |path: &Path| fs::metadata(path).ok().map(|file| (file.dev(), file.ino()));
     let directories = env::split_paths(search_path).filter(|directory| directory.is_absolute());
     directories
         .map(|directory| directory.join("skep"))
         .find(|path| fs::metadata(path).is_ok_and(|file| file.is_file() && file.mode() & 0o111 != 0))
         // Skip this program's own binary: if it is installed as `skep`, it would execute itself forever.
-        .filter(|path| identity(path) != identity(Path::new("/proc/self/exe")))
+        .filter(|path| device_and_inode(path) != device_and_inode(Path::new("/proc/self/exe")))
         .ok_or_else(|| {
             io::Error::other(format!(
                 "this program has no API server, and the skep command is not in PATH ({}): install skep, or do not \
@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_another_executable_counts_as_the_installed_skep() {
+    fn search_for_installed_skep_skips_the_current_binary_and_non_executables() {
         for (target, is_found) in [("/bin/sh", true), ("/proc/self/exe", false), ("/etc/passwd", false), ("/", false)] {
             let directory = tempfile::tempdir().unwrap();
             std::os::unix::fs::symlink(target, directory.path().join("skep")).unwrap();

@@ -83,10 +83,10 @@ fn to_attribute_map<const N: usize>(pairs: [(&str, &str); N]) -> BTreeMap<String
 }
 
 impl Journal {
-    /// Records a container event; `extra` adds attributes to its labels, image and name.
-    pub fn record_container_event(&self, record: &ContainerRecord, action: &str, extra: &[(&str, &str)]) {
+    /// Records a container event; `extra_attributes` adds attributes to its labels, image and name.
+    pub fn record_container_event(&self, record: &ContainerRecord, action: &str, extra_attributes: &[(&str, &str)]) {
         let mut attributes = record.resolved.labels.clone();
-        attributes.extend(extra.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())));
+        attributes.extend(extra_attributes.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())));
         attributes.extend(to_attribute_map([("image", &record.config.image), ("name", &record.name)]));
         self.record(Subject::Container, action, &record.id, attributes);
     }
@@ -96,10 +96,10 @@ impl Journal {
         &self,
         paths: &ContainerPaths,
         action: &str,
-        extra: &[(&str, &str)],
+        extra_attributes: &[(&str, &str)],
     ) {
         match files::load_json::<ContainerRecord>(&paths.config_file()) {
-            Ok(Some(record)) => self.record_container_event(&record, action, extra),
+            Ok(Some(record)) => self.record_container_event(&record, action, extra_attributes),
             Ok(None) => {}
             Err(error) => tracing::debug!(%error, action, "cannot write the event to the journal"),
         }
@@ -113,8 +113,8 @@ impl Journal {
     }
 
     /// Records a prune and the number of bytes it reclaimed.
-    pub fn pruned(&self, subject: Subject, reclaimed: u64) {
-        self.record(subject, "prune", "", to_attribute_map([("reclaimed", reclaimed.to_string().as_str())]));
+    pub fn pruned(&self, subject: Subject, reclaimed_bytes: u64) {
+        self.record(subject, "prune", "", to_attribute_map([("reclaimed", reclaimed_bytes.to_string().as_str())]));
     }
 
     /// Records the creation or removal of a local network.

@@ -47,7 +47,7 @@ struct JournalFile {
 
 impl JournalFile {
     /// Reads from the current position to the end of the file.
-    fn read(&mut self, found: &mut Vec<Event>) -> io::Result<()> {
+    fn read(&mut self, events: &mut Vec<Event>) -> io::Result<()> {
         // At end of file the buffer is empty, so a waiting reader need not keep one.
         let mut reader = BufReader::new(&self.file);
         while reader.read_until(b'\n', &mut self.line)? > 0 {
@@ -55,7 +55,7 @@ impl JournalFile {
                 return Ok(());
             }
             // Skip lines truncated by a full disk, and events of unknown types from a newer release.
-            found.extend(serde_json::from_slice(&self.line));
+            events.extend(serde_json::from_slice(&self.line));
             self.line.clear();
         }
         Ok(())
@@ -70,10 +70,17 @@ impl Journal {
     /// The journal cannot be read.
     pub fn read(&self, since: Option<Timestamp>, until: Option<Timestamp>) -> Result<EventReader> {
         let directory = self.ensure_directory()?;
-        let watch = Watch::for_follower(directory);
+        let directory_watch = Watch::for_follower(directory);
         let journal = self.clone();
-        let mut reader =
-            EventReader { journal, since, until, parts: Vec::new(), ready: VecDeque::new(), watch, ended: false };
+        let mut reader = EventReader {
+            journal,
+            since,
+            until,
+            parts: Vec::new(),
+            ready: VecDeque::new(),
+            watch: directory_watch,
+            ended: false,
+        };
         if since.is_none() && until.is_none() {
             reader.parts = reader.open_new_files()?;
             for journal_file in &mut reader.parts {
@@ -161,10 +168,10 @@ impl Follow for EventReader {
     }
 
     fn patience(&self) -> Duration {
-        let remaining =
+        let time_left =
             self.until.map(|until| Duration::try_from(until.duration_since(process::now())).unwrap_or_default());
         // `until` is inclusive, so wait until just after it.
-        remaining.map_or(LOOK_AGAIN, |remaining| LOOK_AGAIN.min(remaining + Duration::from_millis(1)))
+        time_left.map_or(LOOK_AGAIN, |time_left| LOOK_AGAIN.min(time_left + Duration::from_millis(1)))
     }
 }
 

@@ -40,9 +40,9 @@ impl Grant {
     /// The capability sets of a process that runs as this user.
     pub(crate) fn capability_sets_for_user(&self, uid: u32) -> Sets {
         match *self {
-            Self::ToRoot(set) => {
-                let granted = if uid == 0 { set } else { 0 };
-                Sets { bounding: set, effective: granted, permitted: granted, ..Sets::default() }
+            Self::ToRoot(capability_mask) => {
+                let granted_mask = if uid == 0 { capability_mask } else { 0 };
+                Sets { bounding: capability_mask, effective: granted_mask, permitted: granted_mask, ..Sets::default() }
             }
             Self::Sets(sets) => sets,
         }
@@ -56,8 +56,8 @@ pub(crate) fn is_in_bounding_set(capability: u32) -> bool {
 
 /// Number of a capability, with or without `CAP_`, in any case.
 pub(crate) fn parse_capability_name(name: &str) -> Result<u32> {
-    let upper = name.to_ascii_uppercase();
-    let full_name = if upper.starts_with("CAP_") { upper } else { format!("CAP_{upper}") };
+    let uppercase_name = name.to_ascii_uppercase();
+    let full_name = if uppercase_name.starts_with("CAP_") { uppercase_name } else { format!("CAP_{uppercase_name}") };
     caps::Capability::from_str(&full_name)
         .map(|capability| u32::from(capability.index()))
         .map_err(|_| KernelError::Config(format!("invalid capability: {name:?}")))
@@ -69,38 +69,40 @@ pub(crate) fn resolve_available_capabilities(
     privileged: bool,
     warnings: &mut Vec<String>,
 ) -> Result<u64> {
-    let requested: Vec<u32> = if privileged || names.iter().any(|name| name.eq_ignore_ascii_case("ALL")) {
+    let requested_capabilities: Vec<u32> = if privileged || names.iter().any(|name| name.eq_ignore_ascii_case("ALL")) {
         (0..64).take_while(|number| sys::has_bounding_capability(*number).is_ok()).collect()
     } else {
         names.iter().map(|name| parse_capability_name(name)).collect::<Result<_>>()?
     };
     let mut capability_mask = 0;
-    let mut missing = Vec::new();
-    for capability in requested {
+    let mut missing_capabilities = Vec::new();
+    for capability in requested_capabilities {
         match sys::has_bounding_capability(capability) {
             Ok(true) => capability_mask |= 1u64 << capability,
-            Ok(false) => missing.push(capability_name(capability)),
+            Ok(false) => missing_capabilities.push(capability_name(capability)),
             // Ignore a capability that is newer than this kernel: it guards nothing here.
             Err(_) => {}
         }
     }
-    if !missing.is_empty() {
+    if !missing_capabilities.is_empty() {
         warnings.push(format!(
             "this host does not have {}: the container runs without these capabilities",
-            missing.join(", ")
+            missing_capabilities.join(", ")
         ));
     }
     Ok(capability_mask)
 }
 
-/// Permanently drops every capability that neither the program nor the pre-exec setup needs. `extra` is an extra one
+/// Permanently drops every capability that neither the program nor the pre-exec setup needs. `extra_capability` is an extra one
 /// that the setup needs.
-pub(crate) fn drop_unneeded_capabilities(program: &Sets, extra: Option<u32>) -> io::Result<()> {
-    let pre_exec = PRE_EXEC_CAPABILITIES.into_iter().chain(extra).filter(|number| is_in_bounding_set(*number));
-    let retained = pre_exec.fold(program.permitted | program.inheritable, |retained, number| retained | 1 << number);
-    // Otherwise root would regain the full set at its next exec.
-    limit_bounding_set(program.bounding)?;
-    sys::set_capabilities(retained, retained, 0)
+pub(crate) fn drop_unneeded_capabilities(program_sets: &Sets, extra_capability: Option<u32>) -> io::Result<()> {
+    let pre_exec_capabilities =
+        PRE_EXEC_CAPABILITIES.into_iter().chain(extra_capability).filter(|number| is_in_bounding_set(*number));
+    let retained_mask = pre_exec_capabilities
+        .fold(program_sets.permitted | program_sets.inheritable, |retained_mask, number| retained_mask | 1 << number);
+    // Limit the bounding set too, or root would regain all capabilities at its next exec.
+    limit_bounding_set(program_sets.bounding)?;
+    sys::set_capabilities(retained_mask, retained_mask, 0)
 }
 
 /// Sets this process's capabilities, which must be in its bounding set.
@@ -108,8 +110,8 @@ pub(crate) fn apply_capability_sets(sets: &Sets) -> io::Result<()> {
     sys::clear_ambient_capabilities()?;
     sys::set_capabilities(sets.effective, sets.permitted, sets.inheritable)?;
     // The kernel allows only ambient capabilities that are both permitted and inheritable.
-    let ambient = sets.ambient & sets.permitted & sets.inheritable;
-    (0..64).filter(|number| ambient & (1 << number) != 0).try_for_each(sys::raise_ambient_capability)
+    let ambient_mask = sets.ambient & sets.permitted & sets.inheritable;
+    (0..64).filter(|number| ambient_mask & (1 << number) != 0).try_for_each(sys::raise_ambient_capability)
 }
 
 fn capability_name(capability: u32) -> String {
@@ -119,11 +121,11 @@ fn capability_name(capability: u32) -> String {
         .map_or_else(|| format!("capability {capability}"), |candidate| candidate.to_string())
 }
 
-/// Permanently drops all capabilities except `keep` from the bounding set.
-pub(crate) fn limit_bounding_set(keep: u64) -> io::Result<()> {
+/// Permanently drops all capabilities except those in `keep_mask` from the bounding set.
+pub(crate) fn limit_bounding_set(keep_mask: u64) -> io::Result<()> {
     for capability in 0..64 {
         match sys::has_bounding_capability(capability) {
-            Ok(true) if keep & (1 << capability) == 0 => sys::drop_bounding_capability(capability)?,
+            Ok(true) if keep_mask & (1 << capability) == 0 => sys::drop_bounding_capability(capability)?,
             Ok(_) => {}
             // Past the last capability that the kernel supports.
             Err(_) => break,

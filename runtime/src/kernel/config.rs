@@ -184,7 +184,7 @@ pub enum Namespace {
     /// A new namespace for this container.
     #[default]
     Private,
-    /// The shim's namespace.
+    /// The host's namespace, in which the shim runs.
     Host,
     /// The namespace bind-mounted or linked at this path.
     Path(PathBuf),
@@ -288,9 +288,9 @@ pub enum Propagation {
     /// No propagation, recursively. Docker's default.
     #[default]
     Rprivate,
-    /// From the host into the container.
+    /// Mounts propagate from the host into the container.
     Slave,
-    /// From the host into the container, recursively.
+    /// Mounts propagate from the host into the container, recursively.
     Rslave,
     /// Mounts propagate in both directions.
     Shared,
@@ -420,11 +420,11 @@ pub struct Hook {
 pub enum HookStage {
     /// On the host, once the container's namespaces exist. An older name for `CreateRuntime`.
     Prestart,
-    /// On the host, once the container's namespaces exist.
+    /// The hook runs on the host, once the container's namespaces exist.
     CreateRuntime,
-    /// In the container's namespaces, before `pivot_root`.
+    /// The hook runs in the container's namespaces, before `pivot_root`.
     CreateContainer,
-    /// On the host, once the program runs.
+    /// The hook runs on the host, once the container's process has started.
     Poststart,
 }
 
@@ -440,7 +440,7 @@ pub struct CgroupLimits {
     pub memory_swap: Option<i64>,
     /// Microseconds of CPU time per period; -1 is unlimited.
     pub cpu_quota: Option<i64>,
-    /// Length of a period, microseconds.
+    /// Length of the CPU quota period, in microseconds.
     pub cpu_period: Option<u64>,
     /// Microseconds in each real-time period that real-time processes may run (cgroup v1 only).
     #[serde(skip_serializing_if = "Option::is_none")]

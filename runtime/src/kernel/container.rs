@@ -74,7 +74,7 @@ pub struct Created {
 /// The code that created a container and will start it.
 enum Creator {
     Libcontainer(Box<Container>),
-    /// skep itself, for a container with its own user namespace.
+    /// skep creates the container itself, without libcontainer, because the container has its own user namespace.
     Us(Box<userns::PendingStart>),
 }
 
@@ -93,22 +93,22 @@ impl std::fmt::Debug for Created {
 /// Creates the container, up to the point where only the exec of its program remains.
 ///
 /// The caller must be single-threaded and must have called [`super::prepare_process`]. Leftovers of a killed predecessor with the same name
-/// are removed first. On failure, everything created is removed again. `bundle` is a per-container directory for libcontainer's
+/// are removed first. On failure, everything created is removed again. `bundle_dir` is a per-container directory for libcontainer's
 /// `config.json`.
 ///
 /// # Errors
 /// [`KernelError::Process`], with Docker's message, for errors that the user can fix (user, working directory,
 /// program).
-pub fn create(config: &KernelConfig, bundle: &Path, stdio: Stdio) -> Result<Created> {
-    create_fenced(config, bundle, stdio, None)
+pub fn create(config: &KernelConfig, bundle_dir: &Path, stdio: Stdio) -> Result<Created> {
+    create_fenced(config, bundle_dir, stdio, None)
 }
 
 /// As [`create`]. With a timer, a container that has its own PID namespace and no user namespace is enclosed in a [`fence`].
 pub(crate) fn create_fenced(
     config: &KernelConfig,
-    bundle: &Path,
+    bundle_dir: &Path,
     stdio: Stdio,
-    timer: Option<BorrowedFd<'_>>,
+    fence_timer: Option<BorrowedFd<'_>>,
 ) -> Result<Created> {
     if !harden::is_process_hardened() {
         return Err(KernelError::Config("the process has no mount namespace of its own".to_owned()));
@@ -116,39 +116,39 @@ pub(crate) fn create_fenced(
     spec::validate_kernel_config(config)?;
     // Mount point directories must be accessible to all users in the container, regardless of the caller's umask.
     umask(Mode::from_bits_truncate(0o022));
-    let created = create_container(config, bundle, stdio, timer);
-    if created.is_err()
+    let create_result = create_container(config, bundle_dir, stdio, fence_timer);
+    if create_result.is_err()
         && let Err(error) = delete(config)
     {
         tracing::warn!(%error, "cannot clean up after a failed container");
     }
-    created
+    create_result
 }
 
 fn create_container(
     config: &KernelConfig,
-    bundle: &Path,
+    bundle_dir: &Path,
     stdio: Stdio,
     timer: Option<BorrowedFd<'_>>,
 ) -> Result<Created> {
     let mut warnings = Vec::new();
-    let peers = match config.namespaces.user {
+    let propagation_peers = match config.namespaces.user {
         None => propagation::find_host_peers(&config.mounts, &mut warnings)?,
         Some(_) => Vec::new(),
     };
-    let (plan, cgroups) = prepare_plan_and_cgroups(config, &mut warnings)?;
+    let (pre_exec_plan, cgroups) = prepare_plan_and_cgroups(config, &mut warnings)?;
     if let Some(ids) = config.namespaces.user {
-        let CreatedContainer { waiting: pending_start, launched, memory_files } =
-            userns::create_userns_container(config, ids, plan, bundle, stdio, &mut warnings)?;
+        let CreatedContainer { waiting: pending_start, launched: launched_process, memory_files } =
+            userns::create_userns_container(config, ids, pre_exec_plan, bundle_dir, stdio, &mut warnings)?;
         return Ok(Created {
-            init_pid: launched.pid,
-            init_start_time: launched.start_time,
-            pty_master: launched.terminal,
+            init_pid: launched_process.pid,
+            init_start_time: launched_process.start_time,
+            pty_master: launched_process.terminal,
             warnings,
             memory_files,
             fence_pid: None,
             creator: Creator::Us(Box::new(pending_start)),
-            channel: launched.channel,
+            channel: launched_process.channel,
         });
     }
     let cgroup_handles = cgroups.open_join_handles()?;
@@ -168,7 +168,7 @@ fn create_container(
         borrowed_proc: !sys::has_close_range(),
         device_nodes: config.device_nodes.clone(),
         label: config.rootfs.label.clone(),
-        peers,
+        peers: propagation_peers,
     };
 
     let (channel, far_end) = status::create_status_channel().map_err(syscall_error("socketpair"))?;
@@ -178,28 +178,29 @@ fn create_container(
         channel: far_end.as_raw_fd(),
         cgroup_handles: cgroup_handles.iter().map(AsRawFd::as_raw_fd).collect(),
         cgroup_namespace: CgroupNamespace::open(&config.namespaces.cgroup)?,
-        plan: Rc::new(plan),
+        plan: Rc::new(pre_exec_plan),
         init: config.init,
         inside: Rc::new(post_pivot),
         found: Rc::default(),
         terminal: Rc::default(),
     };
-    let cgroup_mask = CgroupMask::new(bundle)?;
-    spec::write_config_json(config, bundle, cgroup_mask.dummy_cgroup_path())?;
-    let build_result = build_with_libcontainer(config, bundle, stdio, executor);
+    let cgroup_mask = CgroupMask::new(bundle_dir)?;
+    spec::write_config_json(config, bundle_dir, cgroup_mask.dummy_cgroup_path())?;
+    let build_result = build_with_libcontainer(config, bundle_dir, stdio, executor);
     drop((far_end, cgroup_handles, cgroup_mask));
 
-    let mut report = Report::default();
+    let mut init_report = Report::default();
     let container = match build_result {
         Ok(container) => container,
         Err(error) => {
             // The init process's own error is more specific.
-            read_messages(&channel, &mut report, |_| false).map_err(syscall_error("recvmsg"))?;
-            return Err(report.failure.map_or(error, KernelError::Process));
+            read_messages(&channel, &mut init_report, |_| false).map_err(syscall_error("recvmsg"))?;
+            return Err(init_report.failure.map_or(error, KernelError::Process));
         }
     };
     if config.process.terminal {
-        read_messages(&channel, &mut report, |report| report.terminal.is_some()).map_err(syscall_error("recvmsg"))?;
+        read_messages(&channel, &mut init_report, |init_report| init_report.terminal.is_some())
+            .map_err(syscall_error("recvmsg"))?;
     }
     let not_running_error = || KernelError::NotRunning(config.id.clone());
     let child = container.pid().ok_or_else(not_running_error)?.as_raw();
@@ -208,7 +209,7 @@ fn create_container(
     Ok(Created {
         init_pid,
         init_start_time: super::start_time(init_pid).ok_or_else(not_running_error)?,
-        pty_master: report.terminal,
+        pty_master: init_report.terminal,
         warnings,
         memory_files,
         fence_pid,
@@ -217,12 +218,11 @@ fn create_container(
     })
 }
 
-/// Preparation common to both ways of creating a container: the pre-exec plan, the cgroups, and cleanup after a
-/// predecessor.
+/// Preparation needed whether or not libcontainer creates the container: the pre-exec plan, the cgroups, and cleanup after an earlier run.
 fn prepare_plan_and_cgroups(config: &KernelConfig, warnings: &mut Vec<String>) -> Result<(Plan, Paths)> {
     let filter = seccomp::container_filter(config, &config.process, config.privileged)?;
     let confinement = Confinement::for_container(config, warnings)?;
-    let plan = Plan::new(&config.process, config.privileged, filter, confinement, warnings)?;
+    let pre_exec_plan = Plan::new(&config.process, config.privileged, filter, confinement, warnings)?;
     let cgroups = Paths::find(&config.cgroup)?;
     let mut resources = config.resources.clone();
     let usable_devices = config.device_nodes.iter().filter(|node| !node.permissions.is_empty());
@@ -231,7 +231,7 @@ fn prepare_plan_and_cgroups(config: &KernelConfig, warnings: &mut Vec<String>) -
     resources.device_rules.extend(usable_devices.map(to_device_rule));
     cgroups.create(&resources, &config.devices, config.privileged, warnings)?;
     mounts::unmount_rootfs(&config.rootfs)?;
-    Ok((plan, cgroups))
+    Ok((pre_exec_plan, cgroups))
 }
 
 fn syscall_error(call: &'static str) -> impl FnOnce(io::Error) -> KernelError {
@@ -240,17 +240,17 @@ fn syscall_error(call: &'static str) -> impl FnOnce(io::Error) -> KernelError {
 
 fn build_with_libcontainer(
     config: &KernelConfig,
-    bundle: &Path,
+    bundle_dir: &Path,
     stdio: Stdio,
     executor: InitExecutor,
 ) -> Result<Container> {
-    let hooks: Vec<String> = config.hooks.iter().map(|hook| hook.path.display().to_string()).collect();
-    let create_error = |error| match (strip_cleanup_error(error), hooks.is_empty()) {
+    let hook_paths: Vec<String> = config.hooks.iter().map(|hook| hook.path.display().to_string()).collect();
+    let create_error = |error| match (strip_cleanup_error(error), hook_paths.is_empty()) {
         (source, true) => KernelError::Create(source),
-        (source, false) => KernelError::CreateWithHooks { hooks: hooks.join(", "), source },
+        (source, false) => KernelError::CreateWithHooks { hooks: hook_paths.join(", "), source },
     };
-    let state = config.state_dir.join(&config.id);
-    if state.exists() {
+    let state_dir = config.state_dir.join(&config.id);
+    if state_dir.exists() {
         remove_libcontainer_state(config)?;
     }
     let mut builder = ContainerBuilder::new(config.id.clone(), SyscallType::default())
@@ -267,7 +267,7 @@ fn build_with_libcontainer(
         .with_stdin(stdio_descriptor(stdin)?)
         .with_stdout(stdio_descriptor(stdout)?)
         .with_stderr(stdio_descriptor(stderr)?);
-    builder.as_init(bundle).with_systemd(false).build().map_err(create_error)
+    builder.as_init(bundle_dir).with_systemd(false).build().map_err(create_error)
 }
 
 /// Strips libcontainer's error about removing the dummy cgroup, see [`CgroupMask`]: skep does that cleanup itself.
@@ -295,20 +295,20 @@ pub(super) fn stdio_descriptor(fd: Option<OwnedFd>) -> Result<OwnedFd> {
 /// # Errors
 /// [`KernelError::Process`] if the program could not be executed; the first process has ended
 /// then and has to be reaped.
-pub fn start(created: &mut Created) -> Result<()> {
-    match &mut created.creator {
+pub fn start(created_container: &mut Created) -> Result<()> {
+    match &mut created_container.creator {
         Creator::Libcontainer(container) => {
             container.start().map_err(|error| KernelError::Create(Box::new(error)))?;
         }
         Creator::Us(pending_start) => {
-            status::resume_child(&created.channel).map_err(syscall_error("sendmsg"))?;
-            pending_start.release_and_run_hooks(created.init_pid)?;
+            status::resume_child(&created_container.channel).map_err(syscall_error("sendmsg"))?;
+            pending_start.release_and_run_hooks(created_container.init_pid)?;
         }
     }
-    let mut report = Report::default();
-    read_messages(&created.channel, &mut report, |_| false).map_err(syscall_error("recvmsg"))?;
-    created.warnings.append(&mut report.warnings);
-    match report.failure {
+    let mut init_report = Report::default();
+    read_messages(&created_container.channel, &mut init_report, |_| false).map_err(syscall_error("recvmsg"))?;
+    created_container.warnings.append(&mut init_report.warnings);
+    match init_report.failure {
         Some(failure) => Err(KernelError::Process(failure)),
         None => Ok(()),
     }
@@ -317,15 +317,15 @@ pub fn start(created: &mut Created) -> Result<()> {
 /// Removes what the kernel holds for the container: processes left in its cgroups, the cgroups,
 /// its mounts, libcontainer's state. The writable layer stays.
 ///
-/// Idempotent, and needs nothing but the configuration: it works after the shim was killed.
+/// Deletes the container's kernel state. It is idempotent and needs only the configuration, so it works after the shim was killed.
 ///
 /// # Errors
 /// The first failure; the rest is still removed.
 pub fn delete(config: &KernelConfig) -> Result<()> {
     let cgroup_state = Paths::find(&config.cgroup).and_then(|cgroup_state| cgroup_state.kill_and_remove_cgroups());
     let mounts = mounts::unmount_rootfs(&config.rootfs);
-    let state = remove_libcontainer_state(config);
-    cgroup_state.and(mounts).and(state)
+    let state_removal_result = remove_libcontainer_state(config);
+    cgroup_state.and(mounts).and(state_removal_result)
 }
 
 fn remove_libcontainer_state(config: &KernelConfig) -> Result<()> {
@@ -351,8 +351,8 @@ enum CgroupNamespace {
 }
 
 impl CgroupNamespace {
-    fn open(requested: &Namespace) -> Result<Self> {
-        Ok(match requested {
+    fn open(namespace: &Namespace) -> Result<Self> {
+        Ok(match namespace {
             Namespace::Private => Self::New,
             Namespace::Host => Self::Host,
             Namespace::Path(path) => {
@@ -397,8 +397,8 @@ impl InitExecutor {
             fence::enclose(sys::borrow_fd(timer))
                 .map_err(|error| setup_error("cannot start the container's fence", error))?;
         }
-        let handles: Vec<_> = self.cgroup_handles.iter().map(|fd| sys::borrow_fd(*fd)).collect();
-        cgroup::join_cgroups(&handles).map_err(|error| setup_error("cannot join the cgroups", error))?;
+        let cgroup_fds: Vec<_> = self.cgroup_handles.iter().map(|fd| sys::borrow_fd(*fd)).collect();
+        cgroup::join_cgroups(&cgroup_fds).map_err(|error| setup_error("cannot join the cgroups", error))?;
         self.cgroup_namespace.enter().map_err(|error| setup_error("cannot enter a cgroup namespace", error))?;
         post_pivot::mount_kernel_file_systems(&self.inside)?;
         inherited::set_oom_score(self.plan.oom_score_adj)?;
@@ -406,13 +406,13 @@ impl InitExecutor {
             inherited::reset_coredump_filter();
         }
         if self.plan.terminal {
-            let open = || -> io::Result<OwnedFd> {
+            let open_pty = || -> io::Result<OwnedFd> {
                 let (master, slave) = pty::open_pair(self.plan.terminal_size)?;
                 pty::bind_console(&slave)?;
                 send_message(sys::borrow_fd(self.channel), &Message::Terminal, Some(master.as_fd()));
                 Ok(slave)
             };
-            let slave = open().map_err(|error| setup_error("cannot allocate a pseudo-terminal", error))?;
+            let slave = open_pty().map_err(|error| setup_error("cannot allocate a pseudo-terminal", error))?;
             let _first = self.terminal.set(slave);
         }
         let identity = user::resolve_user(&self.plan.user)?;

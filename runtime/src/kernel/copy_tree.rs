@@ -83,16 +83,16 @@ impl TreeCopier {
     fn copy_directory(&mut self, source: BorrowedFd<'_>, target: BorrowedFd<'_>, name: &CStr) -> io::Result<()> {
         let source_dir = open_directory(source, name)?;
         // Keep the directory private until its owner and mode are set.
-        let created = match mkdirat(target, name, Mode::S_IRWXU) {
+        let was_created = match mkdirat(target, name, Mode::S_IRWXU) {
             Ok(()) => true,
             Err(Errno::EEXIST) => false,
             Err(error) => return Err(error.into()),
         };
         match open_directory(target, name) {
-            Ok(target_dir) if !created && mount_id(&target_dir)? != mount_id(target)? => Ok(()),
+            Ok(target_dir) if !was_created && mount_id(&target_dir)? != mount_id(target)? => Ok(()),
             Ok(target_dir) => {
                 self.copy_children(source_dir.as_fd(), target_dir.as_fd())?;
-                if created {
+                if was_created {
                     copy_attributes(&source_dir, &target_dir)?;
                 }
                 Ok(())
@@ -160,15 +160,15 @@ fn copy_symlink(source: BorrowedFd<'_>, target: BorrowedFd<'_>, name: &CStr, sta
         Err(Errno::EEXIST) => return Ok(()),
         Err(error) => return Err(error.into()),
     }
-    let created = match openat(target, name, OFlag::O_PATH | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC, Mode::empty()) {
-        Ok(created) => created,
+    let symlink_fd = match openat(target, name, OFlag::O_PATH | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC, Mode::empty()) {
+        Ok(symlink_fd) => symlink_fd,
         Err(Errno::ENOENT) => return Ok(()),
         Err(error) => return Err(error.into()),
     };
     // Chown through the descriptor, so that a file swapped in for the symlink is not affected.
-    if file_type_of(&fstat(&created)?) == SFlag::S_IFLNK {
+    if file_type_of(&fstat(&symlink_fd)?) == SFlag::S_IFLNK {
         let (owner, group) = (Uid::from_raw(status.st_uid), Gid::from_raw(status.st_gid));
-        fchownat(&created, c"", Some(owner), Some(group), AtFlags::AT_EMPTY_PATH)?;
+        fchownat(&symlink_fd, c"", Some(owner), Some(group), AtFlags::AT_EMPTY_PATH)?;
         // Set the times by name, the only way before Linux 5.8. At worst, another of the container's files gets them.
         let [atime, mtime] = atime_and_mtime(status);
         match utimensat(target, name, &atime, &mtime, UtimensatFlags::NoFollowSymlink) {
@@ -180,25 +180,25 @@ fn copy_symlink(source: BorrowedFd<'_>, target: BorrowedFd<'_>, name: &CStr, sta
 }
 
 /// Copies a file's data, preserving holes.
-fn copy_sparse_data(mut from: &File, mut to: &File, length: u64) -> io::Result<()> {
-    to.set_len(length)?;
+fn copy_sparse_data(mut source_file: &File, mut target_file: &File, length: u64) -> io::Result<()> {
+    target_file.set_len(length)?;
     let mut position = 0;
     while position < length {
-        let (start, end) = match seek(from, position, Whence::SeekData) {
-            Ok(start) => (start, seek(from, start, Whence::SeekHole)?.min(length)),
+        let (data_start, data_end) = match seek(source_file, position, Whence::SeekData) {
+            Ok(data_start) => (data_start, seek(source_file, data_start, Whence::SeekHole)?.min(length)),
             // The rest of the file is a hole.
             Err(Errno::ENXIO) => return Ok(()),
             // The file system does not report holes.
             Err(Errno::EINVAL | Errno::EOPNOTSUPP) => (position, length),
             Err(error) => return Err(error.into()),
         };
-        from.seek(SeekFrom::Start(start))?;
-        to.seek(SeekFrom::Start(start))?;
-        if io::copy(&mut from.take(end.saturating_sub(start)), &mut to)? == 0 {
+        source_file.seek(SeekFrom::Start(data_start))?;
+        target_file.seek(SeekFrom::Start(data_start))?;
+        if io::copy(&mut source_file.take(data_end.saturating_sub(data_start)), &mut target_file)? == 0 {
             // The source was truncated during the copy.
             return Ok(());
         }
-        position = end;
+        position = data_end;
     }
     Ok(())
 }
@@ -208,11 +208,11 @@ fn seek(file: &File, position: u64, whence: Whence) -> Result<u64, Errno> {
     lseek(file, position, whence).map(|offset| offset.unsigned_abs())
 }
 
-/// Copies the owner, mode, extended attributes and times of `from` to `to`.
-fn copy_attributes(from: &File, to: &File) -> io::Result<()> {
-    let status = fstat(from)?;
-    let xattrs = read_xattrs(from)?;
-    let changes = Changes {
+/// Copies the owner, mode, extended attributes and times of `source_file` to `target_file`.
+fn copy_attributes(source_file: &File, target_file: &File) -> io::Result<()> {
+    let status = fstat(source_file)?;
+    let xattrs = read_xattrs(source_file)?;
+    let attribute_changes = Changes {
         owner: Some((status.st_uid, status.st_gid)),
         xattrs: xattrs.iter().map(|(name, value)| (name.as_bytes(), Some(value.as_slice()))).collect(),
         ignored_xattr_errors: &[rustix::io::Errno::OPNOTSUPP],
@@ -220,7 +220,7 @@ fn copy_attributes(from: &File, to: &File) -> io::Result<()> {
         atime: Some((status.st_atime, status.st_atime_nsec as u32)),
         mtime: Some((status.st_mtime, status.st_mtime_nsec as u32)),
     };
-    Ok(changes.apply(Target::Open(to.as_fd()))?)
+    Ok(attribute_changes.apply(Target::Open(target_file.as_fd()))?)
 }
 
 /// When a file was last read, and last written.
@@ -229,10 +229,10 @@ fn atime_and_mtime(status: &FileStat) -> [TimeSpec; 2] {
 }
 
 /// Reads the xattrs that keep their meaning in the volume, which excludes those of overlayfs and LSM labels.
-fn read_xattrs(from: &File) -> io::Result<Vec<(OsString, Vec<u8>)>> {
+fn read_xattrs(source_file: &File) -> io::Result<Vec<(OsString, Vec<u8>)>> {
     // Not every file system supports extended attributes.
     let is_unsupported = |error: &io::Error| error.raw_os_error() == Some(libc::EOPNOTSUPP);
-    let names = match from.list_xattr() {
+    let names = match source_file.list_xattr() {
         Err(error) if is_unsupported(&error) => return Ok(Vec::new()),
         names => names?,
     };
@@ -242,7 +242,7 @@ fn read_xattrs(from: &File) -> io::Result<Vec<(OsString, Vec<u8>)>> {
     };
     let mut xattrs = Vec::new();
     for name in names.filter(should_copy) {
-        xattrs.extend(from.get_xattr(&name)?.map(|value| (name, value)));
+        xattrs.extend(source_file.get_xattr(&name)?.map(|value| (name, value)));
     }
     Ok(xattrs)
 }

@@ -7,13 +7,14 @@ use std::os::unix::net::UnixStream;
 use nix::sys::socket::{ControlMessage, ControlMessageOwned, MsgFlags, recvmsg, sendmsg};
 
 /// Sends one length-prefixed message, with descriptors attached.
-pub(crate) fn send_with_fds(stream: &UnixStream, text: &[u8], fds: &[BorrowedFd<'_>]) -> io::Result<()> {
-    let raw: Vec<RawFd> = fds.iter().map(AsRawFd::as_raw_fd).collect();
-    let length = (text.len() as u32).to_be_bytes();
-    let rights = [ControlMessage::ScmRights(&raw)];
-    let message = [length.as_slice(), text].concat();
-    let sent = sendmsg::<()>(stream.as_raw_fd(), &[IoSlice::new(&message)], &rights, MsgFlags::MSG_NOSIGNAL, None)?;
-    if sent < message.len() {
+pub(crate) fn send_with_fds(stream: &UnixStream, payload: &[u8], fds: &[BorrowedFd<'_>]) -> io::Result<()> {
+    let raw_fds: Vec<RawFd> = fds.iter().map(AsRawFd::as_raw_fd).collect();
+    let length = (payload.len() as u32).to_be_bytes();
+    let scm_rights = [ControlMessage::ScmRights(&raw_fds)];
+    let message = [length.as_slice(), payload].concat();
+    let sent_bytes =
+        sendmsg::<()>(stream.as_raw_fd(), &[IoSlice::new(&message)], &scm_rights, MsgFlags::MSG_NOSIGNAL, None)?;
+    if sent_bytes < message.len() {
         return Err(io::ErrorKind::WriteZero.into());
     }
     Ok(())
@@ -31,9 +32,9 @@ pub(crate) fn receive_with_fds(stream: &UnixStream) -> io::Result<(Vec<u8>, Vec<
         if message.bytes < 4 {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
-        for control in message.cmsgs()? {
-            if let ControlMessageOwned::ScmRights(received) = control {
-                fds.extend(received.into_iter().map(crate::kernel::sys::take_fd_ownership));
+        for control_message in message.cmsgs()? {
+            if let ControlMessageOwned::ScmRights(received_fds) = control_message {
+                fds.extend(received_fds.into_iter().map(crate::kernel::sys::take_fd_ownership));
             }
         }
     }

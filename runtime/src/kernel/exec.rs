@@ -79,9 +79,9 @@ pub struct ExecChild {
 /// executed.
 pub fn spawn(config: &ExecConfig<'_>, stdio: Stdio) -> Result<ExecChild> {
     let mut warnings = Vec::new();
-    let plan = build_pre_exec_plan(config, &mut warnings)?;
+    let pre_exec_plan = build_pre_exec_plan(config, &mut warnings)?;
     config.chown_stdio_for_userns(&stdio);
-    let mut child = exec_in_container(config.to_running_container(), &plan, stdio)?;
+    let mut child = exec_in_container(config.to_running_container(), &pre_exec_plan, stdio)?;
     child.warnings.splice(0..0, warnings);
     Ok(child)
 }
@@ -116,11 +116,11 @@ fn build_pre_exec_plan(config: &ExecConfig<'_>, warnings: &mut Vec<String>) -> R
         return Err(KernelError::Config("the process has no mount namespace of its own".to_owned()));
     }
     let container = config.container;
-    let privileged = config.privileged || container.privileged;
-    let filter = seccomp::container_filter(container, &config.process, privileged)?;
+    let is_privileged = config.privileged || container.privileged;
+    let filter = seccomp::container_filter(container, &config.process, is_privileged)?;
     // As in Docker, warnings from the container's start are not repeated.
     let confinement = Confinement::for_container(container, &mut Vec::new())?;
-    let plan = Plan::new(&config.process, privileged, filter, confinement, warnings)?;
+    let pre_exec_plan = Plan::new(&config.process, is_privileged, filter, confinement, warnings)?;
     let cgroups = Paths::find(&container.cgroup)?;
     if cgroups.has_no_cgroups() && container.resources.limits != CgroupLimits::default() {
         // The container was started in cgroups that this command cannot access, so the exec process would have no limits.
@@ -130,7 +130,7 @@ fn build_pre_exec_plan(config: &ExecConfig<'_>, warnings: &mut Vec<String>) -> R
         // A process that joined the frozen cgroup would freeze too, and the caller would block waiting for it.
         return Err(KernelError::Paused(container.id.clone()));
     }
-    Ok(plan)
+    Ok(pre_exec_plan)
 }
 
 /// A process in a container that has yet to exec. It is a child of the caller, which must reap it.
@@ -152,10 +152,14 @@ impl PendingExec {
 
 /// Runs the pre-exec setup and the program in a running container. The requirements of [`spawn`] apply; a frozen
 /// container blocks the caller.
-pub(crate) fn exec_in_container(running: RunningContainer<'_>, plan: &Plan, stdio: Stdio) -> Result<ExecChild> {
-    let PendingExec { pid, channel, mut report } = fork_into_container(running, plan, stdio)?;
-    if let Some(agent) = &plan.agent
-        && let Err(error) = agent.send_notify_fd(&channel, &mut report)
+pub(crate) fn exec_in_container(
+    container: RunningContainer<'_>,
+    pre_exec_plan: &Plan,
+    stdio: Stdio,
+) -> Result<ExecChild> {
+    let PendingExec { pid, channel, report: mut child_report } = fork_into_container(container, pre_exec_plan, stdio)?;
+    if let Some(seccomp_agent) = &pre_exec_plan.agent
+        && let Err(error) = seccomp_agent.send_notify_fd(&channel, &mut child_report)
     {
         // Kill the process, which may be unable to exit by itself because its seccomp filter may delegate the necessary system calls to the
         // seccomp agent.
@@ -163,12 +167,12 @@ pub(crate) fn exec_in_container(running: RunningContainer<'_>, plan: &Plan, stdi
         waitpid(Pid::from_raw(pid), None).map_err(|error| syscall_error("waitpid")(error.into()))?;
         return Err(error);
     }
-    read_messages(&channel, &mut report, |_| false).map_err(syscall_error("recvmsg"))?;
-    if let Some(failure) = report.failure {
+    read_messages(&channel, &mut child_report, |_| false).map_err(syscall_error("recvmsg"))?;
+    if let Some(failure) = child_report.failure {
         waitpid(Pid::from_raw(pid), None).map_err(|error| syscall_error("waitpid")(error.into()))?;
-        return Err(entry_error(running, Some(failure)));
+        return Err(entry_error(container, Some(failure)));
     }
-    Ok(ExecChild { pid, pty_master: report.terminal, warnings: report.warnings })
+    Ok(ExecChild { pid, pty_master: child_report.terminal, warnings: child_report.warnings })
 }
 
 /// The error for a failed attempt to enter a container, which may have exited meanwhile.
@@ -180,9 +184,9 @@ fn entry_error(running: RunningContainer<'_>, failure: Option<ProcessError>) -> 
 }
 
 /// Forks the process into the container. Nothing up to this point blocks on files.
-fn fork_into_container(running: RunningContainer<'_>, plan: &Plan, stdio: Stdio) -> Result<PendingExec> {
-    let target = ContainerHandles::open(running)?;
-    let streams = match stdio {
+fn fork_into_container(container: RunningContainer<'_>, pre_exec_plan: &Plan, stdio: Stdio) -> Result<PendingExec> {
+    let container_handles = ContainerHandles::open(container)?;
+    let stdio_fds = match stdio {
         Stdio::Fds { stdin, stdout, stderr } => {
             Some([stdio_descriptor(stdin)?, stdio_descriptor(stdout)?, stdio_descriptor(stderr)?])
         }
@@ -193,27 +197,27 @@ fn fork_into_container(running: RunningContainer<'_>, plan: &Plan, stdio: Stdio)
     nix::sys::prctl::set_dumpable(false).map_err(|error| syscall_error("prctl (dumpable)")(error.into()))?;
     let first_child = match sys::fork().map_err(syscall_error("fork"))? {
         Fork::Child => {
-            if let Err(error) = join_namespaces_and_fork(plan, target, streams, &far_end) {
+            if let Err(error) = join_namespaces_and_fork(pre_exec_plan, container_handles, stdio_fds, &far_end) {
                 send_message(far_end.as_fd(), &Message::Failed(error), None);
             }
             sys::exit_now(1)
         }
         Fork::Parent(pid) => Pid::from_raw(pid),
     };
-    drop((far_end, streams, target));
+    drop((far_end, stdio_fds, container_handles));
 
-    let mut report = Report::default();
-    let received = read_messages(&channel, &mut report, |report| report.pid.is_some());
+    let mut child_report = Report::default();
+    let read_result = read_messages(&channel, &mut child_report, |child_report| child_report.pid.is_some());
     waitpid(first_child, None).map_err(|error| syscall_error("waitpid")(error.into()))?;
-    received.map_err(syscall_error("recvmsg"))?;
-    match report.pid {
-        Some(pid) => Ok(PendingExec { pid, channel, report }),
-        None => Err(entry_error(running, report.failure)),
+    read_result.map_err(syscall_error("recvmsg"))?;
+    match child_report.pid {
+        Some(pid) => Ok(PendingExec { pid, channel, report: child_report }),
+        None => Err(entry_error(container, child_report.failure)),
     }
 }
 
-fn syscall_error(call: &'static str) -> impl FnOnce(io::Error) -> KernelError {
-    move |source| KernelError::System { call, source }
+fn syscall_error(syscall_name: &'static str) -> impl FnOnce(io::Error) -> KernelError {
+    move |source| KernelError::System { call: syscall_name, source }
 }
 
 /// The namespaces, in the order in which they are joined. The mount namespace comes late, because joining it replaces /proc. The user
@@ -238,34 +242,34 @@ struct ContainerHandles {
 }
 
 impl ContainerHandles {
-    fn open(running: RunningContainer<'_>) -> Result<Self> {
-        let not_running_error = || KernelError::NotRunning(running.id.to_owned());
-        let directory = format!("/proc/{}/ns", running.init_pid);
+    fn open(container: RunningContainer<'_>) -> Result<Self> {
+        let not_running_error = || KernelError::NotRunning(container.id.to_owned());
+        let directory = format!("/proc/{}/ns", container.init_pid);
         let flags = OFlag::O_RDONLY | OFlag::O_CLOEXEC;
         let self_ns = Path::new("/proc/self/ns");
-        let open_all = || -> io::Result<Vec<(&'static str, CloneFlags, OwnedFd)>> {
+        let open_namespaces = || -> io::Result<Vec<(&'static str, CloneFlags, OwnedFd)>> {
             let directory = open(directory.as_str(), flags | OFlag::O_DIRECTORY, Mode::empty())?;
             let mut namespaces = Vec::with_capacity(NAMESPACES.len());
-            for (name, kind) in NAMESPACES {
+            for (name, clone_flag) in NAMESPACES {
                 let fd = match openat(&directory, name, flags, Mode::empty()) {
                     // Time namespaces do not exist before Linux 5.6.
-                    Err(Errno::ENOENT) if kind == CLONE_NEWTIME => continue,
+                    Err(Errno::ENOENT) if clone_flag == CLONE_NEWTIME => continue,
                     result => result?,
                 };
                 let (container_ns, current_ns) = (fstat(&fd)?, stat(&self_ns.join(name))?);
                 if (container_ns.st_ino, container_ns.st_dev) != (current_ns.st_ino, current_ns.st_dev) {
-                    namespaces.push((name, kind, fd));
+                    namespaces.push((name, clone_flag, fd));
                 }
             }
             Ok(namespaces)
         };
-        let namespaces = open_all().map_err(|_| not_running_error())?;
+        let namespaces = open_namespaces().map_err(|_| not_running_error())?;
         let open_root =
-            || open(&*format!("/proc/{}/root", running.init_pid), flags | OFlag::O_DIRECTORY, Mode::empty());
-        let root = (!running.has_mount_namespace).then(open_root).transpose().map_err(|_| not_running_error())?;
-        let cgroups = open_cgroups(running).map_err(|_| not_running_error())?;
+            || open(&*format!("/proc/{}/root", container.init_pid), flags | OFlag::O_DIRECTORY, Mode::empty());
+        let root = (!container.has_mount_namespace).then(open_root).transpose().map_err(|_| not_running_error())?;
+        let cgroups = open_cgroups(container).map_err(|_| not_running_error())?;
         // Check after opening: if the init process is still alive now, the handles belong to the container.
-        if start_time(running.init_pid) != Some(running.init_start_time) {
+        if start_time(container.init_pid) != Some(container.init_start_time) {
             return Err(not_running_error());
         }
         Ok(Self { namespaces, root, cgroups })
@@ -274,12 +278,12 @@ impl ContainerHandles {
 
 /// Opens the container's cgroups. In v2 this is its first process's cgroup: a container that runs a service manager
 /// (systemd) has no processes in its top cgroup.
-fn open_cgroups(running: RunningContainer<'_>) -> Result<Vec<OwnedFd>> {
-    let paths = Paths::find_for_running(running.cgroup)?;
-    if paths.version() == 1 || !running.sub_cgroups.is_empty() {
-        return paths.open_sub_cgroup_join_handles(running.sub_cgroups);
+fn open_cgroups(container: RunningContainer<'_>) -> Result<Vec<OwnedFd>> {
+    let paths = Paths::find_for_running(container.cgroup)?;
+    if paths.version() == 1 || !container.sub_cgroups.is_empty() {
+        return paths.open_sub_cgroup_join_handles(container.sub_cgroups);
     }
-    let init_cgroup = fs::read_to_string(format!("/proc/{}/cgroup", running.init_pid))
+    let init_cgroup = fs::read_to_string(format!("/proc/{}/cgroup", container.init_pid))
         .ok()
         .and_then(|text| text.lines().find_map(|line| line.strip_prefix("0::/").map(PathBuf::from)));
     match init_cgroup.and_then(|init_cgroup| paths.open_join_handle_at(&init_cgroup)) {
@@ -290,44 +294,44 @@ fn open_cgroups(running: RunningContainer<'_>) -> Result<Vec<OwnedFd>> {
 
 /// The intermediate child: joins the namespaces, forks again, and exits.
 fn join_namespaces_and_fork(
-    plan: &Plan,
-    target: ContainerHandles,
-    streams: Option<[OwnedFd; 3]>,
+    pre_exec_plan: &Plan,
+    container_handles: ContainerHandles,
+    stdio_fds: Option<[OwnedFd; 3]>,
     channel: &OwnedFd,
 ) -> Result<(), ProcessError> {
-    let [initial_cpus, final_cpus] = &plan.attributes.cpu_affinity;
+    let [initial_cpus, final_cpus] = &pre_exec_plan.attributes.cpu_affinity;
     set_cpu_affinity(initial_cpus)?;
-    cgroup::join_cgroups(&target.cgroups).map_err(|error| setup_error("cannot join the cgroups", error))?;
+    cgroup::join_cgroups(&container_handles.cgroups).map_err(|error| setup_error("cannot join the cgroups", error))?;
     set_cpu_affinity(final_cpus)?;
     // At this point `/proc` is still the host's.
-    inherited::set_oom_score(plan.oom_score_adj)?;
-    if plan.forgets_starter {
+    inherited::set_oom_score(pre_exec_plan.oom_score_adj)?;
+    if pre_exec_plan.forgets_starter {
         inherited::reset_coredump_filter();
     }
-    pre_exec::raise_hard_rlimits(plan)?;
+    pre_exec::raise_hard_rlimits(pre_exec_plan)?;
     // A process that shares its file system attributes with others cannot enter another mount namespace.
     unshare(CloneFlags::CLONE_FS).map_err(|error| setup_error("unshare", error))?;
-    for (name, kind, fd) in &target.namespaces {
-        setns(fd, *kind).map_err(|error| setup_error(&format!("cannot join the {name} namespace"), error))?;
+    for (name, clone_flag, fd) in &container_handles.namespaces {
+        setns(fd, *clone_flag).map_err(|error| setup_error(&format!("cannot join the {name} namespace"), error))?;
     }
-    if target.namespaces.iter().any(|(_, kind, _)| *kind == CloneFlags::CLONE_NEWUSER) {
+    if container_handles.namespaces.iter().any(|(_, clone_flag, _)| *clone_flag == CloneFlags::CLONE_NEWUSER) {
         // The host's root user is not mapped in the container's user namespace, so a terminal that it created would have no valid owner.
         sys::set_user(0, 0, None).map_err(|error| setup_error("cannot become root in the user namespace", error))?;
     }
-    if let Some(root) = &target.root {
+    if let Some(root) = &container_handles.root {
         fchdir(root)
             .and_then(|()| chroot("."))
             .map_err(|error| setup_error("cannot enter the container's root file system", error.desc()))?;
     }
-    pre_exec::drop_host_privileges(plan)?;
+    pre_exec::drop_host_privileges(pre_exec_plan)?;
     match sys::fork_sibling().map_err(|error| setup_error("clone", error))? {
         Fork::Parent(pid) => {
             send_message(channel.as_fd(), &Message::Pid(pid), None);
             Ok(())
         }
         Fork::Child => {
-            drop(target);
-            send_message(channel.as_fd(), &Message::Failed(set_up_and_exec(plan, streams, channel)), None);
+            drop(container_handles);
+            send_message(channel.as_fd(), &Message::Failed(set_up_and_exec(pre_exec_plan, stdio_fds, channel)), None);
             sys::exit_now(1)
         }
     }
@@ -336,32 +340,35 @@ fn join_namespaces_and_fork(
 fn set_cpu_affinity(cpus: &[u64]) -> Result<(), ProcessError> {
     match cpus {
         [] => Ok(()),
-        set => schedule::set_cpu_affinity(set).map_err(|error| setup_error("cannot set the CPU affinity", error)),
+        cpu_set => {
+            schedule::set_cpu_affinity(cpu_set).map_err(|error| setup_error("cannot set the CPU affinity", error))
+        }
     }
 }
 
 /// The second child: runs the pre-exec setup inside the container. Returns only on failure.
-fn set_up_and_exec(plan: &Plan, streams: Option<[OwnedFd; 3]>, channel: &OwnedFd) -> ProcessError {
-    let prepare = || -> Result<_, ProcessError> {
+fn set_up_and_exec(pre_exec_plan: &Plan, stdio_fds: Option<[OwnedFd; 3]>, channel: &OwnedFd) -> ProcessError {
+    let prepare_process = || -> Result<_, ProcessError> {
         setsid().map_err(|error| setup_error("setsid", error))?;
-        pre_exec::set_standard_streams(streams)?;
+        pre_exec::set_standard_streams(stdio_fds)?;
         // Close the caller's descriptors now, so that even the user lookup cannot reach them.
-        let mut keep_fds: Vec<BorrowedFd<'_>> = plan.lsm_proc_fd().into_iter().chain([channel.as_fd()]).collect();
-        plan.preserved_fds().for_each(|file| keep_fds.push(file));
+        let mut keep_fds: Vec<BorrowedFd<'_>> =
+            pre_exec_plan.lsm_proc_fd().into_iter().chain([channel.as_fd()]).collect();
+        pre_exec_plan.preserved_fds().for_each(|file| keep_fds.push(file));
         sys::close_all_but(&keep_fds).map_err(|error| setup_error("cannot close inherited file descriptors", error))?;
-        let terminal = match plan.terminal {
+        let terminal = match pre_exec_plan.terminal {
             true => {
-                let (master, slave) = pty::open_pair(plan.terminal_size)
+                let (master, slave) = pty::open_pair(pre_exec_plan.terminal_size)
                     .map_err(|error| setup_error("cannot create a terminal", error))?;
                 send_message(channel.as_fd(), &Message::Terminal, Some(master.as_fd()));
                 Some(slave)
             }
             false => None,
         };
-        Ok((terminal, user::resolve_user(&plan.user)?))
+        Ok((terminal, user::resolve_user(&pre_exec_plan.user)?))
     };
-    match prepare() {
-        Ok((terminal, identity)) => pre_exec::set_up_and_exec(plan, &identity, terminal, channel.as_fd()),
+    match prepare_process() {
+        Ok((terminal, identity)) => pre_exec::set_up_and_exec(pre_exec_plan, &identity, terminal, channel.as_fd()),
         Err(error) => error,
     }
 }

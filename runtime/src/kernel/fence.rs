@@ -28,16 +28,16 @@ const EXIT_CODE_KILLED: i32 = 128 + libc::SIGKILL;
 pub(super) fn enclose(timer: BorrowedFd<'_>) -> io::Result<()> {
     // If the shim died before the parent-death signal was set, the program is never started.
     prctl::set_pdeathsig(Signal::SIGKILL)?;
-    let mask = SigSet::from(Signal::SIGCHLD);
-    mask.thread_block()?;
-    let sigchld_fd = SignalFd::with_flags(&mask, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)?;
-    let (mut ready, ready_writer) = io::pipe()?;
+    let sigchld_mask = SigSet::from(Signal::SIGCHLD);
+    sigchld_mask.thread_block()?;
+    let sigchld_fd = SignalFd::with_flags(&sigchld_mask, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)?;
+    let (mut ready_reader, ready_writer) = io::pipe()?;
     unshare(CloneFlags::CLONE_NEWPID)?;
     let Fork::Parent(child) = sys::fork()? else {
         // Wait until the fence process has closed its descriptors. Before Linux 5.9 it finds them in /proc, which this process is about to
         // replace.
         drop(ready_writer);
-        ready.read_to_end(&mut Vec::new())?;
+        ready_reader.read_to_end(&mut Vec::new())?;
         nix::unistd::setsid()?;
         return Ok(());
     };
@@ -52,10 +52,11 @@ pub(super) fn enclose(timer: BorrowedFd<'_>) -> io::Result<()> {
     sys::exit_now(EXIT_CODE_KILLED)
 }
 
-/// The PID of the container's first process, which is the only child of an enclosing fence.
-pub(super) fn find_enclosed(fence: i32) -> Option<i32> {
+/// The PID of the container's first process, found as the only child of the fence: the watchdog process that kills the container when its
+/// timer expires or its shim dies.
+pub(super) fn find_enclosed(fence_pid: i32) -> Option<i32> {
     let mut pids = std::fs::read_dir("/proc").ok()?.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());
-    pids.find(|pid| ProcessStat::of(*pid).is_some_and(|stat| stat.parent == fence))
+    pids.find(|pid| ProcessStat::of(*pid).is_some_and(|stat| stat.parent == fence_pid))
 }
 
 /// A fence that runs alongside a container that was not created inside a fence. It can kill the container only while it is alive itself.
@@ -67,17 +68,17 @@ pub(crate) struct ExternalFence {
 }
 
 impl ExternalFence {
-    pub(crate) fn spawn(timer: BorrowedFd<'_>, init: ProcessId, cgroup: &Paths) -> io::Result<Self> {
-        let (shim_exit, lifeline) = io::pipe()?;
+    pub(crate) fn spawn(timer: BorrowedFd<'_>, init_process: ProcessId, cgroup: &Paths) -> io::Result<Self> {
+        let (shim_exit_reader, shim_exit_writer) = io::pipe()?;
         if let Fork::Parent(pid) = sys::fork()? {
             let process = ProcessId { pid, start_time: super::start_time(pid).unwrap_or_default() };
-            return Ok(Self { process, _lifeline: lifeline });
+            return Ok(Self { process, _lifeline: shim_exit_writer });
         }
-        if detach(timer, shim_exit.as_fd()).is_ok() {
-            wait_for_either(timer, shim_exit.as_fd());
+        if detach(timer, shim_exit_reader.as_fd()).is_ok() {
+            wait_for_either(timer, shim_exit_reader.as_fd());
             // If the init process has exited, the cgroup may already belong to a later run of the container.
-            if init.is_alive() {
-                kill_container(Some(init), Some(cgroup));
+            if init_process.is_alive() {
+                kill_container(Some(init_process), Some(cgroup));
             }
         }
         sys::exit_now(0)
@@ -96,9 +97,9 @@ impl Drop for ExternalFence {
 
 /// Kills every process of a container, without using the disk. Killing only the init process is not enough, because the others keep running
 /// while it is blocked on a disk. A rootless container may have no cgroup.
-pub(crate) fn kill_container(init: Option<ProcessId>, cgroup: Option<&Paths>) {
-    if let Some(init) = init {
-        process::signal_if_alive(init, libc::SIGKILL).ok();
+pub(crate) fn kill_container(init_process: Option<ProcessId>, cgroup: Option<&Paths>) {
+    if let Some(init_process) = init_process {
+        process::signal_if_alive(init_process, libc::SIGKILL).ok();
     }
     if let Some(cgroup) = cgroup {
         cgroup.freeze_and_kill().ok();

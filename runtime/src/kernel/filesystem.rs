@@ -21,23 +21,23 @@ pub(crate) fn unshare_mounts() -> nix::Result<()> {
 }
 
 /// Mounts a file system, or a directory if the options have `bind` or `rbind`. Errors omit the options, which may contain a password.
-pub(crate) fn mount_device(device: &str, kind: &str, options: &str, target: &Path) -> Result<()> {
+pub(crate) fn mount_device(device: &str, fs_type: &str, options: &str, target: &Path) -> Result<()> {
     let is_bind = |option: &&str| matches!(*option, "bind" | "rbind");
     let (bind_options, other_options): (Vec<&str>, Vec<&str>) = options.split(',').partition(is_bind);
     let (flags, data) = parse_mount_options(MsFlags::empty(), &other_options.join(","));
     let path = target.display().to_string();
     let to_mount_error = mount_error(device, &path);
     if bind_options.is_empty() {
-        return mount(Some(device), target, Some(kind), flags, Some(data.as_str())).map_err(to_mount_error);
+        return mount(Some(device), target, Some(fs_type), flags, Some(data.as_str())).map_err(to_mount_error);
     }
-    let recursive = bind_options.contains(&"rbind");
+    let is_recursive = bind_options.contains(&"rbind");
     let mut bind_flags = MsFlags::MS_BIND;
-    bind_flags.set(MsFlags::MS_REC, recursive);
+    bind_flags.set(MsFlags::MS_REC, is_recursive);
     mount(Some(device), target, None::<&str>, bind_flags, None::<&str>).map_err(to_mount_error)?;
     // With slave propagation, mounts that the user later adds below the source also appear at the target, but unmounting them at the target
     // does not unmount them at the source.
     make_slave(target).map_err(mount_error(device, &path))?;
-    if flags.is_empty() { Ok(()) } else { remount_with_flags(&path, flags, recursive) }
+    if flags.is_empty() { Ok(()) } else { remount_with_flags(&path, flags, is_recursive) }
 }
 
 fn make_slave(tree: &Path) -> nix::Result<()> {
@@ -61,19 +61,22 @@ pub(crate) fn unmount(path: &Path) -> Result<()> {
 /// propagate. If that cannot be prevented, the mounts stay, and a later removal fails with an error that names them.
 pub(crate) fn unmount_tree(path: &Path) -> Result<()> {
     loop {
-        let points = mounts_in_tree(path).map_err(|error| file_error(error.action, &error.path, error.source))?;
+        let tree_mounts = mounts_in_tree(path).map_err(|error| file_error(error.action, &error.path, error.source))?;
         // Unmounting the outermost mount also unmounts those below it.
-        let Some(outermost) = points.iter().min() else { return Ok(()) };
-        if covers_shared_mount(outermost)? {
-            tracing::warn!(path = %outermost.display(), "keeping a mount, because unmounting it could unmount its source too");
+        let Some(outermost_mount) = tree_mounts.iter().min() else { return Ok(()) };
+        if covers_shared_mount(outermost_mount)? {
+            tracing::warn!(path = %outermost_mount.display(), "keeping a mount, because unmounting it could unmount its source too");
             return Ok(());
         }
-        let unmount_error = |error: nix::Error| file_error("unmount", outermost, error.into());
+        let unmount_error = |error: nix::Error| file_error("unmount", outermost_mount, error.into());
         // Change the propagation only if there are submounts, because mount(2) waits for an unresponsive file server, unlike umount(2).
-        if points.iter().any(|point| point != outermost && point.starts_with(outermost)) {
-            make_slave(outermost).map_err(unmount_error)?;
+        if tree_mounts
+            .iter()
+            .any(|mount_point| mount_point != outermost_mount && mount_point.starts_with(outermost_mount))
+        {
+            make_slave(outermost_mount).map_err(unmount_error)?;
         }
-        match umount2(outermost, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW) {
+        match umount2(outermost_mount, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW) {
             // The mount table also lists mounts that are hidden by another mount.
             Err(nix::Error::EINVAL | nix::Error::ENOENT) => return Ok(()),
             result => result.map_err(unmount_error)?,
@@ -81,14 +84,17 @@ pub(crate) fn unmount_tree(path: &Path) -> Result<()> {
     }
 }
 
-/// Whether a mount at `point` is stacked on a shared one, whose propagation can then no longer be changed.
-fn covers_shared_mount(point: &Path) -> Result<bool> {
+/// Whether a mount at `mount_point` is stacked on a shared one, whose propagation can then no longer be changed.
+fn covers_shared_mount(mount_point: &Path) -> Result<bool> {
     let path = Path::new("/proc/thread-self/mountinfo");
-    let table = fs::read(path).map_err(|error| file_error("read", path, error))?;
-    let rows = table.split(|byte| *byte == b'\n').map(|line| Vec::from_iter(line.split(|byte| *byte == b' ')));
+    let mount_table = fs::read(path).map_err(|error| file_error("read", path, error))?;
+    let rows = mount_table.split(|byte| *byte == b'\n').map(|line| Vec::from_iter(line.split(|byte| *byte == b' ')));
     // The fields are the mount's ID, its parent's ID, two others, the mount point, the options, and the peer group.
-    let stack = Vec::from_iter(rows.filter(|row| row.len() > 6 && unescape_mount_path(row[4]) == point));
-    Ok(stack.iter().any(|lower| lower[6].starts_with(b"shared:") && stack.iter().any(|upper| upper[1] == lower[0])))
+    let stacked_mounts = Vec::from_iter(rows.filter(|row| row.len() > 6 && unescape_mount_path(row[4]) == mount_point));
+    Ok(stacked_mounts.iter().any(|lower_mount| {
+        lower_mount[6].starts_with(b"shared:")
+            && stacked_mounts.iter().any(|upper_mount| upper_mount[1] == lower_mount[0])
+    }))
 }
 
 /// Makes ext4 spread new subdirectories across the disk. Otherwise their files share one inode group, where each
@@ -112,14 +118,14 @@ pub(crate) fn is_mount_point(path: &Path) -> bool {
     // Paths in the kernel's mount table contain no symbolic links.
     let Ok(parent) = fs::canonicalize(parent) else { return false };
     let path = parent.join(name);
-    mount_points().iter().any(|point| Path::new(point) == path)
+    mount_points().iter().any(|mount_point| Path::new(mount_point) == path)
 }
 
 /// Splits mount(8) options into generic flags, applied on top of `flags`, and file-system-specific data.
 pub(super) fn parse_mount_options(mut flags: MsFlags, options: &str) -> (MsFlags, String) {
     let mut data = Vec::new();
     for option in options.split(',').filter(|option| !matches!(*option, "" | "defaults")) {
-        let (flag, set) = match option {
+        let (flag, is_enabled) = match option {
             "ro" => (MsFlags::MS_RDONLY, true),
             "rw" => (MsFlags::MS_RDONLY, false),
             "nosuid" => (MsFlags::MS_NOSUID, true),
@@ -144,7 +150,7 @@ pub(super) fn parse_mount_options(mut flags: MsFlags, options: &str) -> (MsFlags
                 continue;
             }
         };
-        flags.set(flag, set);
+        flags.set(flag, is_enabled);
     }
     (flags, data.join(","))
 }

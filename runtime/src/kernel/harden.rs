@@ -24,8 +24,8 @@ use crate::kernel::sys;
 /// Environment variable that names the mount namespace from before the re-exec.
 const ORIGINAL_NAMESPACE_VAR: &str = "_SKEP_MOUNT_NAMESPACE";
 
-fn syscall_error(call: &'static str) -> impl Fn(std::io::Error) -> KernelError {
-    move |source| KernelError::System { call, source }
+fn syscall_error(syscall_name: &'static str) -> impl Fn(std::io::Error) -> KernelError {
+    move |source| KernelError::System { call: syscall_name, source }
 }
 
 fn current_mount_namespace() -> Result<String> {
@@ -41,8 +41,9 @@ fn is_executable_read_only() -> bool {
 
 /// Whether this process has been re-executed: in a new mount namespace and from a read-only mount.
 pub(crate) fn is_process_hardened() -> bool {
-    let in_new_namespace = original_mount_namespace()
-        .is_some_and(|original| current_mount_namespace().is_ok_and(|current| current != original));
+    let in_new_namespace = original_mount_namespace().is_some_and(|original_namespace| {
+        current_mount_namespace().is_ok_and(|current_namespace| current_namespace != original_namespace)
+    });
     in_new_namespace && is_executable_read_only()
 }
 
@@ -84,12 +85,12 @@ pub fn prepare_process() -> Result<()> {
     if !nix::unistd::geteuid().is_root() {
         return Err(KernelError::NotRoot);
     }
-    let original = current_mount_namespace()?;
-    let program = protect_executable_in_namespace()?;
+    let original_namespace = current_mount_namespace()?;
+    let executable_fd = protect_executable_in_namespace()?;
     let mut environment = own_environment();
     environment.retain(|entry| !entry.as_bytes().starts_with(format!("{ORIGINAL_NAMESPACE_VAR}=").as_bytes()));
-    environment.push(to_cstring(format!("{ORIGINAL_NAMESPACE_VAR}={original}").into_bytes())?);
-    Err(reexec_self(Path::new(&descriptor_path(&program)), &environment))
+    environment.push(to_cstring(format!("{ORIGINAL_NAMESPACE_VAR}={original_namespace}").into_bytes())?);
+    Err(reexec_self(Path::new(&descriptor_path(&executable_fd)), &environment))
 }
 
 /// Like [`prepare_process`], but re-executes in the original mount namespace: for a container that shares the caller's mounts, and for
@@ -111,16 +112,16 @@ pub(crate) fn reexec_in_same_namespace() -> Result<()> {
         })
     };
     let (namespace, root, directory) = (open_handle("/proc/self/ns/mnt")?, open_handle("/")?, open_handle(".")?);
-    let program = protect_executable_in_namespace()?;
+    let executable_fd = protect_executable_in_namespace()?;
     // The read-only mount outlives its namespace for as long as the binary runs.
-    let restore = || -> nix::Result<()> {
+    let restore_namespace = || -> nix::Result<()> {
         setns(&namespace, CloneFlags::CLONE_NEWNS)?;
         fchdir(&root)?;
         chroot(".")?;
         fchdir(&directory)
     };
-    restore().map_err(|error| syscall_error("setns (back to the caller's mounts)")(error.into()))?;
-    Err(reexec_self(Path::new(&descriptor_path(&program)), &own_environment()))
+    restore_namespace().map_err(|error| syscall_error("setns (back to the caller's mounts)")(error.into()))?;
+    Err(reexec_self(Path::new(&descriptor_path(&executable_fd)), &own_environment()))
 }
 
 /// Mounts this executable read-only in a new mount namespace, and opens it there.
@@ -151,8 +152,8 @@ fn reexec_self(program: &Path, environment: &[CString]) -> KernelError {
 /// This process's environment, for passing to execve.
 #[expect(clippy::disallowed_methods, reason = "the environment is passed on unchanged, not interpreted")]
 pub(super) fn own_environment() -> Vec<CString> {
-    let entry = |(name, value): (OsString, OsString)| [name.into_vec(), value.into_vec()].join(&b'=');
-    std::env::vars_os().filter_map(|variable| CString::new(entry(variable)).ok()).collect()
+    let format_variable = |(name, value): (OsString, OsString)| [name.into_vec(), value.into_vec()].join(&b'=');
+    std::env::vars_os().filter_map(|variable| CString::new(format_variable(variable)).ok()).collect()
 }
 
 /// Bind-mounts the binary read-only over itself. If its file was replaced or removed (by an upgrade), the running binary is copied to
@@ -163,12 +164,14 @@ fn bind_executable_read_only() -> Result<OwnedFd> {
     if !is_running_program(&path) {
         return copy_executable_to_tmpfs();
     }
-    let bind = |flags: MsFlags| mount(Some(&path), &path, None::<&str>, flags, None::<&str>);
-    bind(MsFlags::MS_BIND).map_err(|error| syscall_error("mount (binding the skep executable)")(error.into()))?;
+    let bind_onto_itself = |flags: MsFlags| mount(Some(&path), &path, None::<&str>, flags, None::<&str>);
+    bind_onto_itself(MsFlags::MS_BIND)
+        .map_err(|error| syscall_error("mount (binding the skep executable)")(error.into()))?;
     // In a user namespace, the existing mount flags are locked and cannot be cleared.
     let flags = MsFlags::MS_BIND | MsFlags::MS_REMOUNT | MsFlags::MS_RDONLY | MsFlags::MS_NOSUID;
     let flags = flags | current_mount_flags(&path.display().to_string());
-    bind(flags).map_err(|error| syscall_error("mount (making the skep executable read-only)")(error.into()))?;
+    bind_onto_itself(flags)
+        .map_err(|error| syscall_error("mount (making the skep executable read-only)")(error.into()))?;
     open_executable(&path)
 }
 
@@ -180,17 +183,17 @@ fn open_executable(path: &Path) -> Result<OwnedFd> {
 /// Whether the file at a path is the one that this process executes.
 fn is_running_program(path: &Path) -> bool {
     let is_same_file = || -> Option<bool> {
-        let (running, on_disk) = (stat("/proc/self/exe").ok()?, stat(path).ok()?);
-        Some(running.st_ino == on_disk.st_ino && running.st_dev == on_disk.st_dev)
+        let (running_stat, on_disk_stat) = (stat("/proc/self/exe").ok()?, stat(path).ok()?);
+        Some(running_stat.st_ino == on_disk_stat.st_ino && running_stat.st_dev == on_disk_stat.st_dev)
     };
     is_same_file().unwrap_or(false)
 }
 
 /// Copies the program into a read-only tmpfs, which is then detached: it must not hide a path that a container may mount.
 fn copy_executable_to_tmpfs() -> Result<OwnedFd> {
-    /// The one directory that is certain to exist. No other process is in this mount namespace yet.
+    /// The tmpfs is mounted on `/proc`, the only directory that is certain to exist. No other process is in this mount namespace yet.
     const MOUNT_POINT: &str = "/proc";
-    let mut running = File::open("/proc/self/exe").map_err(syscall_error("open (/proc/self/exe)"))?;
+    let mut running_binary = File::open("/proc/self/exe").map_err(syscall_error("open (/proc/self/exe)"))?;
     let has_selinux = selinux::is_in_runtime_domain();
     let mount_tmpfs = |flags: MsFlags| {
         mount(Some("tmpfs"), MOUNT_POINT, Some("tmpfs"), flags, Some("mode=700"))
@@ -198,21 +201,21 @@ fn copy_executable_to_tmpfs() -> Result<OwnedFd> {
     };
     mount_tmpfs(MsFlags::empty())?;
     let path = Path::new(MOUNT_POINT).join("skep");
-    let mut copy = || -> std::io::Result<()> {
-        let mut to = File::create_new(&path)?;
-        std::io::copy(&mut running, &mut to)?;
+    let mut copy_binary = || -> std::io::Result<()> {
+        let mut destination_file = File::create_new(&path)?;
+        std::io::copy(&mut running_binary, &mut destination_file)?;
         if has_selinux {
             // The SELinux label makes the copy a valid entry point, both for an exec that changes the SELinux level and for a container's
             // init. If the policy rejects the label, those execs report the error, and other containers still start.
-            selinux::copy_label(&running, &to).ok();
+            selinux::copy_label(&running_binary, &destination_file).ok();
         }
         // World-executable, because a container's init runs as the container's user.
-        to.set_permissions(Permissions::from_mode(0o555))
+        destination_file.set_permissions(Permissions::from_mode(0o555))
     };
-    copy().map_err(syscall_error("write (a copy of the skep executable)"))?;
+    copy_binary().map_err(syscall_error("write (a copy of the skep executable)"))?;
     mount_tmpfs(MsFlags::MS_REMOUNT | MsFlags::MS_RDONLY)?;
-    let program = open_executable(&path)?;
+    let executable_fd = open_executable(&path)?;
     umount2(MOUNT_POINT, MntFlags::MNT_DETACH)
         .map_err(|error| syscall_error("umount (tmpfs for the skep executable)")(error.into()))?;
-    Ok(program)
+    Ok(executable_fd)
 }

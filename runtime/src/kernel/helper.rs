@@ -55,7 +55,7 @@ impl Helper {
         })
     }
 
-    /// Adds arguments.
+    /// Adds command-line arguments for the helper process.
     pub(crate) fn args(mut self, arguments: impl IntoIterator<Item = impl AsRef<OsStr>>) -> Self {
         self.arguments.extend(arguments.into_iter().map(|argument| argument.as_ref().to_owned()));
         self
@@ -80,7 +80,7 @@ impl Helper {
             arguments: self.arguments.into_iter().map(to_cstring).collect::<Result<_, _>>()?,
             environment: self.environment.into_iter().map(to_cstring).collect::<Result<_, _>>()?,
         };
-        let null = File::options().read(true).write(true).open("/dev/null")?;
-        detach::spawn_detached(program, [input, output, None].map(|stream| stream.unwrap_or(null.as_fd())))
+        let dev_null = File::options().read(true).write(true).open("/dev/null")?;
+        detach::spawn_detached(program, [input, output, None].map(|stream| stream.unwrap_or(dev_null.as_fd())))
     }
 }

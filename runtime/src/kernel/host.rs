@@ -26,9 +26,9 @@ fn has_overlay() -> bool {
     let is_registered = fs::read_to_string("/proc/filesystems")
         .is_ok_and(|text| text.split_whitespace().any(|token| token == "overlay"));
     let has_module = || {
-        let Ok(name) = nix::sys::utsname::uname() else { return false };
-        let base = Path::new("/lib/modules").join(name.release()).join("kernel/fs/overlayfs");
-        fs::read_dir(base).is_ok_and(|mut entries| entries.next().is_some())
+        let Ok(uname_info) = nix::sys::utsname::uname() else { return false };
+        let module_dir = Path::new("/lib/modules").join(uname_info.release()).join("kernel/fs/overlayfs");
+        fs::read_dir(module_dir).is_ok_and(|mut entries| entries.next().is_some())
     };
     is_registered || has_module()
 }

@@ -51,26 +51,29 @@ const DEFAULT_COREDUMP_FILTER: &str = "0x33";
 /// # Errors
 /// A system call failed.
 pub(crate) fn detach_from_caller(name: &CStr, keep_fd: BorrowedFd<'_>) -> Result<(), KernelError> {
-    let system_error = |call: &'static str| move |source: io::Error| KernelError::System { call, source };
+    let system_error =
+        |syscall_name: &'static str| move |source: io::Error| KernelError::System { call: syscall_name, source };
     nix::sys::prctl::set_name(name).ok();
     nix::unistd::chdir("/").map_err(|errno| system_error("chdir")(errno.into()))?;
-    let null = File::options().read(true).write(true).open("/dev/null").map_err(system_error("open (of /dev/null)"))?;
+    let dev_null =
+        File::options().read(true).write(true).open("/dev/null").map_err(system_error("open (of /dev/null)"))?;
     for stdio_fd in 0..3 {
-        sys::dup_onto(null.as_fd(), stdio_fd).map_err(system_error("dup2"))?;
+        sys::dup_onto(dev_null.as_fd(), stdio_fd).map_err(system_error("dup2"))?;
     }
-    drop(null);
+    drop(dev_null);
     sys::close_all_but(&[keep_fd]).map_err(system_error("close_range"))
 }
 
-/// Resets inherited state that the program must not have. The caller is in its cgroups and still has its privileges.
+/// Resets the process state, such as resource limits and the session keyring, that the container's program must not inherit. The caller is
+/// already in the container's cgroups and still has its privileges.
 ///
 /// State that the process lacks the privilege to reset is kept. For example, an unprivileged user's limits cannot be raised.
 ///
 /// # Errors
 /// The caller's keyring cannot be dropped: a container must not inherit it.
 pub(super) fn reset_inherited_state() -> Result<(), ProcessError> {
-    for (resource, soft, hard) in DEFAULT_RLIMITS {
-        set_limit_best_effort(resource, soft, hard);
+    for (resource, soft_limit, hard_limit) in DEFAULT_RLIMITS {
+        set_limit_best_effort(resource, soft_limit, hard_limit);
     }
     if let Ok(info) = sysinfo() {
         let max_pending_signals = info.ram_total() / BYTES_PER_SIGNAL;
@@ -90,12 +93,12 @@ pub(super) fn reset_inherited_state() -> Result<(), ProcessError> {
     }
 }
 
-fn set_limit_best_effort(resource: Resource, soft: u64, hard: u64) {
-    if setrlimit(resource, soft, hard).is_err()
+fn set_limit_best_effort(resource: Resource, soft_limit: u64, hard_limit: u64) {
+    if setrlimit(resource, soft_limit, hard_limit).is_err()
         && let Ok((_, current_hard)) = getrlimit(resource)
     {
-        let hard = hard.min(current_hard);
-        setrlimit(resource, soft.min(hard), hard).ok();
+        let hard_limit = hard_limit.min(current_hard);
+        setrlimit(resource, soft_limit.min(hard_limit), hard_limit).ok();
     }
 }
 
@@ -108,12 +111,12 @@ pub(super) fn reset_coredump_filter() {
 ///
 /// # Errors
 /// The requested score cannot be set.
-pub(crate) fn set_oom_score(requested: Option<i32>) -> Result<(), ProcessError> {
-    let score = requested.unwrap_or(0);
+pub(crate) fn set_oom_score(requested_score: Option<i32>) -> Result<(), ProcessError> {
+    let score = requested_score.unwrap_or(0);
     let write_result: io::Result<()> = std::fs::write("/proc/self/oom_score_adj", score.to_string());
     match write_result {
         // Lowering the score below the inherited one needs a privilege.
-        Err(_) if requested.is_none() => Ok(()),
+        Err(_) if requested_score.is_none() => Ok(()),
         other => other.map_err(|error| setup_error(&format!("cannot set the out-of-memory score to {score}"), error)),
     }
 }

@@ -29,12 +29,12 @@ pub(crate) const NAME: &str = "/sbin/docker-init";
 const CHANNEL: RawFd = 3;
 
 /// Execs the init, which then starts the program. Returns only on failure.
-pub(super) fn exec_as_init(program: &[CString], environment: &[CString], channel: BorrowedFd<'_>) -> ProcessError {
+pub(super) fn exec_as_init(program_argv: &[CString], environment: &[CString], channel: BorrowedFd<'_>) -> ProcessError {
     if let Err(error) = sys::dup_onto(channel, CHANNEL) {
         return setup_error("cannot start the container's init process", error);
     }
     let init_args = [NAME, "--"].into_iter().filter_map(|arg| CString::new(arg).ok());
-    let arguments: Vec<CString> = init_args.chain(program.iter().cloned()).collect();
+    let arguments: Vec<CString> = init_args.chain(program_argv.iter().cloned()).collect();
     let error = sys::execve(&CString::from(c"/proc/self/exe"), &arguments, environment);
     match error.kind() {
         io::ErrorKind::PermissionDenied => setup_error(
@@ -50,11 +50,11 @@ pub(crate) fn main(args: impl Iterator<Item = OsString>) -> i32 {
     // The init was executed through a link and would otherwise have that link's name.
     nix::sys::prctl::set_name(c"docker-init").ok();
     let channel = sys::borrow_fd(CHANNEL);
-    let forked = signals::block_all().and_then(|()| sys::fork());
-    let error = match forked {
-        Ok(Fork::Parent(program)) => {
+    let fork_result = signals::block_all().and_then(|()| sys::fork());
+    let error = match fork_result {
+        Ok(Fork::Parent(child_pid)) => {
             // The parent reads until every copy of the channel is closed.
-            return if sys::close_all_but(&[]).is_ok() { forward_signals_and_reap(program) } else { 1 };
+            return if sys::close_all_but(&[]).is_ok() { forward_signals_and_reap(child_pid) } else { 1 };
         }
         Ok(Fork::Child) => exec_program(args),
         Err(error) => setup_error("cannot start the program: fork", error),
@@ -76,17 +76,17 @@ fn exec_program(args: impl Iterator<Item = OsString>) -> ProcessError {
 }
 
 /// Forwards signals and reaps children until the program exits. Returns its exit code.
-fn forward_signals_and_reap(program: i32) -> i32 {
+fn forward_signals_and_reap(child_pid: i32) -> i32 {
     loop {
         match signals::wait_for_signal() {
             Ok(libc::SIGCHLD) => {}
             // The program may have exited in the meantime.
-            Ok(signal) => _ = sys::kill(program, signal),
+            Ok(signal) => _ = sys::kill(child_pid, signal),
             // A custom seccomp profile forbids the system call.
             Err(_) => return 1,
         }
         while let Ok(Some((child, code))) = process::try_reap_child(None) {
-            if child == program {
+            if child == child_pid {
                 return code;
             }
         }

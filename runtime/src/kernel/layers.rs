@@ -39,15 +39,15 @@ impl Layers {
         match self.names.as_slice() {
             [] => {}
             // Overlayfs requires two lower directories or an upper one, so use a single layer directly.
-            [single] => layer_mount.path = fs::canonicalize(self.base.join(single))?,
+            [single_layer] => layer_mount.path = fs::canonicalize(self.base.join(single_layer))?,
             names => {
                 std::env::set_current_dir(&self.base)?;
                 let mut options = format!("lowerdir={}", names.join(":"));
                 if in_user_namespace() {
                     options.push_str(&format!(",{}", overlay::USER_MARKS));
                 }
-                let kind = Some("overlay");
-                let mount_result = mount(kind, mount_point, kind, MsFlags::MS_RDONLY, Some(options.as_str()));
+                let fs_type = Some("overlay");
+                let mount_result = mount(fs_type, mount_point, fs_type, MsFlags::MS_RDONLY, Some(options.as_str()));
                 std::env::set_current_dir("/")?;
                 mount_result.map_err(overlay_error)?;
             }

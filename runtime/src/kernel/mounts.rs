@@ -43,7 +43,7 @@ const TTY_GID: u32 = 5;
 const TYPE_MISMATCH_HINT: &str = "Are you trying to mount a directory onto a file (or vice-versa)? Check if the specified host path \
                           exists and is the expected type";
 
-/// A mount that is parked at `stage` until the container's kernel file systems are mounted.
+/// A mount that is held at a staging path until the container's kernel file systems are mounted.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct DeferredMount {
     /// The staging path inside the container.
@@ -55,7 +55,7 @@ pub(crate) struct DeferredMount {
 /// The result of [`prepare_mount_tree`].
 #[derive(Debug)]
 pub(crate) struct PreparedMounts {
-    /// The mounts deferred to the second stage.
+    /// The mounts that are moved into place later, inside the container's namespaces after `pivot_root`.
     pub(crate) deferred: Vec<DeferredMount>,
     /// A handle for updating the in-memory files (secrets and configs) later; `None` if there are none.
     pub(crate) memory_files: Option<MemoryFiles>,
@@ -64,8 +64,8 @@ pub(crate) struct PreparedMounts {
 /// Mounts everything that does not depend on the container's namespaces.
 pub(crate) fn prepare_mount_tree(config: &KernelConfig) -> Result<PreparedMounts> {
     mount_overlay(&config.rootfs)?;
-    let merged = &config.rootfs.merged;
-    let open_root = || Root::open(merged).map_err(|source| file_error("open", merged, source));
+    let merged_dir = &config.rootfs.merged;
+    let open_root = || Root::open(merged_dir).map_err(|source| file_error("open", merged_dir, source));
     let root = open_root()?;
     for name in ["/proc", "/sys", "/dev"] {
         require_directory(&root, name)?;
@@ -74,20 +74,20 @@ pub(crate) fn prepare_mount_tree(config: &KernelConfig) -> Result<PreparedMounts
     if in_user_namespace() {
         // In a user namespace, the kernel mounts a new procfs or sysfs only if the host's is visible, with all its submounts.
         for name in ["/proc", "/sys"] {
-            let target = merged.join(name.trim_start_matches('/')).display().to_string();
+            let target = merged_dir.join(name.trim_start_matches('/')).display().to_string();
             bind_mount_path(Path::new(name), &target, MsFlags::MS_BIND | MsFlags::MS_REC)?;
         }
     } else if !sys::has_close_range() {
         // Without close_range(2), libcontainer reads `/proc` before the container's own can be mounted.
-        bind_mount_path(Path::new("/proc"), &merged.join("proc").display().to_string(), MsFlags::MS_BIND)?;
+        bind_mount_path(Path::new("/proc"), &merged_dir.join("proc").display().to_string(), MsFlags::MS_BIND)?;
     }
 
-    let staging_dir = MountStagingDir::create(merged, &config.rootfs.label)?;
-    let mut deferred = Vec::new();
+    let staging_dir = MountStagingDir::create(merged_dir, &config.rootfs.label)?;
+    let mut deferred_mounts = Vec::new();
     let mut mounts: Vec<&Mount> = config.mounts.iter().collect();
     mounts.sort_by_key(|mount| path_depth(&mount.target));
     for (index, mount_spec) in mounts.into_iter().enumerate() {
-        deferred.extend(match &mount_spec.kind {
+        deferred_mounts.extend(match &mount_spec.kind {
             MountKind::Image { layers, subpath } => {
                 let image = mount_image(&config.rootfs, layers)?;
                 staging_dir.add_mount(&root, &image_bind_mount(mount_spec, &image, subpath), index)?
@@ -107,11 +107,11 @@ pub(crate) fn prepare_mount_tree(config: &KernelConfig) -> Result<PreparedMounts
         true => None,
         false => Some(staging_dir.bind_memory_files(&root, config)?),
     };
-    if deferred.is_empty() {
+    if deferred_mounts.is_empty() {
         staging_dir.remove_staging_dir();
     }
     make_working_directory(&root, &config.process.cwd)?;
-    Ok(PreparedMounts { deferred, memory_files })
+    Ok(PreparedMounts { deferred: deferred_mounts, memory_files })
 }
 
 /// Mounts a stopped container's rootfs and its mounts. The calling thread must have its own mount namespace and working
@@ -140,8 +140,8 @@ pub(crate) fn mount_stopped_container_files(rootfs: &Rootfs, mounts: &[Mount]) -
 fn bind_mount_into_root(root: &Root, mount_spec: &Mount) -> Result<()> {
     let MountKind::Bind { source, subpath, recursive, writable_below, .. } = &mount_spec.kind else { return Ok(()) };
     validate_mount_target(&mount_spec.target)?;
-    let (source, kind) = open_bind_source(source, subpath)?;
-    let if_missing = if kind == SFlag::S_IFDIR { Missing::MakeDirectory } else { Missing::MakeFile };
+    let (source, file_type) = open_bind_source(source, subpath)?;
+    let if_missing = if file_type == SFlag::S_IFDIR { Missing::MakeDirectory } else { Missing::MakeFile };
     let target = open_mount_target(root, &mount_spec.target, if_missing)?;
     let mut flags = MsFlags::MS_BIND;
     flags.set(MsFlags::MS_REC, *recursive);
@@ -165,8 +165,8 @@ pub(super) fn mount_image(rootfs: &Rootfs, layers: &Layers) -> Result<MountedLay
 }
 
 /// Converts an image mount to a bind mount of the directory where the image is mounted.
-fn image_bind_mount(requested: &Mount, image: &MountedLayers, subpath: &str) -> Mount {
-    let kind = MountKind::Bind {
+fn image_bind_mount(image_mount: &Mount, image: &MountedLayers, subpath: &str) -> Mount {
+    let mount_kind = MountKind::Bind {
         source: image.path().to_owned(),
         subpath: subpath.to_owned(),
         propagation: Propagation::Rprivate,
@@ -177,7 +177,7 @@ fn image_bind_mount(requested: &Mount, image: &MountedLayers, subpath: &str) -> 
         noexec: false,
         own_ids: false,
     };
-    Mount { target: requested.target.clone(), read_only: true, kind }
+    Mount { target: image_mount.target.clone(), read_only: true, kind: mount_kind }
 }
 
 /// Opens the rootfs of a running container without its submounts. The calling thread needs its own working directory,
@@ -236,23 +236,23 @@ pub(super) fn create_overlay_directories(rootfs: &Rootfs) -> Result<()> {
 
 pub(super) fn mount_overlay(rootfs: &Rootfs) -> Result<()> {
     create_overlay_directories(rootfs)?;
-    let lower: Vec<String> = rootfs.lower.iter().map(|name| escape_overlay_path(name, true)).collect();
+    let lower_dirs: Vec<String> = rootfs.lower.iter().map(|name| escape_overlay_path(name, true)).collect();
     let mut options = format!(
         "lowerdir={},upperdir={},workdir={}",
-        lower.join(":"),
+        lower_dirs.join(":"),
         escape_overlay_path(&rootfs.upper.display().to_string(), false),
         escape_overlay_path(&rootfs.work.display().to_string(), false),
     );
     // With `index` on, the kernel rejects an upper directory while an earlier mount of it still exists. With the other features on, the
     // upper directory does not hold all of the container's changes.
-    let mut features = vec!["index"];
+    let mut overlay_features = vec!["index"];
     if in_user_namespace() {
-        // The other features are off in a user namespace, and some kernels reject even naming them.
+        // The overlayfs features other than `index` are off in a user namespace, and some kernels reject mount options that even name them.
         options.push_str(&format!(",{}", overlay::USER_MARKS));
     } else {
-        features.extend(["redirect_dir", "metacopy"]);
+        overlay_features.extend(["redirect_dir", "metacopy"]);
     }
-    for feature in features {
+    for feature in overlay_features {
         if Path::new("/sys/module/overlay/parameters").join(feature).exists() {
             options.push_str(&format!(",{feature}=off"));
         }
@@ -304,14 +304,14 @@ fn mount_overlay_with_options(rootfs: &Rootfs, options: &str) -> nix::Result<()>
 
 /// Escapes a path for overlayfs, which splits its options at commas and the list of layers at colons.
 fn escape_overlay_path(path: &str, is_layer: bool) -> String {
-    let mut escaped = String::with_capacity(path.len());
+    let mut escaped_path = String::with_capacity(path.len());
     for character in path.chars() {
         if character == '\\' || character == ',' || (is_layer && character == ':') {
-            escaped.push('\\');
+            escaped_path.push('\\');
         }
-        escaped.push(character);
+        escaped_path.push(character);
     }
-    escaped
+    escaped_path
 }
 
 /// The image's `/proc`, `/sys` and `/dev` must be plain directories: a symlink would redirect the container's mounts, and their masks,
@@ -332,30 +332,30 @@ fn require_directory(root: &Root, name: &str) -> Result<()> {
 
 /// A fresh `/dev`: nothing in it comes from the image, so plain paths are safe below it.
 fn mount_dev(config: &KernelConfig) -> Result<()> {
-    let dev = config.rootfs.merged.join("dev");
-    let target = |name: &str| dev.join(name).display().to_string();
-    let mount_fs = |kind: &str, path: &str, flags: MsFlags, options: &str| {
+    let dev_dir = config.rootfs.merged.join("dev");
+    let path_in_dev = |name: &str| dev_dir.join(name).display().to_string();
+    let mount_fs = |fs_type: &str, path: &str, flags: MsFlags, options: &str| {
         let options = with_selinux_label(options, &config.rootfs.label);
-        mount(Some(kind), path, Some(kind), flags, Some(options.as_str())).map_err(mount_error(kind, path))
+        mount(Some(fs_type), path, Some(fs_type), flags, Some(options.as_str())).map_err(mount_error(fs_type, path))
     };
     let base_flags = MsFlags::MS_NOSUID | MsFlags::MS_NOEXEC;
-    let dev_path = dev.display().to_string();
+    let dev_path = dev_dir.display().to_string();
     mount_fs("tmpfs", &dev_path, MsFlags::MS_NOSUID | MsFlags::MS_STRICTATIME, "mode=755,size=65536k")?;
     let has_shm = config.shm != Shm::Missing;
     for name in ["pts", "mqueue"].into_iter().chain(has_shm.then_some("shm")) {
-        let path = dev.join(name);
+        let path = dev_dir.join(name);
         std::fs::create_dir(&path).map_err(|source| file_error("create", &path, source))?;
     }
     let mut devpts_options = "newinstance,ptmxmode=0666,mode=0620".to_owned();
     if IdMap::of_groups().contains(TTY_GID) {
         devpts_options.push_str(&format!(",gid={TTY_GID}"));
     }
-    mount_fs("devpts", &target("pts"), base_flags, &devpts_options)?;
+    mount_fs("devpts", &path_in_dev("pts"), base_flags, &devpts_options)?;
     match &config.shm {
         Shm::Private(size) => {
-            mount_fs("tmpfs", &target("shm"), base_flags | MsFlags::MS_NODEV, &format!("mode=1777,size={size}"))
+            mount_fs("tmpfs", &path_in_dev("shm"), base_flags | MsFlags::MS_NODEV, &format!("mode=1777,size={size}"))
         }
-        Shm::Path(path) => bind_mount_path(path, &target("shm"), MsFlags::MS_BIND),
+        Shm::Path(path) => bind_mount_path(path, &path_in_dev("shm"), MsFlags::MS_BIND),
         Shm::Missing => Ok(()),
     }
 }
@@ -368,15 +368,15 @@ fn bind_mount_path(source: &Path, target: &str, flags: MsFlags) -> Result<()> {
 /// Opens a bind source and returns whether it is a directory or a file. Symbolic links that containers wrote to a
 /// volume are resolved inside the volume and cannot escape it.
 pub(super) fn open_bind_source(source: &Path, subpath: &str) -> Result<(OwnedFd, SFlag)> {
-    let opened = match subpath {
+    let open_result = match subpath {
         "" => open(source, OFlag::O_PATH | OFlag::O_CLOEXEC, Mode::empty()).map_err(io::Error::from),
-        relative => Root::open(source)
-            .and_then(|root| root.resolve_path(relative, Links::Beneath, Missing::Fail))
-            .map_err(|error| io::Error::new(error.kind(), format!("cannot access path {relative}: {error}"))),
+        relative_path => Root::open(source)
+            .and_then(|root| root.resolve_path(relative_path, Links::Beneath, Missing::Fail))
+            .map_err(|error| io::Error::new(error.kind(), format!("cannot access path {relative_path}: {error}"))),
     };
-    let fd_and_type = opened.and_then(|fd| {
-        let kind = file_type_of(&fstat(&fd)?);
-        Ok((fd, if kind == SFlag::S_IFDIR { kind } else { SFlag::S_IFREG }))
+    let fd_and_type = open_result.and_then(|fd| {
+        let file_type = file_type_of(&fstat(&fd)?);
+        Ok((fd, if file_type == SFlag::S_IFDIR { file_type } else { SFlag::S_IFREG }))
     });
     let path = || if subpath.is_empty() { source.to_owned() } else { source.join(subpath) };
     fd_and_type.map_err(|error| KernelError::MountSource { path: path(), source: error })
@@ -390,8 +390,8 @@ struct MountStagingDir {
 }
 
 impl MountStagingDir {
-    fn create(merged: &Path, label: &str) -> Result<Self> {
-        let path = merged.join(STAGE.trim_start_matches('/'));
+    fn create(merged_dir: &Path, label: &str) -> Result<Self> {
+        let path = merged_dir.join(STAGE.trim_start_matches('/'));
         DirBuilder::new().mode(0o700).create(&path).map_err(|source| file_error("create", &path, source))?;
         Ok(Self { path, label: label.to_owned() })
     }
@@ -411,8 +411,8 @@ impl MountStagingDir {
                 let data = with_selinux_label(&data, &self.label);
                 flags.set(MsFlags::MS_RDONLY, mount_spec.read_only || flags.contains(MsFlags::MS_RDONLY));
                 if is_deferred_target(target) {
-                    let stage = self.create_mount_point(index, SFlag::S_IFDIR)?;
-                    mount(Some("tmpfs"), &stage, Some("tmpfs"), flags, Some(data.as_str()))
+                    let staging_path = self.create_mount_point(index, SFlag::S_IFDIR)?;
+                    mount(Some("tmpfs"), &staging_path, Some("tmpfs"), flags, Some(data.as_str()))
                         .map_err(mount_error("tmpfs", target))?;
                     return Ok(Some(deferred_mount(index, target)));
                 }
@@ -426,19 +426,19 @@ impl MountStagingDir {
                 Err(KernelError::Config(format!("the image for {} is not mounted yet", mount_spec.target)))
             }
             MountKind::Bind { source, .. } => {
-                let (stage, kind) = self.bind_into_staging_dir(mount_spec, source, index)?;
+                let (staging_path, file_type) = self.bind_into_staging_dir(mount_spec, source, index)?;
                 if is_deferred_target(target) {
                     return Ok(Some(deferred_mount(index, target)));
                 }
-                let if_missing = match kind {
+                let if_missing = match file_type {
                     SFlag::S_IFDIR => Missing::MakeDirectory,
                     _ => Missing::MakeFile,
                 };
                 let fd = open_mount_target(root, target, if_missing)?;
                 let path = descriptor_path(&fd);
-                mount(Some(&stage), path.as_str(), None::<&str>, MsFlags::MS_MOVE, None::<&str>)
+                mount(Some(&staging_path), path.as_str(), None::<&str>, MsFlags::MS_MOVE, None::<&str>)
                     .map_err(mount_error(&source.display().to_string(), target))?;
-                self.remove_mount_point(&stage, kind);
+                self.remove_mount_point(&staging_path, file_type);
                 Ok(None)
             }
         }
@@ -465,8 +465,8 @@ impl MountStagingDir {
         else {
             return Err(KernelError::Config(format!("{} is not a bind mount", mount_spec.target)));
         };
-        let (fd, kind) = open_bind_source(source, subpath)?;
-        let staging_path = self.create_mount_point(index, kind)?;
+        let (fd, file_type) = open_bind_source(source, subpath)?;
+        let staging_path = self.create_mount_point(index, file_type)?;
         let stage_path = staging_path.display().to_string();
         let mut flags = MsFlags::MS_BIND;
         flags.set(MsFlags::MS_REC, *recursive);
@@ -481,25 +481,25 @@ impl MountStagingDir {
         }
         mount(None::<&str>, &staging_path, None::<&str>, propagation_flags(*propagation), None::<&str>)
             .map_err(mount_error("propagation", &mount_spec.target))?;
-        Ok((staging_path, kind))
+        Ok((staging_path, file_type))
     }
 
-    fn create_mount_point(&self, index: usize, kind: SFlag) -> Result<PathBuf> {
+    fn create_mount_point(&self, index: usize, file_type: SFlag) -> Result<PathBuf> {
         let path = self.path.join(index.to_string());
-        let created = match kind {
+        let create_result = match file_type {
             SFlag::S_IFDIR => std::fs::create_dir(&path),
             _ => std::fs::File::create_new(&path).map(drop),
         };
-        created.map_err(|source| file_error("create", &path, source))?;
+        create_result.map_err(|source| file_error("create", &path, source))?;
         Ok(path)
     }
 
-    fn remove_mount_point(&self, path: &Path, kind: SFlag) {
-        let removed = match kind {
+    fn remove_mount_point(&self, path: &Path, file_type: SFlag) {
+        let remove_result = match file_type {
             SFlag::S_IFDIR => std::fs::remove_dir(path),
             _ => std::fs::remove_file(path),
         };
-        if let Err(error) = removed {
+        if let Err(error) = remove_result {
             tracing::warn!(%error, path = %path.display(), "cannot remove a mount staging directory");
         }
     }
@@ -550,33 +550,41 @@ pub(super) fn validate_mount_target(target: &str) -> Result<()> {
 
 /// Resolves a mount target. Symbolic links in the image or in a volume cannot redirect a mount onto paths that
 /// container setup depends on.
-pub(super) fn resolve_mount_target(root: &Root, target: &str, links: Links, missing: Missing) -> io::Result<OwnedFd> {
-    let target_fd = root.resolve_path(target, links, missing)?;
-    let resolved = root.real_path_in_root(&target_fd)?;
-    if !is_safe_target(&resolved, target) {
-        return Err(io::Error::other(format!("it resolves to {}, where nothing can be mounted", resolved.display())));
+pub(super) fn resolve_mount_target(
+    root: &Root,
+    target: &str,
+    symlink_policy: Links,
+    if_missing: Missing,
+) -> io::Result<OwnedFd> {
+    let target_fd = root.resolve_path(target, symlink_policy, if_missing)?;
+    let resolved_path = root.real_path_in_root(&target_fd)?;
+    if !is_safe_target(&resolved_path, target) {
+        return Err(io::Error::other(format!(
+            "it resolves to {}, where nothing can be mounted",
+            resolved_path.display()
+        )));
     }
     let is_directory = file_type_of(&fstat(&target_fd)?) == SFlag::S_IFDIR;
-    match missing {
-        // The kernel would only report `EINVAL`.
+    match if_missing {
+        // Explain the mismatch between a directory and a file here, because the kernel would only report `EINVAL`.
         Missing::MakeDirectory if !is_directory => Err(io::Error::other(TYPE_MISMATCH_HINT)),
         Missing::MakeFile if is_directory => Err(io::Error::other(TYPE_MISMATCH_HINT)),
         Missing::Fail | Missing::MakeDirectory | Missing::MakeFile => Ok(target_fd),
     }
 }
 
-/// Whether a mount on `resolved` leaves container setup intact. Setup reopens descriptors through `/proc`, and finds staged mounts by a
+/// Whether a mount on `resolved_path` leaves container setup intact. Setup reopens descriptors through `/proc`, and finds staged mounts by a
 /// path through the root and `/dev`. `/dev` can be replaced only if the target names it directly, because that mount is then done last.
-fn is_safe_target(resolved: &Path, target: &str) -> bool {
-    let is_redirected_to_dev = resolved == Path::new("/dev") && resolved != Path::new(target);
+fn is_safe_target(resolved_path: &Path, target: &str) -> bool {
+    let is_redirected_to_dev = resolved_path == Path::new("/dev") && resolved_path != Path::new(target);
     !is_redirected_to_dev
-        && resolved != Path::new("/")
-        && !resolved.starts_with("/proc")
-        && !resolved.starts_with(STAGE)
+        && resolved_path != Path::new("/")
+        && !resolved_path.starts_with("/proc")
+        && !resolved_path.starts_with(STAGE)
 }
 
-fn open_mount_target(root: &Root, target: &str, missing: Missing) -> Result<OwnedFd> {
-    resolve_mount_target(root, target, Links::Follow, missing).map_err(|error| KernelError::UnsafePath {
+fn open_mount_target(root: &Root, target: &str, if_missing: Missing) -> Result<OwnedFd> {
+    resolve_mount_target(root, target, Links::Follow, if_missing).map_err(|error| KernelError::UnsafePath {
         path: target.to_owned(),
         problem: format!("cannot be a mount target: {error}"),
     })
@@ -605,14 +613,14 @@ pub(super) fn remount_with_flags(path: &str, extra_flags: MsFlags, recursive: bo
     }
     // mountinfo lists real paths, not descriptor paths.
     let real_path = std::fs::read_link(path).unwrap_or_else(|_| PathBuf::from(path));
-    let mut points = if recursive { mount_points() } else { Vec::new() };
-    points.retain(|point| Path::new(point).starts_with(&real_path));
+    let mut mount_paths = if recursive { mount_points() } else { Vec::new() };
+    mount_paths.retain(|point| Path::new(point).starts_with(&real_path));
     // In the mount table, a mount's parent is listed before it, and a mount that covers it after it.
     let is_overmounted = |mount_point: &str| {
-        let mut later = points.iter().skip_while(|other| *other != mount_point);
-        later.any(|other| other != mount_point && Path::new(mount_point).starts_with(other))
+        let mut later_mounts = mount_paths.iter().skip_while(|other_mount| *other_mount != mount_point);
+        later_mounts.any(|other_mount| other_mount != mount_point && Path::new(mount_point).starts_with(other_mount))
     };
-    let submounts = points.iter().map(String::as_str).filter(|point| Path::new(point) != real_path.as_path());
+    let submounts = mount_paths.iter().map(String::as_str).filter(|point| Path::new(point) != real_path.as_path());
     for mount_point in std::iter::once(path).chain(submounts) {
         let flags = MsFlags::MS_BIND | MsFlags::MS_REMOUNT | extra_flags | current_mount_flags(mount_point);
         match mount(None::<&str>, mount_point, None::<&str>, flags, None::<&str>) {
@@ -652,9 +660,9 @@ pub(crate) fn current_mount_flags(path: &str) -> MsFlags {
 
 /// The mount points in the calling thread's mount namespace.
 pub(super) fn mount_points() -> Vec<String> {
-    let table = std::fs::read("/proc/thread-self/mountinfo").unwrap_or_default();
-    let table = String::from_utf8_lossy(&table);
-    table.lines().filter_map(|line| line.split(' ').nth(4)).map(super::cgroup::unescape_mount_path).collect()
+    let mount_table = std::fs::read("/proc/thread-self/mountinfo").unwrap_or_default();
+    let mount_table = String::from_utf8_lossy(&mount_table);
+    mount_table.lines().filter_map(|line| line.split(' ').nth(4)).map(super::cgroup::unescape_mount_path).collect()
 }
 
 pub(super) fn propagation_flags(propagation: Propagation) -> MsFlags {
@@ -738,7 +746,7 @@ mod tests {
 
     /// A container that mounts the whole host read-only, as monitoring agents do, gets its covered mounts too.
     #[test]
-    fn covered_mounts_do_not_prevent_recursive_read_only_remount() {
+    fn recursive_read_only_remount_succeeds_despite_overmounted_submounts() {
         let directory = tempfile::tempdir().unwrap();
         let top = directory.path().canonicalize().unwrap();
         let worker = std::thread::spawn(move || {
@@ -758,7 +766,7 @@ mod tests {
     }
 
     #[test]
-    fn covered_mounts_do_not_block_access_to_stopped_container_files() {
+    fn stopped_container_files_stay_accessible_despite_overmounted_submounts() {
         let directory = tempfile::tempdir().unwrap();
         let top = directory.path().canonicalize().unwrap();
         let worker = std::thread::spawn(move || {

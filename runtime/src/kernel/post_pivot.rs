@@ -68,8 +68,8 @@ fn mount_failure(subject: &str) -> impl FnOnce(nix::Error) -> ProcessError {
     move |error| setup_error(&format!("cannot mount {subject}"), error.desc())
 }
 
-fn mount_file_system(kind: &str, path: &str, flags: MsFlags, data: &str) -> Result<(), ProcessError> {
-    mount(Some(kind), path, Some(kind), flags, Some(data)).map_err(mount_failure(&format!("{kind} on {path}")))
+fn mount_file_system(fs_type: &str, path: &str, flags: MsFlags, data: &str) -> Result<(), ProcessError> {
+    mount(Some(fs_type), path, Some(fs_type), flags, Some(data)).map_err(mount_failure(&format!("{fs_type} on {path}")))
 }
 
 /// Mounts the container's kernel file systems and deferred mounts, then applies its sysctls, read-only paths and masked paths. A user's
@@ -99,15 +99,14 @@ pub(crate) fn mount_kernel_file_systems(config: &PostPivotConfig) -> Result<(), 
         }
         ignore_if_rootless(mount_result)?;
     }
-    let is_cgroup_mount_replaced = config
-        .deferred
-        .iter()
-        .any(|deferred| matches!(deferred.target.trim_end_matches('/'), "/sys" | "/sys/fs" | "/sys/fs/cgroup"));
+    let is_cgroup_mount_replaced = config.deferred.iter().any(|deferred_mount| {
+        matches!(deferred_mount.target.trim_end_matches('/'), "/sys" | "/sys/fs" | "/sys/fs/cgroup")
+    });
     if !is_cgroup_mount_replaced && Path::new(CGROUPS).exists() {
         ignore_if_rootless(mount_cgroups(CGROUPS, &config.cgroups, config.writable_cgroups, &config.label))?;
     }
-    for deferred in config.deferred.iter().filter(|deferred| !is_dev_mount(deferred)) {
-        move_deferred_mount(deferred)?;
+    for deferred_mount in config.deferred.iter().filter(|deferred_mount| !is_dev_mount(deferred_mount)) {
+        move_deferred_mount(deferred_mount)?;
     }
     for (name, value) in &config.sysctls {
         set_sysctl(name, value)?;
@@ -121,10 +120,10 @@ pub(crate) fn mount_kernel_file_systems(config: &PostPivotConfig) -> Result<(), 
 /// Replaces the host's bind-mounted proc or sysfs with a fresh one; the kernel allows that only while the host's is
 /// visible. If the fresh one would show the host's network or processes anyway, the kernel refuses it and the host's
 /// stays.
-fn replace_host_mount(kind: &str, path: &str, flags: MsFlags) -> Result<(), ProcessError> {
+fn replace_host_mount(fs_type: &str, path: &str, flags: MsFlags) -> Result<(), ProcessError> {
     std::fs::create_dir(REPLACEMENT_STAGE)
         .map_err(|error| setup_error(&format!("cannot create {REPLACEMENT_STAGE}"), error))?;
-    match mount(Some(kind), REPLACEMENT_STAGE, Some(kind), flags, None::<&str>) {
+    match mount(Some(fs_type), REPLACEMENT_STAGE, Some(fs_type), flags, None::<&str>) {
         Ok(()) => {
             umount2(path, MntFlags::MNT_DETACH).map_err(mount_failure(&format!("{path} (unmounting the host's)")))?;
             mount(Some(REPLACEMENT_STAGE), path, None::<&str>, MsFlags::MS_MOVE, None::<&str>)
@@ -135,7 +134,7 @@ fn replace_host_mount(kind: &str, path: &str, flags: MsFlags) -> Result<(), Proc
             remount_result
                 .map_err(|error| setup_error(&format!("cannot protect the host's {path}"), DisplayChain(&error)))?;
         }
-        Err(error) => return Err(mount_failure(&format!("{kind} on {path}"))(error)),
+        Err(error) => return Err(mount_failure(&format!("{fs_type} on {path}"))(error)),
     }
     std::fs::remove_dir(REPLACEMENT_STAGE)
         .map_err(|error| setup_error(&format!("cannot remove {REPLACEMENT_STAGE}"), error))
@@ -146,7 +145,7 @@ fn replace_host_mount(kind: &str, path: &str, flags: MsFlags) -> Result<(), Proc
 pub(crate) fn chown_devices(config: &PostPivotConfig, identity: &Identity) -> Result<(), ProcessError> {
     let Ok(dev_status) = stat("/dev") else { return Ok(()) };
     for node in config.device_nodes.iter().filter(|node| node.uid.is_none() || node.gid.is_none()) {
-        // A user-specified mount may have replaced the node.
+        // A user-specified mount may have replaced the device node.
         if !lstat(node.target.as_str()).is_ok_and(|status| status.st_dev == dev_status.st_dev) {
             continue;
         }
@@ -162,15 +161,15 @@ pub(crate) fn finish_deferred_mounts(config: &PostPivotConfig) -> Result<(), Pro
     if config.deferred.is_empty() {
         return Ok(());
     }
-    let dev_mount = config.deferred.iter().find(|deferred| is_dev_mount(deferred));
-    for deferred in config.deferred.iter().filter(|deferred| !is_dev_mount(deferred)) {
+    let dev_mount = config.deferred.iter().find(|deferred_mount| is_dev_mount(deferred_mount));
+    for deferred_mount in config.deferred.iter().filter(|deferred_mount| !is_dev_mount(deferred_mount)) {
         // The mount point is either a directory or a file, so try both removals.
-        if std::fs::remove_dir(&deferred.stage).is_err() && std::fs::remove_file(&deferred.stage).is_err() {
-            tracing::debug!(path = deferred.stage, "cannot remove a staging mount point");
+        if std::fs::remove_dir(&deferred_mount.stage).is_err() && std::fs::remove_file(&deferred_mount.stage).is_err() {
+            tracing::debug!(path = deferred_mount.stage, "cannot remove a staging mount point");
         }
     }
     match dev_mount {
-        Some(deferred) => move_deferred_mount(deferred),
+        Some(deferred_mount) => move_deferred_mount(deferred_mount),
         None => {
             if let Err(error) = std::fs::remove_dir(STAGE) {
                 tracing::debug!(%error, "cannot remove the staging directory");
@@ -184,47 +183,59 @@ fn is_dev_mount(deferred: &DeferredMount) -> bool {
     deferred.target.trim_matches('/') == "dev"
 }
 
-fn move_deferred_mount(deferred: &DeferredMount) -> Result<(), ProcessError> {
-    let if_missing = match std::fs::metadata(&deferred.stage) {
+fn move_deferred_mount(deferred_mount: &DeferredMount) -> Result<(), ProcessError> {
+    let if_missing = match std::fs::metadata(&deferred_mount.stage) {
         Ok(metadata) if metadata.is_dir() => Missing::MakeDirectory,
         _ => Missing::MakeFile,
     };
     let open_target =
-        || resolve_mount_target(&Root::open(Path::new("/"))?, &deferred.target, Links::Follow, if_missing);
-    let target = open_target().map_err(|error| setup_error(&format!("cannot mount on {}", deferred.target), error))?;
+        || resolve_mount_target(&Root::open(Path::new("/"))?, &deferred_mount.target, Links::Follow, if_missing);
+    let target =
+        open_target().map_err(|error| setup_error(&format!("cannot mount on {}", deferred_mount.target), error))?;
     mount(
-        Some(deferred.stage.as_str()),
+        Some(deferred_mount.stage.as_str()),
         descriptor_path(&target).as_str(),
         None::<&str>,
         MsFlags::MS_MOVE,
         None::<&str>,
     )
-    .map_err(mount_failure(&deferred.target))
+    .map_err(mount_failure(&deferred_mount.target))
 }
 
-/// Mounts the hierarchies of this process's cgroup namespace on or below `base`.
-pub(super) fn mount_cgroups(base: &str, layout: &Layout, writable: bool, label: &str) -> Result<(), ProcessError> {
+/// Mounts the hierarchies of this process's cgroup namespace on or below `cgroup_root`.
+pub(super) fn mount_cgroups(
+    cgroup_root: &str,
+    layout: &Layout,
+    is_writable: bool,
+    label: &str,
+) -> Result<(), ProcessError> {
     let mut flags = hardened_mount_flags() | MsFlags::MS_RELATIME;
-    flags.set(MsFlags::MS_RDONLY, !writable);
+    flags.set(MsFlags::MS_RDONLY, !is_writable);
     match layout {
-        Layout::Unified => mount_file_system("cgroup2", base, flags, ""),
+        Layout::Unified => mount_file_system("cgroup2", cgroup_root, flags, ""),
         Layout::Legacy(hierarchies) => {
-            mount_file_system("tmpfs", base, hardened_mount_flags(), &with_selinux_label("mode=755,size=64k", label))?;
+            mount_file_system(
+                "tmpfs",
+                cgroup_root,
+                hardened_mount_flags(),
+                &with_selinux_label("mode=755,size=64k", label),
+            )?;
             for hierarchy in hierarchies {
-                let path = format!("{base}/{}", hierarchy.directory);
+                let path = format!("{cgroup_root}/{}", hierarchy.directory);
                 std::fs::create_dir(&path).map_err(|error| setup_error(&path, error))?;
                 mount_file_system("cgroup", &path, flags, &hierarchy.options)?;
                 let controllers = hierarchy.directory.split(',');
                 for controller in controllers.filter(|name| *name != hierarchy.directory) {
-                    symlink(&hierarchy.directory, format!("{base}/{controller}"))
+                    symlink(&hierarchy.directory, format!("{cgroup_root}/{controller}"))
                         .map_err(|error| setup_error("cannot link a cgroup controller", error))?;
                 }
             }
-            if writable {
+            if is_writable {
                 return Ok(());
             }
             let flags = hardened_mount_flags() | MsFlags::MS_RDONLY | MsFlags::MS_REMOUNT;
-            mount(None::<&str>, base, None::<&str>, flags, Some("mode=755,size=64k")).map_err(mount_failure(base))
+            mount(None::<&str>, cgroup_root, None::<&str>, flags, Some("mode=755,size=64k"))
+                .map_err(mount_failure(cgroup_root))
         }
     }
 }
@@ -280,11 +291,12 @@ pub(super) fn mask_paths(paths: &[String], label: &str) -> Result<(), ProcessErr
         let Some((target, _fd)) = resolve_path_if_exists(path)? else {
             continue;
         };
-        let bind = |source: &str| mount(Some(source), target.as_str(), None::<&str>, MsFlags::MS_BIND, None::<&str>);
-        match bind(&null_path) {
+        let bind_over_target =
+            |source: &str| mount(Some(source), target.as_str(), None::<&str>, MsFlags::MS_BIND, None::<&str>);
+        match bind_over_target(&null_path) {
             Ok(()) | Err(nix::Error::ENOENT) => {}
             Err(nix::Error::ENOTDIR) => match &empty_tmpfs {
-                Some(source) => bind(source).map_err(mount_failure(path))?,
+                Some(source) => bind_over_target(source).map_err(mount_failure(path))?,
                 None => {
                     let flags = MsFlags::MS_RDONLY | hardened_mount_flags();
                     mount_file_system("tmpfs", &target, flags, &with_selinux_label("size=0k,nr_inodes=2", label))?;
@@ -302,8 +314,8 @@ fn open_dev_null() -> io::Result<OwnedFd> {
     let flags = OFlag::O_PATH | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
     let fd = open("/dev/null", flags, Mode::empty())?;
     let status = fstat(&fd)?;
-    let is_device = file_type_of(&status) == SFlag::S_IFCHR;
-    if !is_device || status.st_rdev != makedev(1, 3) {
+    let is_char_device = file_type_of(&status) == SFlag::S_IFCHR;
+    if !is_char_device || status.st_rdev != makedev(1, 3) {
         return Err(io::Error::other("it is not the null device"));
     }
     Ok(fd)

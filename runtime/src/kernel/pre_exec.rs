@@ -147,18 +147,18 @@ fn env_value<'a>(environment: &'a [CString], name: &str) -> Option<&'a str> {
 }
 
 fn c_strings(strings: &[String]) -> Result<Vec<CString>> {
-    let convert = |text: &String| {
+    let to_c_string = |text: &String| {
         CString::new(text.as_bytes()).map_err(|_| KernelError::Config(format!("{text:?} contains a NUL character")))
     };
-    strings.iter().map(convert).collect()
+    strings.iter().map(to_c_string).collect()
 }
 
 /// Validates the requested ulimits. Without `CAP_SYS_RESOURCE`, which a user namespace cannot give, a hard limit above this process's own
 /// is lowered to that limit, with a warning.
-fn resolve_rlimits(requested: &[Ulimit], warnings: &mut Vec<String>) -> Result<Vec<Limit>> {
+fn resolve_rlimits(requested_limits: &[Ulimit], warnings: &mut Vec<String>) -> Result<Vec<Limit>> {
     let may_raise = capabilities::is_in_bounding_set(capabilities::SYS_RESOURCE) && !in_user_namespace();
-    let mut limits: Vec<Limit> = Vec::with_capacity(requested.len());
-    for limit in requested {
+    let mut limits: Vec<Limit> = Vec::with_capacity(requested_limits.len());
+    for limit in requested_limits {
         let resource = parse_rlimit_name(&limit.name)
             .ok_or_else(|| KernelError::Config(format!("invalid ulimit type: {}", limit.name)))?;
         if limit.soft > limit.hard {
@@ -169,16 +169,16 @@ fn resolve_rlimits(requested: &[Ulimit], warnings: &mut Vec<String>) -> Result<V
         }
         let (_, current_hard) =
             getrlimit(resource).map_err(|error| KernelError::System { call: "getrlimit", source: error.into() })?;
-        let mut hard = limit.hard;
-        if hard > current_hard && !may_raise {
+        let mut hard_limit = limit.hard;
+        if hard_limit > current_hard && !may_raise {
             warnings.push(format!(
-                "the limit {} cannot be raised to {hard} without CAP_SYS_RESOURCE: {current_hard} is used",
+                "the limit {} cannot be raised to {hard_limit} without CAP_SYS_RESOURCE: {current_hard} is used",
                 limit.name
             ));
-            hard = current_hard;
+            hard_limit = current_hard;
         }
-        limits.retain(|other| other.resource != resource);
-        limits.push(Limit { name: limit.name.clone(), resource, soft: limit.soft.min(hard), hard });
+        limits.retain(|earlier_limit| earlier_limit.resource != resource);
+        limits.push(Limit { name: limit.name.clone(), resource, soft: limit.soft.min(hard_limit), hard: hard_limit });
     }
     Ok(limits)
 }
@@ -210,13 +210,14 @@ pub(crate) fn setup_error(context: &str, error: impl std::fmt::Display) -> Proce
 }
 
 /// Raises the hard limits that need it; that is no longer allowed inside a new user namespace.
-pub(crate) fn raise_hard_rlimits(plan: &Plan) -> Result<(), ProcessError> {
-    for Limit { name, resource, hard, .. } in &plan.limits {
-        let raise = || -> nix::Result<()> {
-            let (soft, current_hard) = getrlimit(*resource)?;
-            if *hard > current_hard { setrlimit(*resource, soft, *hard) } else { Ok(()) }
+pub(crate) fn raise_hard_rlimits(pre_exec_plan: &Plan) -> Result<(), ProcessError> {
+    for Limit { name, resource, hard: hard_limit, .. } in &pre_exec_plan.limits {
+        let raise_limit = || -> nix::Result<()> {
+            let (soft_limit, current_hard) = getrlimit(*resource)?;
+            if *hard_limit > current_hard { setrlimit(*resource, soft_limit, *hard_limit) } else { Ok(()) }
         };
-        raise().map_err(|error| setup_error(&format!("error setting rlimit {}", capitalised(name)), error.desc()))?;
+        raise_limit()
+            .map_err(|error| setup_error(&format!("error setting rlimit {}", capitalised(name)), error.desc()))?;
     }
     Ok(())
 }
@@ -269,13 +270,13 @@ pub(crate) fn set_up_and_exec_init(
 /// The whole pre-exec setup except the final [`exec_from_path`]. Returns the program's environment; `keep_fds` are descriptors
 /// that stay open besides the program's own and the channel.
 pub(crate) fn set_up_process(
-    plan: &Plan,
+    pre_exec_plan: &Plan,
     identity: &Identity,
     terminal: Option<OwnedFd>,
     channel: BorrowedFd<'_>,
     keep_fds: &[BorrowedFd<'_>],
 ) -> Result<Vec<CString>, ProcessError> {
-    if let Some(confinement) = &plan.confinement {
+    if let Some(confinement) = &pre_exec_plan.confinement {
         confinement
             .apply_on_next_exec()
             .map_err(|error| setup_error("cannot apply the AppArmor profile or SELinux label", error))?;
@@ -286,46 +287,48 @@ pub(crate) fn set_up_process(
     // Close descriptors before any path lookup: a leaked host directory would be reachable through `/proc/self/fd` until the exec
     // (CVE-2024-21626).
     let mut keep_fds = [keep_fds, &[channel]].concat();
-    for file in plan.preserved_fds() {
+    for file in pre_exec_plan.preserved_fds() {
         keep_fds.push(file);
     }
     sys::close_all_but(&keep_fds)
-        .and_then(|()| plan.preserved_fds().try_for_each(|file| sys::dup_onto(file, file.as_raw_fd())))
+        .and_then(|()| pre_exec_plan.preserved_fds().try_for_each(|file| sys::dup_onto(file, file.as_raw_fd())))
         .map_err(|error| setup_error("cannot close inherited file descriptors", error))?;
     // Set limits only now: without close_range(2), closing descriptors needs one more descriptor, which the limit may not allow.
-    if plan.forgets_starter {
+    if pre_exec_plan.forgets_starter {
         inherited::reset_inherited_state()?;
     }
-    for Limit { name, resource, soft, hard } in &plan.limits {
-        setrlimit(*resource, *soft, *hard).map_err(|error| {
+    for Limit { name, resource, soft: soft_limit, hard: hard_limit } in &pre_exec_plan.limits {
+        setrlimit(*resource, *soft_limit, *hard_limit).map_err(|error| {
             setup_error(&format!("error setting rlimit {}", capitalised(name)), io::Error::from(error))
         })?;
     }
     chown_standard_streams(identity.uid);
-    umask(Mode::from_bits_truncate(plan.umask));
-    enter_working_directory(&plan.working_directory)?;
+    umask(Mode::from_bits_truncate(pre_exec_plan.umask));
+    enter_working_directory(&pre_exec_plan.working_directory)?;
     sys::reset_signals();
 
-    apply_process_attributes(&plan.attributes)?;
-    let sets = plan.capabilities.capability_sets_for_user(identity.uid);
-    capabilities::limit_bounding_set(sets.bounding).map_err(|error| setup_error("cannot drop capabilities", error))?;
-    if !plan.no_new_privileges {
-        load_seccomp_filter(plan, channel)?;
+    apply_process_attributes(&pre_exec_plan.attributes)?;
+    let capability_sets = pre_exec_plan.capabilities.capability_sets_for_user(identity.uid);
+    capabilities::limit_bounding_set(capability_sets.bounding)
+        .map_err(|error| setup_error("cannot drop capabilities", error))?;
+    if !pre_exec_plan.no_new_privileges {
+        load_seccomp_filter(pre_exec_plan, channel)?;
     }
-    if identity.uid != 0 && sets.permitted != 0 {
+    if identity.uid != 0 && capability_sets.permitted != 0 {
         // A non-root user would lose all capabilities on setuid; keep them until the next execve.
         nix::sys::prctl::set_keepcaps(true).map_err(|error| setup_error("cannot keep capabilities", error))?;
     }
-    let groups = Some(identity.groups.as_slice()).filter(|_| !plan.keeps_groups);
+    let groups = Some(identity.groups.as_slice()).filter(|_| !pre_exec_plan.keeps_groups);
     sys::set_user(identity.uid, identity.gid, groups).map_err(|error| describe_setuid_error(identity, error))?;
-    capabilities::apply_capability_sets(&sets).map_err(|error| setup_error("cannot set capabilities", error))?;
-    if plan.no_new_privileges {
+    capabilities::apply_capability_sets(&capability_sets)
+        .map_err(|error| setup_error("cannot set capabilities", error))?;
+    if pre_exec_plan.no_new_privileges {
         nix::sys::prctl::set_no_new_privs().map_err(|error| setup_error("cannot set no_new_privs", error))?;
-        load_seccomp_filter(plan, channel)?;
+        load_seccomp_filter(pre_exec_plan, channel)?;
     }
 
-    let mut environment = plan.environment.clone();
-    if plan.add_home {
+    let mut environment = pre_exec_plan.environment.clone();
+    if pre_exec_plan.add_home {
         environment.retain(|entry| !entry.as_bytes().starts_with(b"HOME="));
         environment.extend(CString::new(format!("HOME={}", identity.home)));
     }
@@ -355,8 +358,9 @@ fn apply_process_attributes(attributes: &ProcessAttributes) -> Result<(), Proces
     if let Some(personality) = attributes.personality {
         schedule::set_personality(personality).map_err(|error| setup_error("cannot set the personality", error))?;
     }
-    if let Some(memory) = &attributes.memory {
-        schedule::set_memory_policy(memory).map_err(|error| setup_error("cannot set the memory policy", error))?;
+    if let Some(memory_policy) = &attributes.memory {
+        schedule::set_memory_policy(memory_policy)
+            .map_err(|error| setup_error("cannot set the memory policy", error))?;
     }
     Ok(())
 }
@@ -475,9 +479,9 @@ pub(crate) fn exec_from_path(arguments: &[CString], environment: &[CString]) -> 
     not_runnable_error(&name, non_executable.as_deref())
 }
 
-/// The error when no candidate path can be executed. `denied` is a candidate that exists but is not executable.
-fn not_runnable_error(name: &str, denied: Option<&str>) -> ProcessError {
-    match denied {
+/// The error when no candidate path can be executed. `denied_path` is a candidate that exists but is not executable.
+fn not_runnable_error(name: &str, denied_path: Option<&str>) -> ProcessError {
+    match denied_path {
         Some(candidate) if Path::new(candidate).is_dir() => {
             ProcessError { kind: ProcessErrorKind::NotExecutable, message: format!("exec: {name:?}: is a directory") }
         }
@@ -533,7 +537,7 @@ mod tests {
     }
 
     #[test]
-    fn pre_exec_plan_rejects_invalid_process_settings() {
+    fn pre_exec_setup_rejects_invalid_process_settings() {
         let bad = |change: fn(&mut Process)| {
             let mut process = process();
             change(&mut process);

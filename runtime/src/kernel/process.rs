@@ -44,9 +44,9 @@ pub(crate) fn signal_if_alive(process: ProcessId, signal_number: i32) -> io::Res
 }
 
 /// As [`signal_if_alive`], but also signals a zombie, because a process whose main thread has exited may have other threads.
-pub(crate) fn signal_unless_reaped(process: ProcessId, number: i32) -> io::Result<()> {
+pub(crate) fn signal_unless_reaped(process: ProcessId, signal_number: i32) -> io::Result<()> {
     match ProcessStat::of(process.pid) {
-        Some(stat) if stat.start_ticks == process.start_time => sys::kill(process.pid, number),
+        Some(stat) if stat.start_ticks == process.start_time => sys::kill(process.pid, signal_number),
         _ => Ok(()),
     }
 }
@@ -70,10 +70,10 @@ pub(crate) fn now() -> Timestamp {
     Timestamp::now()
 }
 
-/// The deadline `remaining` from now, in milliseconds since boot, including suspend. This clock cannot be set.
-pub(crate) fn boot_deadline_ms(remaining: Duration) -> u64 {
+/// The deadline `time_left` from now, in milliseconds since boot, including suspend. This clock cannot be set.
+pub(crate) fn boot_deadline_ms(time_left: Duration) -> u64 {
     let now = clock_gettime(ClockId::CLOCK_BOOTTIME).map(Duration::from).unwrap_or_default();
-    u64::try_from(now.saturating_add(remaining).as_millis()).unwrap_or(u64::MAX)
+    u64::try_from(now.saturating_add(time_left).as_millis()).unwrap_or(u64::MAX)
 }
 
 /// A PID with its start time, which guards against PID reuse.
@@ -93,8 +93,8 @@ impl ProcessId {
 
     /// Waits up to `timeout` for the process to exit. A killed process does not exit instantly.
     pub(crate) fn wait_for_exit(self, timeout: Duration) {
-        let started = Instant::now();
-        while self.is_alive() && started.elapsed() < timeout {
+        let started_at = Instant::now();
+        while self.is_alive() && started_at.elapsed() < timeout {
             sleep(Duration::from_millis(1));
         }
     }

@@ -91,18 +91,18 @@ impl HostMounts {
     /// `None` if no process is left in the mount namespace that this process came from.
     fn for_source(source: &Path) -> io::Result<Option<Self>> {
         let Some(namespace) = harden::original_mount_namespace() else { return Ok(None) };
-        let expected = device_and_inode(&stat(source)?);
+        let expected_file_id = device_and_inode(&stat(source)?);
         for entry in fs::read_dir("/proc")?.flatten() {
-            let process = entry.path();
-            let in_namespace = fs::read_link(process.join("ns/mnt")).is_ok_and(|link| link.as_os_str() == &*namespace);
-            let root = process.join("root");
+            let proc_dir = entry.path();
+            let in_namespace = fs::read_link(proc_dir.join("ns/mnt")).is_ok_and(|link| link.as_os_str() == &*namespace);
+            let root = proc_dir.join("root");
             // The process may have another root, or the namespace ID may have been reused.
             if in_namespace
                 && stat(&join_under_root(&root, source))
-                    .is_ok_and(|source_stat| device_and_inode(&source_stat) == expected)
+                    .is_ok_and(|source_stat| device_and_inode(&source_stat) == expected_file_id)
             {
-                let Ok(table) = fs::read_to_string(process.join("mountinfo")) else { continue };
-                return Ok(Some(Self { root, table: table.lines().filter_map(MountInfoEntry::parse).collect() }));
+                let Ok(mount_table) = fs::read_to_string(proc_dir.join("mountinfo")) else { continue };
+                return Ok(Some(Self { root, table: mount_table.lines().filter_map(MountInfoEntry::parse).collect() }));
             }
         }
         Ok(None)
@@ -112,8 +112,8 @@ impl HostMounts {
     fn collect_peers(&self, source: &Path, target: &str, include_submounts: bool, peers: &mut Vec<Peer>) -> Result<()> {
         let to_error = |error| mount_source_error(source, error);
         let real_path = fs::canonicalize(source).map_err(to_error)?;
-        let opened = self.open_host_path(&real_path).map_err(to_error)?;
-        let id = mount_id(&opened).map_err(to_error)?;
+        let host_fd = self.open_host_path(&real_path).map_err(to_error)?;
+        let id = mount_id(&host_fd).map_err(to_error)?;
         let source_mount = self.table.iter().find(|entry| entry.id == id);
         let source_mount =
             source_mount.ok_or_else(|| to_error(io::Error::other("the mount no longer exists on the host")))?;
@@ -132,7 +132,7 @@ impl HostMounts {
             }
             Ok(())
         };
-        add_peer(source_mount, target.to_owned(), &opened).map_err(to_error)?;
+        add_peer(source_mount, target.to_owned(), &host_fd).map_err(to_error)?;
         for entry in self.table.iter().filter(|entry| include_submounts && entry.is_shared && entry.id != id) {
             let Ok(relative_path) = Path::new(&entry.point).strip_prefix(&real_path) else { continue };
             let target = Path::new(target).join(relative_path).display().to_string();
@@ -159,9 +159,9 @@ impl MountInfoEntry {
     fn parse(line: &str) -> Option<Self> {
         let mut fields = line.split(' ');
         let id = fields.next()?.parse().ok()?;
-        let point = unescape_mount_path(fields.nth(3)?);
+        let mount_point = unescape_mount_path(fields.nth(3)?);
         let is_shared = fields.skip(1).take_while(|field| *field != "-").any(|field| field.starts_with("shared:"));
-        Some(Self { id, point, is_shared })
+        Some(Self { id, point: mount_point, is_shared })
     }
 }
 

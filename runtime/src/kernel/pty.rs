@@ -22,28 +22,28 @@ pub(crate) fn open_pair(size: Option<(u16, u16)>) -> io::Result<(OwnedFd, OwnedF
     let path_flags = OFlag::O_PATH | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
     let path_fd = open("/dev/pts/ptmx", path_flags, Mode::empty())?;
     let status = fstat(&path_fd)?;
-    let is_device = file_type_of(&status) == SFlag::S_IFCHR;
+    let is_char_device = file_type_of(&status) == SFlag::S_IFCHR;
     let file_system = fstatfs(&path_fd)?.filesystem_type();
-    if !is_device || status.st_rdev != makedev(5, 2) || file_system != DEVPTS_SUPER_MAGIC {
+    if !is_char_device || status.st_rdev != makedev(5, 2) || file_system != DEVPTS_SUPER_MAGIC {
         return Err(io::Error::other("/dev/pts/ptmx is not a terminal multiplexer"));
     }
-    let master = open("/dev/pts/ptmx", flags, Mode::empty())?;
-    let master_stat = fstat(&master)?;
+    let pty_master = open("/dev/pts/ptmx", flags, Mode::empty())?;
+    let master_stat = fstat(&pty_master)?;
     if master_stat.st_rdev != status.st_rdev || master_stat.st_dev != status.st_dev {
         return Err(io::Error::other("/dev/pts/ptmx was replaced"));
     }
-    terminal::unlock_pty_slave(master.as_fd())?;
-    let slave = terminal::open_slave(master.as_fd())?;
+    terminal::unlock_pty_slave(pty_master.as_fd())?;
+    let pty_slave = terminal::open_slave(pty_master.as_fd())?;
     if let Some((rows, columns)) = size {
-        terminal::set_size(master.as_fd(), rows, columns)?;
+        terminal::set_size(pty_master.as_fd(), rows, columns)?;
     }
-    Ok((master, slave))
+    Ok((pty_master, pty_slave))
 }
 
 /// Bind-mounts the terminal at `/dev/console` in this process's root.
-pub(crate) fn bind_console(slave: &OwnedFd) -> io::Result<()> {
-    let console = Root::open(Path::new("/"))?.resolve_path("/dev/console", Links::Refuse, Missing::MakeFile)?;
-    let (source, target) = (descriptor_path(slave), descriptor_path(&console));
+pub(crate) fn bind_console(pty_slave: &OwnedFd) -> io::Result<()> {
+    let console_fd = Root::open(Path::new("/"))?.resolve_path("/dev/console", Links::Refuse, Missing::MakeFile)?;
+    let (source, target) = (descriptor_path(pty_slave), descriptor_path(&console_fd));
     mount(Some(source.as_str()), target.as_str(), None::<&str>, MsFlags::MS_BIND, None::<&str>)?;
     Ok(())
 }

@@ -44,22 +44,22 @@ impl Drop for Device {
     }
 }
 
-/// Limits the directories of a container or a volume to `bytes` in total. They must be empty and inside `base_dir`.
+/// Limits the directories of a container or a volume to `limit_bytes` in total. They must be empty and inside `base_dir`.
 ///
 /// # Errors
 /// [`KernelError::NoQuotas`]: the file system does not enforce quotas.
-pub(crate) fn set_size_quota(id: &str, base_dir: &Path, directories: &[PathBuf], bytes: u64) -> Result<()> {
+pub(crate) fn set_size_quota(id: &str, base_dir: &Path, directories: &[PathBuf], limit_bytes: u64) -> Result<()> {
     let device = Device::for_directory(base_dir)
         .ok()
         .filter(|device| quota::is_project_quota_enforced(&device.path))
         .ok_or(KernelError::NoQuotas)?;
     let to_error =
         |source: io::Error| KernelError::File { action: "limit the size of", path: base_dir.to_owned(), source };
-    // `u32::MAX` means no project.
+    // `u32::MAX` is skipped, because that quota project ID means "no project".
     let mut candidate_ids = (preferred_project_id(id)..u32::MAX).chain(FIRST_PROJECT_ID..u32::MAX);
     let project =
         candidate_ids.find(|project| !quota::is_project_in_use(&device.path, *project)).ok_or(KernelError::NoQuotas)?;
-    quota::set_project_limit(&device.path, project, bytes).map_err(to_error)?;
+    quota::set_project_limit(&device.path, project, limit_bytes).map_err(to_error)?;
     for directory in directories {
         File::open(directory).and_then(|file| quota::set_project(file.as_fd(), project)).map_err(to_error)?;
     }
@@ -76,7 +76,7 @@ pub(crate) fn inherit_project(old_directory: &Path, new_directory: &Path) -> io:
     }
 }
 
-/// Releases the directory's project, if skep assigned it. The ID can be reused once its files are gone.
+/// Releases the directory's quota project ID, if skep assigned it. The ID can be reused once the project's files are gone.
 pub(crate) fn release_project_quota(base_dir: &Path, directory: &Path) {
     let project = File::open(directory).and_then(|file| quota::inherited_project_id(file.as_fd()));
     let Ok(Some(project @ FIRST_PROJECT_ID..)) = project else { return };
@@ -88,8 +88,8 @@ pub(crate) fn release_project_quota(base_dir: &Path, directory: &Path) {
 }
 
 fn preferred_project_id(id: &str) -> u32 {
-    let number = id.get(..8).and_then(|digits| u32::from_str_radix(digits, 16).ok()).unwrap_or(0);
-    FIRST_PROJECT_ID | number
+    let id_prefix_value = id.get(..8).and_then(|digits| u32::from_str_radix(digits, 16).ok()).unwrap_or(0);
+    FIRST_PROJECT_ID | id_prefix_value
 }
 
 #[cfg(test)]

@@ -54,8 +54,8 @@ impl ContentsMemfd {
     pub(crate) fn with_updates(&self, updates: File, sizes: &[Option<u64>]) -> io::Result<Self> {
         let mut contents = self.read()?;
         let updates = Self::from_received(updates, sizes.iter().flatten().copied().collect()).read()?;
-        let slots = contents.0.iter_mut().zip(sizes).filter(|(_, size)| size.is_some());
-        slots.zip(updates.0).for_each(|((content, _), new)| *content = new);
+        let entries_to_replace = contents.0.iter_mut().zip(sizes).filter(|(_, size)| size.is_some());
+        entries_to_replace.zip(updates.0).for_each(|((content, _), new_content)| *content = new_content);
         Self::new(&contents.0)
     }
 
@@ -67,10 +67,10 @@ impl ContentsMemfd {
         if count == 0 {
             return Ok(Vec::new());
         }
-        let remaining = self.sizes.len().checked_sub(count).ok_or(io::ErrorKind::UnexpectedEof)?;
-        let taken = self.read()?.0.split_off(remaining);
-        self.sizes.truncate(remaining);
-        Ok(taken)
+        let remaining_count = self.sizes.len().checked_sub(count).ok_or(io::ErrorKind::UnexpectedEof)?;
+        let removed_contents = self.read()?.0.split_off(remaining_count);
+        self.sizes.truncate(remaining_count);
+        Ok(removed_contents)
     }
 
     /// Wraps contents received from another process.
@@ -90,12 +90,12 @@ impl ContentsMemfd {
     pub(crate) fn read(&self) -> io::Result<Contents> {
         let mut remaining_bytes = self.file.metadata()?.len();
         let mut contents = Vec::with_capacity(self.sizes.len());
-        let mut start = 0;
+        let mut start_offset = 0;
         for size in &self.sizes {
             remaining_bytes = remaining_bytes.checked_sub(*size).ok_or(io::ErrorKind::UnexpectedEof)?;
             let mut content = vec![0; usize::try_from(*size).map_err(io::Error::other)?];
-            self.file.read_exact_at(&mut content, start)?;
-            start += size;
+            self.file.read_exact_at(&mut content, start_offset)?;
+            start_offset += size;
             contents.push(content);
         }
         Ok(Contents(contents))
@@ -129,21 +129,25 @@ impl MemoryFiles {
         }
         for (index, (file, content)) in files.iter().zip(&contents.0).enumerate() {
             let flags = OFlag::O_WRONLY | OFlag::O_CREAT | OFlag::O_EXCL | OFlag::O_CLOEXEC;
-            let mut created = File::from(openat(&self.0, index.to_string().as_str(), flags, Mode::S_IRUSR)?);
-            created.write_all(content)?;
-            std::os::unix::fs::fchown(&created, Some(file.uid), Some(file.gid))?;
+            let mut new_file = File::from(openat(&self.0, index.to_string().as_str(), flags, Mode::S_IRUSR)?);
+            new_file.write_all(content)?;
+            std::os::unix::fs::fchown(&new_file, Some(file.uid), Some(file.gid))?;
             // Set the mode after the owner, because chown clears set-user-ID bits.
-            created.set_permissions(Permissions::from_mode(file.mode))?;
+            new_file.set_permissions(Permissions::from_mode(file.mode))?;
         }
         Ok(())
     }
 
-    /// Rewrites in place the files whose content differs, and calls `changed` for each. A process that has one open
+    /// Rewrites in place the files whose content differs, and calls `on_change` for each. A process that has one open
     /// sees the change.
     ///
     /// # Errors
     /// A file cannot be written; earlier files are already updated.
-    pub(crate) fn rewrite_changed_files(&self, contents: &Contents, mut changed: impl FnMut(usize)) -> io::Result<()> {
+    pub(crate) fn rewrite_changed_files(
+        &self,
+        contents: &Contents,
+        mut on_change: impl FnMut(usize),
+    ) -> io::Result<()> {
         for (index, content) in contents.0.iter().enumerate() {
             let name = index.to_string();
             let open_file = |access: OFlag| openat(&self.0, name.as_str(), access | OFlag::O_CLOEXEC, Mode::empty());
@@ -156,7 +160,7 @@ impl MemoryFiles {
             let mut file = File::from(open_file(OFlag::O_WRONLY)?);
             file.write_all(content)?;
             file.set_len(content.len() as u64)?;
-            changed(index);
+            on_change(index);
         }
         Ok(())
     }

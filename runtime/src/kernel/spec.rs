@@ -25,8 +25,8 @@ pub(super) fn validate_kernel_config(config: &KernelConfig) -> Result<()> {
     }
     let nodes = config.device_nodes.iter().map(|node| &node.target);
     for target in config.devices.iter().map(|device| &device.target).chain(nodes) {
-        let inside_dev = target.starts_with("/dev/") && !target.split('/').any(|part| part == "..");
-        if !inside_dev {
+        let is_under_dev = target.starts_with("/dev/") && !target.split('/').any(|part| part == "..");
+        if !is_under_dev {
             return config_error(format!("device {target:?} is not below /dev"));
         }
     }
@@ -39,9 +39,12 @@ fn check_sysctl(config: &KernelConfig, name: &str) -> Result<()> {
     validate_sysctl_namespace(name, [is_isolated(ipc), is_isolated(network), is_isolated(uts)])
 }
 
-/// Checks that a sysctl belongs to one of the container's own namespaces. `ipc`, `network` and `uts` say which of those namespaces are its
+/// Checks that a sysctl belongs to one of the container's own namespaces. `is_ipc_isolated`, `is_network_isolated` and `is_uts_isolated` say which of those namespaces are its
 /// own.
-pub(crate) fn validate_sysctl_namespace(name: &str, [ipc, network, uts]: [bool; 3]) -> Result<()> {
+pub(crate) fn validate_sysctl_namespace(
+    name: &str,
+    [is_ipc_isolated, is_network_isolated, is_uts_isolated]: [bool; 3],
+) -> Result<()> {
     const IPC: [&str; 8] = [
         "kernel.msgmax",
         "kernel.msgmnb",
@@ -52,15 +55,15 @@ pub(crate) fn validate_sysctl_namespace(name: &str, [ipc, network, uts]: [bool; 
         "kernel.shmmni",
         "kernel.shm_rmid_forced",
     ];
-    let dotted = name.replace('/', ".");
-    let allowed = if IPC.contains(&dotted.as_str()) || dotted.starts_with("fs.mqueue.") {
-        ipc
-    } else if dotted.starts_with("net.") {
-        network
+    let dotted_name = name.replace('/', ".");
+    let is_allowed = if IPC.contains(&dotted_name.as_str()) || dotted_name.starts_with("fs.mqueue.") {
+        is_ipc_isolated
+    } else if dotted_name.starts_with("net.") {
+        is_network_isolated
     } else {
-        dotted == "kernel.domainname" && uts
+        dotted_name == "kernel.domainname" && is_uts_isolated
     };
-    if allowed && !name.split(['/', '.']).any(str::is_empty) {
+    if is_allowed && !name.split(['/', '.']).any(str::is_empty) {
         return Ok(());
     }
     Err(KernelError::Config(format!(
@@ -69,26 +72,26 @@ pub(crate) fn validate_sysctl_namespace(name: &str, [ipc, network, uts]: [bool; 
     )))
 }
 
-fn namespace_entry(kind: &str, namespace: &Namespace) -> Option<Value> {
+fn namespace_entry(namespace_type: &str, namespace: &Namespace) -> Option<Value> {
     match namespace {
         Namespace::Host => None,
-        Namespace::Private => Some(json!({ "type": kind })),
-        Namespace::Path(path) => Some(json!({ "type": kind, "path": path })),
+        Namespace::Private => Some(json!({ "type": namespace_type })),
+        Namespace::Path(path) => Some(json!({ "type": namespace_type, "path": path })),
     }
 }
 
-/// Writes config.json into the bundle, with another `cgroup` than the container's if one is given.
-pub(super) fn write_config_json(config: &KernelConfig, bundle: &Path, cgroup: Option<&Path>) -> Result<()> {
-    let path = bundle.join("config.json");
+/// Writes `config.json` into the OCI bundle directory. If `cgroup` is set, it replaces the container's cgroup.
+pub(super) fn write_config_json(config: &KernelConfig, bundle_dir: &Path, cgroup: Option<&Path>) -> Result<()> {
+    let path = bundle_dir.join("config.json");
     let file_error = |action| {
         let path = path.clone();
         move |source| KernelError::File { action, path, source }
     };
-    let mut specification = build_oci_spec(config)?;
+    let mut oci_spec = build_oci_spec(config)?;
     if let Some(cgroup) = cgroup {
-        specification["linux"]["cgroupsPath"] = cgroup.to_string_lossy().into();
+        oci_spec["linux"]["cgroupsPath"] = cgroup.to_string_lossy().into();
     }
-    let text = serde_json::to_vec(&specification).map_err(|error| file_error("encode")(error.into()))?;
+    let text = serde_json::to_vec(&oci_spec).map_err(|error| file_error("encode")(error.into()))?;
     std::fs::write(&path, text).map_err(file_error("write"))
 }
 
@@ -124,7 +127,7 @@ pub(super) fn build_oci_spec(config: &KernelConfig) -> Result<Value> {
         // Skip a device that has disappeared in the meantime.
         devices.extend(host_devices.iter().filter_map(|device| device_entry(device).ok()));
     }
-    let mut specification = json!({
+    let mut oci_spec = json!({
         "ociVersion": "1.0.2",
         "root": { "path": config.rootfs.merged, "readonly": config.rootfs.read_only },
         "mounts": [],
@@ -144,19 +147,19 @@ pub(super) fn build_oci_spec(config: &KernelConfig) -> Result<Value> {
     });
     for hook in &config.hooks {
         let entry = json!({ "path": hook.path, "args": hook.args, "env": hook.env, "timeout": hook.timeout });
-        match &mut specification["hooks"][hook_stage_key(hook.stage)] {
+        match &mut oci_spec["hooks"][hook_stage_key(hook.stage)] {
             Value::Array(hooks) => hooks.push(entry),
-            unset => *unset = json!([entry]),
+            missing_list => *missing_list = json!([entry]),
         }
     }
     if names.uts == Namespace::Private {
         for (key, value) in [("hostname", &config.hostname), ("domainname", &config.domainname)] {
             if let Some(value) = value {
-                specification[key] = json!(value);
+                oci_spec[key] = json!(value);
             }
         }
     }
-    Ok(specification)
+    Ok(oci_spec)
 }
 
 fn hook_stage_key(stage: HookStage) -> &'static str {
@@ -170,10 +173,10 @@ fn hook_stage_key(stage: HookStage) -> &'static str {
 
 /// Expands the requested devices: as in Docker, a directory stands for all device nodes below it.
 pub(crate) fn expand_devices(devices: &[Device]) -> Result<Vec<Device>> {
-    let mut expanded = Vec::with_capacity(devices.len());
+    let mut expanded_devices = Vec::with_capacity(devices.len());
     for device in devices {
         if !device.source.is_dir() {
-            expanded.push(device.clone());
+            expanded_devices.push(device.clone());
             continue;
         }
         let mut device_nodes = Vec::new();
@@ -181,30 +184,30 @@ pub(crate) fn expand_devices(devices: &[Device]) -> Result<Vec<Device>> {
         if device_nodes.is_empty() {
             return Err(KernelError::Config(format!("no device nodes found in {}", device.source.display())));
         }
-        expanded.extend(device_nodes.into_iter().map(|Device { source, .. }| {
-            let relative = source.strip_prefix(&device.source).unwrap_or(&source);
-            let target = Path::new(&device.target).join(relative).display().to_string();
+        expanded_devices.extend(device_nodes.into_iter().map(|Device { source, .. }| {
+            let relative_path = source.strip_prefix(&device.source).unwrap_or(&source);
+            let target = Path::new(&device.target).join(relative_path).display().to_string();
             Device { source, target, permissions: device.permissions.clone() }
         }));
     }
-    Ok(expanded)
+    Ok(expanded_devices)
 }
 
 /// Every device node below a host directory, except those that a container has its own version of.
-fn collect_host_devices(directory: &Path, found: &mut Vec<Device>) {
+fn collect_host_devices(directory: &Path, devices: &mut Vec<Device>) {
     const OWN: [&str; 8] =
         ["/dev/pts", "/dev/shm", "/dev/mqueue", "/dev/fd", "/dev/console", "/dev/ptmx", "/dev/.udev", "/dev/.lxc"];
     let Ok(entries) = std::fs::read_dir(directory) else { return };
     for entry in entries.flatten() {
         let path = entry.path();
-        let (Some(target), Ok(kind)) = (path.to_str().map(str::to_owned), entry.file_type()) else { continue };
+        let (Some(target), Ok(file_type)) = (path.to_str().map(str::to_owned), entry.file_type()) else { continue };
         if OWN.contains(&target.as_str()) {
             continue;
         }
-        if kind.is_dir() {
-            collect_host_devices(&path, found);
-        } else if kind.is_char_device() || kind.is_block_device() {
-            found.push(Device { source: path, target, permissions: "rwm".to_owned() });
+        if file_type.is_dir() {
+            collect_host_devices(&path, devices);
+        } else if file_type.is_char_device() || file_type.is_block_device() {
+            devices.push(Device { source: path, target, permissions: "rwm".to_owned() });
         }
     }
 }

@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use super::error::ProcessError;
 use super::sys;
 
-/// Longest message; a longer one would be cut off by the kernel.
+/// The maximum length of a status message; the kernel would truncate a longer one.
 const MESSAGE_LEN_MAX: usize = 16 << 10;
 
 /// A message on the status channel.
@@ -36,13 +36,13 @@ pub(crate) enum Message {
 /// A point at which the process of an OCI bundle's container waits for its caller.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Step {
-    /// In a new user namespace, before its ID maps are written.
+    /// The process is in a new user namespace whose ID maps have not been written yet.
     Users,
     /// The mounts are set up, but the root has not been changed yet.
     Mounted,
     /// The process has loaded its seccomp filter. The value is the notification descriptor in that process.
     Filtered(RawFd),
-    /// Only the exec remains.
+    /// The process has finished its setup, and only the exec of its command remains.
     Ready,
 }
 
@@ -81,16 +81,16 @@ pub(crate) fn send_message(channel: BorrowedFd<'_>, message: &Message, fd: Optio
 /// Sends bytes, and a descriptor with them.
 pub(crate) fn send_with_fd(socket: BorrowedFd<'_>, bytes: &[u8], fd: Option<BorrowedFd<'_>>) -> io::Result<()> {
     let fds: Vec<RawFd> = fd.iter().map(AsRawFd::as_raw_fd).collect();
-    let rights = [ControlMessage::ScmRights(&fds)];
-    let rights = if fds.is_empty() { &[] } else { rights.as_slice() };
-    sendmsg::<()>(socket.as_raw_fd(), &[IoSlice::new(bytes)], rights, MsgFlags::MSG_NOSIGNAL, None)?;
+    let control_messages = [ControlMessage::ScmRights(&fds)];
+    let control_messages = if fds.is_empty() { &[] } else { control_messages.as_slice() };
+    sendmsg::<()>(socket.as_raw_fd(), &[IoSlice::new(bytes)], control_messages, MsgFlags::MSG_NOSIGNAL, None)?;
     Ok(())
 }
 
 /// Reports the step reached and waits for permission to continue. An error means that the parent is gone and the
 /// process must not continue.
 ///
-/// Uses only read(2) and write(2), which no seccomp filter forbids.
+/// Reports a setup step to the parent and waits to be resumed. Uses only read(2) and write(2), which no seccomp filter forbids.
 pub(crate) fn report_step_and_wait(channel: BorrowedFd<'_>, step: Step) -> io::Result<()> {
     nix::unistd::write(channel, &serde_json::to_vec(&Message::Reached(step))?)?;
     wait_for_byte(channel)
@@ -102,9 +102,9 @@ pub(crate) fn resume_child(channel: &OwnedFd) -> io::Result<()> {
 }
 
 /// Reads one byte; EOF is an error.
-pub(crate) fn wait_for_byte(from: BorrowedFd<'_>) -> io::Result<()> {
+pub(crate) fn wait_for_byte(fd: BorrowedFd<'_>) -> io::Result<()> {
     loop {
-        match nix::unistd::read(from, &mut [0]) {
+        match nix::unistd::read(fd, &mut [0]) {
             Ok(0) => return Err(io::ErrorKind::UnexpectedEof.into()),
             Ok(_) => return Ok(()),
             Err(Errno::EINTR) => {}
@@ -113,10 +113,14 @@ pub(crate) fn wait_for_byte(from: BorrowedFd<'_>) -> io::Result<()> {
     }
 }
 
-/// Reads messages until the other side closes the channel or `done` returns true.
-pub(crate) fn read_messages(channel: &OwnedFd, report: &mut Report, done: impl Fn(&Report) -> bool) -> io::Result<()> {
+/// Reads messages until the other side closes the channel or `is_done` returns true.
+pub(crate) fn read_messages(
+    channel: &OwnedFd,
+    report: &mut Report,
+    is_done: impl Fn(&Report) -> bool,
+) -> io::Result<()> {
     let mut buffer = vec![0; MESSAGE_LEN_MAX];
-    while !done(report) {
+    while !is_done(report) {
         let (length, fd) = match receive_with_fd(channel, &mut buffer) {
             Ok((0, _)) | Err(Errno::ECONNRESET) => return Ok(()),
             Ok(received) => received,
@@ -156,7 +160,7 @@ mod tests {
     use crate::kernel::ProcessErrorKind;
 
     #[test]
-    fn status_channel_step_waits_for_resume_and_fails_if_parent_closes() {
+    fn container_init_waits_on_the_status_channel_and_fails_if_the_parent_closes_it() {
         let (parent, child) = create_status_channel().unwrap();
         resume_child(&parent).unwrap();
         report_step_and_wait(child.as_fd(), Step::Mounted).unwrap();

@@ -33,17 +33,19 @@ pub struct OwnIds {
 
 impl OwnIds {
     /// Maps a container UID and GID to the host's.
-    pub(crate) fn host_ids_of(&self, (user, group): (u32, u32)) -> Option<(u32, u32)> {
-        if user >= self.count || group >= self.count {
+    pub(crate) fn host_ids_of(&self, (uid, gid): (u32, u32)) -> Option<(u32, u32)> {
+        if uid >= self.count || gid >= self.count {
             return None;
         }
-        Some((self.user.checked_add(user)?, self.group.checked_add(group)?))
+        Some((self.user.checked_add(uid)?, self.group.checked_add(gid)?))
     }
 
     /// Maps a host UID and GID to the container's.
-    pub(crate) fn container_ids_of(&self, (user, group): (u32, u32)) -> (u32, u32) {
-        let map_id = |id: u32, first: u32| id.checked_sub(first).filter(|id| *id < self.count).unwrap_or(OVERFLOW_ID);
-        (map_id(user, self.user), map_id(group, self.group))
+    pub(crate) fn container_ids_of(&self, (uid, gid): (u32, u32)) -> (u32, u32) {
+        let map_id = |id: u32, first_host_id: u32| {
+            id.checked_sub(first_host_id).filter(|id| *id < self.count).unwrap_or(OVERFLOW_ID)
+        };
+        (map_id(uid, self.user), map_id(gid, self.group))
     }
 
     /// Creates a network namespace owned by a user namespace with these IDs: `user_namespace`, or a new one.
@@ -51,20 +53,20 @@ impl OwnIds {
     /// # Errors
     /// The kernel's namespace limit is reached.
     pub(crate) fn create_network_namespace(&self, user_namespace: Option<BorrowedFd<'_>>) -> io::Result<OwnedFd> {
-        let created = match user_namespace {
+        let create_result = match user_namespace {
             Some(user_namespace) => create_namespace_in_child("net", None, || {
                 setns(user_namespace, CloneFlags::CLONE_NEWUSER)?;
                 unshare(CloneFlags::CLONE_NEWNET)
             }),
             None => {
-                let maps =
+                let id_maps =
                     IdMaps { users: vec![[0, self.user, self.count]], groups: vec![[0, self.group, self.count]] };
-                create_namespace_in_child("net", Some(&maps), || {
+                create_namespace_in_child("net", Some(&id_maps), || {
                     unshare(CloneFlags::CLONE_NEWUSER | CloneFlags::CLONE_NEWNET)
                 })
             }
         };
-        created.map_err(|error| match error.kind() {
+        create_result.map_err(|error| match error.kind() {
             io::ErrorKind::UnexpectedEof => {
                 io::Error::other("cannot create a user namespace: check the limit in `sysctl user.max_user_namespaces`")
             }
@@ -78,8 +80,8 @@ impl OwnIds {
         setfsgid(Gid::from_raw(self.group));
         setfsuid(Uid::from_raw(self.user));
         // Changing the fsuid from root dropped the file capabilities.
-        let raise_result =
-            caps::read(None, CapSet::Permitted).and_then(|permitted| caps::set(None, CapSet::Effective, &permitted));
+        let raise_result = caps::read(None, CapSet::Permitted)
+            .and_then(|permitted_caps| caps::set(None, CapSet::Effective, &permitted_caps));
         let result = raise_result.map(|()| work()).map_err(io::Error::other);
         setfsuid(Uid::from_raw(0));
         setfsgid(Gid::from_raw(0));
@@ -91,8 +93,8 @@ impl OwnIds {
         let Stdio::Fds { stdin, stdout, stderr } = stdio else { return };
         for stream in [stdin, stdout, stderr].into_iter().flatten() {
             let is_pipe = fstat(stream).is_ok_and(|status| file_type_of(&status) == SFlag::S_IFIFO);
-            let (user, group) = (Uid::from_raw(self.user), Gid::from_raw(self.group));
-            if is_pipe && let Err(error) = fchown(stream, Some(user), Some(group)) {
+            let (uid, gid) = (Uid::from_raw(self.user), Gid::from_raw(self.group));
+            if is_pipe && let Err(error) = fchown(stream, Some(uid), Some(gid)) {
                 tracing::debug!(%error, "cannot chown a stdio pipe to the container's root");
             }
         }

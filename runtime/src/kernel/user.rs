@@ -12,7 +12,7 @@ use super::config::User;
 use super::error::{ProcessError, ProcessErrorKind};
 use super::walk::{Links, Missing, Root, descriptor_path};
 
-/// Longest file that is read; Docker's own limit is of this order.
+/// The maximum size of `/etc/passwd` or `/etc/group` that is read; Docker's limit is of the same order of magnitude.
 const FILE_LEN_MAX: u64 = 4 << 20;
 /// The highest user or group ID. A larger value would become negative as a signed 32-bit number, or wrap around to root's ID.
 const ID_MAX: u64 = (1 << 31) - 1;
@@ -28,17 +28,17 @@ pub(crate) struct Identity {
     pub(crate) home: String,
 }
 
-/// Resolves `user` in the files of the root directory this process is in.
+/// Resolves `user` with the `/etc/passwd` and `/etc/group` of this process's current root.
 pub(crate) fn resolve_user(user: &User) -> Result<Identity, ProcessError> {
-    let (passwd, group) = (read_bounded_or_empty("/etc/passwd"), read_bounded_or_empty("/etc/group"));
-    resolve_from_files(user, &passwd, &group)
+    let (passwd_text, group_text) = (read_bounded_or_empty("/etc/passwd"), read_bounded_or_empty("/etc/group"));
+    resolve_from_files(user, &passwd_text, &group_text)
 }
 
-/// Resolves `user` in the files of a container, from outside.
+/// Resolves `user` with a container's `/etc/passwd` and `/etc/group`, from outside the container.
 pub(crate) fn resolve_in_root(root: &Root, user: &User) -> Result<Identity, ProcessError> {
     let read_file = |path: &str| {
-        let resolved = root.resolve_path(path, Links::Follow, Missing::Fail);
-        resolved.map_or_else(|_| String::new(), |resolved| read_bounded_or_empty(&descriptor_path(&resolved)))
+        let resolved_fd = root.resolve_path(path, Links::Follow, Missing::Fail);
+        resolved_fd.map_or_else(|_| String::new(), |resolved_fd| read_bounded_or_empty(&descriptor_path(&resolved_fd)))
     };
     resolve_from_files(user, &read_file("/etc/passwd"), &read_file("/etc/group"))
 }
@@ -64,7 +64,7 @@ fn read_bounded_or_empty(path: &str) -> String {
 fn drop_truncated_line(text: &str, is_truncated: bool) -> &str {
     match text.rfind('\n') {
         _ if !is_truncated => text,
-        Some(end) => &text[..=end],
+        Some(last_newline) => &text[..=last_newline],
         None => "",
     }
 }
@@ -139,14 +139,14 @@ impl<'a> IdOrName<'a> {
     }
 }
 
-fn resolve_from_files(user: &User, passwd: &str, group: &str) -> Result<Identity, ProcessError> {
+fn resolve_from_files(user: &User, passwd_text: &str, group: &str) -> Result<Identity, ProcessError> {
     let (name, group_name) = match user.spec.split_once(':') {
         Some((name, group_name)) => (name, group_name),
         None => (user.spec.as_str(), ""),
     };
-    let requested = IdOrName::parse(if name.is_empty() { "0" } else { name })?;
-    let entry = passwd_entries(passwd).find(|entry| requested.matches_name_or_id(entry.name, entry.uid));
-    let (uid, mut gid, home) = match (&entry, requested) {
+    let requested_user = IdOrName::parse(if name.is_empty() { "0" } else { name })?;
+    let entry = passwd_entries(passwd_text).find(|entry| requested_user.matches_name_or_id(entry.name, entry.uid));
+    let (uid, mut gid, home) = match (&entry, requested_user) {
         (Some(entry), _) => (entry.uid, entry.gid, entry.home),
         (None, IdOrName::Id(uid)) => (uid, 0, ""),
         (None, IdOrName::Name(name)) => {
@@ -172,11 +172,11 @@ fn resolve_from_files(user: &User, passwd: &str, group: &str) -> Result<Identity
     Ok(Identity { uid, gid, groups, home: home.to_owned() })
 }
 
-fn resolve_group_id(name: &str, group: &str) -> Result<u32, ProcessError> {
+fn resolve_group_id(name: &str, group_text: &str) -> Result<u32, ProcessError> {
     match IdOrName::parse(name)? {
         IdOrName::Id(gid) => Ok(gid),
         IdOrName::Name(name) => {
-            group_entries(group).find(|entry| entry.name == name).map(|entry| entry.gid).ok_or_else(|| {
+            group_entries(group_text).find(|entry| entry.name == name).map(|entry| entry.gid).ok_or_else(|| {
                 unknown_user_error(format!("unable to find group {name}: no matching entries in group file"))
             })
         }
@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn numeric_user_or_group_is_never_looked_up_by_name() {
+    fn numeric_user_or_group_is_never_resolved_as_a_name() {
         assert_eq!(find("1000", &[]), Ok(identity(1000, 0, &[0], "/")));
         assert_eq!(find("+1000", &[]), Ok(identity(1000, 0, &[0], "/")));
         assert_eq!(find("01000", &[]), Ok(identity(1000, 0, &[0], "/")));

@@ -94,18 +94,23 @@ pub(super) fn create_userns_container(
     spec::write_config_json(config, directory, None)?;
     let barrier_dir = config.state_dir.join(&config.id);
     fs::create_dir_all(&barrier_dir).map_err(|source| file_error("create", &barrier_dir, source))?;
-    let barrier = StartBarrier::create(&barrier_dir)
+    let start_barrier = StartBarrier::create(&barrier_dir)
         .map_err(|source| file_error("create the start barrier in", &barrier_dir, source))?;
-    let bundle = builder.build_bundle(plan, directory)?;
-    let inputs = LaunchInputs { streams: Some(prepare_stdio(stdio, ids)?), copies: Some(builder.copies) };
-    let launched = in_rootfs_parent(&config.rootfs.merged, || launch_container(&bundle, barrier, inputs))??;
-    Ok(CreatedContainer { waiting: PendingStart { bundle, gate: barrier_dir }, launched, memory_files })
+    let oci_bundle = builder.build_bundle(plan, directory)?;
+    let launch_inputs = LaunchInputs { streams: Some(prepare_stdio(stdio, ids)?), copies: Some(builder.copies) };
+    let launched_container =
+        in_rootfs_parent(&config.rootfs.merged, || launch_container(&oci_bundle, start_barrier, launch_inputs))??;
+    Ok(CreatedContainer {
+        waiting: PendingStart { bundle: oci_bundle, gate: barrier_dir },
+        launched: launched_container,
+        memory_files,
+    })
 }
 
 /// Runs `work` in the parent directory of the rootfs. The container's root user finds the rootfs from there: the
 /// absolute path crosses directories that only the host's root can enter.
-fn in_rootfs_parent<T>(merged: &Path, work: impl FnOnce() -> T) -> Result<T> {
-    let parent_dir = merged.parent().unwrap_or(Path::new("/"));
+fn in_rootfs_parent<T>(merged_dir: &Path, work: impl FnOnce() -> T) -> Result<T> {
+    let parent_dir = merged_dir.parent().unwrap_or(Path::new("/"));
     fs::set_permissions(parent_dir, Permissions::from_mode(0o711))
         .map_err(|source| file_error("open", parent_dir, source))?;
     env::set_current_dir(parent_dir).map_err(|source| file_error("enter", parent_dir, source))?;
@@ -159,8 +164,8 @@ struct MountBuilder<'a> {
 
 impl MountBuilder<'_> {
     /// Makes a cloned mount idmapped with the container's IDs.
-    fn apply_idmap(&self, path: &Path, copy: &OwnedFd) -> Result<()> {
-        mount_api::set_attributes(copy.as_fd(), false, (libc::MOUNT_ATTR_IDMAP, 0), Some(self.users.as_fd()))
+    fn apply_idmap(&self, path: &Path, cloned_mount: &OwnedFd) -> Result<()> {
+        mount_api::set_attributes(cloned_mount.as_fd(), false, (libc::MOUNT_ATTR_IDMAP, 0), Some(self.users.as_fd()))
             .map_err(|source| KernelError::NoOwnIds { path: path.to_owned(), source })
     }
 
@@ -196,7 +201,7 @@ impl MountBuilder<'_> {
     /// Adds the default mounts, except where the user mounts something else.
     fn add_default_mounts(&mut self) -> Result<()> {
         let config = self.config;
-        let is_free =
+        let has_no_user_mount =
             |target: &str| !config.mounts.iter().any(|mount| Path::new(target).starts_with(Path::new(&mount.target)));
         let sysfs_options = format!("{PSEUDO_FS_OPTIONS},ro");
         let shared_memory = match &config.shm {
@@ -205,7 +210,7 @@ impl MountBuilder<'_> {
         };
         // The container gets no mqueue or cgroup mount if it shares the corresponding namespace with the host.
         let mqueue_options = (config.namespaces.ipc != Namespace::Host).then_some(PSEUDO_FS_OPTIONS);
-        let defaults = [
+        let default_mounts = [
             ("proc", "/proc", Some(PSEUDO_FS_OPTIONS)),
             ("tmpfs", "/dev", Some("nosuid,strictatime,mode=755,size=65536k")),
             ("devpts", "/dev/pts", Some("nosuid,noexec,newinstance,ptmxmode=0666,mode=0620,gid=5")),
@@ -213,16 +218,16 @@ impl MountBuilder<'_> {
             ("mqueue", "/dev/mqueue", mqueue_options),
             ("sysfs", "/sys", Some(sysfs_options.as_str())),
         ];
-        for (kind, target, options) in defaults {
-            if let Some(options) = options.filter(|_| is_free(target)) {
+        for (source_kind, target, options) in default_mounts {
+            if let Some(options) = options.filter(|_| has_no_user_mount(target)) {
                 self.add_new_file_system(
-                    MountSourceKind::FileSystem { kind: kind.to_owned(), source: kind.to_owned() },
+                    MountSourceKind::FileSystem { kind: source_kind.to_owned(), source: source_kind.to_owned() },
                     target,
                     options,
                 );
             }
         }
-        if config.namespaces.cgroup != Namespace::Host && is_free("/sys/fs/cgroup") {
+        if config.namespaces.cgroup != Namespace::Host && has_no_user_mount("/sys/fs/cgroup") {
             self.add_new_file_system(
                 MountSourceKind::Cgroups,
                 "/sys/fs/cgroup",
@@ -230,7 +235,7 @@ impl MountBuilder<'_> {
             );
         }
         match &config.shm {
-            Shm::Path(path) if is_free("/dev/shm") => {
+            Shm::Path(path) if has_no_user_mount("/dev/shm") => {
                 let (source_fd, _) = open_bind_source(path, "")?;
                 self.add_cloned_mount("/dev/shm", path, clone_mount(path, &source_fd, false)?, Propagation::default());
                 Ok(())
@@ -245,12 +250,12 @@ impl MountBuilder<'_> {
         self.copies.push(None);
     }
 
-    fn add_cloned_mount(&mut self, target: &str, source: &Path, copy: OwnedFd, propagation: Propagation) {
+    fn add_cloned_mount(&mut self, target: &str, source: &Path, cloned_mount: OwnedFd, propagation: Propagation) {
         let mut options = Options::parse(&["bind".to_owned()]);
         options.propagation.push(mounts::propagation_flags(propagation));
         let source_kind = MountSourceKind::Bind { source: source.to_owned(), ids: None };
         self.mounts.push(bundle::Mount { target: target.to_owned(), source_kind, options });
-        self.copies.push(Some(copy));
+        self.copies.push(Some(cloned_mount));
     }
 
     /// Adds a mount requested by the user.
@@ -302,7 +307,7 @@ impl MountBuilder<'_> {
     }
 
     fn add_image_mount(&mut self, target: &str, layers: &Layers, subpath: &str) -> Result<()> {
-        let _covered = self.idmap_directories(resolve_layer_paths(&layers.base, &layers.names)?)?;
+        let _mount_guard = self.idmap_directories(resolve_layer_paths(&layers.base, &layers.names)?)?;
         let image_mount = mounts::mount_image(&self.config.rootfs, layers)?;
         let (source_fd, _) = open_bind_source(image_mount.path(), subpath)?;
         let cloned_mount = clone_mount(image_mount.path(), &source_fd, false)?;
@@ -363,10 +368,10 @@ impl MountBuilder<'_> {
 
     fn build_bundle(&mut self, plan: Plan, directory: &Path) -> Result<Bundle> {
         let config = self.config;
-        let mut specification = spec::build_oci_spec(config)?;
-        let hooks: Option<Hooks> = serde_json::from_value(specification["hooks"].take())
+        let mut oci_spec = spec::build_oci_spec(config)?;
+        let hooks: Option<Hooks> = serde_json::from_value(oci_spec["hooks"].take())
             .map_err(|error| KernelError::Config(format!("hooks: {error}")))?;
-        // Relative to the working directory in which `launch` is called.
+        // The rootfs path is relative to the working directory in which the container is launched.
         let rootfs = config.rootfs.merged.file_name().map(PathBuf::from).unwrap_or_default();
         let has_private_uts = config.namespaces.uts == Namespace::Private;
         Ok(Bundle {
@@ -402,23 +407,24 @@ impl MountBuilder<'_> {
 
     fn bundle_namespaces(&self) -> Vec<bundle::Namespace> {
         let names = &self.config.namespaces;
-        let (private, user_namespace) = (Namespace::Private, Namespace::Path(descriptor_path(&self.users).into()));
+        let (private_namespace, user_namespace) =
+            (Namespace::Private, Namespace::Path(descriptor_path(&self.users).into()));
         let namespace_modes = [
             ("network", CloneFlags::CLONE_NEWNET, &names.network),
             ("pid", CloneFlags::CLONE_NEWPID, &names.pid),
             ("ipc", CloneFlags::CLONE_NEWIPC, &names.ipc),
             ("uts", CloneFlags::CLONE_NEWUTS, &names.uts),
             ("cgroup", CloneFlags::CLONE_NEWCGROUP, &names.cgroup),
-            ("mount", CloneFlags::CLONE_NEWNS, &private),
+            ("mount", CloneFlags::CLONE_NEWNS, &private_namespace),
             ("user", CloneFlags::CLONE_NEWUSER, &user_namespace),
         ];
-        let to_bundle_namespace = |(name, kind, mode): (&str, CloneFlags, &Namespace)| {
+        let to_bundle_namespace = |(name, clone_flag, mode): (&str, CloneFlags, &Namespace)| {
             let path = match mode {
                 Namespace::Host => return None,
                 Namespace::Private => None,
                 Namespace::Path(path) => Some(path.clone()),
             };
-            Some(bundle::Namespace { name: name.to_owned(), kind, path })
+            Some(bundle::Namespace { name: name.to_owned(), kind: clone_flag, path })
         };
         namespace_modes.into_iter().filter_map(to_bundle_namespace).collect()
     }
@@ -426,11 +432,11 @@ impl MountBuilder<'_> {
 
 /// Resolves layer names, which may be symbolic links, to paths.
 fn resolve_layer_paths(base: &Path, names: &[String]) -> Result<Vec<PathBuf>> {
-    let resolve = |name: &String| {
+    let resolve_layer = |name: &String| {
         let path = base.join(name);
         fs::canonicalize(&path).map_err(|source| file_error("find", &path, source))
     };
-    names.iter().map(resolve).collect()
+    names.iter().map(resolve_layer).collect()
 }
 
 /// Clones the host's mount at an opened path.
@@ -440,11 +446,11 @@ fn clone_mount(path: &Path, source_fd: &OwnedFd, recursive: bool) -> Result<Owne
 }
 
 /// Sets `MOUNT_ATTR_…` flags; with `recursive`, also on all submounts.
-fn set_mount_attributes(path: &Path, copy: &OwnedFd, flags: u64, recursive: bool) -> Result<()> {
+fn set_mount_attributes(path: &Path, cloned_mount: &OwnedFd, flags: u64, recursive: bool) -> Result<()> {
     if flags == 0 {
         return Ok(());
     }
-    mount_api::set_attributes(copy.as_fd(), recursive, (flags, 0), None)
+    mount_api::set_attributes(cloned_mount.as_fd(), recursive, (flags, 0), None)
         .map_err(|source| KernelError::MountSource { path: path.to_owned(), source })
 }
 

@@ -13,7 +13,7 @@ pub(crate) use skep_common::confined::{Links, Missing, descriptor_path};
 
 use super::subids::OwnIds;
 
-/// The root of a container, from outside.
+/// A container's root directory, opened from outside the container.
 #[derive(Debug)]
 pub(crate) struct Root {
     fd: OwnedFd,
@@ -22,13 +22,13 @@ pub(crate) struct Root {
 }
 
 impl Root {
-    /// Opens the directory itself (which is the host's, and trusted).
+    /// Opens the container's root directory by its host path, which is trusted.
     pub(crate) fn open(path: &Path) -> io::Result<Self> {
         let flags = OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
         Ok(Self::from_fd(open(path, flags, Mode::empty())?))
     }
 
-    /// A directory that is open already.
+    /// Wraps a root directory that is already open.
     pub(crate) fn from_fd(fd: OwnedFd) -> Self {
         Self { fd, ids: None }
     }
@@ -48,12 +48,13 @@ impl Root {
         Ok(confined::resolve(self.fd.as_fd(), path.as_bytes(), links, missing)?)
     }
 
-    /// The real path of `found` relative to this root, with all links resolved.
-    pub(crate) fn real_path_in_root(&self, found: &OwnedFd) -> io::Result<PathBuf> {
+    /// The real path of `resolved_fd` relative to this root, with all links resolved.
+    pub(crate) fn real_path_in_root(&self, resolved_fd: &OwnedFd) -> io::Result<PathBuf> {
         let root = std::fs::read_link(descriptor_path(&self.fd))?;
-        let path = std::fs::read_link(descriptor_path(found))?;
-        let relative = path.strip_prefix(root).map_err(|_| io::Error::other("it was moved out of the container"))?;
-        Ok(Path::new("/").join(relative))
+        let path = std::fs::read_link(descriptor_path(resolved_fd))?;
+        let relative_path =
+            path.strip_prefix(root).map_err(|_| io::Error::other("it was moved out of the container"))?;
+        Ok(Path::new("/").join(relative_path))
     }
 }
 

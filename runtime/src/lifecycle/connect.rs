@@ -25,10 +25,12 @@ impl Runtime {
         self.modify_network_endpoints(name_or_id, |record, endpoints| {
             self.restore_legacy_links(record, &mut endpoint)?;
             let network = self.endpoint_network_id(&endpoint);
-            if let Some(existing) = endpoints.iter_mut().find(|other| self.endpoint_network_id(other) == network) {
-                // As in Docker, the settings of a container that does not run are replaced.
+            if let Some(existing_endpoint) =
+                endpoints.iter_mut().find(|other| self.endpoint_network_id(other) == network)
+            {
+                // As in Docker, connecting a stopped container to a network that it is already on replaces its endpoint settings.
                 if self.load_container_state(&record.id)?.is_some_and(|state| !state.status.is_active()) {
-                    *existing = endpoint;
+                    *existing_endpoint = endpoint;
                     return Ok(());
                 }
                 let network = endpoint.network_name.unwrap_or(endpoint.network);
@@ -46,7 +48,7 @@ impl Runtime {
     pub fn disconnect_network(&self, name_or_id: &str, network: &str) -> Result<EndpointConfig> {
         let network_id =
             self.endpoint_network_id(&EndpointConfig { network: network.to_owned(), ..EndpointConfig::default() });
-        let mut removed = None;
+        let mut removed_endpoint = None;
         self.modify_network_endpoints(name_or_id, |record, endpoints| {
             let matches_name = |endpoint: &EndpointConfig| {
                 let name = endpoint.network_name.as_deref().or(endpoint.local_name.as_deref());
@@ -55,18 +57,21 @@ impl Runtime {
             let by_id = endpoints.iter().position(|endpoint| self.endpoint_network_id(endpoint) == network);
             // If the argument is a network's full ID, it must not match another network by name, even if the container is not on the
             // network with that ID.
-            let is_id = self.net().networks().get(network).is_ok_and(|found| found.id.as_str() == network);
-            let by_name = || endpoints.iter().position(matches_name).filter(|_| !is_id);
-            let found = by_id.or_else(by_name).or_else(|| {
+            let is_network_id = self.net().networks().get(network).is_ok_and(|found| found.id.as_str() == network);
+            let find_by_name = || endpoints.iter().position(matches_name).filter(|_| !is_network_id);
+            let found = by_id.or_else(find_by_name).or_else(|| {
                 let matches_id =
                     |endpoint| !network_id.is_empty() && self.endpoint_network_id(endpoint).starts_with(&network_id);
                 endpoints.iter().position(matches_id)
             });
             let not_connected_error =
                 || Error::NotConnected { container: record.id.clone(), network: network.to_owned() };
-            self.save_legacy_links(&record.id, removed.insert(endpoints.remove(found.ok_or_else(not_connected_error)?)))
+            self.save_legacy_links(
+                &record.id,
+                removed_endpoint.insert(endpoints.remove(found.ok_or_else(not_connected_error)?)),
+            )
         })?;
-        Ok(removed.unwrap_or_default())
+        Ok(removed_endpoint.unwrap_or_default())
     }
 
     /// Changes a container's address on the network with this ID, if it is connected to that network.
@@ -94,14 +99,14 @@ impl Runtime {
 
     /// The key that identifies a network: for a local one its ID, however it was referred to.
     fn endpoint_network_id(&self, endpoint: &EndpointConfig) -> String {
-        let local = if endpoint.overlay { None } else { self.net().networks().get(&endpoint.network).ok() };
-        local.map_or_else(|| endpoint.network.clone(), |network| network.id.to_string())
+        let local_network = if endpoint.overlay { None } else { self.net().networks().get(&endpoint.network).ok() };
+        local_network.map_or_else(|| endpoint.network.clone(), |network| network.id.to_string())
     }
 
     pub(super) fn modify_network_endpoints(
         &self,
         name_or_id: &str,
-        change: impl FnOnce(&ContainerRecord, &mut Vec<EndpointConfig>) -> Result<()>,
+        edit_endpoints: impl FnOnce(&ContainerRecord, &mut Vec<EndpointConfig>) -> Result<()>,
     ) -> Result<()> {
         let id = self.resolve(name_or_id)?;
         self.modify_repaired_container(&id, || {
@@ -118,7 +123,7 @@ impl Runtime {
                     ));
                 }
             };
-            change(&record, &mut endpoints)?;
+            edit_endpoints(&record, &mut endpoints)?;
             // A container disconnected from all networks also has none after its next start.
             record.config.network = if endpoints.is_empty() { NetworkMode::None } else { NetworkMode::Endpoints };
             record.config.endpoints = endpoints;
@@ -132,11 +137,12 @@ impl Runtime {
     /// Applies a running container's recorded networks: interfaces, names and DNS server.
     fn apply_network_changes(&self, record: &ContainerRecord) -> Result<()> {
         let previous_sandbox = self.net().sandbox(&SandboxId::new(&record.id)?)?;
-        let joined = self.rejoin_networks(record, previous_sandbox.as_ref().is_some_and(|it| !it.ports.is_empty()))?;
+        let joined_networks =
+            self.rejoin_networks(record, previous_sandbox.as_ref().is_some_and(|it| !it.ports.is_empty()))?;
         let endpoints_of =
             |sandbox: &Option<Sandbox>| sandbox.as_ref().map_or_else(Vec::new, |it| it.endpoints.clone());
-        let (old_endpoints, new_endpoints) = (endpoints_of(&previous_sandbox), endpoints_of(&joined.sandbox));
-        let difference = |candidates: &[Endpoint], excluded: &[Endpoint]| -> Vec<Endpoint> {
+        let (old_endpoints, new_endpoints) = (endpoints_of(&previous_sandbox), endpoints_of(&joined_networks.sandbox));
+        let endpoint_difference = |candidates: &[Endpoint], excluded: &[Endpoint]| -> Vec<Endpoint> {
             candidates
                 .iter()
                 .filter(|endpoint| excluded.iter().all(|other| other.network != endpoint.network))
@@ -144,40 +150,45 @@ impl Runtime {
                 .collect()
         };
         for (action, sandbox, changed_endpoints) in [
-            ("connect", &joined.sandbox, difference(&new_endpoints, &old_endpoints)),
-            ("disconnect", &previous_sandbox, difference(&old_endpoints, &new_endpoints)),
+            ("connect", &joined_networks.sandbox, endpoint_difference(&new_endpoints, &old_endpoints)),
+            ("disconnect", &previous_sandbox, endpoint_difference(&old_endpoints, &new_endpoints)),
         ] {
             if let Some(sandbox) = sandbox {
                 self.journal()
                     .record_endpoint_events(action, &Sandbox { endpoints: changed_endpoints, ..sandbox.clone() });
             }
         }
-        self.update_hosts_file(record, &joined, &old_endpoints)?;
-        self.update_linking_hosts_files(record, &joined);
-        self.update_dns_server(record, &joined)
+        self.update_hosts_file(record, &joined_networks, &old_endpoints)?;
+        self.update_linking_hosts_files(record, &joined_networks);
+        self.update_dns_server(record, &joined_networks)
     }
 
     /// Updates the lines of /etc/hosts that name the container itself; lines that the container added are preserved.
-    fn update_hosts_file(&self, record: &ContainerRecord, joined: &JoinedNetworks, old: &[Endpoint]) -> Result<()> {
-        let old_addresses: Vec<_> = old.iter().flat_map(Endpoint::addresses).collect();
+    fn update_hosts_file(
+        &self,
+        record: &ContainerRecord,
+        joined_networks: &JoinedNetworks,
+        old_endpoints: &[Endpoint],
+    ) -> Result<()> {
+        let old_addresses: Vec<_> = old_endpoints.iter().flat_map(Endpoint::addresses).collect();
         let names = hosts::own_host_names(&self.container_hostname(record), record.config.domainname.as_deref());
         let entries: Vec<_> =
-            joined.addresses(&record.config).into_iter().map(|address| (address, names.clone())).collect();
+            joined_networks.addresses(&record.config).into_iter().map(|address| (address, names.clone())).collect();
         shared_files::rewrite_text_in_place(&self.container_paths(&record.id).hosts(), |text| {
             hosts::replace_own_entries(text, &old_addresses, &entries)
         })
     }
 
     /// Points the container at the embedded DNS server for its networks. Once it has that server, it keeps it.
-    fn update_dns_server(&self, record: &ContainerRecord, joined: &JoinedNetworks) -> Result<()> {
+    fn update_dns_server(&self, record: &ContainerRecord, joined_networks: &JoinedNetworks) -> Result<()> {
         let paths = self.container_paths(&record.id);
-        let mut launch = Launch::load(&paths)?;
-        let has_server = launch.dns.is_some();
-        if !has_server && !joined.has_dns_network() {
+        let mut launch_config = Launch::load(&paths)?;
+        let has_server = launch_config.dns.is_some();
+        if !has_server && !joined_networks.has_dns_network() {
             return Ok(());
         }
-        launch.dns = Some(joined.dns_settings(self.net(), &record.config));
-        launch.store(&paths)?;
+        launch_config.dns = Some(joined_networks.dns_settings(self.net(), &record.config));
+        launch_config.store(&paths)?;
         let ports: DnsPorts = match self.query_shim(&record.id, &Request::Names) {
             Ok(response) => serde_json::from_slice(&response).map_err(|_| Error::ShimLost(record.id.clone()))?,
             Err(Error::Refused(reason)) => {
@@ -191,7 +202,8 @@ impl Runtime {
         self.net().redirect_dns(&SandboxId::new(&record.id)?, ports)?;
         if !has_server {
             let path = paths.resolv_conf();
-            let generated_resolv_conf = launch.resolv_conf.unwrap_or_else(|| self.build_resolv_conf(record, false));
+            let generated_resolv_conf =
+                launch_config.resolv_conf.unwrap_or_else(|| self.build_resolv_conf(record, false));
             if shared_files::read_bounded_text(&path)? == Some(generated_resolv_conf) {
                 std::fs::write(&path, self.build_resolv_conf(record, true))
                     .map_err(Error::file_error("write", &path))?;

@@ -23,36 +23,36 @@ use crate::kernel::selinux;
 use crate::kernel::walk::{Links, Missing, Root, descriptor_path, file_type_of};
 use crate::records::volume_options::VolumeMountSource;
 
-/// Fills the empty directory `data` of a volume with the image's contents at `target`, including ownership and modes.
+/// Fills the empty directory `data_dir` of a volume with the image's contents at `target`, including ownership and modes.
 /// This is atomic: a kill leaves it empty. An image without such a directory leaves the volume empty. If the volume is
-/// `mounted` somewhere, the directory cannot be replaced, so files are copied one by one, alongside whatever its users
+/// `is_mounted` somewhere, the directory cannot be replaced, so files are copied one by one, alongside whatever its users
 /// write meanwhile.
 ///
 /// # Errors
 /// The layers cannot be mounted, or a file cannot be copied.
-pub(crate) fn populate_volume_from_image(image: &Image, target: &str, data: &Path, mounted: bool) -> Result<()> {
-    let copy_into = |data: &Path| {
-        copy_image_files_into_volume(image, target, data.parent().unwrap_or(data), data, || {
-            fs::File::open(data).map(Some)
+pub(crate) fn populate_volume_from_image(image: &Image, target: &str, data_dir: &Path, is_mounted: bool) -> Result<()> {
+    let copy_into = |data_dir: &Path| {
+        copy_image_files_into_volume(image, target, data_dir.parent().unwrap_or(data_dir), data_dir, || {
+            fs::File::open(data_dir).map(Some)
         })
     };
-    if mounted {
-        return copy_into(data);
+    if is_mounted {
+        return copy_into(data_dir);
     }
-    let fill_error = || Error::file_error("fill volume", data);
-    let staging_dir = data.with_file_name("_data.new");
+    let fill_error = || Error::file_error("fill volume", data_dir);
+    let staging_dir = data_dir.with_file_name("_data.new");
     files::remove_tree(&staging_dir)?;
-    fs::create_dir(&staging_dir).and_then(|()| copy_owner_and_mode(data, &staging_dir)).map_err(fill_error())?;
-    quota::inherit_project(data, &staging_dir).map_err(fill_error())?;
+    fs::create_dir(&staging_dir).and_then(|()| copy_owner_and_mode(data_dir, &staging_dir)).map_err(fill_error())?;
+    quota::inherit_project(data_dir, &staging_dir).map_err(fill_error())?;
     copy_into(&staging_dir)?;
     if let Some(label) = selinux::shared_label() {
         selinux::relabel_recursively(&staging_dir, &label).map_err(fill_error())?;
     }
-    match fs::rename(&staging_dir, data) {
+    match fs::rename(&staging_dir, data_dir) {
         // The user has mounted something on the data directory, or replaced it with a symlink.
         Err(error) if matches!(error.raw_os_error(), Some(libc::EBUSY | libc::ENOTDIR)) => {
             files::remove_tree(&staging_dir)?;
-            copy_into(data)
+            copy_into(data_dir)
         }
         rename_result => rename_result.map_err(fill_error()),
     }
@@ -68,9 +68,11 @@ fn copy_owner_and_mode(source: &Path, target: &Path) -> io::Result<()> {
 /// Populates the directory `subpath` of a volume, if it exists and is empty.
 ///
 /// # Errors
-/// As [`populate_volume_from_image`].
-pub(crate) fn populate_volume_subpath(image: &Image, target: &str, data: &Path, subpath: &str) -> Result<()> {
-    copy_image_files_into_volume(image, target, data.parent().unwrap_or(data), data, || open_if_empty(data, subpath))
+/// Same errors as [`populate_volume_from_image`].
+pub(crate) fn populate_volume_subpath(image: &Image, target: &str, data_dir: &Path, subpath: &str) -> Result<()> {
+    copy_image_files_into_volume(image, target, data_dir.parent().unwrap_or(data_dir), data_dir, || {
+        open_if_empty(data_dir, subpath)
+    })
 }
 
 /// Fills a volume backed by its own mount (or `subpath` of it), if it exists and is empty. It is mounted temporarily
@@ -95,8 +97,8 @@ pub(crate) fn populate_mounted_volume(
     fill_result
 }
 
-fn open_if_empty(data: &Path, subpath: &str) -> io::Result<Option<fs::File>> {
-    let path_fd = match Root::open(data)?.resolve_path(subpath, Links::Follow, Missing::Fail) {
+fn open_if_empty(data_dir: &Path, subpath: &str) -> io::Result<Option<fs::File>> {
+    let path_fd = match Root::open(data_dir)?.resolve_path(subpath, Links::Follow, Missing::Fail) {
         Ok(path_fd) => path_fd,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(error),
@@ -109,34 +111,34 @@ fn open_if_empty(data: &Path, subpath: &str) -> io::Result<Option<fs::File>> {
     Ok(is_empty.then_some(directory))
 }
 
-/// Copies into the directory that `open` returns, if any; `data` is the path for error messages. The image is mounted
+/// Copies into the directory that `open_destination` returns, if any; `data` is the path for error messages. The image is mounted
 /// below `work_dir`.
 fn copy_image_files_into_volume(
     image: &Image,
     target: &str,
     work_dir: &Path,
     data: &Path,
-    open: impl FnOnce() -> io::Result<Option<fs::File>> + Send,
+    open_destination: impl FnOnce() -> io::Result<Option<fs::File>> + Send,
 ) -> Result<()> {
-    let (base, names) = image.overlay_lowers();
-    if names.is_empty() {
+    let (layers_base, layer_names) = image.overlay_lowers();
+    if layer_names.is_empty() {
         return Ok(());
     }
-    let layers = Layers { base, names };
+    let layers = Layers { base: layers_base, names: layer_names };
     let fill_error = Error::file_error("fill volume", data);
     let mount_point = work_dir.join(".image");
-    let work = || -> io::Result<()> {
+    let mount_and_copy = || -> io::Result<()> {
         unshare_mounts()?;
         let image_mount = layers.mount_read_only(&mount_point)?;
         let root = Root::open(image_mount.path())?;
-        copy_image_directory(&root, target, open).map_err(|error| with_path_context(error, target))
+        copy_image_directory(&root, target, open_destination).map_err(|error| with_path_context(error, target))
     };
-    let outcome = std::thread::scope(|scope| {
-        let thread = std::thread::Builder::new().spawn_scoped(scope, work)?;
+    let copy_result = std::thread::scope(|scope| {
+        let thread = std::thread::Builder::new().spawn_scoped(scope, mount_and_copy)?;
         thread.join().unwrap_or_else(|_| Err(io::Error::other("the copying thread ended early")))
     });
     fs::remove_dir(&mount_point).ok();
-    outcome.map_err(fill_error)
+    copy_result.map_err(fill_error)
 }
 
 fn with_path_context(error: io::Error, path: &str) -> io::Error {
@@ -146,7 +148,7 @@ fn with_path_context(error: io::Error, path: &str) -> io::Error {
 fn copy_image_directory(
     root: &Root,
     target: &str,
-    open: impl FnOnce() -> io::Result<Option<fs::File>>,
+    open_destination: impl FnOnce() -> io::Result<Option<fs::File>>,
 ) -> io::Result<()> {
     let path_fd = match root.resolve_path(target, Links::Follow, Missing::Fail) {
         Ok(path_fd) => path_fd,
@@ -156,7 +158,7 @@ fn copy_image_directory(
     if file_type_of(&fstat(&path_fd)?) != SFlag::S_IFDIR {
         return Ok(());
     }
-    match open()? {
+    match open_destination()? {
         Some(directory) => copy_tree::copy_directory_tree(path_fd.as_fd(), directory.as_fd()),
         None => Ok(()),
     }

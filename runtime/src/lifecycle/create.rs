@@ -53,7 +53,7 @@ impl Runtime {
     /// in between leaves no container, or one recorded as exited.
     ///
     /// # Errors
-    /// As [`Self::create`].
+    /// Same errors as [`Self::create`].
     pub fn create_for_start(&self, config: &ContainerConfig) -> Result<Created> {
         self.create_container(config, true)
     }
@@ -65,11 +65,11 @@ impl Runtime {
         let parent = config.cgroup_parent.as_ref().unwrap_or(&self.roots().cgroup_parent);
         config.cgroup_parent = Some(normalize_cgroup_parent(parent)?);
         let (image, _lease) = self.images().resolve_pinned(&config.image)?;
-        let mut resolved = resolve::merge_with_image_config(&config, &image.config)?;
+        let mut resolved_config = resolve::merge_with_image_config(&config, &image.config)?;
         validate_container_config(&config)?;
         self.resolve_namespace_owners(&mut config);
         config.endpoints.iter_mut().for_each(|endpoint| self.record_network_name(endpoint));
-        resolved.own_ids = self.inherited_id_range(&config)?;
+        resolved_config.own_ids = self.inherited_id_range(&config)?;
         let id = match config.id.take() {
             Some(id) if skep_common::names::is_id(&id) && !self.container_paths(&id).directory.exists() => id,
             Some(id) => return Err(Error::InvalidConfig(format!("container id {id} cannot be used"))),
@@ -86,7 +86,7 @@ impl Runtime {
                 created: crate::kernel::process::now(),
                 image_id: image.id.to_string(),
                 config,
-                resolved,
+                resolved: resolved_config,
                 mounts: Vec::new(),
             };
             self.create_mounts_and_record(record, &image, will_start).map(|()| name)
@@ -104,8 +104,8 @@ impl Runtime {
         }
     }
 
-    fn reserve_or_generate_name(&self, requested: Option<&str>, id: &str) -> Result<String> {
-        if let Some(name) = requested.filter(|name| !name.is_empty()) {
+    fn reserve_or_generate_name(&self, requested_name: Option<&str>, id: &str) -> Result<String> {
+        if let Some(name) = requested_name.filter(|name| !name.is_empty()) {
             let name = name.strip_prefix('/').unwrap_or(name);
             return self.reserve_name(name, id).map(|()| name.to_owned());
         }
@@ -123,7 +123,7 @@ impl Runtime {
         let mut mount_points = self.requested_mounts(&record.config)?;
         add_image_volumes(&image.config, &mut mount_points)?;
         // Hold the leases until the record is written; from then on it marks the images as in use.
-        let _images = mount_points
+        let _image_leases = mount_points
             .iter_mut()
             .map(|mount_point| self.lease_mounted_image(mount_point))
             .collect::<Result<Vec<_>>>()?;
@@ -132,11 +132,11 @@ impl Runtime {
             .iter()
             .try_for_each(|mount_point| self.populate_volume_with_own_mount(mount_point, image, &record.id))?;
         // Hold the lock until the record is written; from then on it marks the volumes as in use.
-        let _volumes = match mount_points.iter().any(|mount_point| matches!(mount_point.kind, MountType::Volume { .. }))
-        {
-            true => Some(self.volumes().lock()?),
-            false => None,
-        };
+        let _volume_lock =
+            match mount_points.iter().any(|mount_point| matches!(mount_point.kind, MountType::Volume { .. })) {
+                true => Some(self.volumes().lock()?),
+                false => None,
+            };
         let anonymous_volumes: Vec<String> = mount_points.iter_mut().filter_map(name_anonymous_volume).collect();
         let new_volumes_path = self.container_paths(&record.id).new_volumes_file();
         if !anonymous_volumes.is_empty() {
@@ -172,7 +172,7 @@ impl Runtime {
             )?;
         }
         // Hold the lock until the record is written; from then on it marks the ID range as in use.
-        let _ids = self.allocate_id_range(&mut record)?;
+        let _id_range_lock = self.allocate_id_range(&mut record)?;
         let (state_durability, record_durability) = match record.config.auto_remove || will_start {
             // After a power cut, recovery only needs to know that the container is auto-removed or was being started.
             true => (Durability::Volatile, Durability::Whole),
@@ -197,8 +197,13 @@ impl Runtime {
             if has_mount_at_target(&mount_points, &target) {
                 return Err(Error::InvalidConfig(format!("Duplicate mount point: {target}")));
             }
-            let anonymous = matches!(kind, MountType::Volume { name, .. } if name.is_empty());
-            mount_points.push(MountPoint { kind: kind.clone(), target, read_only: *read_only, anonymous });
+            let is_anonymous = matches!(kind, MountType::Volume { name, .. } if name.is_empty());
+            mount_points.push(MountPoint {
+                kind: kind.clone(),
+                target,
+                read_only: *read_only,
+                anonymous: is_anonymous,
+            });
         }
         let explicit_targets: BTreeSet<String> = mount_points
             .iter()
@@ -213,7 +218,7 @@ impl Runtime {
                 {
                     continue;
                 }
-                mount_points.retain(|other| other.target != mount_point.target);
+                mount_points.retain(|other_mount| other_mount.target != mount_point.target);
                 mount_point.read_only |= mode == "ro";
                 mount_point.anonymous = false;
                 mount_points.push(mount_point);
@@ -223,18 +228,18 @@ impl Runtime {
     }
 
     /// Resolves the image of an image mount and takes a lease on it.
-    fn lease_mounted_image(&self, point: &mut MountPoint) -> Result<Option<Lease>> {
-        let MountType::Image { source, id, .. } = &mut point.kind else { return Ok(None) };
+    fn lease_mounted_image(&self, mount_point: &mut MountPoint) -> Result<Option<Lease>> {
+        let MountType::Image { source, id, .. } = &mut mount_point.kind else { return Ok(None) };
         let (image, lease) = self.images().resolve_pinned(if id.is_empty() { source } else { id })?;
         *id = image.id.to_string();
-        point.read_only = true;
+        mount_point.read_only = true;
         Ok(Some(lease))
     }
 
     /// Fills a volume backed by its own mount from the image. A tmpfs volume is skipped: it would lose the files at
     /// once.
-    fn populate_volume_with_own_mount(&self, point: &MountPoint, image: &Image, id: &str) -> Result<()> {
-        let MountType::Volume { name, no_copy: false, options, subpath, .. } = &point.kind else { return Ok(()) };
+    fn populate_volume_with_own_mount(&self, mount_point: &MountPoint, image: &Image, id: &str) -> Result<()> {
+        let MountType::Volume { name, no_copy: false, options, subpath, .. } = &mount_point.kind else { return Ok(()) };
         let source = match self.volumes().get(name) {
             Ok(volume) => VolumeMountSource::from_options(&volume.options)?,
             Err(Error::NoSuchVolume(_)) => VolumeMountSource::from_options(options)?,
@@ -243,7 +248,7 @@ impl Runtime {
         match source.filter(|source| !source.is_memory_backed()) {
             Some(source) => copy_up::populate_mounted_volume(
                 image,
-                &point.target,
+                &mount_point.target,
                 &source,
                 subpath,
                 &self.container_paths(id).directory,
@@ -253,20 +258,21 @@ impl Runtime {
     }
 
     /// Creates a mount's source: the volume or the host directory.
-    fn prepare_mount_source(&self, point: &mut MountPoint, image: &Image) -> Result<()> {
-        match &mut point.kind {
+    fn prepare_mount_source(&self, mount_point: &mut MountPoint, image: &Image) -> Result<()> {
+        match &mut mount_point.kind {
             MountType::Volume { name, no_copy, labels, options, subpath } => {
-                let (volume, created) = self.volumes().get_or_create_volume(name, labels, options, point.anonymous)?;
+                let (volume, was_created) =
+                    self.volumes().get_or_create_volume(name, labels, options, mount_point.anonymous)?;
                 if *no_copy || VolumeMountSource::from_options(&volume.options)?.is_some() {
                     return Ok(());
                 }
                 if !subpath.is_empty() {
-                    return copy_up::populate_volume_subpath(image, &point.target, &volume.mountpoint, subpath);
+                    return copy_up::populate_volume_subpath(image, &mount_point.target, &volume.mountpoint, subpath);
                 }
                 let is_empty = fs::read_dir(&volume.mountpoint).is_ok_and(|mut entries| entries.next().is_none());
                 if is_empty {
-                    let is_mounted = !created && !self.volumes().containers_using_volume(name)?.is_empty();
-                    copy_up::populate_volume_from_image(image, &point.target, &volume.mountpoint, is_mounted)?;
+                    let is_mounted = !was_created && !self.volumes().containers_using_volume(name)?.is_empty();
+                    copy_up::populate_volume_from_image(image, &mount_point.target, &volume.mountpoint, is_mounted)?;
                 }
             }
             MountType::Bind { source, create_source, .. } => {
@@ -274,7 +280,7 @@ impl Runtime {
                     let message = format!("invalid mount path: '{}' mount path must be absolute", source.display());
                     return Err(Error::InvalidConfig(message));
                 }
-                ensure_bind_source(self.roots(), source, point.read_only, *create_source)?;
+                ensure_bind_source(self.roots(), source, mount_point.read_only, *create_source)?;
             }
             MountType::Image { .. } | MountType::Tmpfs { .. } => {}
         }
@@ -294,7 +300,7 @@ fn name_anonymous_volume(point: &mut MountPoint) -> Option<String> {
 }
 
 /// Adds the volumes that an image declares, unless their targets already have a mount.
-fn add_image_volumes(image: &ImageConfig, points: &mut Vec<MountPoint>) -> Result<()> {
+fn add_image_volumes(image: &ImageConfig, mount_points: &mut Vec<MountPoint>) -> Result<()> {
     if image.volumes.len() > IMAGE_VOLUMES_MAX {
         return Err(Error::InvalidConfig(format!(
             "the image declares {} volumes, but the limit is {IMAGE_VOLUMES_MAX}: rebuild it with fewer",
@@ -302,7 +308,7 @@ fn add_image_volumes(image: &ImageConfig, points: &mut Vec<MountPoint>) -> Resul
         )));
     }
     for target in image.volumes.iter().filter_map(|target| mount_point::target(target)) {
-        if !has_mount_at_target(points, &target) {
+        if !has_mount_at_target(mount_points, &target) {
             let kind = MountType::Volume {
                 name: String::new(),
                 no_copy: false,
@@ -310,7 +316,7 @@ fn add_image_volumes(image: &ImageConfig, points: &mut Vec<MountPoint>) -> Resul
                 options: BTreeMap::new(),
                 subpath: String::new(),
             };
-            points.push(MountPoint { kind, target, read_only: false, anonymous: true });
+            mount_points.push(MountPoint { kind, target, read_only: false, anonymous: true });
         }
     }
     Ok(())
@@ -318,15 +324,15 @@ fn add_image_volumes(image: &ImageConfig, points: &mut Vec<MountPoint>) -> Resul
 
 /// Ensures that the bind sources exist on the host. Runs at every start, because sources on a tmpfs vanish at reboot.
 pub(crate) fn ensure_bind_sources(roots: &Roots, mounts: &[MountPoint]) -> Result<()> {
-    mounts.iter().try_for_each(|point| match &point.kind {
+    mounts.iter().try_for_each(|mount_point| match &mount_point.kind {
         MountType::Bind { source, create_source, .. } => {
-            ensure_bind_source(roots, source, point.read_only, *create_source)
+            ensure_bind_source(roots, source, mount_point.read_only, *create_source)
         }
         MountType::Volume { .. } | MountType::Image { .. } | MountType::Tmpfs { .. } => Ok(()),
     })
 }
 
-fn ensure_bind_source(roots: &Roots, source: &Path, read_only: bool, create: bool) -> Result<()> {
+fn ensure_bind_source(roots: &Roots, source: &Path, read_only: bool, create_if_missing: bool) -> Result<()> {
     if roots.resolve_bind_source(source, read_only) != docker_paths::Source::Host {
         return Ok(());
     }
@@ -334,7 +340,9 @@ fn ensure_bind_source(roots: &Roots, source: &Path, read_only: bool, create: boo
     let is_socket = source.extension().is_some_and(|extension| extension == "sock" || extension == "socket");
     match fs::metadata(source) {
         Ok(_) => Ok(()),
-        Err(_) if create && !is_socket && !source.is_symlink() => files::make_world_readable_directory(source),
+        Err(_) if create_if_missing && !is_socket && !source.is_symlink() => {
+            files::make_world_readable_directory(source)
+        }
         Err(_) => Err(Error::BindSourceMissing(source.to_owned())),
     }
 }
@@ -369,7 +377,7 @@ impl ContainerConfig {
     /// Rejects a configuration that is invalid on every host and for every image.
     ///
     /// # Errors
-    /// As [`Runtime::create`].
+    /// Same errors as [`Runtime::create`].
     pub fn check(&self) -> Result<()> {
         let mut sample_config = Self { entrypoint: Some(vec!["program".to_owned()]), ..self.clone() };
         // Another host may have more CPUs than this one.
@@ -409,7 +417,11 @@ fn validate_container_config(config: &ContainerConfig) -> Result<()> {
     if let Some(line) = config.extra_hosts.iter().find(|line| hosts::parse_extra_host(line).is_none()) {
         return config_error(format!("invalid IP address in add-host: {line:?}"));
     }
-    if let Some(variable) = config.env.iter().find(|it| it.starts_with('=') || it.is_empty() || it.contains('\0')) {
+    if let Some(variable) = config
+        .env
+        .iter()
+        .find(|env_entry| env_entry.starts_with('=') || env_entry.is_empty() || env_entry.contains('\0'))
+    {
         return config_error(format!("invalid environment variable: {}", variable.replace('\0', "\\0")));
     }
     let without_network = !matches!(config.network, NetworkMode::Endpoints);
@@ -424,8 +436,8 @@ fn validate_container_config(config: &ContainerConfig) -> Result<()> {
     Ok(())
 }
 
-fn has_mount_at_target(points: &[MountPoint], target: &str) -> bool {
-    points.iter().any(|point| point.target == target)
+fn has_mount_at_target(mount_points: &[MountPoint], target: &str) -> bool {
+    mount_points.iter().any(|mount_point| mount_point.target == target)
 }
 
 #[cfg(test)]

@@ -9,13 +9,13 @@ impl Runtime {
     /// Replaces the names of containers whose namespaces a new container shares with their IDs, because names can be
     /// reused. A container that does not exist yet is reported at start.
     pub(super) fn resolve_namespace_owners(&self, config: &mut ContainerConfig) {
-        if let NetworkMode::Container(other) = &mut config.network
-            && let Ok(id) = self.resolve(other)
+        if let NetworkMode::Container(owner_name) = &mut config.network
+            && let Ok(id) = self.resolve(owner_name)
         {
-            *other = id;
+            *owner_name = id;
         }
         for mode in [&mut config.ipc_mode, &mut config.pid_mode] {
-            if let Some(id) = mode.strip_prefix("container:").and_then(|other| self.resolve(other).ok()) {
+            if let Some(id) = mode.strip_prefix("container:").and_then(|owner_name| self.resolve(owner_name).ok()) {
                 *mode = format!("container:{id}");
             }
         }
@@ -25,29 +25,30 @@ impl Runtime {
 /// Sorts containers so that each comes after those whose namespaces it joins or that it links to. A cycle is broken
 /// arbitrarily.
 pub(super) fn sort_by_dependencies(records: Vec<ContainerRecord>) -> Vec<ContainerRecord> {
-    let mut order = Vec::with_capacity(records.len());
-    let mut seen = BTreeSet::new();
-    (0..records.len()).for_each(|index| visit_dependencies_first(index, &records, &mut seen, &mut order));
+    let mut start_order = Vec::with_capacity(records.len());
+    let mut visited_indexes = BTreeSet::new();
+    (0..records.len())
+        .for_each(|index| visit_dependencies_first(index, &records, &mut visited_indexes, &mut start_order));
     let mut records: Vec<_> = records.into_iter().map(Some).collect();
-    order.into_iter().filter_map(|index| records[index].take()).collect()
+    start_order.into_iter().filter_map(|index| records[index].take()).collect()
 }
 
 fn visit_dependencies_first(
     index: usize,
     records: &[ContainerRecord],
-    seen: &mut BTreeSet<usize>,
-    order: &mut Vec<usize>,
+    visited_indexes: &mut BTreeSet<usize>,
+    start_order: &mut Vec<usize>,
 ) {
-    if !seen.insert(index) {
+    if !visited_indexes.insert(index) {
         return;
     }
     for dependency in dependencies_of(&records[index]) {
         let by_name = records.iter().position(|other| other.name == dependency);
         if let Some(other) = by_name.or_else(|| records.iter().position(|other| other.id.starts_with(dependency))) {
-            visit_dependencies_first(other, records, seen, order);
+            visit_dependencies_first(other, records, visited_indexes, start_order);
         }
     }
-    order.push(index);
+    start_order.push(index);
 }
 
 /// The containers that a container refers to, by name or ID.
@@ -59,11 +60,12 @@ pub(super) fn dependencies_of(record: &ContainerRecord) -> Vec<&str> {
 /// The names or IDs of the containers whose namespaces this container shares.
 pub(super) fn namespace_owners(config: &ContainerConfig) -> impl Iterator<Item = &str> {
     let network = match &config.network {
-        NetworkMode::Container(other) => Some(other.as_str()),
+        NetworkMode::Container(owner_name) => Some(owner_name.as_str()),
         NetworkMode::Endpoints | NetworkMode::Host | NetworkMode::None => None,
     };
-    let modes = [&config.ipc_mode, &config.pid_mode].into_iter().filter_map(|mode| mode.strip_prefix("container:"));
-    network.into_iter().chain(modes)
+    let ipc_and_pid_owners =
+        [&config.ipc_mode, &config.pid_mode].into_iter().filter_map(|mode| mode.strip_prefix("container:"));
+    network.into_iter().chain(ipc_and_pid_owners)
 }
 
 #[cfg(test)]

@@ -30,15 +30,16 @@ pub(crate) struct Hold {
 }
 
 impl Runtime {
-    /// Freezes a container's processes for at most `limit`.
-    pub(crate) fn hold(&self, id: &str, limit: Duration) -> Result<Hold> {
+    /// Freezes a container's processes for at most `max_duration`.
+    pub(crate) fn hold(&self, id: &str, max_duration: Duration) -> Result<Hold> {
         let mut stream = self.connect_to_shim(id)?;
         send_keepalive(&stream);
         send_request_on(&mut stream, id, &Request::Hold)?;
-        let keepalives = spawn_keepalives(&stream, limit).map_err(Error::syscall_error("start a thread"))?;
-        let mut hold = Hold { stream, is_tracked: false, _keepalives: keepalives };
-        hold.is_tracked = self.read_shim_response(id, &mut hold.stream)? == HOLD_TRACKED;
-        Ok(hold)
+        let keepalive_guard =
+            spawn_keepalives(&stream, max_duration).map_err(Error::syscall_error("start a thread"))?;
+        let mut freeze_guard = Hold { stream, is_tracked: false, _keepalives: keepalive_guard };
+        freeze_guard.is_tracked = self.read_shim_response(id, &mut freeze_guard.stream)? == HOLD_TRACKED;
+        Ok(freeze_guard)
     }
 }
 
@@ -65,11 +66,11 @@ impl Drop for Hold {
     }
 }
 
-fn spawn_keepalives(stream: &UnixStream, limit: Duration) -> std::io::Result<Sender<()>> {
-    let (stream, started, (sender, drop_receiver)) = (stream.try_clone()?, Instant::now(), mpsc::channel());
+fn spawn_keepalives(stream: &UnixStream, max_duration: Duration) -> std::io::Result<Sender<()>> {
+    let (stream, started_at, (sender, drop_receiver)) = (stream.try_clone()?, Instant::now(), mpsc::channel());
     thread::Builder::new().spawn(move || {
         while drop_receiver.recv_timeout(KEEPALIVE_INTERVAL) == Err(RecvTimeoutError::Timeout) {
-            if started.elapsed() >= limit {
+            if started_at.elapsed() >= max_duration {
                 return release(&stream);
             }
             send_keepalive(&stream);

@@ -21,9 +21,9 @@ pub(crate) struct Hosts<'a> {
 const DEFAULT_HOSTS: &str = "127.0.0.1\tlocalhost\n::1\tlocalhost ip6-localhost ip6-loopback\nfe00::\tip6-localnet\n\
 ff00::\tip6-mcastprefix\nff02::1\tip6-allnodes\nff02::2\tip6-allrouters\n";
 
-/// Renders a container's `/etc/hosts`. `base` is the host's own file, for containers in the host's network.
-pub(crate) fn render_hosts_file(base: Option<&str>, hosts: &Hosts<'_>) -> String {
-    let mut text = base.unwrap_or(DEFAULT_HOSTS).to_owned();
+/// Renders a container's `/etc/hosts`. `base_content` is the host's own file, for containers in the host's network.
+pub(crate) fn render_hosts_file(base_content: Option<&str>, hosts: &Hosts<'_>) -> String {
+    let mut text = base_content.unwrap_or(DEFAULT_HOSTS).to_owned();
     if !text.ends_with('\n') {
         text.push('\n');
     }
@@ -52,15 +52,16 @@ pub(crate) fn own_host_names(hostname: &str, domain: Option<&str>) -> String {
 
 /// Returns `/etc/hosts` with the container's entries for its previous addresses replaced by `entries`.
 pub(crate) fn replace_own_entries(text: &str, old_addresses: &[IpAddr], entries: &[(IpAddr, String)]) -> String {
-    let is_old = |line: &&str| {
+    let has_old_address = |line: &&str| {
         let address = line.split_whitespace().next().and_then(|field| field.parse().ok());
         address.is_some_and(|address| old_addresses.contains(&address))
     };
-    let mut updated: String = text.lines().filter(|line| !is_old(line)).flat_map(|line| [line, "\n"]).collect();
+    let mut updated_text: String =
+        text.lines().filter(|line| !has_old_address(line)).flat_map(|line| [line, "\n"]).collect();
     for (address, names) in entries {
-        _ = writeln!(updated, "{address}\t{names}");
+        _ = writeln!(updated_text, "{address}\t{names}");
     }
-    updated
+    updated_text
 }
 
 /// Returns `/etc/hosts` with a linked container's address updated. `names` are its alias and host name, which identify
@@ -104,18 +105,18 @@ pub(crate) enum Resolver {
 }
 
 /// Whether the host's only name server is the systemd-resolved stub (systemd-resolved.service(8)).
-pub(crate) fn is_systemd_resolved_stub(host: &str) -> bool {
-    let servers = ResolvConf::parse(host).servers;
+pub(crate) fn is_systemd_resolved_stub(host_resolv_conf: &str) -> bool {
+    let servers = ResolvConf::parse(host_resolv_conf).servers;
     !servers.is_empty() && servers.iter().all(|server| server.address == IpAddr::from([127, 0, 0, 53]))
 }
 
 /// Renders a container's `/etc/resolv.conf` from the host's.
-pub(crate) fn render_resolv_conf(host: &str, dns: &Dns<'_>, resolver: Resolver) -> String {
-    let host = ResolvConf::parse(host);
+pub(crate) fn render_resolv_conf(host_resolv_conf: &str, dns: &Dns<'_>, resolver: Resolver) -> String {
+    let host_resolv_conf = ResolvConf::parse(host_resolv_conf);
     let mut servers: Vec<String> = match resolver {
         Resolver::Embedded => vec!["127.0.0.11".to_owned()],
         _ if !dns.servers.is_empty() => dns.servers.iter().map(ToString::to_string).collect(),
-        _ => host.servers.iter().map(ToString::to_string).collect(),
+        _ => host_resolv_conf.servers.iter().map(ToString::to_string).collect(),
     };
     if resolver == Resolver::Filtered && dns.servers.is_empty() {
         servers.retain(|server| server.parse::<IpAddr>().is_ok_and(|address| !address.is_loopback()));
@@ -125,14 +126,14 @@ pub(crate) fn render_resolv_conf(host: &str, dns: &Dns<'_>, resolver: Resolver) 
             servers.extend(["8.8.8.8", "8.8.4.4"].map(str::to_owned));
         }
     }
-    let search = match dns.search {
-        [] => host.search,
+    let search_domains = match dns.search {
+        [] => host_resolv_conf.search,
         [single] if single == "." => Vec::new(),
-        configured => configured.to_vec(),
+        configured_values => configured_values.to_vec(),
     };
     let mut options = match dns.options {
-        [] => host.options,
-        configured => configured.to_vec(),
+        [] => host_resolv_conf.options,
+        configured_values => configured_values.to_vec(),
     };
     if resolver == Resolver::Embedded && !options.iter().any(|option| option.starts_with("ndots:")) {
         options.push("ndots:0".to_owned());
@@ -141,8 +142,8 @@ pub(crate) fn render_resolv_conf(host: &str, dns: &Dns<'_>, resolver: Resolver) 
     for server in servers {
         _ = writeln!(text, "nameserver {server}");
     }
-    if !search.is_empty() {
-        _ = writeln!(text, "search {}", search.join(" "));
+    if !search_domains.is_empty() {
+        _ = writeln!(text, "search {}", search_domains.join(" "));
     }
     if !options.is_empty() {
         _ = writeln!(text, "options {}", options.join(" "));

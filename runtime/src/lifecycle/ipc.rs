@@ -30,19 +30,19 @@ impl Runtime {
                 Shm::Path(path)
             }
             mode => match mode.strip_prefix("container:") {
-                Some(other) => Shm::Path(self.shareable_dev_shm_path(other)?),
+                Some(owner_name) => Shm::Path(self.shareable_dev_shm_path(owner_name)?),
                 None => Shm::Private(size),
             },
         })
     }
 
-    fn shareable_dev_shm_path(&self, other: &str) -> Result<PathBuf> {
-        let (other, _) = self.record(other)?;
-        match Launch::load(&self.container_paths(&other.id))?.container.shm {
+    fn shareable_dev_shm_path(&self, ipc_owner: &str) -> Result<PathBuf> {
+        let (ipc_owner, _) = self.record(ipc_owner)?;
+        match Launch::load(&self.container_paths(&ipc_owner.id))?.container.shm {
             Shm::Path(path) => Ok(path),
             Shm::Private(_) | Shm::Missing => Err(Error::InvalidConfig(format!(
                 "cannot join IPC of a container {}: non-shareable IPC (hint: use IpcMode:shareable for the donor container)",
-                other.id
+                ipc_owner.id
             ))),
         }
     }

@@ -46,15 +46,19 @@ impl Runtime {
 
     /// Processes can use a shared PID or IPC namespace only if they have the same label.
     fn options_for_shared_namespaces(&self, record: &ContainerRecord) -> Result<Options> {
-        let modes = [&record.config.pid_mode, &record.config.ipc_mode];
-        if modes.iter().any(|mode| *mode == "host") {
+        let namespace_modes = [&record.config.pid_mode, &record.config.ipc_mode];
+        if namespace_modes.iter().any(|mode| *mode == "host") {
             return Ok(Options { disable: true, ..Options::default() });
         }
-        let owner = modes.iter().find_map(|mode| mode.strip_prefix("container:"));
+        let namespace_owner = namespace_modes.iter().find_map(|mode| mode.strip_prefix("container:"));
         // If the container that owns the namespace is missing or not running, `start` reports that.
-        let Some(owner) = owner.and_then(|name| self.resolve(name).ok()) else { return Ok(Options::default()) };
-        let launch = Launch::load_if_exists(&self.container_paths(&owner))?;
-        Ok(launch.map(|launch| Options::from_process_label(&launch.container.label)).unwrap_or_default())
+        let Some(namespace_owner) = namespace_owner.and_then(|name| self.resolve(name).ok()) else {
+            return Ok(Options::default());
+        };
+        let launch_config = Launch::load_if_exists(&self.container_paths(&namespace_owner))?;
+        Ok(launch_config
+            .map(|launch_config| Options::from_process_label(&launch_config.container.label))
+            .unwrap_or_default())
     }
 
     /// Labels the files of a starting container: its directory, so that new files there inherit the label, its layers, its
@@ -63,12 +67,12 @@ impl Runtime {
         let directory = self.container_paths(&record.id).directory;
         selinux::set_file_label(&directory, &labels.shared).map_err(Error::file_error("label", &directory))?;
         self.label_layers(record, labels)?;
-        for point in &record.mounts {
-            match &point.kind {
-                MountType::Volume { name, .. } => self.label_volume(name, point.read_only, labels),
+        for mount_point in &record.mounts {
+            match &mount_point.kind {
+                MountType::Volume { name, .. } => self.label_volume(name, mount_point.read_only, labels),
                 MountType::Bind { source, relabel, .. } if matches!(relabel.as_str(), "z" | "Z") => {
                     let label = if relabel == "Z" { &labels.files } else { &labels.shared };
-                    match self.label_bind_source(source, point.read_only, label) {
+                    match self.label_bind_source(source, mount_point.read_only, label) {
                         // Docker ignores the relabel option in a stack, so working stack files may set it on paths such as
                         // `/etc/localtime`.
                         Err(error) if record.is_task() || has_fixed_labels(&error) => log_failure(source, &error),
@@ -86,17 +90,19 @@ impl Runtime {
     fn label_layers(&self, record: &ContainerRecord, labels: &Labels) -> Result<()> {
         let rootfs = self.build_rootfs_config(record)?;
         let mut layers: Vec<_> = rootfs.lower.iter().map(|name| rootfs.lower_base.join(name)).collect();
-        for point in &record.mounts {
-            if let MountType::Image { id, .. } = &point.kind {
+        for mount_point in &record.mounts {
+            if let MountType::Image { id, .. } = &mount_point.kind {
                 let image = self.image_layers_by_id(id)?;
                 layers.extend(image.names.iter().map(|name| image.base.join(name)));
             }
         }
         // The container may have run with another label, or without one.
-        let upper = (rootfs.upper, &labels.files);
-        layers.into_iter().map(|layer| (layer, &labels.read_only)).chain([upper]).try_for_each(|(layer, label)| {
-            selinux::relabel_unless_labelled(&layer, label).map_err(Error::file_error("label", &layer))
-        })
+        let upper_layer = (rootfs.upper, &labels.files);
+        layers.into_iter().map(|layer| (layer, &labels.read_only)).chain([upper_layer]).try_for_each(
+            |(layer, label)| {
+                selinux::relabel_unless_labelled(&layer, label).map_err(Error::file_error("label", &layer))
+            },
+        )
     }
 
     fn label_bind_source(&self, source: &Path, read_only: bool, label: &str) -> io::Result<()> {
@@ -122,8 +128,8 @@ impl Runtime {
         {
             return;
         }
-        let is_plain = path == self.volumes().data(name) && !path.is_symlink() && !is_mount_point(&path);
-        if (is_plain || host_paths::is_safe_to_relabel(self.roots(), &path))
+        let is_plain_directory = path == self.volumes().data(name) && !path.is_symlink() && !is_mount_point(&path);
+        if (is_plain_directory || host_paths::is_safe_to_relabel(self.roots(), &path))
             && let Err(error) = selinux::relabel_recursively(&path, &labels.shared)
         {
             log_failure(&path, &error);
@@ -144,12 +150,14 @@ impl Runtime {
 /// The hexadecimal digits that determine a container's SELinux categories. The tasks of a service with a `Z` mount share their categories,
 /// because each new task would otherwise relabel the files and lock the running tasks out.
 fn category_seed(record: &ContainerRecord) -> String {
-    let is_private = |kind: &MountType| matches!(kind, MountType::Bind { relabel, .. } if relabel == "Z");
+    let has_private_label = |kind: &MountType| matches!(kind, MountType::Bind { relabel, .. } if relabel == "Z");
     match record.config.labels.get(SERVICE_ID_LABEL) {
-        Some(service) if record.is_task() && record.mounts.iter().any(|point| is_private(&point.kind)) => {
+        Some(service)
+            if record.is_task() && record.mounts.iter().any(|mount_point| has_private_label(&mount_point.kind)) =>
+        {
             // FNV-1a, which does not change between releases.
-            let mix = |hash: u32, byte: u8| (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193);
-            format!("{:08x}", service.bytes().fold(0x811c_9dc5, mix))
+            let fnv_step = |hash: u32, byte: u8| (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193);
+            format!("{:08x}", service.bytes().fold(0x811c_9dc5, fnv_step))
         }
         _ => record.id.clone(),
     }

@@ -58,8 +58,8 @@ impl Runtime {
             if record.legacy_links().all(|link| link.alias != alias) {
                 return Err(Error::NoSuchContainer(name.to_owned()));
             }
-            let bridges = endpoints.iter_mut().filter(|endpoint| endpoint.network == "bridge");
-            bridges.for_each(|endpoint| endpoint.links.retain(|link| link.alias != alias));
+            let bridge_endpoints = endpoints.iter_mut().filter(|endpoint| endpoint.network == "bridge");
+            bridge_endpoints.for_each(|endpoint| endpoint.links.retain(|link| link.alias != alias));
             Ok(())
         })
     }
@@ -80,11 +80,11 @@ impl Runtime {
             return Ok(());
         }
         let mut links: Vec<Link> = match record.config.endpoints.iter().find(|other| other.network == "bridge") {
-            Some(current) => current.links.clone(),
+            Some(bridge_endpoint) => bridge_endpoint.links.clone(),
             None => files::load_json(&self.container_paths(&record.id).saved_links_file())?.unwrap_or_default(),
         };
         links.retain(|link| {
-            endpoint.links.iter().all(|new| new.alias != link.alias)
+            endpoint.links.iter().all(|new_link| new_link.alias != link.alias)
                 && !matches!(self.resolve(&link.container), Err(Error::NoSuchContainer(_)))
         });
         endpoint.links.extend(links);
@@ -99,15 +99,15 @@ impl Runtime {
                 continue;
             }
             for link in &mut endpoint.links {
-                let (other, _) = self.load_link_target_record(link)?;
-                if other.config.network == NetworkMode::Host {
+                let (link_target, _) = self.load_link_target_record(link)?;
+                if link_target.config.network == NetworkMode::Host {
                     return Err(Error::InvalidConfig(
                         "conflicting options: host type networking can't be used with links. This would result in \
                          undefined behavior"
                             .to_owned(),
                     ));
                 }
-                link.container = other.id;
+                link.container = link_target.id;
             }
         }
         Ok(())
@@ -132,66 +132,70 @@ impl Runtime {
 
     /// The targets of a container's links on the default bridge. They must be running.
     pub(crate) fn linked_containers(&self, record: &ContainerRecord) -> Result<Vec<LinkedContainer>> {
-        let mut linked = Vec::new();
+        let mut link_targets = Vec::new();
         for endpoint in effective_endpoints(&record.config).iter().filter(|endpoint| !endpoint.links.is_empty()) {
             if self.endpoint_has_dns(endpoint)? {
                 continue;
             }
             let network = self.net().networks().get(&endpoint.network)?.id;
             for link in &endpoint.links {
-                let (other, state) = self.load_link_target_record(link)?;
+                let (link_target, state) = self.load_link_target_record(link)?;
                 if !state.status.is_active() {
-                    let (other, linking_name) = (&other.name, &record.name);
-                    let message =
-                        format!("Cannot link to a non running container: /{other} AS /{linking_name}/{}", link.alias);
+                    let (link_target, linking_name) = (&link_target.name, &record.name);
+                    let message = format!(
+                        "Cannot link to a non running container: /{link_target} AS /{linking_name}/{}",
+                        link.alias
+                    );
                     return Err(Error::InvalidConfig(message));
                 }
-                let sandbox = self.net().sandbox(&SandboxId::new(&other.id)?)?;
+                let sandbox = self.net().sandbox(&SandboxId::new(&link_target.id)?)?;
                 let attachment = sandbox
                     .iter()
                     .flat_map(|sandbox| &sandbox.endpoints)
                     .find(|attachment| attachment.network == network);
                 let Some(attachment) = attachment else {
-                    let message = format!("container {} not attached to default bridge network", other.id);
+                    let message = format!("container {} not attached to default bridge network", link_target.id);
                     return Err(Error::InvalidConfig(message));
                 };
-                self.record_reverse_link(&other.id, &record.id)?;
+                self.record_reverse_link(&link_target.id, &record.id)?;
                 let address = attachment.address.addr().into();
-                linked.push(LinkedContainer {
+                link_targets.push(LinkedContainer {
                     address,
-                    names: self.link_host_names(link, &other),
-                    variables: link_env_vars(&link.alias, &record.name, address, &other),
+                    names: self.link_host_names(link, &link_target),
+                    variables: link_env_vars(&link.alias, &record.name, address, &link_target),
                 });
             }
         }
-        Ok(linked)
+        Ok(link_targets)
     }
 
-    fn link_host_names(&self, link: &Link, other: &ContainerRecord) -> String {
-        let mut names = format!("{} {}", link.alias, self.container_hostname(other));
-        if link.alias != other.name {
-            names = format!("{names} {}", other.name);
+    fn link_host_names(&self, link: &Link, link_target: &ContainerRecord) -> String {
+        let mut names = format!("{} {}", link.alias, self.container_hostname(link_target));
+        if link.alias != link_target.name {
+            names = format!("{names} {}", link_target.name);
         }
         names
     }
 
     /// Records the reverse link, so that a restarted container can find the containers linked to it.
-    fn record_reverse_link(&self, id: &str, from: &str) -> Result<()> {
+    fn record_reverse_link(&self, id: &str, linking_id: &str) -> Result<()> {
         let directory = self.container_paths(id).reverse_links_dir();
         files::make_directory(&directory)?;
-        let path = directory.join(from);
+        let path = directory.join(linking_id);
         std::fs::write(&path, []).map_err(Error::file_error("write", path))
     }
 
     /// Updates /etc/hosts of the containers linked to this one with its new address. A failure does not prevent the
     /// start.
-    pub(crate) fn update_linking_hosts_files(&self, record: &ContainerRecord, joined: &JoinedNetworks) {
+    pub(crate) fn update_linking_hosts_files(&self, record: &ContainerRecord, joined_networks: &JoinedNetworks) {
         let Ok(entries) = std::fs::read_dir(self.container_paths(&record.id).reverse_links_dir()) else { return };
-        let is_default = |endpoint: &&Endpoint| {
-            self.net().networks().get(endpoint.network.as_str()).is_ok_and(|it| it.is_predefined())
+        let is_default_bridge = |endpoint: &&Endpoint| {
+            self.net().networks().get(endpoint.network.as_str()).is_ok_and(|definition| definition.is_predefined())
         };
-        let mut endpoints = joined.sandbox.iter().flat_map(|sandbox| &sandbox.endpoints);
-        let Some(address) = endpoints.find(is_default).map(|endpoint| endpoint.address.addr().into()) else { return };
+        let mut endpoints = joined_networks.sandbox.iter().flat_map(|sandbox| &sandbox.endpoints);
+        let Some(address) = endpoints.find(is_default_bridge).map(|endpoint| endpoint.address.addr().into()) else {
+            return;
+        };
         for id in entries.filter_map(|entry| entry.ok()?.file_name().into_string().ok()) {
             if let Err(error) = self.update_link_hosts_entry(&id, record, address) {
                 tracing::warn!(container.id = %id, %error, "cannot update the address of a linked container in /etc/hosts");
@@ -200,10 +204,12 @@ impl Runtime {
     }
 
     fn update_link_hosts_entry(&self, id: &str, record: &ContainerRecord, address: IpAddr) -> Result<()> {
-        let Some((other, _)) = self.load_record_and_state(id)?.filter(|(_, state)| state.status.is_active()) else {
+        let Some((linking_container, _)) =
+            self.load_record_and_state(id)?.filter(|(_, state)| state.status.is_active())
+        else {
             return Ok(());
         };
-        let links = other.config.endpoints.iter().flat_map(|endpoint| &endpoint.links);
+        let links = linking_container.config.endpoints.iter().flat_map(|endpoint| &endpoint.links);
         let names = links.filter(|link| link.container == record.id).map(|link| self.link_host_names(link, record));
         let update_hosts =
             |text: &str| names.fold(text.to_owned(), |text, names| hosts::replace_link_address(&text, &names, address));
@@ -212,10 +218,10 @@ impl Runtime {
 }
 
 /// Docker's environment variables for a linked container: its ports, its name and its own environment.
-fn link_env_vars(alias: &str, linking_name: &str, address: IpAddr, other: &ContainerRecord) -> Vec<String> {
+fn link_env_vars(alias: &str, linking_name: &str, address: IpAddr, link_target: &ContainerRecord) -> Vec<String> {
     let prefix = alias.to_uppercase().replace('-', "_");
-    let exposed = other.resolved.exposed_ports.iter();
-    let mut ports: Vec<(u16, &str)> = exposed
+    let port_specs = link_target.resolved.exposed_ports.iter();
+    let mut ports: Vec<(u16, &str)> = port_specs
         .filter_map(|port| port.split_once('/'))
         .filter_map(|(port, protocol)| Some((port.parse().ok()?, protocol)))
         .collect();
@@ -224,20 +230,20 @@ fn link_env_vars(alias: &str, linking_name: &str, address: IpAddr, other: &Conta
     let port_url = |(port, protocol): &(u16, &str)| format!("{protocol}://{address}:{port}");
     let mut variables: Vec<String> =
         ports.first().map(|first_port| format!("{prefix}_PORT={}", port_url(first_port))).into_iter().collect();
-    let mut remaining = ports.as_slice();
-    while let Some(first_port) = remaining.first() {
-        let length = consecutive_port_count(remaining);
-        if let (3.., Some(last_port)) = (length, remaining.get(length - 1)) {
-            let (variable_name, end) =
+    let mut remaining_ports = ports.as_slice();
+    while let Some(first_port) = remaining_ports.first() {
+        let length = consecutive_port_count(remaining_ports);
+        if let (3.., Some(last_port)) = (length, remaining_ports.get(length - 1)) {
+            let (variable_name, end_variable) =
                 (variable_name(first_port), format!("{prefix}_PORT_{}_{}", first_port.0, last_port.1.to_uppercase()));
             variables.extend([
                 format!("{variable_name}_START={}", port_url(first_port)),
                 format!("{variable_name}_PORT_START={}", first_port.0),
-                format!("{end}_END={}", port_url(last_port)),
-                format!("{end}_PORT_END={}", last_port.0),
+                format!("{end_variable}_END={}", port_url(last_port)),
+                format!("{end_variable}_PORT_END={}", last_port.0),
             ]);
         }
-        remaining = remaining.get(if length > 2 { length } else { 1 }..).unwrap_or_default();
+        remaining_ports = remaining_ports.get(if length > 2 { length } else { 1 }..).unwrap_or_default();
     }
     for port in &ports {
         let variable_name = variable_name(port);
@@ -249,8 +255,11 @@ fn link_env_vars(alias: &str, linking_name: &str, address: IpAddr, other: &Conta
         ]);
     }
     variables.push(format!("{prefix}_NAME=/{linking_name}/{alias}"));
-    let inherited_vars =
-        other.resolved.env.iter().filter(|variable| !variable.starts_with("HOME=") && !variable.starts_with("PATH="));
+    let inherited_vars = link_target
+        .resolved
+        .env
+        .iter()
+        .filter(|variable| !variable.starts_with("HOME=") && !variable.starts_with("PATH="));
     variables.extend(inherited_vars.map(|variable| format!("{prefix}_ENV_{variable}")));
     variables
 }

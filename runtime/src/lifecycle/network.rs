@@ -63,9 +63,9 @@ impl JoinedNetworks {
 
     /// The settings of the container's name server.
     pub(crate) fn dns_settings(&self, net: &Net, config: &ContainerConfig) -> DnsSettings {
-        let overlays =
+        let overlay_endpoints =
             self.sandbox.iter().flat_map(|sandbox| &sandbox.endpoints).filter(|attachment| attachment.overlay);
-        let local_files = overlays.map(|attachment| net.paths().local_dns_records_file(&attachment.network));
+        let local_files = overlay_endpoints.map(|attachment| net.paths().local_dns_records_file(&attachment.network));
         let servers = config.dns.iter().filter(|server| !self.internal || self.is_on_link(**server));
         DnsSettings {
             record_files: self
@@ -90,9 +90,11 @@ impl JoinedNetworks {
         let mut endpoints = self.sandbox.iter().flat_map(|sandbox| &sandbox.endpoints);
         address.is_loopback()
             || endpoints.any(|endpoint| match address {
-                IpAddr::V4(address) => endpoint.ipv4().is_some_and(|assigned| assigned.contains(&address)),
+                IpAddr::V4(address) => {
+                    endpoint.ipv4().is_some_and(|assigned_address| assigned_address.contains(&address))
+                }
                 IpAddr::V6(address) => {
-                    endpoint.ipv6.as_ref().is_some_and(|assigned| assigned.address.contains(&address))
+                    endpoint.ipv6.as_ref().is_some_and(|assigned_address| assigned_address.address.contains(&address))
                 }
             })
     }
@@ -116,7 +118,7 @@ pub(crate) fn normalise_network_mode(config: &mut ContainerConfig) {
         "host" => NetworkMode::Host,
         "none" => NetworkMode::None,
         name => match name.strip_prefix("container:") {
-            Some(other) => NetworkMode::Container(other.to_owned()),
+            Some(container_name) => NetworkMode::Container(container_name.to_owned()),
             None => {
                 if name == "default" {
                     "bridge".clone_into(&mut config.endpoints[0].network);
@@ -138,13 +140,13 @@ impl Runtime {
     /// Joins the container's networks, also for a container that is already running. If it `has_ports`, it keeps its published ports even
     /// after leaving its last network.
     pub(crate) fn rejoin_networks(&self, record: &ContainerRecord, has_ports: bool) -> Result<JoinedNetworks> {
-        let without_sandbox = |namespace, shared| JoinedNetworks {
+        let without_sandbox = |namespace, shared_network| JoinedNetworks {
             namespace,
             sandbox: None,
             host_gateway: None,
             dns_networks: Vec::new(),
             internal: false,
-            shared,
+            shared: shared_network,
         };
         match &record.config.network {
             NetworkMode::Host => {
@@ -155,8 +157,8 @@ impl Runtime {
                 });
             }
             NetworkMode::Container(other) => {
-                let (namespace, shared) = self.other_container_network(other)?;
-                return Ok(without_sandbox(namespace, Some(shared)));
+                let (namespace, shared_network) = self.other_container_network(other)?;
+                return Ok(without_sandbox(namespace, Some(shared_network)));
             }
             NetworkMode::None | NetworkMode::Endpoints => {}
         }
@@ -193,7 +195,7 @@ impl Runtime {
             }
             other => other?,
         };
-        let internal = !sandbox.endpoints.iter().any(Endpoint::has_default_route);
+        let is_internal = !sandbox.endpoints.iter().any(Endpoint::has_default_route);
         let uses_host_gateway = record.config.extra_hosts.iter().any(|host| host.ends_with("host-gateway"));
         let bridge_gateway =
             || if uses_host_gateway { self.net().networks().get("bridge").ok()?.gateway } else { None };
@@ -203,7 +205,7 @@ impl Runtime {
             sandbox: Some(sandbox),
             host_gateway: gateway,
             dns_networks,
-            internal,
+            internal: is_internal,
             shared: None,
         })
     }
@@ -248,25 +250,25 @@ impl Runtime {
         })
     }
 
-    /// Lists the problems of this host's network; with `repair`, fixes them where possible.
+    /// Lists the problems of this host's network; with `should_repair`, fixes them where possible.
     ///
     /// # Errors
     /// The state or the kernel cannot be read.
-    pub fn examine_network(&self, repair: bool) -> Result<Vec<skep_net::Finding>> {
+    pub fn examine_network(&self, should_repair: bool) -> Result<Vec<skep_net::Finding>> {
         let unmounted_findings = self.find_unmounted_namespaces().into_iter().map(|(id, namespace)| {
-            let repaired = repair && self.net().provide_namespace(&id, || Ok(namespace)).is_ok();
+            let is_repaired = should_repair && self.net().provide_namespace(&id, || Ok(namespace)).is_ok();
             skep_net::Finding {
                 problem: format!(
                     "the namespace of container {} is not mounted",
                     skep_common::names::short_id(id.as_str())
                 ),
-                remedy: if repaired { String::new() } else { "use `--repair`, or restart the container".to_owned() },
-                repaired,
+                remedy: if is_repaired { String::new() } else { "use `--repair`, or restart the container".to_owned() },
+                repaired: is_repaired,
                 silent_node: None,
             }
         });
         let mut findings: Vec<_> = unmounted_findings.collect();
-        findings.extend(self.net().diagnose_and_repair(repair)?);
+        findings.extend(self.net().diagnose_and_repair(should_repair)?);
         Ok(findings)
     }
 
@@ -283,10 +285,11 @@ impl Runtime {
     /// The namespaces that are kept alive only by their containers' processes.
     fn find_unmounted_namespaces(&self) -> Vec<(SandboxId, OwnedFd)> {
         let open_netns = |id: SandboxId| {
-            let init = self.load_container_state(id.as_str()).ok()?.filter(|state| state.status.is_active())?.init?;
+            let init_process =
+                self.load_container_state(id.as_str()).ok()?.filter(|state| state.status.is_active())?.init?;
             // Open before checking liveness: the PID may have been reused.
-            let namespace = std::fs::File::open(format!("/proc/{}/ns/net", init.pid)).ok()?;
-            init.is_alive().then(|| (id, namespace.into()))
+            let namespace = std::fs::File::open(format!("/proc/{}/ns/net", init_process.pid)).ok()?;
+            init_process.is_alive().then(|| (id, namespace.into()))
         };
         self.net().list_sandboxes_missing_netns().unwrap_or_default().into_iter().filter_map(open_netns).collect()
     }
@@ -309,40 +312,48 @@ impl Runtime {
 
     /// Another container's network namespace, by its mounted path: its PID may have been reused by the time the restart
     /// policy starts the next run.
-    fn other_container_network(&self, other: &str) -> Result<(Namespace, SharedNetwork)> {
-        let (record, state) = self.record(other)?;
-        let launch = Launch::load_if_exists(&self.container_paths(&record.id))?;
-        let launch = launch.filter(|_| state.init.is_some()).ok_or_else(|| {
+    fn other_container_network(&self, container_name: &str) -> Result<(Namespace, SharedNetwork)> {
+        let (record, state) = self.record(container_name)?;
+        let launch_config = Launch::load_if_exists(&self.container_paths(&record.id))?;
+        let launch_config = launch_config.filter(|_| state.init.is_some()).ok_or_else(|| {
             Error::InvalidConfig(format!("cannot join network namespace of a non running container: {}", record.id))
         })?;
-        let mut files = launch.container.files;
+        let mut files = launch_config.container.files;
         files.retain(|file| SHARED_FILES.contains(&file.target.as_str()));
-        Ok((launch.container.namespaces.network, SharedNetwork { hostname: launch.container.hostname, files }))
+        Ok((
+            launch_config.container.namespaces.network,
+            SharedNetwork { hostname: launch_config.container.hostname, files },
+        ))
     }
 }
 
 fn reachable_addresses(sandbox: &Sandbox, config: &ContainerConfig) -> Vec<IpAddr> {
     let is_mesh = |attachment: &Endpoint| {
-        let configured = config.endpoints.iter().find(|endpoint| endpoint.network == attachment.network.as_str());
+        let endpoint_config = config.endpoints.iter().find(|endpoint| endpoint.network == attachment.network.as_str());
         attachment.overlay
-            && configured.is_some_and(|endpoint| !endpoint.published.is_empty() || !endpoint.route_ports.is_empty())
+            && endpoint_config
+                .is_some_and(|endpoint| !endpoint.published.is_empty() || !endpoint.route_ports.is_empty())
     };
     let attachments: Vec<&Endpoint> =
         sandbox.endpoints.iter().filter(|attachment| attachment.network_name != GATEWAY_BRIDGE).collect();
-    let (mesh, regular): (Vec<&Endpoint>, Vec<&Endpoint>) =
+    let (mesh_endpoints, regular_endpoints): (Vec<&Endpoint>, Vec<&Endpoint>) =
         attachments.into_iter().partition(|attachment| is_mesh(attachment));
     // Servers that bind to their host name must listen on the address at which mesh clients arrive.
-    let egress = sandbox.endpoints.iter().find(|attachment| attachment.default_route).filter(|_| !mesh.is_empty());
-    let selected_endpoints =
-        if regular.is_empty() { egress.map_or(mesh, |attachment| vec![attachment]) } else { regular };
+    let egress_endpoint =
+        sandbox.endpoints.iter().find(|attachment| attachment.default_route).filter(|_| !mesh_endpoints.is_empty());
+    let selected_endpoints = if regular_endpoints.is_empty() {
+        egress_endpoint.map_or(mesh_endpoints, |attachment| vec![attachment])
+    } else {
+        regular_endpoints
+    };
     selected_endpoints.into_iter().flat_map(Endpoint::addresses).collect()
 }
 
 /// The address at which the container reaches the host: its default gateway, or else that of its bridge.
 fn host_gateway(sandbox: &Sandbox) -> Option<Ipv4Addr> {
-    let candidates = || sandbox.endpoints.iter().filter(|endpoint| endpoint.parent.is_none());
-    let default_endpoint = candidates().find(|endpoint| endpoint.default_route);
-    let local_endpoint = || candidates().find(|endpoint| !endpoint.overlay);
+    let candidate_endpoints = || sandbox.endpoints.iter().filter(|endpoint| endpoint.parent.is_none());
+    let default_endpoint = candidate_endpoints().find(|endpoint| endpoint.default_route);
+    let local_endpoint = || candidate_endpoints().find(|endpoint| !endpoint.overlay);
     default_endpoint.or_else(local_endpoint).and_then(|endpoint| endpoint.gateway)
 }
 
@@ -357,9 +368,9 @@ pub(crate) fn effective_endpoints(config: &ContainerConfig) -> Vec<EndpointConfi
 fn build_endpoint_request(
     record: &ContainerRecord,
     endpoint: &EndpointConfig,
-    local: Option<&NetworkDefinition>,
+    local_network: Option<&NetworkDefinition>,
 ) -> Result<EndpointIntent> {
-    let network = match local {
+    let network = match local_network {
         Some(definition) => NetworkRef::Local(definition.id.clone()),
         None => NetworkRef::Overlay(NetworkId::new(&endpoint.network)?),
     };
@@ -391,8 +402,8 @@ fn network_sysctls(config: &ContainerConfig) -> BTreeMap<String, String> {
         ("net.ipv4.ip_unprivileged_port_start".to_owned(), "0".to_owned()),
         ("net.ipv4.ping_group_range".to_owned(), format!("0 {last_group}")),
     ]);
-    let configured = config.sysctls.iter().filter(|(name, _)| name.starts_with("net."));
-    sysctls.extend(configured.map(|(name, value)| (name.clone(), value.clone())));
+    let net_sysctls = config.sysctls.iter().filter(|(name, _)| name.starts_with("net."));
+    sysctls.extend(net_sysctls.map(|(name, value)| (name.clone(), value.clone())));
     sysctls
 }
 
@@ -447,7 +458,7 @@ mod tests {
     }
 
     #[test]
-    fn hosts_addresses_prefer_user_networks_and_gateway_uses_default_route() {
+    fn etc_hosts_prefers_user_network_addresses_and_host_gateway_follows_the_default_route() {
         let published = skep_net::PublishedPort {
             host_ip: None,
             published: 8080,

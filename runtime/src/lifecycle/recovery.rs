@@ -87,17 +87,20 @@ impl Runtime {
     /// Like [`Self::record`], but cached for repeated calls: only changed files are read.
     ///
     /// # Errors
-    /// As [`Self::record`].
+    /// Same errors as [`Self::record`].
     pub fn cached_container_record(&self, name_or_id: &str) -> Result<(Arc<ContainerRecord>, ContainerState)> {
         let id = self.resolve(name_or_id)?;
-        let cached = self
+        let cache_entry = self
             .cache
             .containers
             .get_one_of_many(&self.container_paths(&id).directory, |dir| self.read_container_entry(dir));
         let boot_id = skep_common::procfs::boot_id();
-        let valid_entry = cached.ok().filter(|cached| self.is_cached_state_valid(&id, cached, &boot_id));
-        match valid_entry.and_then(|cached| {
-            Some((cached.get_or_load_record(&self.container_paths(&id).config_file())?, cached.summary.state.clone()))
+        let valid_entry = cache_entry.ok().filter(|cache_entry| self.is_cached_state_valid(&id, cache_entry, &boot_id));
+        match valid_entry.and_then(|cache_entry| {
+            Some((
+                cache_entry.get_or_load_record(&self.container_paths(&id).config_file())?,
+                cache_entry.summary.state.clone(),
+            ))
         }) {
             Some((record, state)) => Ok((record, self.add_latest_health_results(&id, state))),
             None => self.record(&id).map(|(record, state)| (Arc::new(record), state)),
@@ -105,9 +108,9 @@ impl Runtime {
     }
 
     /// Whether a container's cached state is current and needs no repair.
-    fn is_cached_state_valid(&self, id: &str, cached: &CachedContainer, boot_id: &str) -> bool {
-        let is_alive = |shim| cached.shim.is_alive(shim);
-        !self.is_container_orphaned(id, &cached.summary.state, boot_id, is_alive, || cached.auto_remove)
+    fn is_cached_state_valid(&self, id: &str, cache_entry: &CachedContainer, boot_id: &str) -> bool {
+        let is_alive = |shim| cache_entry.shim.is_alive(shim);
+        !self.is_container_orphaned(id, &cache_entry.summary.state, boot_id, is_alive, || cache_entry.auto_remove)
     }
 
     /// Reads a container's directory, unless the container is only partly created.
@@ -121,9 +124,9 @@ impl Runtime {
     }
 
     /// Removes leftover resources of deleted or stopped containers.
-    pub(crate) fn remove_stale_resources(&self, found: &ContainerScan) -> Result<()> {
-        self.remove_stale_run_directories(&found.supervised)?;
-        self.remove_stale_sandboxes_except(&found.supervised)
+    pub(crate) fn remove_stale_resources(&self, scan: &ContainerScan) -> Result<()> {
+        self.remove_stale_run_directories(&scan.supervised)?;
+        self.remove_stale_sandboxes_except(&scan.supervised)
     }
 
     /// Repairs a container as far as possible and loads it; `None` if it is gone, partly created, or corrupt.
@@ -158,17 +161,18 @@ impl Runtime {
     /// # Errors
     /// The state cannot be read.
     pub fn restart_containers_after_reboot(&self) -> Result<Vec<(String, Error)>> {
-        let marker = self.roots().recovered_boot_id_file();
+        let boot_marker_file = self.roots().recovered_boot_id_file();
         let boot_id = skep_common::procfs::boot_id();
-        let is_done = || fs::read_to_string(&marker).is_ok_and(|recovered_boot_id| recovered_boot_id == boot_id);
-        if is_done() {
+        let is_boot_recovered =
+            || fs::read_to_string(&boot_marker_file).is_ok_and(|recovered_boot_id| recovered_boot_id == boot_id);
+        if is_boot_recovered() {
             return Ok(Vec::new());
         }
         let _lock = FileLock::exclusive(&self.roots().run_root.join("recover.lock"))?;
-        if is_done() {
+        if is_boot_recovered() {
             return Ok(Vec::new());
         }
-        let (mut failed, mut waiting) = (Vec::new(), Vec::new());
+        let (mut failed_containers, mut waiting_ids) = (Vec::new(), Vec::new());
         let to_restart = self.containers_to_restart(&boot_id)?;
         let mut records = self.load_all_records()?;
         // Containers with static addresses start first, so that dynamic allocation does not take them.
@@ -176,36 +180,36 @@ impl Runtime {
             !record.config.endpoints.iter().any(|it| !it.overlay && (it.address.is_some() || it.ipv6_address.is_some()))
         });
         for record in dependencies::sort_by_dependencies(records) {
-            if let Err(error) = self.restart_after_reboot(&record, &boot_id, &to_restart, &mut waiting) {
-                failed.push((record, error));
+            if let Err(error) = self.restart_after_reboot(&record, &boot_id, &to_restart, &mut waiting_ids) {
+                failed_containers.push((record, error));
             }
         }
         // Retry once: a container may have lacked something that another provides, or a disk that is mounted by now.
-        let retry =
+        let retry_start =
             |record: &ContainerRecord| self.start_unless_running(&record.id, None, true, StartOptions::default());
-        failed.retain(|(record, _)| !to_restart.contains(&record.id) || retry(record).is_err());
-        if !waiting.is_empty() {
-            files::store_json(&self.roots().pending_recovery_file(), &waiting)?;
+        failed_containers.retain(|(record, _)| !to_restart.contains(&record.id) || retry_start(record).is_err());
+        if !waiting_ids.is_empty() {
+            files::store_json(&self.roots().pending_recovery_file(), &waiting_ids)?;
         }
-        files::replace_file(&marker, boot_id.as_bytes(), 0o600)?;
+        files::replace_file(&boot_marker_file, boot_id.as_bytes(), 0o600)?;
         files::remove_file_and_temporary(&self.roots().recovery_plan_file())?;
-        Ok(failed.into_iter().map(|(record, error)| (record.name, error)).collect())
+        Ok(failed_containers.into_iter().map(|(record, error)| (record.name, error)).collect())
     }
 
-    /// Starts one container after a reboot, if it is `to_restart`. It stays in `waiting` while its network is unavailable.
+    /// Starts one container after a reboot, if it is `to_restart`. It stays in `waiting_ids` while its network is unavailable.
     fn restart_after_reboot(
         &self,
         record: &ContainerRecord,
-        boot: &str,
+        current_boot_id: &str,
         to_restart: &[String],
-        waiting: &mut Vec<String>,
+        waiting_ids: &mut Vec<String>,
     ) -> Result<()> {
         let id = &record.id;
         self.repair_container(id)?;
         let state = self.load_container_state(id)?;
         // As in Docker, remove auto-remove containers. This includes those not recorded as having run, because that state is not synced to
         // disk.
-        if record.config.auto_remove && state.as_ref().is_none_or(|state| state.boot_id != boot) {
+        if record.config.auto_remove && state.as_ref().is_none_or(|state| state.boot_id != current_boot_id) {
             return match self.lock_container(id) {
                 Ok(_lock) => self.tear_down_container(id, true),
                 Err(error) if error.is_not_found() => Ok(()),
@@ -214,9 +218,9 @@ impl Runtime {
         }
         match state {
             // Do not restart a container that was already started, and perhaps stopped, since this boot.
-            Some(state) if state.boot_id == boot || !to_restart.contains(id) => Ok(()),
-            Some(_) if self.is_waiting_for_overlay(record, waiting) => {
-                waiting.push(id.clone());
+            Some(state) if state.boot_id == current_boot_id || !to_restart.contains(id) => Ok(()),
+            Some(_) if self.is_waiting_for_overlay(record, waiting_ids) => {
+                waiting_ids.push(id.clone());
                 Ok(())
             }
             Some(_) => self.start_unless_running(id, None, true, StartOptions::default()).map(drop),
@@ -254,20 +258,20 @@ impl Runtime {
     }
 
     /// Whether a container needs a swarm network that this host does not have yet, or depends on a container in
-    /// `waiting`.
-    fn is_waiting_for_overlay(&self, record: &ContainerRecord, waiting: &[String]) -> bool {
-        let is_waiting = |other: &str| self.resolve(other).is_ok_and(|id| waiting.contains(&id));
-        let mut overlays = record.config.endpoints.iter().filter(|endpoint| endpoint.overlay);
-        overlays.any(|endpoint| self.net().inspect_network(&endpoint.network).is_err())
+    /// `waiting_ids`.
+    fn is_waiting_for_overlay(&self, record: &ContainerRecord, waiting_ids: &[String]) -> bool {
+        let is_waiting = |dependency: &str| self.resolve(dependency).is_ok_and(|id| waiting_ids.contains(&id));
+        let mut overlay_endpoints = record.config.endpoints.iter().filter(|endpoint| endpoint.overlay);
+        overlay_endpoints.any(|endpoint| self.net().inspect_network(&endpoint.network).is_err())
             || dependencies::dependencies_of(record).into_iter().any(is_waiting)
     }
 
     /// The containers to start. The list is stored before the first is repaired: after a kill, the next process could
     /// no longer tell which of them were running.
-    fn containers_to_restart(&self, boot: &str) -> Result<Vec<String>> {
+    fn containers_to_restart(&self, current_boot_id: &str) -> Result<Vec<String>> {
         let path = self.roots().recovery_plan_file();
         match files::load_json::<(String, Vec<String>)>(&path) {
-            Ok(Some((recorded_boot, ids))) if recorded_boot == boot => return Ok(ids),
+            Ok(Some((recorded_boot, ids))) if recorded_boot == current_boot_id => return Ok(ids),
             Ok(_) | Err(Error::Damaged { .. }) => {}
             Err(error) => return Err(error),
         }
@@ -292,7 +296,7 @@ impl Runtime {
         };
         let ids: Vec<String> =
             self.load_all_records()?.into_iter().filter(should_restart).map(|record| record.id).collect();
-        files::store_json(&path, &(boot, &ids))?;
+        files::store_json(&path, &(current_boot_id, &ids))?;
         Ok(ids)
     }
 
@@ -341,8 +345,8 @@ impl Runtime {
     /// state only briefly.
     fn is_directory_abandoned(&self, id: &str) -> bool {
         let paths = self.container_paths(id);
-        let modified = fs::metadata(&paths.directory).and_then(|status| status.modified());
-        let age = modified.ok().and_then(|modified| modified.elapsed().ok());
+        let modified_at = fs::metadata(&paths.directory).and_then(|status| status.modified());
+        let age = modified_at.ok().and_then(|modified_at| modified_at.elapsed().ok());
         !paths.config_file().exists() && age.is_some_and(|age| age > ABANDONED_AFTER)
     }
 
@@ -361,8 +365,8 @@ impl Runtime {
             Err(Error::Damaged { .. }) => return Ok(self.connect_to_shim(id).is_err()),
             state => state?.unwrap_or_default(),
         };
-        let boot = skep_common::procfs::boot_id();
-        Ok(self.is_container_orphaned(id, &state, &boot, ProcessId::is_alive, || self.has_auto_remove(id)))
+        let current_boot_id = skep_common::procfs::boot_id();
+        Ok(self.is_container_orphaned(id, &state, &current_boot_id, ProcessId::is_alive, || self.has_auto_remove(id)))
     }
 
     /// Whether the process responsible for a container in this state was killed.
@@ -370,12 +374,12 @@ impl Runtime {
         &self,
         id: &str,
         state: &ContainerState,
-        boot: &str,
+        current_boot_id: &str,
         is_alive: impl FnOnce(ProcessId) -> bool,
         is_transient: impl FnOnce() -> bool,
     ) -> bool {
         match state.shim {
-            Some(shim) => state.boot_id != boot || !is_alive(shim),
+            Some(shim) => state.boot_id != current_boot_id || !is_alive(shim),
             // An auto-remove container is gone after its exit, unless the process removing it was killed.
             None => {
                 let has_exited = state.status == Status::Exited && state.started_at.is_some();
@@ -394,43 +398,43 @@ impl Runtime {
         let Some(record) = files::load_json::<ContainerRecord>(&self.container_paths(id).config_file())? else {
             return self.remove_incomplete_container(id).map(|()| false);
         };
-        let (mut state, damaged) = match self.load_container_state(id) {
+        let (mut state, is_state_damaged) = match self.load_container_state(id) {
             Err(Error::Damaged { .. }) => (state_for_unreadable_file(&record), true),
             state => (state?.unwrap_or_default(), false),
         };
-        let rebooted = !state.boot_id.is_empty() && state.boot_id != skep_common::procfs::boot_id();
+        let has_rebooted = !state.boot_id.is_empty() && state.boot_id != skep_common::procfs::boot_id();
         let was_active = state.status.is_active();
-        if !rebooted {
+        if !has_rebooted {
             self.kill_processes(&record, &state);
         }
-        tracing::warn!(container.id = %id, rebooted, "healing");
+        tracing::warn!(container.id = %id, rebooted = has_rebooted, "healing");
         if let Some(exit_state) = self.load_fallback_exit_state(id, &state) {
             state = exit_state;
         }
         let was_interrupted = state.status.is_active();
         let exit_code = if was_interrupted { EXIT_CODE_KILLED } else { state.exit_code };
         // A container that ended with a reboot did not die just now.
-        let died = was_interrupted && !rebooted;
+        let just_died = was_interrupted && !has_rebooted;
         let should_remove =
             record.config.auto_remove && state.started_at.is_some() && !self.container_paths(id).is_being_restarted();
         self.tear_down_container(id, should_remove)?;
         if should_remove {
-            if died {
+            if just_died {
                 self.emit_die_event(&record, &state, EXIT_CODE_KILLED);
             }
             return Ok(false);
         }
         // After a reboot, `restart_containers_after_reboot` decides whether to restart the container.
         let should_restart = was_active
-            && !rebooted
+            && !has_rebooted
             && !state.stopped_by_user
             && restart_wanted(record.config.restart, exit_code, state.restart_count);
         if was_interrupted {
             state = ContainerState {
                 status: Status::Exited,
-                exit_code: if rebooted || damaged { EXIT_CODE_LOST } else { EXIT_CODE_KILLED },
+                exit_code: if has_rebooted || is_state_damaged { EXIT_CODE_LOST } else { EXIT_CODE_KILLED },
                 finished_at: Some(process::now()),
-                error: match (damaged, rebooted) {
+                error: match (is_state_damaged, has_rebooted) {
                     (true, _) => "the container's state.json was damaged".to_owned(),
                     (false, true) if record.is_task() => MACHINE_WENT_DOWN.to_owned(),
                     (false, true) => String::new(),
@@ -444,7 +448,7 @@ impl Runtime {
         state.restart_count += u32::from(should_restart);
         state.store(&self.container_paths(id), Durability::Durable)?;
         self.remove_fallback_exit_state(id);
-        if died {
+        if just_died {
             self.emit_die_event(&record, &state, state.exit_code);
         }
         Ok(should_restart)
@@ -469,19 +473,19 @@ impl Runtime {
 
     /// Writes the `die` event that the shim could not.
     fn emit_die_event(&self, record: &ContainerRecord, state: &ContainerState, exit_code: i32) {
-        let seconds = state.started_at.map_or(0, |started| process::now().duration_since(started).as_secs());
+        let seconds = state.started_at.map_or(0, |start_time| process::now().duration_since(start_time).as_secs());
         let attributes = [("exitCode", &*exit_code.to_string()), ("execDuration", &*seconds.to_string())];
         self.journal().record_container_event(record, "die", &attributes);
     }
 
-    /// Releases a container's kernel and network resources; with `remove`, also removes the container. Idempotent. The
+    /// Releases a container's kernel and network resources; with `should_remove`, also removes the container. Idempotent. The
     /// caller holds the lock or acts for the shim.
-    pub(crate) fn tear_down_container(&self, id: &str, remove: bool) -> Result<()> {
+    pub(crate) fn tear_down_container(&self, id: &str, should_remove: bool) -> Result<()> {
         let paths = self.container_paths(id);
-        let launch = Launch::load_if_exists(&paths);
-        let was_mounted = matches!(launch, Ok(Some(_)));
-        let delete_result = match launch {
-            Ok(Some(launch)) => kernel::delete(&launch.container).map_err(Error::from),
+        let launch_config = Launch::load_if_exists(&paths);
+        let was_mounted = matches!(launch_config, Ok(Some(_)));
+        let delete_result = match launch_config {
+            Ok(Some(launch_config)) => kernel::delete(&launch_config.container).map_err(Error::from),
             Ok(None) => Ok(()),
             Err(error) => Err(error),
         };
@@ -495,18 +499,18 @@ impl Runtime {
         {
             self.journal().record_volume_unmount_events(&record);
         }
-        let remove_result = if remove { self.delete_container_files(id, true) } else { Ok(()) };
+        let remove_result = if should_remove { self.delete_container_files(id, true) } else { Ok(()) };
         delete_result.and(release_result).and(run_dir_result).and(remove_result)
     }
 
     fn leave_networks(&self, id: &str) -> Result<()> {
         let sandbox = skep_net::SandboxId::new(id)?;
-        let existing = self.net().sandbox(&sandbox).unwrap_or_default();
+        let existing_sandbox = self.net().sandbox(&sandbox).unwrap_or_default();
         match self.net().disconnect(&sandbox) {
             Ok(()) | Err(skep_net::Error::SandboxNotFound { .. }) => {}
             Err(error) => return Err(error.into()),
         }
-        if let Some(sandbox) = existing {
+        if let Some(sandbox) = existing_sandbox {
             self.journal().record_endpoint_events("disconnect", &sandbox);
         }
         Ok(())
@@ -523,10 +527,10 @@ impl Runtime {
         self.remove_stale_sandboxes_except(&BTreeSet::new())
     }
 
-    fn remove_stale_sandboxes_except(&self, supervised: &BTreeSet<String>) -> Result<()> {
+    fn remove_stale_sandboxes_except(&self, supervised_ids: &BTreeSet<String>) -> Result<()> {
         let is_live = |id: &skep_net::SandboxId| {
             let id = id.as_str();
-            if supervised.contains(id) || !skep_common::names::is_id(id) || self.is_running_with_live_shim(id) {
+            if supervised_ids.contains(id) || !skep_common::names::is_id(id) || self.is_running_with_live_shim(id) {
                 return true;
             }
             match FileLock::attempt_existing(&self.container_paths(id).lock_file()) {
@@ -549,9 +553,9 @@ impl Runtime {
     }
 
     /// Removes the run directories of containers that no longer exist.
-    fn remove_stale_run_directories(&self, supervised: &BTreeSet<String>) -> Result<()> {
+    fn remove_stale_run_directories(&self, supervised_ids: &BTreeSet<String>) -> Result<()> {
         for id in self.run_root_container_ids()?.iter() {
-            if !supervised.contains(id) && !self.container_paths(id).directory.exists() {
+            if !supervised_ids.contains(id) && !self.container_paths(id).directory.exists() {
                 self.tear_down_container(id, false)?;
             }
         }
@@ -562,8 +566,8 @@ impl Runtime {
 /// The state to assume if the shim left no exit record: a container without processes has exited, with the code that
 /// recovery will give it.
 fn state_without_exit_record(state: ContainerState) -> ContainerState {
-    let rebooted = state.boot_id != skep_common::procfs::boot_id();
-    let has_live_process = !rebooted && [state.shim, state.init].into_iter().flatten().any(ProcessId::is_alive);
+    let has_rebooted = state.boot_id != skep_common::procfs::boot_id();
+    let has_live_process = !has_rebooted && [state.shim, state.init].into_iter().flatten().any(ProcessId::is_alive);
     if has_live_process || !state.status.is_active() {
         return state;
     }
@@ -571,7 +575,7 @@ fn state_without_exit_record(state: ContainerState) -> ContainerState {
         status: Status::Exited,
         init: None,
         shim: None,
-        exit_code: if rebooted { EXIT_CODE_LOST } else { EXIT_CODE_KILLED },
+        exit_code: if has_rebooted { EXIT_CODE_LOST } else { EXIT_CODE_KILLED },
         finished_at: Some(process::now()),
         error: "the container's exit status could not be recorded".to_owned(),
         ..state

@@ -39,7 +39,7 @@ impl Runtime {
             Err(error) if options.force && !error.is_not_found() => {
                 return self.remove_damaged_container(&self.resolve(name_or_id)?, options);
             }
-            resolved => resolved?,
+            lookup_result => lookup_result?,
         };
         let id = record.id;
         if !options.force {
@@ -84,8 +84,8 @@ impl Runtime {
 
     /// Removes a container that cannot be repaired: its record cannot be read, or its state cannot be written.
     fn remove_damaged_container(&self, id: &str, options: &RemoveOptions) -> Result<()> {
-        let stop = Request::Stop { signal: Some(libc::SIGKILL), timeout: Some(0), for_removal: true };
-        if let Ok(stream) = self.send_shim_request(id, &stop) {
+        let stop_request = Request::Stop { signal: Some(libc::SIGKILL), timeout: Some(0), for_removal: true };
+        if let Ok(stream) = self.send_shim_request(id, &stop_request) {
             // Best effort: if the shim fails to stop the container, teardown kills the remaining processes.
             stream.set_read_timeout(Some(KILL_TIMEOUT)).ok();
             self.wait_for_container_exit(id, None, &stream).ok();

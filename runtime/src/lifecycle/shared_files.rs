@@ -19,12 +19,12 @@ pub(crate) fn read_bounded_text(path: &Path) -> Result<Option<String>> {
 }
 
 /// Rewrites the file, unless the container has made it too large or not UTF-8.
-pub(crate) fn rewrite_text_in_place(path: &Path, change: impl FnOnce(&str) -> String) -> Result<()> {
+pub(crate) fn rewrite_text_in_place(path: &Path, transform: impl FnOnce(&str) -> String) -> Result<()> {
     let Some(text) = read_bounded_text(path)? else {
         tracing::warn!(path = %path.display(), "file not updated: the container has made it too large or not UTF-8");
         return Ok(());
     };
-    let new_text = change(&text);
+    let new_text = transform(&text);
     if new_text == text { Ok(()) } else { std::fs::write(path, new_text).map_err(Error::file_error("write", path)) }
 }
 

@@ -73,7 +73,7 @@ impl Runtime {
     /// Starts a container like `start`, with parameters that only the caller has.
     ///
     /// # Errors
-    /// As [`Runtime::start`].
+    /// Same errors as [`Runtime::start`].
     pub fn start_with(&self, name_or_id: &str, options: StartOptions<'_>) -> Result<Vec<String>> {
         Ok(self.start_unless_running(name_or_id, None, false, options)?.warnings)
     }
@@ -82,7 +82,7 @@ impl Runtime {
     /// is missed.
     ///
     /// # Errors
-    /// As [`Runtime::start`].
+    /// Same errors as [`Runtime::start`].
     pub fn start_attached(&self, name_or_id: &str, attach: Attach) -> Result<Session> {
         match self.start_unless_running(name_or_id, Some(attach), false, StartOptions::default())?.session {
             Some(session) => Ok(session),
@@ -95,11 +95,14 @@ impl Runtime {
         &self,
         name_or_id: &str,
         attach: Option<Attach>,
-        restarted: bool,
+        is_restart: bool,
         StartOptions { contents, lease }: StartOptions<'_>,
     ) -> Result<Launched> {
-        let request =
-            StartRequest { restarted, lease_until_ms: lease.map(process::boot_deadline_ms), ..StartRequest::default() };
+        let request = StartRequest {
+            restarted: is_restart,
+            lease_until_ms: lease.map(process::boot_deadline_ms),
+            ..StartRequest::default()
+        };
         let id = self.resolve(name_or_id)?;
         let lock = self.lock_container(&id)?;
         self.repair_locked_container(&id)?;
@@ -121,10 +124,10 @@ impl Runtime {
         }
         let attach = attach.map(|attach| Attach { stdin: attach.stdin && record.config.stdin_open, ..attach });
         tracing::info!(container.id = %id, "starting");
-        let start_result = self.prepare_start(&record).and_then(|dns| {
-            let files = ContentsMemfd::new(contents).map_err(Error::syscall_error("memfd_create"))?;
+        let start_result = self.prepare_start(&record).and_then(|dns_sockets| {
+            let contents_memfd = ContentsMemfd::new(contents).map_err(Error::syscall_error("memfd_create"))?;
             let denials = self.selinux_denials(&record);
-            match self.spawn_shim(&record, &lock, attach, dns, files, request) {
+            match self.spawn_shim(&record, &lock, attach, dns_sockets, contents_memfd, request) {
                 Ok((stream, warnings)) => Ok((stream, [warnings, denials].concat())),
                 // The program or its working directory may be on a mount to which SELinux denies access.
                 Err(Error::Start { name, message, exit_code }) => {
@@ -213,24 +216,24 @@ impl Runtime {
         let hostname = shared_hostname.unwrap_or_else(|| self.container_hostname(record));
         labels.iter().try_for_each(|labels| self.label_files(record, labels))?;
         self.write_etc_network_files(record, &joined_networks, &linked, &hostname)?;
-        let mut launch = self.build_launch_config(record, &joined_networks, cgroup, &hostname)?;
+        let mut launch_config = self.build_launch_config(record, &joined_networks, cgroup, &hostname)?;
         if let Some(labels) = labels {
-            (launch.container.label, launch.container.rootfs.label) = (labels.process, labels.files);
+            (launch_config.container.label, launch_config.container.rootfs.label) = (labels.process, labels.files);
         }
-        let variables: Vec<String> = linked.into_iter().flat_map(|linked| linked.variables).collect();
-        let process = &mut launch.container.process;
-        process.env = resolve::merge_variables(&process.env, &variables);
+        let link_env: Vec<String> = linked.into_iter().flat_map(|linked| linked.variables).collect();
+        let process = &mut launch_config.container.process;
+        process.env = resolve::merge_variables(&process.env, &link_env);
         self.update_linking_hosts_files(record, &joined_networks);
-        let sockets = match (&launch.dns, &joined_networks.sandbox) {
+        let dns_sockets = match (&launch_config.dns, &joined_networks.sandbox) {
             (Some(_), Some(sandbox)) => Some(self.open_and_redirect_dns_sockets(&record.id, &sandbox.namespace)?),
             _ => None,
         };
-        if sockets.is_none() {
-            launch.dns = None;
+        if dns_sockets.is_none() {
+            launch_config.dns = None;
         }
-        launch.store(&paths)?;
+        launch_config.store(&paths)?;
         self.journal().record_volume_mount_events(record);
-        Ok(sockets)
+        Ok(dns_sockets)
     }
 
     fn open_and_redirect_dns_sockets(&self, id: &str, namespace: &Path) -> Result<DnsSockets> {
@@ -267,16 +270,16 @@ impl Runtime {
         hostname: &str,
     ) -> Result<()> {
         let (paths, config) = (self.container_paths(&record.id), &record.config);
-        let write = |path: PathBuf, text: &str| files::replace_file_without_sync(&path, text.as_bytes(), 0o644);
-        write(paths.hostname(), &format!("{hostname}\n"))?;
+        let write_file = |path: PathBuf, text: &str| files::replace_file_without_sync(&path, text.as_bytes(), 0o644);
+        write_file(paths.hostname(), &format!("{hostname}\n"))?;
         let host_network = config.network == NetworkMode::Host;
         let base_hosts = host_network.then(|| std::fs::read_to_string("/etc/hosts").unwrap_or_default());
         let names = hosts::own_host_names(hostname, config.domainname.as_deref());
         let entries = joined.addresses(config).into_iter().map(|address| (address, names.clone()));
         let entries = linked.iter().map(|linked| (linked.address, linked.names.clone())).chain(entries).collect();
         let text = Hosts { extra: &config.extra_hosts, host_gateway: joined.host_gateway, entries };
-        write(paths.hosts(), &hosts::render_hosts_file(base_hosts.as_deref(), &text))?;
-        write(paths.resolv_conf(), &self.build_resolv_conf(record, joined.has_dns_network()))
+        write_file(paths.hosts(), &hosts::render_hosts_file(base_hosts.as_deref(), &text))?;
+        write_file(paths.resolv_conf(), &self.build_resolv_conf(record, joined.has_dns_network()))
     }
 
     /// Builds a container's `/etc/resolv.conf`, depending on whether its networks resolve container names.
@@ -288,10 +291,10 @@ impl Runtime {
             (false, true) => Resolver::Embedded,
             (false, false) => Resolver::Filtered,
         };
-        let read = |path: &str| std::fs::read_to_string(path).ok();
-        let host_conf = read("/etc/resolv.conf").unwrap_or_default();
+        let read_file = |path: &str| std::fs::read_to_string(path).ok();
+        let host_conf = read_file("/etc/resolv.conf").unwrap_or_default();
         // systemd-resolved's stub listens only on the host's loopback; this file lists its upstream servers.
-        let read_upstream = || read("/run/systemd/resolve/resolv.conf");
+        let read_upstream = || read_file("/run/systemd/resolve/resolv.conf");
         let host = match resolver {
             Resolver::Filtered if hosts::is_systemd_resolved_stub(&host_conf) => read_upstream().unwrap_or(host_conf),
             _ => host_conf,
@@ -302,41 +305,41 @@ impl Runtime {
     fn build_launch_config(
         &self,
         record: &ContainerRecord,
-        joined: &JoinedNetworks,
+        joined_networks: &JoinedNetworks,
         cgroup: CgroupPath,
         hostname: &str,
     ) -> Result<Launch> {
-        let (config, resolved) = (&record.config, &record.resolved);
-        let security = resolve::parse_security_options(config)?;
+        let (config, resolved_config) = (&record.config, &record.resolved);
+        let security_options = resolve::parse_security_options(config)?;
         let paths = self.container_paths(&record.id);
-        let [masked_paths, read_only_paths] = security.system_paths(config);
-        let (namespaces, joined_processes) = self.resolve_container_namespaces(record, joined)?;
+        let [masked_paths, read_only_paths] = security_options.system_paths(config);
+        let (namespaces, joined_processes) = self.resolve_container_namespaces(record, joined_networks)?;
         let has_private_uts = namespaces.uts == Namespace::Private;
         let mut container = KernelConfig {
             id: record.id.clone(),
             state_dir: paths.libcontainer_state_dir(),
             filter_dir: self.roots().seccomp_cache_dir(),
             rootfs: self.build_rootfs_config(record)?,
-            process: resolve::build_main_process(config, resolved, hostname)?,
+            process: resolve::build_main_process(config, resolved_config, hostname)?,
             // As in Docker: the PID namespace of the host or of another container already has an init.
             init: config.init == Some(true) && namespaces.pid == Namespace::Private,
             hostname: has_private_uts.then(|| hostname.to_owned()),
             domainname: config.domainname.clone().filter(|_| has_private_uts),
             namespaces,
             mounts: self.build_kernel_mounts(record)?,
-            files: self.etc_file_bind_mounts(record, joined),
+            files: self.etc_file_bind_mounts(record, joined_networks),
             memory_files: config.memory_files.clone(),
             contents: Contents::default(),
             shm: self.prepare_dev_shm(record)?,
             masked_paths,
             read_only_paths,
-            seccomp: match (security.seccomp, config.privileged) {
+            seccomp: match (security_options.seccomp, config.privileged) {
                 (Some(Seccomp::Default), true) => kernel::seccomp::default_profile()?,
                 (Some(profile), _) => profile,
                 (None, true) => Seccomp::Unconfined,
                 (None, false) => Seccomp::Default,
             },
-            apparmor: security.apparmor.unwrap_or(match config.privileged {
+            apparmor: security_options.apparmor.unwrap_or(match config.privileged {
                 true => AppArmor::Unconfined,
                 false => AppArmor::Default,
             }),
@@ -345,14 +348,14 @@ impl Runtime {
             device_nodes: Vec::new(),
             hooks: Vec::new(),
             privileged: config.privileged,
-            writable_cgroups: security.writable_cgroups,
+            writable_cgroups: security_options.writable_cgroups,
             resources: resolve::resolve_resource_limits(
                 &config.limits,
                 &config.device_rules,
                 skep_common::procfs::processor_count(),
             )?,
             cgroup,
-            sysctls: joined.remaining_sysctls(config),
+            sysctls: joined_networks.remaining_sysctls(config),
         };
         self.disable_idmap_for_host_volumes(record, &mut container.mounts)?;
         if !config.device_requests.is_empty() {
@@ -369,20 +372,20 @@ impl Runtime {
             is_task: record.is_task(),
             stdin_open: config.stdin_open,
             stdin_once: config.stdin_once,
-            stop_signal: signal::parse(&resolved.stop_signal)?,
-            stop_timeout: resolved.stop_timeout,
-            health: resolved.health.clone(),
+            stop_signal: signal::parse(&resolved_config.stop_signal)?,
+            stop_timeout: resolved_config.stop_timeout,
+            health: resolved_config.health.clone(),
             secret_env: config.secret_env.clone(),
             log: self.log_settings(record)?,
-            dns: joined.has_dns_network().then(|| joined.dns_settings(self.net(), config)),
-            resolv_conf: (!joined.has_dns_network()).then(|| self.build_resolv_conf(record, false)),
-            ports: joined.host_ports(|_| true),
-            ipv4_ports: joined.host_ports(|port| port.is_ipv4_only(&resolved.ports)),
+            dns: joined_networks.has_dns_network().then(|| joined_networks.dns_settings(self.net(), config)),
+            resolv_conf: (!joined_networks.has_dns_network()).then(|| self.build_resolv_conf(record, false)),
+            ports: joined_networks.host_ports(|_| true),
+            ipv4_ports: joined_networks.host_ports(|port| port.is_ipv4_only(&resolved_config.ports)),
         })
     }
 
     fn log_settings(&self, record: &ContainerRecord) -> Result<LogSettings> {
-        let (config, resolved) = (&record.config, &record.resolved);
+        let (config, resolved_config) = (&record.config, &record.resolved);
         let host = nix::unistd::gethostname().ok().and_then(|name| name.into_string().ok()).unwrap_or_default();
         let container_info = ContainerInfo {
             id: &record.id,
@@ -390,10 +393,10 @@ impl Runtime {
             image: &config.image,
             image_id: &record.image_id,
             created: record.created,
-            entrypoint: &resolved.entrypoint,
-            cmd: &resolved.cmd,
-            env: &resolved.env,
-            labels: &resolved.labels,
+            entrypoint: &resolved_config.entrypoint,
+            cmd: &resolved_config.cmd,
+            env: &resolved_config.env,
+            labels: &resolved_config.labels,
             host: &host,
         };
         settings::resolve_log_settings(
@@ -405,12 +408,12 @@ impl Runtime {
 
     pub(crate) fn build_rootfs_config(&self, record: &ContainerRecord) -> Result<Rootfs> {
         let paths = self.container_paths(&record.id);
-        let Layers { base: lower_base, names: mut lower } = self.image_layers_by_id(&record.image_id)?;
+        let Layers { base: lower_base, names: mut lower_layers } = self.image_layers_by_id(&record.image_id)?;
         // The init layer goes below the image, so the image's files win and its own files are not container changes.
-        lower.push(self.ensure_init_layer(&paths)?.display().to_string());
+        lower_layers.push(self.ensure_init_layer(&paths)?.display().to_string());
         Ok(Rootfs {
             lower_base,
-            lower,
+            lower: lower_layers,
             upper: paths.overlay_upper_dir(),
             work: paths.overlay_work_dir(),
             merged: paths.rootfs(),
@@ -437,9 +440,9 @@ impl Runtime {
             symlink("/proc/mounts", staging_directory.join("etc/mtab"))
                 .map_err(Error::file_error("write to", &staging_directory))?;
             match std::fs::rename(&staging_directory, &directory) {
-                // Another process created it first.
+                // Another process created the init layer's directory first.
                 Err(_) if directory.exists() => files::remove_tree(&staging_directory)?,
-                renamed => renamed.map_err(Error::file_error("rename", staging_directory))?,
+                rename_result => rename_result.map_err(Error::file_error("rename", staging_directory))?,
             }
         }
         Ok(directory)
@@ -448,8 +451,8 @@ impl Runtime {
     /// Converts a container's mounts to their kernel-level configuration.
     pub(crate) fn build_kernel_mounts(&self, record: &ContainerRecord) -> Result<Vec<Mount>> {
         let socket = self.container_paths(&record.id).api_socket();
-        let mut points = record.mounts.clone();
-        points.retain_mut(|point| {
+        let mut mount_points = record.mounts.clone();
+        mount_points.retain_mut(|point| {
             let MountType::Bind { source, .. } = &mut point.kind else { return true };
             match self.roots().resolve_bind_source(source, point.read_only) {
                 Source::Host => {}
@@ -460,15 +463,15 @@ impl Runtime {
             }
             true
         });
-        resolve::to_kernel_mounts(&points, |name| self.volumes().data(name), |id| self.image_layers_by_id(id))
+        resolve::to_kernel_mounts(&mount_points, |name| self.volumes().data(name), |id| self.image_layers_by_id(id))
     }
 
     fn start_api_socket_if_mounted(&self, record: &ContainerRecord, labels: Option<&Labels>) -> Result<()> {
-        let mut sources = record.mounts.iter().filter_map(|point| match &point.kind {
-            MountType::Bind { source, .. } => Some((source, point.read_only)),
+        let mut bind_sources = record.mounts.iter().filter_map(|mount_point| match &mount_point.kind {
+            MountType::Bind { source, .. } => Some((source, mount_point.read_only)),
             _ => None,
         });
-        let socket_mount = sources
+        let socket_mount = bind_sources
             .find(|(source, read_only)| self.roots().resolve_bind_source(source, *read_only) == Source::ApiSocket);
         let Some((source, _)) = socket_mount else { return Ok(()) };
         let start_activator = || activator::start_socket_activator(self.roots(), &record.id, source);
@@ -490,7 +493,7 @@ impl Runtime {
     }
 
     /// The bind mounts over the image's `/etc` files. A user mount at the same path takes precedence.
-    fn etc_file_bind_mounts(&self, record: &ContainerRecord, joined: &JoinedNetworks) -> Vec<FileBind> {
+    fn etc_file_bind_mounts(&self, record: &ContainerRecord, joined_networks: &JoinedNetworks) -> Vec<FileBind> {
         let paths = self.container_paths(&record.id);
         let etc_files = [
             (paths.resolv_conf(), "/etc/resolv.conf"),
@@ -499,11 +502,12 @@ impl Runtime {
         ];
         let etc_files =
             etc_files.map(|(source, target)| FileBind { source, target: target.to_owned(), read_only: false });
-        let generated = joined.shared.as_ref().map_or(etc_files.to_vec(), |shared| shared.files.clone());
-        let is_overridden = |file: &FileBind| record.mounts.iter().any(|point| point.target == file.target);
+        let generated_files =
+            joined_networks.shared.as_ref().map_or(etc_files.to_vec(), |shared_network| shared_network.files.clone());
+        let is_overridden = |file: &FileBind| record.mounts.iter().any(|mount_point| mount_point.target == file.target);
         // Read-only if the root file system is, whichever container owns the files.
         let with_rootfs_access = |file: FileBind| FileBind { read_only: record.config.read_only, ..file };
-        generated.into_iter().filter(|file| !is_overridden(file)).map(with_rootfs_access).collect()
+        generated_files.into_iter().filter(|file| !is_overridden(file)).map(with_rootfs_access).collect()
     }
 
     /// The container's namespaces, and the processes whose namespaces it joins.
@@ -513,17 +517,18 @@ impl Runtime {
         joined: &JoinedNetworks,
     ) -> Result<(Namespaces, Vec<ProcessId>)> {
         let config = &record.config;
-        let mut processes = Vec::new();
+        let mut joined_processes = Vec::new();
         let mut namespace_for_mode = |mode: &str, kind: &str| -> Result<Namespace> {
             match mode.split_once(':') {
                 _ if mode == "host" => Ok(Namespace::Host),
-                Some(("container", other)) => {
-                    let (other, state) = self.record(other)?;
+                Some(("container", namespace_owner)) => {
+                    let (namespace_owner, state) = self.record(namespace_owner)?;
                     let kind_name = kind.to_uppercase();
-                    let init =
-                        state.init.ok_or(Error::NamespaceUnavailable { kind: kind_name, container: other.id })?;
-                    processes.push(init);
-                    Ok(Namespace::Path(format!("/proc/{}/ns/{kind}", init.pid).into()))
+                    let init_process = state
+                        .init
+                        .ok_or(Error::NamespaceUnavailable { kind: kind_name, container: namespace_owner.id })?;
+                    joined_processes.push(init_process);
+                    Ok(Namespace::Path(format!("/proc/{}/ns/{kind}", init_process.pid).into()))
                 }
                 _ if matches!(mode, "" | "private" | "shareable" | "none") => Ok(Namespace::Private),
                 _ => Err(Error::InvalidConfig(format!("invalid {kind} mode: {mode}"))),
@@ -537,7 +542,7 @@ impl Runtime {
             cgroup: namespace_for_mode(&config.cgroupns_mode, "cgroup")?,
             user: record.resolved.own_ids,
         };
-        Ok((namespaces, processes))
+        Ok((namespaces, joined_processes))
     }
 
     /// Starts the shim and waits for its report.
@@ -562,8 +567,8 @@ impl Runtime {
             None => None,
         };
         // The shim runs in its own mount namespace, but must clean up in the caller's.
-        let mounts = std::fs::File::open("/proc/self/ns/mnt").map_err(spawn_error)?;
-        let mut fds: Vec<BorrowedFd<'_>> = vec![lock.as_fd(), mounts.as_fd()];
+        let mount_namespace = std::fs::File::open("/proc/self/ns/mnt").map_err(spawn_error)?;
+        let mut fds: Vec<BorrowedFd<'_>> = vec![lock.as_fd(), mount_namespace.as_fd()];
         fds.extend(client.iter().map(|(_, shim_end)| shim_end.as_fd()));
         fds.extend(dns.iter().flat_map(|sockets| [sockets.udp.as_fd(), sockets.tcp.as_fd()]));
         fds.push(files.as_fd());
@@ -627,16 +632,16 @@ fn validate_secret_variable(name: &str, value: &[u8]) -> Result<()> {
     )))
 }
 
-/// Reads a shim's start report, giving up once `is_lost` says that the shim has died. EOF cannot be relied on, because the container's
+/// Reads a shim's start report, giving up once `has_shim_died` says that the shim has died. EOF cannot be relied on, because the container's
 /// first process holds a copy of the socket until it execs, and may wait for the shim forever.
-fn read_shim_start_report(socket: &UnixStream, is_lost: impl Fn() -> bool) -> io::Result<Vec<u8>> {
+fn read_shim_start_report(socket: &UnixStream, has_shim_died: impl Fn() -> bool) -> io::Result<Vec<u8>> {
     socket.set_read_timeout(Some(SHIM_POLL_INTERVAL))?;
     let (mut reader, mut line) = (BufReader::new(socket), Vec::new());
     loop {
         // Check whether the shim has exited before reading its report, because a shim writes the report before it exits.
-        let lost = is_lost();
+        let shim_died = has_shim_died();
         match reader.read_until(b'\n', &mut line) {
-            Err(error) if error.kind() == ErrorKind::WouldBlock && !lost => {}
+            Err(error) if error.kind() == ErrorKind::WouldBlock && !shim_died => {}
             Err(error) if error.kind() != ErrorKind::WouldBlock => return Err(error),
             _ => return Ok(line),
         }
@@ -666,14 +671,14 @@ impl DnsSockets {
     /// The namespace cannot be entered, or the sockets cannot be bound.
     pub(crate) fn open(namespace: &Path) -> Result<Self> {
         let bind_address = (Ipv4Addr::new(127, 0, 0, 11), 0);
-        let opened = skep_net::in_namespace(namespace, || -> io::Result<(UdpSocket, TcpListener)> {
+        let bind_result = skep_net::in_namespace(namespace, || -> io::Result<(UdpSocket, TcpListener)> {
             Ok((UdpSocket::bind(bind_address)?, TcpListener::bind(bind_address)?))
         })?;
-        let (udp, tcp) = opened.map_err(Error::syscall_error("open the container's name server"))?;
-        let port = |address: io::Result<SocketAddr>| {
+        let (udp, tcp) = bind_result.map_err(Error::syscall_error("open the container's name server"))?;
+        let port_of = |address: io::Result<SocketAddr>| {
             address.map(|address| address.port()).map_err(Error::syscall_error("read a socket's address"))
         };
-        let ports = DnsPorts { udp: port(udp.local_addr())?, tcp: port(tcp.local_addr())? };
+        let ports = DnsPorts { udp: port_of(udp.local_addr())?, tcp: port_of(tcp.local_addr())? };
         Ok(Self { udp: udp.into(), tcp: tcp.into(), ports })
     }
 }

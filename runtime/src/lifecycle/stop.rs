@@ -71,9 +71,10 @@ impl Runtime {
     /// The containers cannot be listed.
     pub fn halt(&self) -> Result<()> {
         self.net().drain_local_tasks();
-        let (ids, boot) = (self.all_container_ids()?, skep_common::procfs::boot_id());
+        let (ids, current_boot_id) = (self.all_container_ids()?, skep_common::procfs::boot_id());
         let states = ids.iter().filter_map(|id| self.load_container_state(id).ok().flatten());
-        let mut shims: Vec<_> = states.filter(|state| state.boot_id == boot).filter_map(|state| state.shim).collect();
+        let mut shims: Vec<_> =
+            states.filter(|state| state.boot_id == current_boot_id).filter_map(|state| state.shim).collect();
         shims.retain(|shim| process::signal_if_alive(*shim, libc::SIGTERM).is_ok());
         shims.into_iter().for_each(|shim| shim.wait_for_exit(Duration::MAX));
         Ok(())
@@ -173,7 +174,7 @@ impl Runtime {
         let has_remaining_processes = || {
             Cgroup::find(&self.container_cgroup_path(record))
                 .and_then(|cgroups| cgroups.processes())
-                .is_ok_and(|remaining| !remaining.is_empty())
+                .is_ok_and(|remaining_pids| !remaining_pids.is_empty())
         };
         match repair_result {
             Err(_) if has_remaining_processes() => Err(Error::WillNotDie(record.name.clone())),
@@ -230,13 +231,13 @@ impl Runtime {
         self.call_shim(&id, &Request::Files { source, sizes, signals })
     }
 
-    /// Makes a running container stop by itself after `remaining`, unless the lease is renewed before; `None` cancels the
+    /// Makes a running container stop by itself after `lease_duration`, unless the lease is renewed before; `None` cancels the
     /// lease. The time includes host suspend.
     ///
     /// # Errors
     /// [`Error::NotRunning`] if the container is not running, [`Error::Refused`] if its shim is of an earlier release without leases.
-    pub fn lease(&self, name_or_id: &str, remaining: Option<Duration>) -> Result<()> {
-        let until_ms = remaining.map(process::boot_deadline_ms);
+    pub fn lease(&self, name_or_id: &str, lease_duration: Option<Duration>) -> Result<()> {
+        let until_ms = lease_duration.map(process::boot_deadline_ms);
         let id = self.resolve(name_or_id)?;
         self.call_shim(&id, &Request::Lease { until_ms })
     }
@@ -244,7 +245,7 @@ impl Runtime {
     /// Stops a container if it is running, then starts it. Returns warnings for the user.
     ///
     /// # Errors
-    /// As [`Runtime::stop`] and [`Runtime::start`].
+    /// Same errors as [`Runtime::stop`] and [`Runtime::start`].
     pub fn restart(&self, name_or_id: &str, options: &StopOptions) -> Result<Vec<String>> {
         let (record, _) = self.record(name_or_id)?;
         if !record.config.memory_files.is_empty() {
@@ -264,7 +265,7 @@ impl Runtime {
     /// while the container is stopped, the next command removes it, as after any other stop.
     fn suspend_auto_remove(&self, record: &ContainerRecord) -> Result<FileLock> {
         let paths = self.container_paths(&record.id);
-        if Launch::load_if_exists(&paths)?.is_some_and(|launch| !launch.honors_restart_lock) {
+        if Launch::load_if_exists(&paths)?.is_some_and(|launch_config| !launch_config.honors_restart_lock) {
             return Err(Error::InvalidConfig(format!(
                 "cannot restart container {}: skep 0.1.0 started it with --rm, and its shim would delete it and its \
                  anonymous volumes on the stop. Save its data, stop it and run it again",
@@ -358,10 +359,10 @@ impl Runtime {
             limits.block_devices.retain(|limit| limit.value != 0);
         }
         files::store_json(&self.container_paths(id).config_file(), &record)?;
-        if let Some(mut launch) = Launch::load_if_exists(&self.container_paths(id))? {
-            launch.restart = record.config.restart;
-            launch.container.resources = resources;
-            launch.store(&self.container_paths(id))?;
+        if let Some(mut launch_config) = Launch::load_if_exists(&self.container_paths(id))? {
+            launch_config.restart = record.config.restart;
+            launch_config.container.resources = resources;
+            launch_config.store(&self.container_paths(id))?;
             if state.status.is_active() {
                 self.call_shim(id, &Request::Reload)?;
             }
@@ -379,8 +380,8 @@ impl Runtime {
 
     /// Connects to a container's shim.
     pub(crate) fn connect_to_shim(&self, id: &str) -> Result<UnixStream> {
-        let connected = files::open_socket(&self.container_paths(id).run, "shim.sock", UnixStream::connect);
-        connected.map_err(|source| shim_unreachable_error(id, source))
+        let connect_result = files::open_socket(&self.container_paths(id).run, "shim.sock", UnixStream::connect);
+        connect_result.map_err(|source| shim_unreachable_error(id, source))
     }
 
     /// Sends a request to which the shim responds immediately.
@@ -425,8 +426,8 @@ impl Runtime {
         loop {
             match control::read_frame(&mut stream).map_err(shim_error)? {
                 Some((kind::ENDED, payload)) => {
-                    let ended = serde_json::from_slice(&payload).unwrap_or(Ended { exit_code: 125 });
-                    return Ok(ended.exit_code);
+                    let exit_report = serde_json::from_slice(&payload).unwrap_or(Ended { exit_code: 125 });
+                    return Ok(exit_report.exit_code);
                 }
                 Some((kind::REFUSED, reason)) => {
                     return Err(Error::Refused(String::from_utf8_lossy(&reason).into_owned()));
@@ -445,8 +446,8 @@ pub(super) fn send_request_on(stream: &mut UnixStream, id: &str, request: &Reque
 
 /// Sends SIGCONT to the shim, because a stopped process reads no requests.
 pub(super) fn continue_shim(stream: &UnixStream) {
-    if let Ok(shim) = getsockopt(stream, PeerCredentials) {
-        sys::kill(shim.pid(), libc::SIGCONT).ok();
+    if let Ok(shim_credentials) = getsockopt(stream, PeerCredentials) {
+        sys::kill(shim_credentials.pid(), libc::SIGCONT).ok();
     }
 }
 
@@ -460,7 +461,7 @@ fn shim_unreachable_error(id: &str, source: std::io::Error) -> Error {
     }
 }
 
-fn merge_limits(limits: &mut Limits, Update { limits: update, unlimited, .. }: &Update) {
+fn merge_limits(limits: &mut Limits, Update { limits: update, unlimited: removed_limit_kinds, .. }: &Update) {
     let (old, new) = (&mut limits.cgroup, update.cgroup.clone());
     old.memory_swap = new.memory_swap.or(if new.memory.is_some() { None } else { old.memory_swap });
     old.memory = new.memory.or(old.memory);
@@ -482,7 +483,7 @@ fn merge_limits(limits: &mut Limits, Update { limits: update, unlimited, .. }: &
     old.blkio_weight = new.blkio_weight.or(old.blkio_weight);
     // Removed limits must be written to the kernel too. They go before the new ones, because a device may have several names.
     for old in &mut old.block_devices {
-        if unlimited.contains(&old.kind) || new.block_devices.iter().any(|new| new.kind == old.kind) {
+        if removed_limit_kinds.contains(&old.kind) || new.block_devices.iter().any(|new| new.kind == old.kind) {
             old.value = 0;
         }
     }
@@ -496,7 +497,7 @@ mod tests {
     use crate::records::config::Limits;
 
     #[test]
-    fn update_replaces_all_block_device_limits_of_the_same_kind() {
+    fn container_update_replaces_all_block_device_limits_of_the_same_kind() {
         let limit = |device: &str, kind, value| BlockLimit { device: device.into(), kind, value };
         let limits = |block_devices| Limits {
             cgroup: CgroupLimits { block_devices, ..CgroupLimits::default() },

@@ -41,7 +41,7 @@ pub(super) enum UsernsMode {
     Default,
     /// The host's IDs.
     Host,
-    /// A private range of this many IDs.
+    /// A private range of this many user and group IDs.
     Own(u32),
 }
 
@@ -73,7 +73,7 @@ struct Settings {
 }
 
 impl Runtime {
-    /// Whether containers are remapped by default.
+    /// Whether containers get remapped user and group IDs by default.
     pub fn remaps_ids(&self) -> bool {
         !in_user_namespace() && default_remap_range().is_ok_and(|ids| ids.is_some())
     }
@@ -126,10 +126,10 @@ impl Runtime {
             return Ok(None);
         }
         let lock = FileLock::exclusive(&self.roots().containers().join("ids.lock"))?;
-        let allocated: Vec<OwnIds> =
+        let allocated_ranges: Vec<OwnIds> =
             self.load_all_records()?.into_iter().filter_map(|record| record.resolved.own_ids).collect();
-        let pool = RANGE_OWNERS.into_iter().find_map(subordinate_range).unwrap_or(FALLBACK_AUTO_RANGE);
-        let free_range = find_free_range(pool, size, &allocated).ok_or_else(|| {
+        let id_pool = RANGE_OWNERS.into_iter().find_map(subordinate_range).unwrap_or(FALLBACK_AUTO_RANGE);
+        let free_range = find_free_range(id_pool, size, &allocated_ranges).ok_or_else(|| {
             Error::InvalidConfig(format!(
                 "no range of {size} ids is left for a user namespace: remove containers, ask for fewer (--userns \
                  auto:size=…), or give the user {} a larger range in /etc/subuid and /etc/subgid",
@@ -146,13 +146,13 @@ impl Runtime {
         if record.resolved.own_ids.is_none() {
             return Ok(());
         }
-        for other in dependencies::namespace_owners(&record.config) {
-            let (other, _) = self.record(other)?;
-            if other.resolved.own_ids != record.resolved.own_ids {
+        for namespace_owner in dependencies::namespace_owners(&record.config) {
+            let (namespace_owner, _) = self.record(namespace_owner)?;
+            if namespace_owner.resolved.own_ids != record.resolved.own_ids {
                 return Err(Error::InvalidConfig(format!(
                     "cannot share namespaces of {}: it is in another user namespace than this container was made for; \
                      remove this one and create it again",
-                    other.name
+                    namespace_owner.name
                 )));
             }
         }
@@ -183,8 +183,8 @@ impl Runtime {
         sandbox: &SandboxId,
     ) -> Result<()> {
         let Some(ids) = record.resolved.own_ids else { return Ok(()) };
-        let user_namespace_of = |other: &str| {
-            let (_, state) = self.record(other).ok()?;
+        let user_namespace_of = |container_name: &str| {
+            let (_, state) = self.record(container_name).ok()?;
             File::open(format!("/proc/{}/ns/user", state.init?.pid)).ok()
         };
         let shared_userns = dependencies::namespace_owners(&record.config).find_map(user_namespace_of);
@@ -220,8 +220,8 @@ fn default_remap_range() -> Result<Option<OwnIds>> {
     let settings: Settings = serde_json::from_value(settings.into()).map_err(|error| {
         Error::InvalidConfig(format!("{SETTINGS}, in which `userns-remap` may be set, cannot be read: {error}"))
     })?;
-    let remap = settings.userns_remap;
-    match remap.split(':').next().unwrap_or_default() {
+    let remap_setting = settings.userns_remap;
+    match remap_setting.split(':').next().unwrap_or_default() {
         "" => Ok(None),
         "default" => Ok(Some(subordinate_range(DEFAULT_OWNER).unwrap_or(FALLBACK_SHARED_RANGE))),
         user => match subordinate_range(user) {
@@ -236,39 +236,39 @@ fn default_remap_range() -> Result<Option<OwnIds>> {
 
 /// The first subordinate ID range of a user, given by name or UID.
 fn subordinate_range(user: &str) -> Option<OwnIds> {
-    let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
-    let name = user.parse().ok().and_then(|uid| login_name(uid, &read("/etc/passwd")));
+    let read_file = |path: &str| fs::read_to_string(path).unwrap_or_default();
+    let name = user.parse().ok().and_then(|uid| login_name(uid, &read_file("/etc/passwd")));
     let names = [user, name.as_deref().unwrap_or(user)];
-    let first_range = |path: &str| parse_subid_ranges(&read(path), &names, 0).get(1).copied();
+    let first_range = |path: &str| parse_subid_ranges(&read_file(path), &names, 0).get(1).copied();
     let ([_, user, uid_count], [_, group, gid_count]) = (first_range("/etc/subuid")?, first_range("/etc/subgid")?);
     Some(OwnIds { user, group, count: uid_count.min(gid_count) })
 }
 
 /// The first unused range of this size.
-fn find_free_range(pool: OwnIds, size: u32, allocated: &[OwnIds]) -> Option<OwnIds> {
+fn find_free_range(pool: OwnIds, size: u32, allocated_ranges: &[OwnIds]) -> Option<OwnIds> {
     let subrange = |offset: u32| {
         offset.checked_add(size).filter(|end| *end <= pool.count)?;
         Some(OwnIds { user: pool.user.checked_add(offset)?, group: pool.group.checked_add(offset)?, count: size })
     };
-    let overlap = |[start, length]: [u32; 2], [other, other_length]: [u32; 2]| {
+    let ranges_overlap = |[start, length]: [u32; 2], [other, other_length]: [u32; 2]| {
         u64::from(start) < u64::from(other) + u64::from(other_length)
             && u64::from(other) < u64::from(start) + u64::from(length)
     };
     let is_free = |subrange: &OwnIds| {
-        !allocated.iter().any(|other| {
-            overlap([subrange.user, subrange.count], [other.user, other.count])
-                || overlap([subrange.group, subrange.count], [other.group, other.count])
+        !allocated_ranges.iter().any(|other| {
+            ranges_overlap([subrange.user, subrange.count], [other.user, other.count])
+                || ranges_overlap([subrange.group, subrange.count], [other.group, other.count])
         })
     };
     let end_offset = |first: u32, count: u32, pool: u32| first.checked_add(count)?.checked_sub(pool);
-    let ends = allocated.iter().flat_map(|other| {
+    let end_offsets = allocated_ranges.iter().flat_map(|other| {
         [end_offset(other.user, other.count, pool.user), end_offset(other.group, other.count, pool.group)]
             .into_iter()
             .flatten()
     });
-    let mut starts: Vec<u32> = ends.chain([0]).collect();
-    starts.sort_unstable();
-    starts.into_iter().filter_map(subrange).find(is_free)
+    let mut start_offsets: Vec<u32> = end_offsets.chain([0]).collect();
+    start_offsets.sort_unstable();
+    start_offsets.into_iter().filter_map(subrange).find(is_free)
 }
 
 #[cfg(test)]

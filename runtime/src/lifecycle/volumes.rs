@@ -34,13 +34,13 @@ impl Runtime {
     /// container is starting.
     pub(super) fn mount_volumes(&self, record: &ContainerRecord) -> Result<()> {
         self.volumes().admit_container(record)?;
-        for (volume, source) in self.volumes_with_own_mount(record)? {
+        for (volume, mount_source) in self.volumes_with_own_mount(record)? {
             let users_directory = self.roots().mounted_volumes_dir().join(&volume.name);
             files::make_directory(&users_directory)?;
             let _lock = FileLock::exclusive(&users_directory.join("lock"))?;
             files::replace_file_without_sync(&users_directory.join(&record.id), b"", 0o600)?;
             if !is_mount_point(&volume.mountpoint) {
-                source.mount(&volume.mountpoint)?;
+                mount_source.mount(&volume.mountpoint)?;
             }
         }
         Ok(())
@@ -50,9 +50,9 @@ impl Runtime {
     pub(crate) fn mount_volumes_for_thread(&self, record: &ContainerRecord) -> Result<()> {
         files::make_directory(&self.container_paths(&record.id).run)?;
         self.volumes().admit_container(record)?;
-        for (volume, source) in self.volumes_with_own_mount(record)? {
+        for (volume, mount_source) in self.volumes_with_own_mount(record)? {
             if !is_mount_point(&volume.mountpoint) {
-                source.mount(&volume.mountpoint)?;
+                mount_source.mount(&volume.mountpoint)?;
             }
         }
         Ok(())
@@ -90,8 +90,8 @@ impl Runtime {
 
     fn volumes_with_own_mount(&self, record: &ContainerRecord) -> Result<Vec<(Volume, VolumeMountSource)>> {
         let mut mounted_volumes: Vec<(Volume, VolumeMountSource)> = Vec::new();
-        for point in &record.mounts {
-            let MountType::Volume { name, .. } = &point.kind else { continue };
+        for mount_point in &record.mounts {
+            let MountType::Volume { name, .. } = &mount_point.kind else { continue };
             if mounted_volumes.iter().any(|(volume, _)| volume.name == *name) {
                 continue;
             }
@@ -110,20 +110,21 @@ impl VolumeMountSource {
             target: target.display().to_string(),
             source: std::io::Error::other(reason),
         };
-        let resolve = |name: &str| match skep_http::resolve_blocking(name) {
+        let resolve_host = |name: &str| match skep_http::resolve_blocking(name) {
             Ok(addresses) => addresses.first().map(ToString::to_string).ok_or_else(|| format!("no such host: {name}")),
             Err(error) => Err(error),
         };
-        let Self { kind, device, options } = self.clone().with_resolved_server_address(resolve).map_err(mount_error)?;
-        Ok(mount_device(&device, &kind, &options, target)?)
+        let Self { kind: fs_type, device, options } =
+            self.clone().with_resolved_server_address(resolve_host).map_err(mount_error)?;
+        Ok(mount_device(&device, &fs_type, &options, target)?)
     }
 }
 
 /// Lists a directory; a missing one counts as empty.
 fn list_directory_or_empty(directory: &Path) -> Result<Vec<PathBuf>> {
-    let listed = match fs::read_dir(directory) {
+    let list_result = match fs::read_dir(directory) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),
-        listed => listed.and_then(|entries| entries.map(|entry| Ok(entry?.path())).collect()),
+        list_result => list_result.and_then(|entries| entries.map(|entry| Ok(entry?.path())).collect()),
     };
-    listed.map_err(Error::file_error("read", directory))
+    list_result.map_err(Error::file_error("read", directory))
 }

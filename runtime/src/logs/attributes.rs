@@ -53,8 +53,8 @@ impl ContainerInfo<'_> {
             // Scripts that parse these tags expect `docker`.
             "DaemonName": "docker",
         });
-        let rendered = template::compile_verbatim(text).and_then(|template| template.render(&template_data));
-        rendered.map_err(Error::InvalidConfig)
+        let rendered_tag = template::compile_verbatim(text).and_then(|template| template.render(&template_data));
+        rendered_tag.map_err(Error::InvalidConfig)
     }
 }
 
@@ -80,11 +80,12 @@ pub(super) fn take_attribute_options(
     let variables = variables.map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
     let mut attributes = BTreeMap::new();
     for (names, pattern, candidates) in [("labels", "labels-regex", labels), ("env", "env-regex", &variables)] {
-        let listed: Vec<&str> = options.take(names).into_iter().flat_map(|names| names.split(',')).collect();
+        let listed_names: Vec<&str> = options.take(names).into_iter().flat_map(|names| names.split(',')).collect();
         let pattern = options.take_parsed(pattern, |pattern| Regex::new(pattern).ok())?;
-        let is_chosen = |name: &str| listed.contains(&name) || pattern.as_ref().is_some_and(|it| it.is_match(name));
-        let matching = candidates.iter().filter(|(name, _)| is_chosen(name));
-        attributes.extend(matching.map(|(name, value)| (name.clone(), value.clone())));
+        let is_selected =
+            |name: &str| listed_names.contains(&name) || pattern.as_ref().is_some_and(|it| it.is_match(name));
+        let matching_attributes = candidates.iter().filter(|(name, _)| is_selected(name));
+        attributes.extend(matching_attributes.map(|(name, value)| (name.clone(), value.clone())));
     }
     Ok(attributes)
 }

@@ -66,7 +66,7 @@ impl Format {
     /// Appends an entry as one line. `attributes` is a JSON object, or empty.
     pub(crate) fn encode_entry(
         self,
-        to: &mut Vec<u8>,
+        output: &mut Vec<u8>,
         time: Timestamp,
         stream: LogStream,
         text: &[u8],
@@ -76,19 +76,19 @@ impl Format {
         // Writing to memory does not fail.
         match self {
             Self::Json => {
-                to.extend_from_slice(b"{\"log\":");
-                serde_json::to_writer(&mut *to, &String::from_utf8_lossy(text)).ok();
-                write!(to, ",\"stream\":\"{stream}\"").ok();
+                output.extend_from_slice(b"{\"log\":");
+                serde_json::to_writer(&mut *output, &String::from_utf8_lossy(text)).ok();
+                write!(output, ",\"stream\":\"{stream}\"").ok();
                 if !attributes.is_empty() {
-                    write!(to, ",\"attrs\":{attributes}").ok();
+                    write!(output, ",\"attrs\":{attributes}").ok();
                 }
-                writeln!(to, ",\"time\":\"{time}\"}}").ok();
+                writeln!(output, ",\"time\":\"{time}\"}}").ok();
             }
             Self::Plain => {
                 let full_line = text.strip_suffix(b"\n");
-                write!(to, "{time} {stream} {} ", if full_line.is_some() { 'F' } else { 'P' }).ok();
-                to.extend_from_slice(full_line.unwrap_or(text));
-                to.push(b'\n');
+                write!(output, "{time} {stream} {} ", if full_line.is_some() { 'F' } else { 'P' }).ok();
+                output.extend_from_slice(full_line.unwrap_or(text));
+                output.push(b'\n');
             }
         }
     }

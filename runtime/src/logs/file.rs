@@ -73,8 +73,8 @@ impl LogFile {
 
     /// Waits for the compressor to exit and writes the held entries.
     pub(crate) fn resume_after_compression(&mut self) {
-        if let Some(mut compressor) = self.compressor.take() {
-            compressor.read_to_end(&mut Vec::new()).ok();
+        if let Some(mut compressor_pipe) = self.compressor.take() {
+            compressor_pipe.read_to_end(&mut Vec::new()).ok();
         }
         for LogEntry { time, stream, line, .. } in mem::take(&mut self.queued) {
             self.write(time, stream, &line);
@@ -159,18 +159,18 @@ impl LogFile {
             fs::remove_file(path).ok();
             return;
         }
-        for oldest in rotated_paths(path, max_files - 1) {
-            fs::remove_file(oldest).ok();
+        for oldest_path in rotated_paths(path, max_files - 1) {
+            fs::remove_file(oldest_path).ok();
         }
         for index in (2..*max_files).rev() {
-            for (newer, older) in rotated_paths(path, index - 1).iter().zip(rotated_paths(path, index)) {
-                fs::rename(newer, older).ok();
+            for (newer_path, older_path) in rotated_paths(path, index - 1).iter().zip(rotated_paths(path, index)) {
+                fs::rename(newer_path, older_path).ok();
             }
         }
-        let [rotated, _] = rotated_paths(path, 1);
-        fs::rename(path, &rotated).ok();
+        let [rotated_path, _] = rotated_paths(path, 1);
+        fs::rename(path, &rotated_path).ok();
         if *compress {
-            self.compressor = spawn_compressor(&rotated).ok();
+            self.compressor = spawn_compressor(&rotated_path).ok();
         }
     }
 }
@@ -188,14 +188,14 @@ fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
 
 /// Appends all or nothing: part of a line would be taken for a whole one.
 fn append_all_or_nothing(mut file: &File, record: &[u8]) -> io::Result<()> {
-    let mut written = 0;
-    while written < record.len() {
-        match file.write(&record[written..]) {
-            Ok(count) if count > 0 => written += count,
+    let mut written_bytes = 0;
+    while written_bytes < record.len() {
+        match file.write(&record[written_bytes..]) {
+            Ok(count) if count > 0 => written_bytes += count,
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
             failure => {
-                if written > 0 {
-                    file.set_len(file.metadata()?.len().saturating_sub(written as u64))?;
+                if written_bytes > 0 {
+                    file.set_len(file.metadata()?.len().saturating_sub(written_bytes as u64))?;
                 }
                 return Err(failure.err().unwrap_or_else(|| io::ErrorKind::WriteZero.into()));
             }
@@ -232,7 +232,7 @@ pub(crate) fn compress_rotated_file(path: &Path) -> io::Result<()> {
     let mut source = File::open(path)?;
     let status = source.metadata()?;
     let temporary_path = with_suffix(path, ".gz.tmp");
-    let compressed = (|| {
+    let compress_result = (|| {
         let file = File::options().create(true).write(true).truncate(true).mode(0o640).open(&temporary_path)?;
         let mut writer = GzBuilder::new().comment(file_fingerprint(&status)).write(file, Compression::default());
         io::copy(&mut source, &mut writer)?;
@@ -244,7 +244,7 @@ pub(crate) fn compress_rotated_file(path: &Path) -> io::Result<()> {
             false => Err(io::ErrorKind::NotFound.into()),
         }
     })();
-    match compressed {
+    match compress_result {
         Ok(()) => fs::remove_file(path),
         Err(error) => fs::remove_file(&temporary_path).and(Err(error)),
     }
@@ -297,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn single_log_file_restarts_when_full_and_notices_truncation() {
+    fn log_with_max_file_1_starts_over_when_full_and_detects_external_truncation() {
         let directory = tempfile::tempdir().unwrap();
         let mut log = log(&directory, 1, 1);
         ["one", "two"].into_iter().for_each(|text| write_line(&mut log, text));

@@ -23,13 +23,13 @@ impl LineJoiner {
     /// The line that this entry completes, if any. It has this entry's time.
     pub fn join(&mut self, mut entry: LogEntry) -> Option<LogEntry> {
         let is_continued = is_continued(&entry);
-        let unfinished = &mut self.unfinished[entry.stream as usize];
-        if let Some(mut earlier_part) = unfinished.take() {
+        let unfinished_line = &mut self.unfinished[entry.stream as usize];
+        if let Some(mut earlier_part) = unfinished_line.take() {
             earlier_part.line.append(&mut entry.line);
             entry.line = earlier_part.line;
         }
         if is_continued && entry.line.len() < JOINED_MAX {
-            *unfinished = Some(entry);
+            *unfinished_line = Some(entry);
             return None;
         }
         Some(entry)
@@ -54,18 +54,18 @@ pub(crate) struct LineSplitter {
 impl LineSplitter {
     /// Consumes one stream's output, and emits every complete or overlong line.
     pub(crate) fn feed_output(&mut self, stream: LogStream, mut bytes: &[u8], mut emit: impl FnMut(&[u8])) {
-        let partial = &mut self.partial[stream as usize];
+        let partial_line = &mut self.partial[stream as usize];
         while !bytes.is_empty() {
-            let capacity = LINE_MAX - partial.len();
-            let end = bytes.iter().take(capacity).position(|byte| *byte == b'\n').map(|index| index + 1);
-            let (part, rest) = bytes.split_at(end.unwrap_or(bytes.len().min(capacity)));
+            let remaining_capacity = LINE_MAX - partial_line.len();
+            let line_end = bytes.iter().take(remaining_capacity).position(|byte| *byte == b'\n').map(|index| index + 1);
+            let (part, rest) = bytes.split_at(line_end.unwrap_or(bytes.len().min(remaining_capacity)));
             bytes = rest;
-            if end.is_none() && partial.len() + part.len() < LINE_MAX {
-                partial.extend_from_slice(part);
-            } else if partial.is_empty() {
+            if line_end.is_none() && partial_line.len() + part.len() < LINE_MAX {
+                partial_line.extend_from_slice(part);
+            } else if partial_line.is_empty() {
                 emit(part);
             } else {
-                let mut line = std::mem::take(partial);
+                let mut line = std::mem::take(partial_line);
                 line.extend_from_slice(part);
                 emit(&line);
             }
@@ -73,11 +73,11 @@ impl LineSplitter {
     }
 
     /// Emits unterminated lines after the container has exited.
-    pub(crate) fn flush_partial_lines(&mut self, mut each: impl FnMut(LogStream, &[u8])) {
+    pub(crate) fn flush_partial_lines(&mut self, mut emit_line: impl FnMut(LogStream, &[u8])) {
         for stream in [LogStream::Stdout, LogStream::Stderr] {
             let line = std::mem::take(&mut self.partial[stream as usize]);
             if !line.is_empty() {
-                each(stream, &line);
+                emit_line(stream, &line);
             }
         }
     }

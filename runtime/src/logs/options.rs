@@ -17,8 +17,8 @@ pub(crate) struct Options<'a> {
 
 impl<'a> Options<'a> {
     pub(super) fn new(driver: &'a str, options: &'a BTreeMap<String, String>) -> Self {
-        let remaining = options.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
-        Self { driver, remaining, is_forgiving: false }
+        let remaining_options = options.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
+        Self { driver, remaining: remaining_options, is_forgiving: false }
     }
 
     /// Makes [`Self::fail_unless_lenient`] only log errors: the container already exists, and an earlier release accepted its
@@ -58,17 +58,17 @@ impl<'a> Options<'a> {
         self.remaining.remove(name).is_some()
     }
 
-    /// Consumes an option and parses it with `read`.
+    /// Consumes an option and converts it with `parse`.
     ///
     /// # Errors
-    /// `read` returns `None`; the error names the option.
-    pub(super) fn take_parsed<T>(&mut self, name: &str, read: impl FnOnce(&str) -> Option<T>) -> Result<Option<T>> {
+    /// `parse` returns `None`; the error names the option.
+    pub(super) fn take_parsed<T>(&mut self, name: &str, parse: impl FnOnce(&str) -> Option<T>) -> Result<Option<T>> {
         let Some(value) = self.take(name) else { return Ok(None) };
-        let parsed = read(value);
-        if parsed.is_none() {
+        let parsed_value = parse(value);
+        if parsed_value.is_none() {
             self.fail_unless_lenient(Error::InvalidConfig(format!("invalid value {value:?} for log opt {name}")))?;
         }
-        Ok(parsed)
+        Ok(parsed_value)
     }
 
     /// Consumes a boolean option, in Go's syntax.

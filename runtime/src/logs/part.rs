@@ -25,14 +25,14 @@ pub(super) struct LogSegment {
     source: Option<String>,
 }
 
-/// How a line counts in the search for the tail.
+/// How a log line affects the search for the last N lines (`--tail`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum TailMatch {
     /// The line counts towards the tail.
     Counts,
     /// The line is skipped.
     Passes,
-    /// No earlier line counts.
+    /// The search ends here: no earlier line can be part of the tail.
     Ends,
 }
 
@@ -41,19 +41,19 @@ impl LogSegment {
     ///
     /// # Errors
     /// The log file cannot be read.
-    pub(super) fn open(plain: &Path, compressed: Option<&Path>) -> io::Result<Option<Self>> {
-        if let Some(file) = open_if_exists(plain)? {
+    pub(super) fn open(plain_path: &Path, compressed_path: Option<&Path>) -> io::Result<Option<Self>> {
+        if let Some(file) = open_if_exists(plain_path)? {
             return Self::new(file, None).map(Some);
         }
-        let Some(mut file) = compressed.map(open_if_exists).transpose()?.flatten() else { return Ok(None) };
+        let Some(mut file) = compressed_path.map(open_if_exists).transpose()?.flatten() else { return Ok(None) };
         let decoder = GzDecoder::new(&file);
-        let comment = decoder.header().and_then(|header| String::from_utf8(header.comment()?.to_vec()).ok());
+        let gzip_comment = decoder.header().and_then(|header| String::from_utf8(header.comment()?.to_vec()).ok());
         file.rewind()?;
-        Self::new(file, Some(comment.unwrap_or_default())).map(Some)
+        Self::new(file, Some(gzip_comment.unwrap_or_default())).map(Some)
     }
 
-    fn new(file: File, source: Option<String>) -> io::Result<Self> {
-        Ok(Self { length: file.metadata()?.len(), file: file.into(), source })
+    fn new(file: File, source_fingerprint: Option<String>) -> io::Result<Self> {
+        Ok(Self { length: file.metadata()?.len(), file: file.into(), source: source_fingerprint })
     }
 
     /// Whether both are the same file, or one is a compressed copy of the other.
@@ -66,8 +66,8 @@ impl LogSegment {
             // The inode of an open file is not reused, and a file that is still written to has no stable fingerprint
             // yet.
             (None, None) => this_status.ino() == other_status.ino(),
-            (Some(source), None) => *source == file_fingerprint(&other_status),
-            (None, Some(source)) => *source == file_fingerprint(&this_status),
+            (Some(source_fingerprint), None) => *source_fingerprint == file_fingerprint(&other_status),
+            (None, Some(source_fingerprint)) => *source_fingerprint == file_fingerprint(&this_status),
             (Some(one), Some(other)) => one == other,
         })
     }
@@ -78,98 +78,99 @@ impl LogSegment {
         self.file.metadata().is_ok_and(|status| status.mtime() < time.as_second() - 1)
     }
 
-    /// The offset at which the last `remaining` matching lines begin, or all if there are fewer. `remaining` is reduced by the
+    /// The offset at which the last `remaining_lines` matching lines begin, or all if there are fewer. `remaining_lines` is reduced by the
     /// number found.
     ///
     /// # Errors
     /// The file cannot be read.
     pub(super) fn find_tail_start(
         &self,
-        remaining: &mut usize,
+        remaining_lines: &mut usize,
         mut classify: impl FnMut(&[u8]) -> TailMatch,
     ) -> io::Result<u64> {
         if self.source.is_some() {
-            self.find_tail_forwards(remaining, &mut classify)
+            self.find_tail_forwards(remaining_lines, &mut classify)
         } else {
-            self.find_tail_backwards(remaining, &mut classify)
+            self.find_tail_backwards(remaining_lines, &mut classify)
         }
     }
 
     /// Scans from the end of the file, block by block.
     fn find_tail_backwards(
         &self,
-        remaining: &mut usize,
+        remaining_lines: &mut usize,
         classify: &mut dyn FnMut(&[u8]) -> TailMatch,
     ) -> io::Result<u64> {
         let mut position = self.file.metadata()?.len().min(self.length);
-        let mut start = position;
+        let mut tail_start = position;
         // The bytes between `position` and the earliest line scanned so far.
         let mut partial_line = Vec::new();
-        while *remaining > 0 && position > 0 {
+        while *remaining_lines > 0 && position > 0 {
             let size = position.min(BLOCK);
             position -= size;
             let mut block = vec![0; size as usize];
             self.file.read_exact_at(&mut block, position)?;
             block.append(&mut partial_line);
-            let mut end = block.len();
-            while *remaining > 0 && end > 0 {
-                let line_start = block[..end - 1].iter().rposition(|byte| *byte == b'\n').map(|newline| newline + 1);
+            let mut line_end = block.len();
+            while *remaining_lines > 0 && line_end > 0 {
+                let line_start =
+                    block[..line_end - 1].iter().rposition(|byte| *byte == b'\n').map(|newline| newline + 1);
                 let Some(line_start) = line_start.or((position == 0).then_some(0)) else { break };
-                match classify(&block[line_start..end]) {
+                match classify(&block[line_start..line_end]) {
                     TailMatch::Counts => {
-                        *remaining -= 1;
-                        start = position + line_start as u64;
+                        *remaining_lines -= 1;
+                        tail_start = position + line_start as u64;
                     }
                     TailMatch::Passes => {}
-                    TailMatch::Ends => *remaining = 0,
+                    TailMatch::Ends => *remaining_lines = 0,
                 }
-                end = line_start;
+                line_end = line_start;
             }
-            block.truncate(end);
+            block.truncate(line_end);
             partial_line = block;
         }
-        Ok(start)
+        Ok(tail_start)
     }
 
     /// Scans from the start of the file, the only way to read a compressed one.
     fn find_tail_forwards(
         &self,
-        remaining: &mut usize,
+        remaining_lines: &mut usize,
         classify: &mut dyn FnMut(&[u8]) -> TailMatch,
     ) -> io::Result<u64> {
         (&*self.file).rewind()?;
         let mut lines = BufReader::new(Inflated(MultiGzDecoder::new(&*self.file)));
-        let (mut starts, mut position, mut line) = (VecDeque::new(), 0, Vec::new());
-        let mut ended = false;
-        while *remaining > 0 && lines.read_until(b'\n', &mut line)? > 0 {
+        let (mut line_starts, mut position, mut line) = (VecDeque::new(), 0, Vec::new());
+        let mut reached_boundary = false;
+        while *remaining_lines > 0 && lines.read_until(b'\n', &mut line)? > 0 {
             match classify(&line) {
-                TailMatch::Counts => starts.push_back(position),
+                TailMatch::Counts => line_starts.push_back(position),
                 TailMatch::Passes => {}
-                TailMatch::Ends => (starts, ended) = (VecDeque::new(), true),
+                TailMatch::Ends => (line_starts, reached_boundary) = (VecDeque::new(), true),
             }
-            if starts.len() > *remaining {
-                starts.pop_front();
+            if line_starts.len() > *remaining_lines {
+                line_starts.pop_front();
             }
             position += line.len() as u64;
             line.clear();
         }
-        *remaining = if ended { 0 } else { *remaining - starts.len() };
-        Ok(starts.front().copied().unwrap_or(position))
+        *remaining_lines = if reached_boundary { 0 } else { *remaining_lines - line_starts.len() };
+        Ok(line_starts.front().copied().unwrap_or(position))
     }
 
     /// Reads from this offset: either including later appends, or up to the length at open time.
     ///
     /// # Errors
     /// The file cannot be read.
-    pub(super) fn read_from(&self, start: u64, follow: bool) -> io::Result<SegmentReader> {
+    pub(super) fn read_from(&self, start_offset: u64, follow: bool) -> io::Result<SegmentReader> {
         if self.source.is_some() {
             (&*self.file).rewind()?;
             let mut text = BufReader::new(Inflated(MultiGzDecoder::new(Arc::clone(&self.file))));
-            io::copy(&mut (&mut text).take(start), &mut io::sink())?;
+            io::copy(&mut (&mut text).take(start_offset), &mut io::sink())?;
             return Ok(SegmentReader::Compressed(Box::new(text)));
         }
-        (&*self.file).seek(SeekFrom::Start(start))?;
-        let length = if follow { u64::MAX } else { self.length.saturating_sub(start) };
+        (&*self.file).seek(SeekFrom::Start(start_offset))?;
+        let length = if follow { u64::MAX } else { self.length.saturating_sub(start_offset) };
         Ok(SegmentReader::Plain(BufReader::new(Arc::clone(&self.file)).take(length)))
     }
 }
@@ -179,30 +180,34 @@ impl LogSegment {
 /// # Errors
 /// A file cannot be read.
 pub(super) fn open_segments(log: &Path, is_end: impl Fn(&LogSegment) -> bool) -> io::Result<Vec<LogSegment>> {
-    let (mut segments, mut gaps) = (Vec::new(), 0);
+    let (mut segments, mut missing_count) = (Vec::new(), 0);
     // Open the newest first, so that a file that is rotated meanwhile is seen twice instead of missed.
     for index in 0.. {
-        let [plain, compressed] = rotated_paths(log, index);
-        let opened = if index == 0 { LogSegment::open(log, None) } else { LogSegment::open(&plain, Some(&compressed)) };
-        match opened? {
+        let [plain_path, compressed_path] = rotated_paths(log, index);
+        let open_result = if index == 0 {
+            LogSegment::open(log, None)
+        } else {
+            LogSegment::open(&plain_path, Some(&compressed_path))
+        };
+        match open_result? {
             Some(segment) if is_end(&segment) => break,
             Some(segment) => {
-                gaps = 0;
+                missing_count = 0;
                 if !segments.iter().any(|other| is_same_segment(other, &segment)) {
                     segments.push(segment);
                 }
             }
             // During a rotation, one index has no file.
-            None if gaps > 0 => break,
-            None => gaps += 1,
+            None if missing_count > 0 => break,
+            None => missing_count += 1,
         }
     }
     Ok(segments)
 }
 
-/// A file that cannot be inspected counts as the same, since it cannot be read either.
-pub(super) fn is_same_segment(one: &LogSegment, other: &LogSegment) -> bool {
-    one.is_same_file(other).unwrap_or(true)
+/// Whether two log segments are the same file. A file that cannot be inspected counts as the same, since it cannot be read either.
+pub(super) fn is_same_segment(segment: &LogSegment, other: &LogSegment) -> bool {
+    segment.is_same_file(other).unwrap_or(true)
 }
 
 fn open_if_exists(path: &Path) -> io::Result<Option<File>> {
@@ -219,10 +224,10 @@ pub(super) struct Inflated<R>(MultiGzDecoder<R>);
 
 impl<R: Read> Read for Inflated<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let is_damage =
+        let is_corruption =
             |kind| matches!(kind, ErrorKind::InvalidInput | ErrorKind::InvalidData | ErrorKind::UnexpectedEof);
         match self.0.read(buffer) {
-            Err(error) if is_damage(error.kind()) => Ok(0),
+            Err(error) if is_corruption(error.kind()) => Ok(0),
             read => read,
         }
     }
@@ -255,20 +260,20 @@ impl SegmentReader {
         }
     }
 
-    /// Detects that the file is shorter than what was read, of which the last `partial` bytes are an incomplete line:
+    /// Detects that the file is shorter than what was read, of which the last `partial_len` bytes are an incomplete line:
     /// it was truncated, or a partial write was undone. If so, seeks back and returns true.
     ///
     /// # Errors
     /// The file cannot be read.
-    pub(super) fn handle_truncation(&mut self, partial: usize) -> io::Result<bool> {
-        let Self::Plain(text) = self else { return Ok(false) };
-        let text = text.get_mut();
-        let (position, length) = (text.stream_position()?, text.get_ref().metadata()?.len());
+    pub(super) fn handle_truncation(&mut self, partial_len: usize) -> io::Result<bool> {
+        let Self::Plain(plain_reader) = self else { return Ok(false) };
+        let plain_reader = plain_reader.get_mut();
+        let (position, length) = (plain_reader.stream_position()?, plain_reader.get_ref().metadata()?.len());
         if length >= position {
             return Ok(false);
         }
-        let line_start = position - partial as u64;
-        text.seek(SeekFrom::Start(if length >= line_start { line_start } else { 0 }))?;
+        let line_start = position - partial_len as u64;
+        plain_reader.seek(SeekFrom::Start(if length >= line_start { line_start } else { 0 }))?;
         Ok(true)
     }
 }

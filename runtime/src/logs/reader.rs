@@ -81,7 +81,7 @@ impl Runtime {
         };
         let paths = self.container_paths(&record.id);
         let path = readable_log_path(&record.config.log, &paths).ok_or(Error::LogNotReadable)?;
-        let watch = options.follow.then(|| Watch::for_follower(&paths.directory)).flatten();
+        let directory_watch = options.follow.then(|| Watch::for_follower(&paths.directory)).flatten();
         let mut reader = LogReader {
             runtime: self.clone(),
             id: record.id,
@@ -91,7 +91,7 @@ impl Runtime {
             waiting: VecDeque::new(),
             text: None,
             partial: Vec::new(),
-            watch,
+            watch: directory_watch,
             ended: false,
         };
         reader.open_newer_files()?;
@@ -121,27 +121,28 @@ impl LogReader {
 
     /// Skips to the requested tail lines.
     fn seek_to_tail(&mut self) -> Result<()> {
-        let Some(mut remaining) = self.options.tail else { return Ok(()) };
-        let mut selected = VecDeque::new();
+        let Some(mut remaining_lines) = self.options.tail else { return Ok(()) };
+        let mut tail_segments = VecDeque::new();
         while let Some((segment, _)) = self.waiting.pop_back() {
-            let start = segment
-                .find_tail_start(&mut remaining, |line| classify_tail_line(&self.options, line))
+            let start_offset = segment
+                .find_tail_start(&mut remaining_lines, |line| classify_tail_line(&self.options, line))
                 .map_err(self.log_read_error())?;
-            selected.push_front((segment, start));
-            if remaining == 0 {
+            tail_segments.push_front((segment, start_offset));
+            if remaining_lines == 0 {
                 break;
             }
         }
-        self.waiting = selected;
+        self.waiting = tail_segments;
         Ok(())
     }
 
     /// Reads the queued files up to the next entry.
     fn read_queued_segments(&mut self) -> Result<()> {
         while self.read_current_segment()? {
-            let Some((segment, start)) = self.waiting.pop_front() else { return Ok(()) };
+            let Some((segment, start_offset)) = self.waiting.pop_front() else { return Ok(()) };
             self.partial.clear();
-            self.text = Some((segment.read_from(start, self.options.follow).map_err(self.log_read_error())?, segment));
+            self.text =
+                Some((segment.read_from(start_offset, self.options.follow).map_err(self.log_read_error())?, segment));
         }
         Ok(())
     }

@@ -104,20 +104,20 @@ fn plain_format_log_path(paths: &ContainerPaths) -> PathBuf {
 /// # Errors
 /// [`Error::InvalidConfig`] for an unknown driver, or an unknown or invalid option.
 pub(crate) fn validate_log_config(config: &ContainerConfig) -> Result<()> {
-    let resolved = ResolvedConfig::default();
-    let subject = ContainerInfo {
+    let resolved_config = ResolvedConfig::default();
+    let container_info = ContainerInfo {
         id: "",
         name: "",
         image: &config.image,
         image_id: "",
         created: jiff::Timestamp::UNIX_EPOCH,
-        entrypoint: &resolved.entrypoint,
-        cmd: &resolved.cmd,
+        entrypoint: &resolved_config.entrypoint,
+        cmd: &resolved_config.cmd,
         env: &config.env,
         labels: &config.labels,
         host: "",
     };
-    resolve_settings(driver_options(&config.log), subject).map(|_| ())
+    resolve_settings(driver_options(&config.log), container_info).map(|_| ())
 }
 
 /// Resolves the log settings of an existing container; `path` comes from [`readable_log_path`].
@@ -127,9 +127,9 @@ pub(crate) fn validate_log_config(config: &ContainerConfig) -> Result<()> {
 pub(crate) fn resolve_log_settings(
     config: &LogConfig,
     path: Option<PathBuf>,
-    subject: ContainerInfo<'_>,
+    container_info: ContainerInfo<'_>,
 ) -> Result<LogSettings> {
-    let settings = resolve_settings(driver_options(config).ignoring_invalid_options(), subject)?;
+    let settings = resolve_settings(driver_options(config).ignoring_invalid_options(), container_info)?;
     Ok(LogSettings { path, ..settings })
 }
 
@@ -138,35 +138,36 @@ fn driver_options(config: &LogConfig) -> Options<'_> {
     Options::new(driver, &config.options)
 }
 
-/// Resolves everything but the path.
-fn resolve_settings(mut options: Options<'_>, subject: ContainerInfo<'_>) -> Result<LogSettings> {
+/// Resolves all log settings except the log file's path.
+fn resolve_settings(mut options: Options<'_>, container_info: ContainerInfo<'_>) -> Result<LogSettings> {
     let driver = options.driver;
     if driver == "none" {
         return Ok(LogSettings { max_files: 1, ..LogSettings::default() });
     }
     let buffer = parse_buffer_options(&mut options)?;
-    let cache = parse_rotation_options(&mut options, "cache-", true)?;
+    let cache_settings = parse_rotation_options(&mut options, "cache-", true)?;
     options.take_bool("cache-disabled")?;
-    let remote = match driver {
+    let remote_driver = match driver {
         "json-file" | "local" => None,
-        _ => Some(Remote::from_options(driver, &mut options, subject)?),
+        _ => Some(Remote::from_options(driver, &mut options, container_info)?),
     };
     let settings = match driver {
         "json-file" | "local" => {
-            let mut attributes = attributes::take_attribute_options(&mut options, subject.labels, subject.env)?;
-            match options.take("tag").map(|tag| subject.render_log_tag(tag)).transpose() {
+            let mut attributes =
+                attributes::take_attribute_options(&mut options, container_info.labels, container_info.env)?;
+            match options.take("tag").map(|tag| container_info.render_log_tag(tag)).transpose() {
                 Ok(tag) => attributes.extend(tag.map(|tag| ("tag".to_owned(), tag))),
                 Err(error) => options.fail_unless_lenient(error)?,
             }
-            let is_local = driver == "local";
+            let is_local_driver = driver == "local";
             // The plain format has no room for attributes. Readers accept either format in any file.
-            let format = if is_local && attributes.is_empty() { Format::Plain } else { Format::Json };
-            LogSettings { format, attributes, ..parse_rotation_options(&mut options, "", is_local)? }
+            let format = if is_local_driver && attributes.is_empty() { Format::Plain } else { Format::Json };
+            LogSettings { format, attributes, ..parse_rotation_options(&mut options, "", is_local_driver)? }
         }
-        _ => cache,
+        _ => cache_settings,
     };
     options.reject_unknown_options()?;
-    Ok(LogSettings { buffer, remote, ..settings })
+    Ok(LogSettings { buffer, remote: remote_driver, ..settings })
 }
 
 /// Parses the `mode` and `max-buffer-size` log options.
@@ -183,14 +184,14 @@ fn parse_buffer_options(options: &mut Options<'_>) -> Result<Option<u64>> {
 }
 
 /// Parses `max-size`, `max-file` and `compress`, whose names may have a prefix.
-fn parse_rotation_options(options: &mut Options<'_>, prefix: &str, compresses: bool) -> Result<LogSettings> {
+fn parse_rotation_options(options: &mut Options<'_>, prefix: &str, compress_by_default: bool) -> Result<LogSettings> {
     let name = |name: &str| format!("{prefix}{name}");
-    let is_unlimited = !compresses && options.take_if_equal(&name("max-size"), "-1");
+    let is_unlimited = !compress_by_default && options.take_if_equal(&name("max-size"), "-1");
     let size = if is_unlimited { None } else { options.take_byte_size(&name("max-size"))? };
     let has_max_size = is_unlimited || size.is_some();
     let count = options.take_parsed(&name("max-file"), |value| value.parse().ok().filter(|count| *count > 0))?;
     // As in Docker, `json-file` with only `max-size` keeps a single file.
-    let max_files = count.unwrap_or(if has_max_size && !compresses { 1 } else { DEFAULT_MAX_FILES });
+    let max_files = count.unwrap_or(if has_max_size && !compress_by_default { 1 } else { DEFAULT_MAX_FILES });
     let compress = options.take_bool(&name("compress"))?;
     if compress == Some(true) && (max_files == 1 || is_unlimited) {
         let message = "compress cannot be true when max-file is less than 2 or max-size is not set";
@@ -199,7 +200,7 @@ fn parse_rotation_options(options: &mut Options<'_>, prefix: &str, compresses: b
     Ok(LogSettings {
         max_size: if is_unlimited { None } else { size.or(Some(DEFAULT_MAX_SIZE)) },
         max_files,
-        compress: compress.unwrap_or(compresses && max_files > 1),
+        compress: compress.unwrap_or(compress_by_default && max_files > 1),
         format: Format::Plain,
         ..LogSettings::default()
     })

@@ -207,7 +207,7 @@ fn log_archive_corruption_is_reported_and_other_logs_stay_readable() {
 }
 
 #[test]
-fn log_search_merges_tasks_by_time_and_removed_tasks_share_a_tail() {
+fn log_search_merges_tasks_by_time_and_applies_one_tail_limit_to_all_removed_tasks() {
     let host = Host::new();
     host.remove(&host.task(Format::Json, 1, &["1", "11"]));
     host.remove(&host.task(Format::Plain, 22, &["22"]));
@@ -222,7 +222,7 @@ fn log_search_merges_tasks_by_time_and_removed_tasks_share_a_tail() {
 }
 
 #[test]
-fn log_search_pattern_and_tail_span_split_lines_blocks_and_files() {
+fn log_search_applies_pattern_and_tail_across_split_lines_and_file_boundaries() {
     let long = |parts: usize| format!("{}needle", "x".repeat(parts * LINE_MAX - 3));
     let many = (0..6000).map(|it| if it % 1500 == 1499 { long(it / 1000) } else { format!("line {it}") }).collect();
     for lines in [many, vec![long(2)]] {

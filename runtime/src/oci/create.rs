@@ -124,8 +124,8 @@ impl Containers {
                 Ok(Some(lock)) => lock,
                 Ok(None) => match Record::load(&state_dir)? {
                     // Processes left behind by a killed `create` hold the lock for as long as a hook runs.
-                    Some(leftover) if leftover.was_creator_killed() => {
-                        kill_and_wait(&leftover);
+                    Some(leftover_record) if leftover_record.was_creator_killed() => {
+                        kill_and_wait(&leftover_record);
                         lock_container(&state_dir, id)?
                     }
                     _ => return Err(Error::Exists),
@@ -136,8 +136,8 @@ impl Containers {
             };
             match Record::load(&state_dir)? {
                 None => return Ok((state_dir, lock)),
-                Some(leftover) if leftover.was_creator_killed() => {
-                    self.remove_container_resources(&state_dir, &leftover)?
+                Some(leftover_record) if leftover_record.was_creator_killed() => {
+                    self.remove_container_resources(&state_dir, &leftover_record)?
                 }
                 Some(_) => return Err(Error::Exists),
             }
@@ -149,19 +149,23 @@ impl Containers {
 /// its caller.
 pub fn open_descriptors() -> Vec<RawFd> {
     let entries = fs::read_dir("/proc/self/fd").into_iter().flatten().flatten();
-    let numbers: Vec<RawFd> = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect();
+    let fd_numbers: Vec<RawFd> = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect();
     // Filter out the descriptor of the directory listing itself, which is closed by now.
-    numbers
+    fd_numbers
         .into_iter()
         .filter(|number| *number > 2 && fcntl(sys::borrow_fd(*number), FcntlArg::F_GETFD).is_ok())
         .collect()
 }
 
-/// Prepares this process to fork into containers. Returns the descriptors to pass to the program: those in `callers`
+/// Prepares this process to fork into containers. Returns the descriptors to pass to the program: those in `inherited_fds`
 /// that are among the requested number above the standard streams.
-pub(super) fn prepare_for_fork(callers: &[RawFd], listen_fd_count: u32, extra_fd_count: u32) -> Result<Vec<RawFd>> {
+pub(super) fn prepare_for_fork(
+    inherited_fds: &[RawFd],
+    listen_fd_count: u32,
+    extra_fd_count: u32,
+) -> Result<Vec<RawFd>> {
     let fd_limit = i64::from(listen_fd_count) + i64::from(extra_fd_count) + 3;
-    let passed_fds: Vec<RawFd> = callers.iter().copied().filter(|number| i64::from(*number) < fd_limit).collect();
+    let passed_fds: Vec<RawFd> = inherited_fds.iter().copied().filter(|number| i64::from(*number) < fd_limit).collect();
     for number in &passed_fds {
         // The descriptor must also stay open in this process if it re-executes itself.
         sys::dup_onto(sys::borrow_fd(*number), *number)
@@ -196,9 +200,9 @@ fn start_systemd_scope(
     resources: Option<&LinuxResources>,
 ) -> Result<ScopePlaceholder> {
     cgroups.remove_cgroups_without_killing()?;
-    let holder = scope.start(id, resources::systemd_properties(cgroups, resources)?)?;
+    let scope_placeholder = scope.start(id, resources::systemd_properties(cgroups, resources)?)?;
     cgroups.create_missing_cgroups()?;
-    Ok(holder)
+    Ok(scope_placeholder)
 }
 
 /// Runs the steps of `create` that have to be undone on failure.
@@ -212,8 +216,8 @@ fn create_container(
     let cgroups = Paths::find(&bundle.cgroup)?;
     record.store(state_dir)?;
     let resources = record.specification.linux().as_ref().and_then(|linux| linux.resources().as_ref());
-    // The placeholder keeps the scope alive until the init process has joined it.
-    let _holder = match &record.scope {
+    // A placeholder process keeps the systemd scope alive until the container's init process has joined it.
+    let _scope_placeholder = match &record.scope {
         Some(scope) => Some(start_systemd_scope(scope, &bundle.id, &cgroups, resources)?),
         None => {
             cgroups.recreate_if_unused()?;
@@ -230,16 +234,18 @@ fn create_container(
     if let Some(linux) = record.specification.linux() {
         resctrl::join_resctrl_group(&bundle.id, linux)?;
     }
-    let barrier = StartBarrier::create(state_dir).map_err(Error::system("create the container's start barrier"))?;
-    let mut launched = launch_container(bundle, barrier, LaunchInputs::default()).map_err(|error| match error {
-        KernelError::Process(_) => Error::Process(error),
-        other => Error::Kernel(other),
-    })?;
-    let pid = launched.pid;
-    record.init = Some(ProcessId { pid, start_time: launched.start_time });
+    let start_barrier =
+        StartBarrier::create(state_dir).map_err(Error::system("create the container's start barrier"))?;
+    let mut launched_container =
+        launch_container(bundle, start_barrier, LaunchInputs::default()).map_err(|error| match error {
+            KernelError::Process(_) => Error::Process(error),
+            other => Error::Kernel(other),
+        })?;
+    let pid = launched_container.pid;
+    record.init = Some(ProcessId { pid, start_time: launched_container.start_time });
     record.store(state_dir)?;
     write_pid_file(options.pid_file.as_deref(), pid)?;
-    let terminal = send_or_return_terminal(launched.terminal.take(), options.console_socket.as_deref())?;
-    launched.confirm_created().map_err(Error::system("reach the container's first process"))?;
+    let terminal = send_or_return_terminal(launched_container.terminal.take(), options.console_socket.as_deref())?;
+    launched_container.confirm_created().map_err(Error::system("reach the container's first process"))?;
     Ok((pid, terminal))
 }

@@ -35,13 +35,13 @@ pub enum Error {
         /// The container's current status.
         status: Status,
     },
-    /// The bundle has no config.json.
+    /// The OCI bundle has no config.json.
     #[error("JSON specification file {0} not found")]
     NoSpecification(PathBuf),
     /// A file given by the caller is unreadable or invalid.
     #[error("cannot read {path}")]
     Unreadable {
-        /// The file.
+        /// The path of the file that cannot be read or parsed.
         path: PathBuf,
         /// The underlying error.
         #[source]
@@ -50,7 +50,7 @@ pub enum Error {
     /// The request is contradictory.
     #[error("{0}")]
     Invalid(String),
-    /// The bundle requests an unsupported feature.
+    /// The OCI bundle requests an unsupported feature.
     #[error("{0} is not supported")]
     NotSupported(String),
     /// Another process holds the container's lock for too long.
@@ -71,7 +71,7 @@ pub enum Error {
     /// A system call failed.
     #[error("cannot {action}")]
     System {
-        /// The attempted action.
+        /// The operation that the failed system call was part of.
         action: &'static str,
         /// The OS error.
         #[source]

@@ -88,7 +88,7 @@ impl Containers {
             }
             _ => {}
         }
-        let init = record
+        let init_process = record
             .init
             .ok_or_else(|| Error::WrongState("cannot exec in a container that is being created".to_owned()))?;
         let mut process = match &options.process {
@@ -96,40 +96,40 @@ impl Containers {
             None => apply_exec_options(record.specification.process().clone().unwrap_or_default(), options)?,
         };
         set_listen_fds_env(&mut process, options.listening);
-        let linux = record.specification.linux().as_ref();
-        let filter = linux.and_then(|linux| linux.seccomp().as_ref());
+        let linux_spec = record.specification.linux().as_ref();
+        let seccomp_spec = linux_spec.and_then(|linux_spec| linux_spec.seccomp().as_ref());
         let mut warnings = Vec::new();
-        let state = &hook_state(&record, "running", init.pid);
-        let context = ProcessContext { filter, filters: &self.filter_cache_dir(), more_files: &more_files, state };
-        let mut plan = program::build_pre_exec_plan(&process, context, &mut warnings)?;
-        plan.attributes.cpu_affinity = program::exec_cpu_masks(&process)?;
-        if let [Some(first_mask), ..] = plan.attributes.cpu_affinity.each_ref().map(|set| set.first()) {
+        let state = &hook_state(&record, "running", init_process.pid);
+        let context =
+            ProcessContext { filter: seccomp_spec, filters: &self.filter_cache_dir(), more_files: &more_files, state };
+        let mut exec_plan = program::build_pre_exec_plan(&process, context, &mut warnings)?;
+        exec_plan.attributes.cpu_affinity = program::exec_cpu_masks(&process)?;
+        if let [Some(first_mask), ..] = exec_plan.attributes.cpu_affinity.each_ref().map(|set| set.first()) {
             tracing::debug!("initial CPU affinity: {first_mask:#x}");
         }
-        if let Some(linux) = linux {
-            set_linux_attributes(&mut plan.attributes, linux)?;
-            resctrl::join_existing_group(id, linux)?;
+        if let Some(linux_spec) = linux_spec {
+            set_linux_attributes(&mut exec_plan.attributes, linux_spec)?;
+            resctrl::join_existing_group(id, linux_spec)?;
         }
         let sub_cgroups = options.cgroups.iter().map(|text| SubCgroup::parse(text)).collect::<Result<Vec<_>, _>>()?;
         if !sub_cgroups.is_empty() {
             // Open the sub-cgroups early, so that the error names a missing one.
             Paths::find(&record.cgroup)?.open_sub_cgroup_join_handles(&sub_cgroups)?;
         }
-        validate_terminal_options(plan.terminal, options.console_socket.as_deref(), options.attended)?;
-        let running = RunningContainer {
+        validate_terminal_options(exec_plan.terminal, options.console_socket.as_deref(), options.attended)?;
+        let running_container = RunningContainer {
             id,
             cgroup: &record.cgroup,
-            init_pid: init.pid,
-            init_start_time: init.start_time,
+            init_pid: init_process.pid,
+            init_start_time: init_process.start_time,
             has_mount_namespace: record.has_own_namespace(LinuxNamespaceType::Mount),
             sub_cgroups: &sub_cgroups,
         };
-        let child = exec_in_container(running, &plan, inherited_stdio_or_terminal(plan.terminal)?).map_err(
-            |error| match error {
+        let child = exec_in_container(running_container, &exec_plan, inherited_stdio_or_terminal(exec_plan.terminal)?)
+            .map_err(|error| match error {
                 KernelError::Process(_) => Error::Process(error),
                 other => Error::Kernel(other),
-            },
-        )?;
+            })?;
         warnings.extend(child.warnings);
         let report_result = write_pid_file(options.pid_file.as_deref(), child.pid)
             .and_then(|()| send_or_return_terminal(child.pty_master, options.console_socket.as_deref()));
@@ -189,19 +189,19 @@ fn apply_exec_options(mut process: Process, options: &ExecOptions) -> Result<Pro
             set(&mut process, requested.clone());
         }
     }
-    let mut sets = process.capabilities().clone().unwrap_or_else(empty_capabilities);
-    add_capabilities(&mut sets, &options.capabilities)?;
-    process.set_capabilities(Some(sets));
+    let mut capability_sets = process.capabilities().clone().unwrap_or_else(empty_capabilities);
+    add_capabilities(&mut capability_sets, &options.capabilities)?;
+    process.set_capabilities(Some(capability_sets));
     Ok(process)
 }
 
 fn empty_capabilities() -> LinuxCapabilities {
-    let mut sets = LinuxCapabilities::default();
-    sets.set_bounding(None).set_effective(None).set_inheritable(None).set_permitted(None).set_ambient(None);
-    sets
+    let mut capability_sets = LinuxCapabilities::default();
+    capability_sets.set_bounding(None).set_effective(None).set_inheritable(None).set_permitted(None).set_ambient(None);
+    capability_sets
 }
 
-fn add_capabilities(sets: &mut LinuxCapabilities, names: &[String]) -> Result<()> {
+fn add_capabilities(capability_sets: &mut LinuxCapabilities, names: &[String]) -> Result<()> {
     for name in names {
         let capability: Capability = serde_json::from_value(name.as_str().into())
             .map_err(|_| Error::Invalid(format!("invalid capability: {name:?}")))?;
@@ -210,9 +210,12 @@ fn add_capabilities(sets: &mut LinuxCapabilities, names: &[String]) -> Result<()
             set.insert(capability);
             Some(set)
         };
-        let (bounding, effective, permitted) =
-            (with_capability(sets.bounding()), with_capability(sets.effective()), with_capability(sets.permitted()));
-        sets.set_bounding(bounding).set_effective(effective).set_permitted(permitted);
+        let (bounding_set, effective_set, permitted_set) = (
+            with_capability(capability_sets.bounding()),
+            with_capability(capability_sets.effective()),
+            with_capability(capability_sets.permitted()),
+        );
+        capability_sets.set_bounding(bounding_set).set_effective(effective_set).set_permitted(permitted_set);
     }
     Ok(())
 }

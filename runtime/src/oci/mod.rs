@@ -52,9 +52,9 @@ use crate::kernel::{KernelError, process, status};
 use crate::streams::stats::{TopRow, read_top_row};
 use record::Record;
 
-/// The config.json of a new bundle.
+/// The config.json of a new OCI bundle.
 pub const TEMPLATE: &str = include_str!("template.json");
-/// The version of the specification that this implements.
+/// The version of the OCI runtime specification that skep implements.
 pub const SPECIFICATION: &str = "1.2.0";
 
 /// How long to wait for another process that is changing the container.
@@ -79,7 +79,7 @@ pub struct State {
     pub pid: i32,
     /// The container's lifecycle status.
     pub status: Status,
-    /// The bundle directory.
+    /// The directory of the container's OCI bundle.
     pub bundle: PathBuf,
     /// The container's root file system.
     pub rootfs: PathBuf,
@@ -167,11 +167,12 @@ impl Containers {
         if let Some(error) = failure {
             return Err(Error::Process(KernelError::Process(error)));
         }
-        let hooks = record.specification.hooks().as_ref().and_then(|hooks| hooks.poststart().as_ref());
-        let pid = record.init.map_or(0, |init| init.pid);
+        let poststart_hooks =
+            record.specification.hooks().as_ref().and_then(|poststart_hooks| poststart_hooks.poststart().as_ref());
+        let pid = record.init.map_or(0, |init_process| init_process.pid);
         let hook_result = hooks::run_hooks(
             "poststart",
-            hooks,
+            poststart_hooks,
             &hook_state(&record, "running", pid),
             &hook_environment(&record.bundle),
         );
@@ -185,16 +186,17 @@ impl Containers {
     ///
     /// # Errors
     /// [`Error::WrongState`] if the container is not running.
-    pub fn kill(&self, id: &str, signal: i32, all: bool) -> Result<()> {
+    pub fn kill(&self, id: &str, signal: i32, all_processes: bool) -> Result<()> {
         let (directory, record) = self.load_container_record(id)?;
-        if all {
+        if all_processes {
             for pid in Paths::find(&record.cgroup)?.processes()? {
                 self::signal(pid, signal).map_err(Error::system("signal a process of the container"))?;
             }
         } else {
-            let init = record.init.filter(|_| record.status(&directory) != Status::Stopped);
-            let init = init.ok_or_else(|| Error::WrongState("container not running".to_owned()))?;
-            process::signal_if_alive(init, signal).map_err(Error::system("signal the container's first process"))?;
+            let init_process = record.init.filter(|_| record.status(&directory) != Status::Stopped);
+            let init_process = init_process.ok_or_else(|| Error::WrongState("container not running".to_owned()))?;
+            process::signal_if_alive(init_process, signal)
+                .map_err(Error::system("signal the container's first process"))?;
         }
         if signal == libc::SIGKILL {
             // A frozen process does not die until it is thawed.
@@ -237,22 +239,22 @@ impl Containers {
         };
         match Record::load(&directory)? {
             Some(now) if now.creator == record.creator => self.remove_container_resources(&directory, &now),
-            // Another process removed it first, and the ID may already be reused.
+            // Another process removed the container first, and its ID may already be reused.
             _ => Ok(()),
         }
     }
 
     /// Removes a container's resources. The caller holds the lock, and no process is running.
     fn remove_container_resources(&self, directory: &Path, record: &Record) -> Result<()> {
-        let cgroups = Paths::find(&record.cgroup)?;
+        let cgroup_paths = Paths::find(&record.cgroup)?;
         let remove_result = match record.has_own_pid_namespace() {
-            true => cgroups.remove_cgroups_without_killing(),
-            false => Ok(cgroups.kill_and_remove_cgroups()?),
+            true => cgroup_paths.remove_cgroups_without_killing(),
+            false => Ok(cgroup_paths.kill_and_remove_cgroups()?),
         };
         match (remove_result, &record.scope) {
-            // Another bundle names the same cgroup: its processes belong to another container.
+            // Another OCI bundle names the same cgroup, so the processes in it belong to another container.
             (Err(error), _) => tracing::warn!(container.id = record.id, %error, "cannot remove the container's cgroup"),
-            (Ok(()), Some(scope)) => scope.stop_and_reset_unit(),
+            (Ok(()), Some(systemd_scope)) => systemd_scope.stop_and_reset_unit(),
             (Ok(()), None) => {}
         }
         if let Some(linux) = record.specification.linux()
@@ -261,8 +263,9 @@ impl Containers {
             tracing::warn!(container.id = record.id, error = %DisplayChain(&error), "cannot remove the container's resctrl group");
         }
         remove_state_directory(directory)?;
-        let hooks = record.specification.hooks().as_ref().and_then(|hooks| hooks.poststop().clone());
-        for hook in hooks.into_iter().flatten() {
+        let poststop_hooks =
+            record.specification.hooks().as_ref().and_then(|poststop_hooks| poststop_hooks.poststop().clone());
+        for hook in poststop_hooks.into_iter().flatten() {
             let hook_result = hooks::run_hooks(
                 "poststop",
                 Some(&vec![hook]),
@@ -331,19 +334,21 @@ impl Containers {
         }
         resources::unlimit_swap_with_memory(&mut resources);
         let invalid_resources_error = |error: serde_json::Error| Error::Invalid(format!("invalid resources: {error}"));
-        let mut linux = record.specification.linux().clone().unwrap_or_default();
-        let mut merged = serde_json::to_value(linux.resources()).map_err(invalid_resources_error)?;
-        resources::merge_resource_update(&mut merged, resources);
-        let merged: LinuxResources = serde_json::from_value(merged).map_err(invalid_resources_error)?;
+        let mut linux_spec = record.specification.linux().clone().unwrap_or_default();
+        let mut merged_resources = serde_json::to_value(linux_spec.resources()).map_err(invalid_resources_error)?;
+        resources::merge_resource_update(&mut merged_resources, resources);
+        let merged_resources: LinuxResources =
+            serde_json::from_value(merged_resources).map_err(invalid_resources_error)?;
         let mut warnings = Vec::new();
-        let cgroups = Paths::find(&record.cgroup)?;
-        resources::reject_limit_below_usage(&cgroups, &merged)?;
-        if let Some(scope) = &record.scope {
-            scope.update_unit_properties(&resources::systemd_properties(&cgroups, Some(&merged))?)?;
+        let cgroup_paths = Paths::find(&record.cgroup)?;
+        resources::reject_limit_below_usage(&cgroup_paths, &merged_resources)?;
+        if let Some(systemd_scope) = &record.scope {
+            systemd_scope
+                .update_unit_properties(&resources::systemd_properties(&cgroup_paths, Some(&merged_resources))?)?;
         }
-        resources::apply_limits(&cgroups, &merged, &mut warnings)?;
-        linux.set_resources(Some(merged));
-        record.specification.set_linux(Some(linux));
+        resources::apply_limits(&cgroup_paths, &merged_resources, &mut warnings)?;
+        linux_spec.set_resources(Some(merged_resources));
+        record.specification.set_linux(Some(linux_spec));
         record.store(&directory)?;
         Ok(warnings)
     }
@@ -410,8 +415,11 @@ fn hook_state<'a>(record: &'a Record, status: &'a str, pid: i32) -> HookState<'a
 }
 
 /// Hooks run in the bundle directory, if it still exists.
-fn hook_environment(bundle: &Path) -> HookEnvironment {
-    HookEnvironment { directory: Some(bundle.to_owned()).filter(|bundle| bundle.is_dir()), ..Default::default() }
+fn hook_environment(bundle_dir: &Path) -> HookEnvironment {
+    HookEnvironment {
+        directory: Some(bundle_dir.to_owned()).filter(|bundle_dir| bundle_dir.is_dir()),
+        ..Default::default()
+    }
 }
 
 fn thaw_container_cgroup(record: &Record) {
@@ -426,20 +434,20 @@ fn kill_and_wait(record: &Record) {
     let list_processes = || Paths::find(&record.cgroup).and_then(|cgroups| cgroups.processes()).unwrap_or_default();
     let deadline = Instant::now() + BUSY_TIMEOUT;
     while Instant::now() < deadline {
-        let remaining = match record.init {
-            Some(init) => {
-                if init.is_alive() {
-                    vec![init.pid]
+        let remaining_pids = match record.init {
+            Some(init_process) => {
+                if init_process.is_alive() {
+                    vec![init_process.pid]
                 } else {
                     Vec::new()
                 }
             }
             None => list_processes(),
         };
-        if remaining.is_empty() {
+        if remaining_pids.is_empty() {
             return;
         }
-        for pid in remaining {
+        for pid in remaining_pids {
             if let Err(error) = signal(pid, libc::SIGKILL) {
                 tracing::warn!(container.id = record.id, %error, "cannot kill a process");
             }
@@ -458,9 +466,9 @@ fn write_pid_file(path: Option<&Path>, pid: i32) -> Result<()> {
 }
 
 /// Checks that a terminal's master has a recipient: the caller or a console socket.
-fn validate_terminal_options(has_terminal: bool, socket: Option<&Path>, is_attended: bool) -> Result<()> {
-    match (has_terminal, socket) {
-        (true, None) if !is_attended => {
+fn validate_terminal_options(has_terminal: bool, console_socket: Option<&Path>, is_foreground: bool) -> Result<()> {
+    match (has_terminal, console_socket) {
+        (true, None) if !is_foreground => {
             Err(Error::Invalid("cannot allocate tty if skep will detach without setting console socket".to_owned()))
         }
         (false, Some(_)) => {
@@ -471,10 +479,11 @@ fn validate_terminal_options(has_terminal: bool, socket: Option<&Path>, is_atten
 }
 
 /// Returns the terminal's master or, if there is a console socket, sends it there with the name that receivers expect.
-fn send_or_return_terminal(terminal: Option<OwnedFd>, socket: Option<&Path>) -> Result<Option<OwnedFd>> {
-    let (Some(master), Some(path)) = (&terminal, socket) else { return Ok(terminal) };
-    let send = || status::send_with_fd(UnixStream::connect(path)?.as_fd(), b"/dev/ptmx", Some(master.as_fd()));
-    send().map_err(Error::system("send the terminal to the console socket"))?;
+fn send_or_return_terminal(terminal: Option<OwnedFd>, console_socket: Option<&Path>) -> Result<Option<OwnedFd>> {
+    let (Some(master), Some(path)) = (&terminal, console_socket) else { return Ok(terminal) };
+    let send_master_fd =
+        || status::send_with_fd(UnixStream::connect(path)?.as_fd(), b"/dev/ptmx", Some(master.as_fd()));
+    send_master_fd().map_err(Error::system("send the terminal to the console socket"))?;
     Ok(None)
 }
 

@@ -37,51 +37,51 @@ pub(super) struct ProcessContext<'a> {
 /// Validates an OCI process spec and converts it to the settings that are applied before exec. What this host cannot provide is reported in
 /// `warnings`.
 pub(super) fn build_pre_exec_plan(
-    requested: &Wanted,
+    process_spec: &Wanted,
     context: ProcessContext<'_>,
     warnings: &mut Vec<String>,
 ) -> Result<Plan> {
-    let process = convert_process(requested)?;
+    let process = convert_process(process_spec)?;
     let filter = context.filter.map(|filter| compile_seccomp(filter, context.filters)).transpose()?.flatten();
-    let mut plan = Plan::new(&process, false, filter, resolve_lsm_confinement(requested)?, warnings)?;
+    let mut exec_plan = Plan::new(&process, false, filter, resolve_lsm_confinement(process_spec)?, warnings)?;
     // Keep the settings inherited from the caller. The caller is a daemon, so all its containers inherit the same settings.
-    plan.forgets_starter = false;
-    plan.capabilities = Grant::Sets(capability_sets(requested, warnings)?);
-    plan.agent = context.filter.map(|filter| seccomp_notify_agent(filter, context.state)).transpose()?.flatten();
-    plan.filter_flags = context.filter.map_or(0, |filter| seccomp_filter_flags(filter, plan.agent.is_some()));
-    plan.more_files = context.more_files.to_vec();
-    plan.attributes = process_attributes(requested)?;
-    Ok(plan)
+    exec_plan.forgets_starter = false;
+    exec_plan.capabilities = Grant::Sets(capability_sets(process_spec, warnings)?);
+    exec_plan.agent = context.filter.map(|filter| seccomp_notify_agent(filter, context.state)).transpose()?.flatten();
+    exec_plan.filter_flags = context.filter.map_or(0, |filter| seccomp_filter_flags(filter, exec_plan.agent.is_some()));
+    exec_plan.more_files = context.more_files.to_vec();
+    exec_plan.attributes = process_attributes(process_spec)?;
+    Ok(exec_plan)
 }
 
-fn convert_process(requested: &Wanted) -> Result<Process> {
-    let args = requested.args().clone().unwrap_or_default();
+fn convert_process(process_spec: &Wanted) -> Result<Process> {
+    let args = process_spec.args().clone().unwrap_or_default();
     if args.is_empty() {
         return Err(Error::Invalid("args must not be empty".to_owned()));
     }
-    let limits = requested.rlimits().as_deref().unwrap_or_default();
-    let mut kinds = HashSet::new();
-    if let Some(duplicate) =
-        limits.iter().map(|limit| spec_enum_name(limit.typ())).find(|kind| !kinds.insert(kind.clone()))
+    let limits = process_spec.rlimits().as_deref().unwrap_or_default();
+    let mut seen_rlimits = HashSet::new();
+    if let Some(duplicate_rlimit) =
+        limits.iter().map(|limit| spec_enum_name(limit.typ())).find(|kind| !seen_rlimits.insert(kind.clone()))
     {
-        return Err(Error::Invalid(format!("duplicate rlimit {duplicate}")));
+        return Err(Error::Invalid(format!("duplicate rlimit {duplicate_rlimit}")));
     }
-    let user = requested.user();
+    let user = process_spec.user();
     let more_groups = user.additional_gids().iter().flatten().map(ToString::to_string);
-    let size = requested
+    let size = process_spec
         .console_size()
         .and_then(|size| Some((u16::try_from(size.height()).ok()?, u16::try_from(size.width()).ok()?)));
     Ok(Process {
         args,
-        env: dedup_env(requested.env().as_deref().unwrap_or_default()),
-        cwd: requested.cwd().display().to_string(),
+        env: dedup_env(process_spec.env().as_deref().unwrap_or_default()),
+        cwd: process_spec.cwd().display().to_string(),
         user: User { spec: format!("{}:{}", user.uid(), user.gid()), additional_groups: more_groups.collect() },
         capabilities: Vec::new(),
-        no_new_privileges: requested.no_new_privileges().unwrap_or(false),
-        terminal: requested.terminal().unwrap_or(false),
+        no_new_privileges: process_spec.no_new_privileges().unwrap_or(false),
+        terminal: process_spec.terminal().unwrap_or(false),
         terminal_size: size.filter(|size| *size != (0, 0)),
         rlimits: limits.iter().map(to_ulimit).collect(),
-        oom_score_adj: requested.oom_score_adj(),
+        oom_score_adj: process_spec.oom_score_adj(),
         umask: user.umask(),
     })
 }
@@ -90,15 +90,15 @@ fn convert_process(requested: &Wanted) -> Result<Process> {
 fn dedup_env(variables: &[String]) -> Vec<String> {
     let variable_name = |variable: &'_ str| variable.split('=').next().unwrap_or_default().to_owned();
     let mut names = HashSet::new();
-    let mut unique: Vec<String> =
+    let mut unique_variables: Vec<String> =
         variables.iter().rev().filter(|variable| names.insert(variable_name(variable))).cloned().collect();
-    unique.reverse();
-    unique
+    unique_variables.reverse();
+    unique_variables
 }
 
-fn to_ulimit(requested: &PosixRlimit) -> Ulimit {
-    let name = spec_enum_name(requested.typ()).trim_start_matches("RLIMIT_").to_ascii_lowercase();
-    Ulimit { name, soft: requested.soft(), hard: requested.hard() }
+fn to_ulimit(rlimit: &PosixRlimit) -> Ulimit {
+    let name = spec_enum_name(rlimit.typ()).trim_start_matches("RLIMIT_").to_ascii_lowercase();
+    Ulimit { name, soft: rlimit.soft(), hard: rlimit.hard() }
 }
 
 /// The name of an enum value as written in the specification.
@@ -110,18 +110,18 @@ fn spec_enum_name(value: impl serde::Serialize) -> String {
 }
 
 /// If the specification lists no capabilities, the process has none.
-fn capability_sets(requested: &Wanted, warnings: &mut Vec<String>) -> Result<Sets> {
-    let Some(requested) = requested.capabilities() else { return Ok(Sets::default()) };
+fn capability_sets(spec: &Wanted, warnings: &mut Vec<String>) -> Result<Sets> {
+    let Some(spec) = spec.capabilities() else { return Ok(Sets::default()) };
     let mut to_mask = |names: &Option<Capabilities>| {
         let names: Vec<String> = names.iter().flatten().map(spec_enum_name).collect();
         capabilities::resolve_available_capabilities(&names, false, warnings)
     };
     Ok(Sets {
-        bounding: to_mask(requested.bounding())?,
-        effective: to_mask(requested.effective())?,
-        permitted: to_mask(requested.permitted())?,
-        inheritable: to_mask(requested.inheritable())?,
-        ambient: to_mask(requested.ambient())?,
+        bounding: to_mask(spec.bounding())?,
+        effective: to_mask(spec.effective())?,
+        permitted: to_mask(spec.permitted())?,
+        inheritable: to_mask(spec.inheritable())?,
+        ambient: to_mask(spec.ambient())?,
     })
 }
 
@@ -129,8 +129,9 @@ fn compile_seccomp(
     filter: &LinuxSeccomp,
     directory: &Path,
 ) -> Result<Option<Vec<crate::kernel::sys::FilterInstruction>>> {
-    let profile = serde_json::to_value(filter).map_err(|error| Error::Invalid(format!("linux.seccomp: {error}")))?;
-    Ok(seccomp::build_filter_allowing_notify(&Seccomp::Profile(profile), &[], directory)?)
+    let seccomp_json =
+        serde_json::to_value(filter).map_err(|error| Error::Invalid(format!("linux.seccomp: {error}")))?;
+    Ok(seccomp::build_filter_allowing_notify(&Seccomp::Profile(seccomp_json), &[], directory)?)
 }
 
 /// The flags for loading a seccomp filter.
@@ -145,7 +146,7 @@ fn seccomp_filter_flags(filter: &LinuxSeccomp, uses_notify: bool) -> libc::c_ulo
         // never restricted.
         SeccompFilterFlagWaitKillableRecv | SeccompFilterFlagTsync | SeccompFilterFlagSpecAllow => 0,
     };
-    filter.flags().iter().flatten().fold(0, |flags, next| flags | flag(next))
+    filter.flags().iter().flatten().fold(0, |flags, next_flag| flags | flag(next_flag))
 }
 
 /// The seccomp agent, if the filter has notify rules.
@@ -156,12 +157,12 @@ fn seccomp_notify_agent(filter: &LinuxSeccomp, state: &State<'_>) -> Result<Opti
     }
     let syscalls = filter.syscalls().iter().flatten();
     let notify_rules: Vec<&LinuxSyscall> =
-        syscalls.filter(|call| call.action() == LinuxSeccompAction::ScmpActNotify).collect();
+        syscalls.filter(|syscall_rule| syscall_rule.action() == LinuxSeccompAction::ScmpActNotify).collect();
     if notify_rules.is_empty() {
         return Ok(None);
     }
     // Reject notify rules for `write`, because the process needs that call to report that it is waiting.
-    if notify_rules.iter().flat_map(|call| call.names()).any(|name| name == "write") {
+    if notify_rules.iter().flat_map(|syscall_rule| syscall_rule.names()).any(|name| name == "write") {
         return notify_error("cannot be used for write");
     }
     let Some(socket) = filter.listener_path().clone().filter(|path| !path.as_os_str().is_empty()) else {
@@ -179,9 +180,9 @@ pub(super) fn has_selinux() -> bool {
     Path::new("/sys/fs/selinux/enforce").exists()
 }
 
-fn resolve_lsm_confinement(requested: &Wanted) -> Result<Option<Confinement>> {
+fn resolve_lsm_confinement(process_spec: &Wanted) -> Result<Option<Confinement>> {
     let non_empty = |text: &Option<String>| text.clone().filter(|text| !text.is_empty());
-    let security_label = match (non_empty(requested.apparmor_profile()), non_empty(requested.selinux_label())) {
+    let security_label = match (non_empty(process_spec.apparmor_profile()), non_empty(process_spec.selinux_label())) {
         (Some(profile), _) if !apparmor::is_enabled() => {
             return Err(Error::NotSupported(format!("the AppArmor profile {profile:?} on a host without AppArmor")));
         }
@@ -195,10 +196,10 @@ fn resolve_lsm_confinement(requested: &Wanted) -> Result<Option<Confinement>> {
     Ok(Some(Confinement::with_label(security_label)?))
 }
 
-fn process_attributes(requested: &Wanted) -> Result<ProcessAttributes> {
+fn process_attributes(process_spec: &Wanted) -> Result<ProcessAttributes> {
     Ok(ProcessAttributes {
-        scheduling: requested.scheduler().as_ref().map(convert_scheduler).transpose()?,
-        io_priority: requested.io_priority().as_ref().map(convert_io_priority).transpose()?,
+        scheduling: process_spec.scheduler().as_ref().map(convert_scheduler).transpose()?,
+        io_priority: process_spec.io_priority().as_ref().map(convert_io_priority).transpose()?,
         personality: None,
         memory: None,
         cpu_affinity: Default::default(),
@@ -206,8 +207,8 @@ fn process_attributes(requested: &Wanted) -> Result<ProcessAttributes> {
 }
 
 /// The CPU affinity of an exec process; it does not apply to the container's first process.
-pub(super) fn exec_cpu_masks(requested: &Wanted) -> Result<[Vec<u64>; 2]> {
-    let Some(affinity) = requested.exec_cpu_affinity() else { return Ok(Default::default()) };
+pub(super) fn exec_cpu_masks(process_spec: &Wanted) -> Result<[Vec<u64>; 2]> {
+    let Some(affinity) = process_spec.exec_cpu_affinity() else { return Ok(Default::default()) };
     let parse_mask = |list| parse_bitmask(list, CPU_MASK_WORDS, "execCPUAffinity");
     Ok([parse_mask(affinity.initial())?, parse_mask(affinity.cpu_affinity_final())?])
 }
@@ -224,8 +225,8 @@ pub(super) fn parse_bitmask(list: &Option<String>, word_count: usize, name: &str
     Ok(bits)
 }
 
-fn convert_scheduler(requested: &Scheduler) -> Result<Scheduling> {
-    let policy = match requested.policy() {
+fn convert_scheduler(scheduler: &Scheduler) -> Result<Scheduling> {
+    let policy = match scheduler.policy() {
         LinuxSchedulerPolicy::SchedOther => 0,
         LinuxSchedulerPolicy::SchedFifo => 1,
         LinuxSchedulerPolicy::SchedRr => 2,
@@ -243,28 +244,28 @@ fn convert_scheduler(requested: &Scheduler) -> Result<Scheduling> {
         LinuxSchedulerFlag::SchedFlagUtilClampMin => 32,
         LinuxSchedulerFlag::SchedFlagUtilClampMax => 64,
     };
-    let priority = requested.priority().unwrap_or(0);
+    let priority = scheduler.priority().unwrap_or(0);
     Ok(Scheduling {
         policy,
-        flags: requested.flags().iter().flatten().fold(0, |flags, next| flags | flag(next)),
-        nice: requested.nice().unwrap_or(0),
+        flags: scheduler.flags().iter().flatten().fold(0, |flags, next_flag| flags | flag(next_flag)),
+        nice: scheduler.nice().unwrap_or(0),
         priority: u32::try_from(priority)
             .map_err(|_| Error::Invalid(format!("invalid scheduler priority {priority}")))?,
-        runtime: requested.runtime().unwrap_or(0),
-        deadline: requested.deadline().unwrap_or(0),
-        period: requested.period().unwrap_or(0),
+        runtime: scheduler.runtime().unwrap_or(0),
+        deadline: scheduler.deadline().unwrap_or(0),
+        period: scheduler.period().unwrap_or(0),
     })
 }
 
-fn convert_io_priority(requested: &LinuxIOPriority) -> Result<(u32, u32)> {
-    let class = match requested.class() {
+fn convert_io_priority(io_priority: &LinuxIOPriority) -> Result<(u32, u32)> {
+    let priority_class = match io_priority.class() {
         IOPriorityClass::IoprioClassRt => 1,
         IOPriorityClass::IoprioClassBe => 2,
         IOPriorityClass::IoprioClassIdle => 3,
     };
-    match u32::try_from(requested.priority()) {
-        Ok(priority) if priority < 8 => Ok((class, priority)),
-        _ => Err(Error::Invalid(format!("invalid ioPriority.priority {}", requested.priority()))),
+    match u32::try_from(io_priority.priority()) {
+        Ok(priority) if priority < 8 => Ok((priority_class, priority)),
+        _ => Err(Error::Invalid(format!("invalid ioPriority.priority {}", io_priority.priority()))),
     }
 }
 

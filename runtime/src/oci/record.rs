@@ -80,11 +80,11 @@ impl fmt::Display for Status {
 
 impl Record {
     /// The record of a container that this process is about to create.
-    pub(super) fn new(id: &str, bundle: PathBuf, rootfs: PathBuf, cgroup: CgroupPath, specification: Spec) -> Self {
+    pub(super) fn new(id: &str, bundle_dir: PathBuf, rootfs: PathBuf, cgroup: CgroupPath, specification: Spec) -> Self {
         Self {
             version: FORMAT,
             id: id.to_owned(),
-            bundle,
+            bundle: bundle_dir,
             rootfs,
             created: process::now(),
             cgroup,
@@ -128,7 +128,7 @@ impl Record {
         match self.init {
             None if self.was_creator_killed() => Status::Stopped,
             None => Status::Creating,
-            Some(init) if !init.is_alive() => Status::Stopped,
+            Some(init_process) if !init_process.is_alive() => Status::Stopped,
             Some(_) if Paths::find(&self.cgroup).is_ok_and(|cgroups| cgroups.is_frozen()) => Status::Paused,
             Some(_) if start_barrier::is_init_process_waiting(directory) => Status::Created,
             Some(_) => Status::Running,

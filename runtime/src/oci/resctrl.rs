@@ -11,19 +11,19 @@ use skep_common::files::FileError;
 use super::error::{Error, Result};
 use crate::kernel::cgroup::unescape_mount_path;
 
-/// The resctrl group that a bundle requests.
+/// The resctrl group that an OCI bundle requests.
 #[derive(Debug)]
 struct Group {
     path: PathBuf,
-    /// The bundle names the group, so it may be shared.
+    /// The OCI bundle names the resctrl group, so other containers may share it.
     is_named: bool,
-    /// Lines of `schemata`.
+    /// The lines for the resctrl group's `schemata` file.
     shares: Vec<String>,
     /// The monitoring group that counts only this container's usage.
     counter: Option<PathBuf>,
 }
 
-/// Moves this process, and so its children, into the group that the bundle requests, if any.
+/// Moves this process, and so its children, into the resctrl group that the OCI bundle requests, if any.
 ///
 /// # Errors
 /// The kernel lacks resctrl, or the group exists with different schemata.
@@ -45,7 +45,7 @@ pub(super) fn join_existing_group(id: &str, linux: &Linux) -> Result<()> {
     }
 }
 
-/// Removes the groups created for a container that has no processes left.
+/// Removes the resctrl groups created for a container that has no processes left.
 pub(super) fn remove_groups(id: &str, linux: &Linux) -> Result<()> {
     // If the request cannot be resolved, no group was created either.
     let Ok(Some(group)) = requested_group(id, linux) else { return Ok(()) };
@@ -60,7 +60,7 @@ pub(super) fn remove_groups(id: &str, linux: &Linux) -> Result<()> {
 }
 
 fn requested_group(id: &str, linux: &Linux) -> Result<Option<Group>> {
-    let Some(requested) = linux.intel_rdt().as_ref().filter(|requested| **requested != LinuxIntelRdt::default()) else {
+    let Some(rdt_spec) = linux.intel_rdt().as_ref().filter(|rdt_spec| **rdt_spec != LinuxIntelRdt::default()) else {
         return Ok(None);
     };
     let mountinfo = fs::read_to_string("/proc/self/mountinfo").map_err(file_error("read", "/proc/self/mountinfo"))?;
@@ -69,7 +69,7 @@ fn requested_group(id: &str, linux: &Linux) -> Result<Option<Group>> {
     let Some(root) = mount_point else {
         return Err(Error::NotSupported("linux.intelRdt on a host without a mounted resctrl file system".to_owned()));
     };
-    Group::from_spec(id, requested, Path::new(&unescape_mount_path(root))).map(Some)
+    Group::from_spec(id, rdt_spec, Path::new(&unescape_mount_path(root))).map(Some)
 }
 
 fn file_error(action: &'static str, path: impl Into<PathBuf>) -> impl FnOnce(io::Error) -> Error {
@@ -77,18 +77,18 @@ fn file_error(action: &'static str, path: impl Into<PathBuf>) -> impl FnOnce(io:
 }
 
 impl Group {
-    fn from_spec(id: &str, requested: &LinuxIntelRdt, root: &Path) -> Result<Self> {
-        let clos_name = requested.clos_id().as_deref().filter(|name| !name.is_empty());
+    fn from_spec(id: &str, rdt_spec: &LinuxIntelRdt, root: &Path) -> Result<Self> {
+        let clos_name = rdt_spec.clos_id().as_deref().filter(|name| !name.is_empty());
         if let Some(name) = clos_name.filter(|name| name.contains('/') || name.starts_with('.')) {
             return Err(Error::Invalid(format!("invalid linux.intelRdt.closID {name:?}")));
         }
         let path = root.join(clos_name.unwrap_or(id));
-        let schemes = [requested.l3_cache_schema(), requested.mem_bw_schema()];
-        let schemata_lines = match requested.schemata().as_deref().unwrap_or_default() {
+        let schemes = [rdt_spec.l3_cache_schema(), rdt_spec.mem_bw_schema()];
+        let schemata_lines = match rdt_spec.schemata().as_deref().unwrap_or_default() {
             [] => schemes.into_iter().flatten().flat_map(|text| text.lines()).map(str::to_owned).collect(),
             lines => lines.to_vec(),
         };
-        let is_monitored = *requested.enable_monitoring() == Some(true);
+        let is_monitored = *rdt_spec.enable_monitoring() == Some(true);
         let monitor_group = is_monitored.then(|| path.join("mon_groups").join(id));
         Ok(Self { path, is_named: clos_name.is_some(), shares: schemata_lines, counter: monitor_group })
     }
@@ -96,11 +96,11 @@ impl Group {
     fn join_resctrl_group(&self) -> Result<()> {
         // A named group without schemata in the spec must already exist.
         if (!self.is_named || !self.shares.is_empty()) && create_directory_if_missing(&self.path)? {
-            let schemata = self.path.join("schemata");
-            let write_result = self.shares.iter().try_for_each(|line| fs::write(&schemata, format!("{line}\n")));
+            let schemata_path = self.path.join("schemata");
+            let write_result = self.shares.iter().try_for_each(|line| fs::write(&schemata_path, format!("{line}\n")));
             if let Err(error) = write_result {
                 fs::remove_dir(&self.path).ok();
-                return Err(file_error("write", schemata)(error));
+                return Err(file_error("write", schemata_path)(error));
             }
         } else {
             self.check_schemata()?;
@@ -114,7 +114,7 @@ impl Group {
     fn add_current_process(&self) -> Result<()> {
         for directory in [Some(&self.path), self.counter.as_ref()].into_iter().flatten() {
             let tasks = directory.join("tasks");
-            // 0 means the writing process.
+            // Writing 0 to the resctrl `tasks` file adds the writing process to the group.
             fs::write(&tasks, "0\n").map_err(file_error("write", tasks))?;
         }
         Ok(())
@@ -122,8 +122,8 @@ impl Group {
 
     /// Checks an existing group's schemata, which its other users rely on.
     fn check_schemata(&self) -> Result<()> {
-        let schemata = self.path.join("schemata");
-        let text = fs::read_to_string(&schemata).map_err(file_error("read", schemata))?;
+        let schemata_path = self.path.join("schemata");
+        let text = fs::read_to_string(&schemata_path).map_err(file_error("read", schemata_path))?;
         let current_entries: Vec<_> = text.lines().flat_map(parse_schemata_line).collect();
         match self
             .shares
@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn container_joins_its_own_or_the_named_resctrl_group() {
+    fn container_joins_a_dedicated_or_the_named_resctrl_group() {
         let root = tempfile::tempdir().unwrap();
         let root = root.path();
         join(root, json!({ "l3CacheSchema": "L3:0=f" })).unwrap();

@@ -52,13 +52,13 @@ struct RequestedLimits {
 
 /// Applies `resources` as cgroup limits.
 pub(super) fn apply_limits(cgroups: &Paths, resources: &LinuxResources, warnings: &mut Vec<String>) -> Result<()> {
-    let requested = convert_resources(resources, warnings)?;
+    let requested_limits = convert_resources(resources, warnings)?;
     // An idle cgroup has no CPU shares, so `cpu.idle` is written before them.
     let (idle_settings, other_settings): (Vec<&CgroupSetting>, Vec<&CgroupSetting>) =
-        requested.settings.iter().partition(|setting| setting.name == IDLE);
+        requested_limits.settings.iter().partition(|setting| setting.name == IDLE);
     idle_settings.into_iter().try_for_each(|setting| setting.write_to_cgroup(cgroups))?;
-    cgroups.apply_limits(&requested.limits, warnings)?;
-    for (device, kind, value) in &requested.block {
+    cgroups.apply_limits(&requested_limits.limits, warnings)?;
+    for (device, kind, value) in &requested_limits.block {
         cgroups.limit_block_device(device, (*kind, *value), warnings)?;
     }
     other_settings.into_iter().try_for_each(|setting| setting.write_to_cgroup(cgroups))
@@ -70,9 +70,9 @@ pub(super) fn reject_limit_below_usage(cgroups: &Paths, resources: &LinuxResourc
     let Some(limit) = memory.and_then(|memory| u64::try_from(memory.limit()?).ok()).filter(|limit| *limit != 0) else {
         return Ok(());
     };
-    let used = cgroups.stats()?.memory_usage;
-    match used > limit {
-        true => Err(Error::Invalid(format!("the memory limit {limit} is below the {used} bytes that are used"))),
+    let used_bytes = cgroups.stats()?.memory_usage;
+    match used_bytes > limit {
+        true => Err(Error::Invalid(format!("the memory limit {limit} is below the {used_bytes} bytes that are used"))),
         false => Ok(()),
     }
 }
@@ -104,16 +104,16 @@ pub(super) fn systemd_properties(cgroups: &Paths, resources: Option<&LinuxResour
     Ok(properties)
 }
 
-fn convert_device_rule(requested: &LinuxDeviceCgroup) -> Result<Vec<Rule>> {
+fn convert_device_rule(device_rule: &LinuxDeviceCgroup) -> Result<Vec<Rule>> {
     let number = |number: Option<i64>| number.and_then(|number| u32::try_from(number).ok());
-    let (major, minor) = (number(requested.major()), number(requested.minor()));
-    let access = requested.access().clone().filter(|access| !access.is_empty()).unwrap_or_else(|| "rwm".to_owned());
+    let (major, minor) = (number(device_rule.major()), number(device_rule.minor()));
+    let access = device_rule.access().clone().filter(|access| !access.is_empty()).unwrap_or_else(|| "rwm".to_owned());
     if !access.chars().all(|letter| "rwm".contains(letter)) {
         return Err(Error::Invalid(format!("invalid device access {access:?}")));
     }
-    let rule_for_kind = |kind| Rule { allow: requested.allow(), kind, major, minor, access: access.clone() };
+    let rule_for_kind = |kind| Rule { allow: device_rule.allow(), kind, major, minor, access: access.clone() };
     let matches_all = major.is_none() && minor.is_none() && "rwm".chars().all(|letter| access.contains(letter));
-    Ok(match requested.typ().unwrap_or(LinuxDeviceType::A) {
+    Ok(match device_rule.typ().unwrap_or(LinuxDeviceType::A) {
         LinuxDeviceType::A if matches_all => vec![rule_for_kind('a')],
         LinuxDeviceType::A => vec![rule_for_kind('b'), rule_for_kind('c')],
         LinuxDeviceType::B => vec![rule_for_kind('b')],
@@ -124,47 +124,53 @@ fn convert_device_rule(requested: &LinuxDeviceCgroup) -> Result<Vec<Rule>> {
 
 /// Converts the requested resources. Zero means unset, as in runc.
 fn convert_resources(resources: &LinuxResources, warnings: &mut Vec<String>) -> Result<RequestedLimits> {
-    let mut requested = RequestedLimits::default();
+    let mut requested_limits = RequestedLimits::default();
     if let Some(memory) = resources.memory() {
-        convert_memory_limits(memory, &mut requested, warnings);
+        convert_memory_limits(memory, &mut requested_limits, warnings);
     }
     if let Some(cpu) = resources.cpu() {
-        convert_cpu_limits(cpu, &mut requested);
+        convert_cpu_limits(cpu, &mut requested_limits);
     }
-    requested.limits.pids = resources.pids().map(|pids| pids.limit()).filter(|limit| *limit != 0);
-    if let Some(block) = resources.block_io() {
-        convert_blkio_limits(block, &mut requested)?;
+    requested_limits.limits.pids = resources.pids().map(|pids| pids.limit()).filter(|limit| *limit != 0);
+    if let Some(block_io_spec) = resources.block_io() {
+        convert_blkio_limits(block_io_spec, &mut requested_limits)?;
     }
     for limit in resources.hugepage_limits().iter().flatten() {
-        // Limits both usage and reservations.
+        // Limit both the usage and the reservations of huge pages.
         for (prefix, optional) in [("", false), ("rsvd.", true)] {
             let file = |suffix| format!("hugetlb.{}.{prefix}{suffix}", limit.page_size());
             let files = [&*file("limit_in_bytes"), &*file("max")];
             let setting = CgroupSetting::new("hugetlb", files, limit.limit(), "a limit of huge pages");
-            requested.settings.push(CgroupSetting { optional, ..setting });
+            requested_limits.settings.push(CgroupSetting { optional, ..setting });
         }
     }
     if let Some(network) = resources.network() {
-        convert_network_limits(network, &mut requested);
+        convert_network_limits(network, &mut requested_limits);
     }
     for (device, limits) in resources.rdma().iter().flatten() {
-        let value = |name, limit: Option<u32>| limit.map(|limit| format!(" {name}={limit}")).unwrap_or_default();
-        let (handles, objects) = (value("hca_handle", limits.hca_handles()), value("hca_object", limits.hca_objects()));
+        let format_limit = |name, limit: Option<u32>| limit.map(|limit| format!(" {name}={limit}")).unwrap_or_default();
+        let (handles, objects) =
+            (format_limit("hca_handle", limits.hca_handles()), format_limit("hca_object", limits.hca_objects()));
         let line = format!("{device}{handles}{objects}");
-        requested.settings.push(CgroupSetting::new("rdma", ["rdma.max"; 2], line, "a limit of RDMA"));
+        requested_limits.settings.push(CgroupSetting::new("rdma", ["rdma.max"; 2], line, "a limit of RDMA"));
     }
-    for (file, value) in resources.unified().iter().flatten() {
+    for (file, format_limit) in resources.unified().iter().flatten() {
         let Some((controller, _)) = file.split_once('.').filter(|_| !file.contains('/')) else {
             return Err(Error::Invalid(format!("invalid file {file:?} in linux.resources.unified")));
         };
-        requested.settings.push(CgroupSetting::new(controller, ["", file], value, "linux.resources.unified"));
+        requested_limits.settings.push(CgroupSetting::new(
+            controller,
+            ["", file],
+            format_limit,
+            "linux.resources.unified",
+        ));
     }
-    Ok(requested)
+    Ok(requested_limits)
 }
 
-fn convert_memory_limits(memory: &LinuxMemory, requested: &mut RequestedLimits, warnings: &mut Vec<String>) {
+fn convert_memory_limits(memory: &LinuxMemory, requested_limits: &mut RequestedLimits, warnings: &mut Vec<String>) {
     let non_zero = |value: Option<i64>| value.filter(|value| *value != 0);
-    let limits = &mut requested.limits;
+    let limits = &mut requested_limits.limits;
     limits.memory = non_zero(memory.limit());
     limits.memory_reservation = non_zero(memory.reservation());
     // If swap is not specified, it stays unlimited.
@@ -176,12 +182,12 @@ fn convert_memory_limits(memory: &LinuxMemory, requested: &mut RequestedLimits, 
     }
     if let Some(limit) = non_zero(memory.kernel_tcp()) {
         let files = ["memory.kmem.tcp.limit_in_bytes", ""];
-        requested.settings.push(CgroupSetting::new("memory", files, limit, "a limit of TCP's memory"));
+        requested_limits.settings.push(CgroupSetting::new("memory", files, limit, "a limit of TCP's memory"));
     }
 }
 
-fn convert_cpu_limits(cpu: &LinuxCpu, requested: &mut RequestedLimits) {
-    let limits = &mut requested.limits;
+fn convert_cpu_limits(cpu: &LinuxCpu, requested_limits: &mut RequestedLimits) {
+    let limits = &mut requested_limits.limits;
     limits.cpu_shares = cpu.shares().filter(|shares| *shares != 0 && cpu.idle() != Some(1));
     limits.cpu_quota = cpu.quota().filter(|quota| *quota != 0);
     limits.cpu_period = cpu.period().filter(|period| *period != 0);
@@ -192,26 +198,28 @@ fn convert_cpu_limits(cpu: &LinuxCpu, requested: &mut RequestedLimits) {
     limits.cpuset_mems = cpu.mems().clone().filter(|nodes| !nodes.is_empty());
     let burst = cpu.burst().map(|burst| (["cpu.cfs_burst_us", "cpu.max.burst"], burst.to_string(), "a CPU burst"));
     let idle = cpu.idle().map(|idle| (["cpu.idle"; 2], idle.to_string(), IDLE));
-    let specified = [burst, idle].into_iter().flatten();
-    requested.settings.extend(specified.map(|(files, value, name)| CgroupSetting::new("cpu", files, value, name)));
+    let extra_settings = [burst, idle].into_iter().flatten();
+    requested_limits
+        .settings
+        .extend(extra_settings.map(|(files, value, name)| CgroupSetting::new("cpu", files, value, name)));
 }
 
-fn convert_blkio_limits(block: &LinuxBlockIo, requested: &mut RequestedLimits) -> Result<()> {
+fn convert_blkio_limits(block: &LinuxBlockIo, requested_limits: &mut RequestedLimits) -> Result<()> {
     let leaf_weight_error = || Err(Error::NotSupported("linux.resources.blockIO.leafWeight".to_owned()));
     if block.leaf_weight().is_some_and(|weight| weight != 0) {
         return leaf_weight_error();
     }
-    requested.limits.blkio_weight = block.weight().filter(|weight| *weight != 0);
+    requested_limits.limits.blkio_weight = block.weight().filter(|weight| *weight != 0);
     for device in block.weight_device().iter().flatten() {
         if device.leaf_weight().is_some_and(|weight| weight != 0) {
             return leaf_weight_error();
         }
         let weight = device.weight().unwrap_or_default().into();
-        requested.block.push((format!("{}:{}", device.major(), device.minor()), BlockLimitKind::Weight, weight));
+        requested_limits.block.push((format!("{}:{}", device.major(), device.minor()), BlockLimitKind::Weight, weight));
     }
     let mut add_throttles = |devices: &Option<Vec<LinuxThrottleDevice>>, kind| {
         for device in devices.iter().flatten() {
-            requested.block.push((format!("{}:{}", device.major(), device.minor()), kind, device.rate()));
+            requested_limits.block.push((format!("{}:{}", device.major(), device.minor()), kind, device.rate()));
         }
     };
     add_throttles(block.throttle_read_bps_device(), BlockLimitKind::ReadBytes);
@@ -221,13 +229,15 @@ fn convert_blkio_limits(block: &LinuxBlockIo, requested: &mut RequestedLimits) -
     Ok(())
 }
 
-fn convert_network_limits(network: &LinuxNetwork, requested: &mut RequestedLimits) {
+fn convert_network_limits(network: &LinuxNetwork, requested_limits: &mut RequestedLimits) {
     let name = "linux.resources.network";
     let class = network.class_id().filter(|class| *class != 0);
-    requested.settings.extend(class.map(|class| CgroupSetting::new("net_cls", ["net_cls.classid", ""], class, name)));
+    requested_limits
+        .settings
+        .extend(class.map(|class| CgroupSetting::new("net_cls", ["net_cls.classid", ""], class, name)));
     for priority in network.priorities().iter().flatten() {
         let line = format!("{} {}", priority.name(), priority.priority());
-        requested.settings.push(CgroupSetting::new("net_prio", ["net_prio.ifpriomap", ""], line, name));
+        requested_limits.settings.push(CgroupSetting::new("net_prio", ["net_prio.ifpriomap", ""], line, name));
     }
 }
 
@@ -242,24 +252,24 @@ pub(super) fn unlimit_swap_with_memory(update: &mut Value) {
 /// Fields for which zero is a real value.
 const MAY_BE_ZERO: [&str; 2] = ["burst", "idle"];
 
-/// Merges `update` into `before`. Zero, an empty string and null leave a field unchanged.
-pub(super) fn merge_resource_update(before: &mut Value, update: Value) {
+/// Merges `update` into `current_resources`. Zero, an empty string and null leave a field unchanged.
+pub(super) fn merge_resource_update(current_resources: &mut Value, update: Value) {
     match update {
         Value::Null => {}
         Value::Number(number) if number.as_i64() == Some(0) => {}
         Value::String(text) if text.is_empty() => {}
         Value::Object(update) => {
-            if !before.is_object() {
-                *before = Value::Object(serde_json::Map::new());
+            if !current_resources.is_object() {
+                *current_resources = Value::Object(serde_json::Map::new());
             }
             for (name, value) in update {
                 match value.is_number() && MAY_BE_ZERO.contains(&name.as_str()) {
-                    true => before[name] = value,
-                    false => merge_resource_update(&mut before[name], value),
+                    true => current_resources[name] = value,
+                    false => merge_resource_update(&mut current_resources[name], value),
                 }
             }
         }
-        value => *before = value,
+        value => *current_resources = value,
     }
 }
 

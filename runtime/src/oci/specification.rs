@@ -40,8 +40,8 @@ const MOUNTS_MAX: usize = 10_000;
 const HOOKS_MAX: usize = 1000;
 
 /// Reads a bundle's config.json.
-pub(super) fn load_config_json(bundle: &Path) -> Result<Spec> {
-    let path = bundle.join("config.json");
+pub(super) fn load_config_json(bundle_dir: &Path) -> Result<Spec> {
+    let path = bundle_dir.join("config.json");
     let text = match fs::read(&path) {
         Ok(text) => text,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Err(Error::NoSpecification(path)),
@@ -56,15 +56,15 @@ pub(super) fn load_config_json(bundle: &Path) -> Result<Spec> {
     Ok(specification)
 }
 
-/// Parses a specification document that has scheduler flags at the JSON pointer `flags`. Two of them are renamed first,
+/// Parses a specification document that has scheduler flags at the JSON pointer `flags_pointer`. Two of them are renamed first,
 /// because the target types spell them differently.
-pub(super) fn parse_spec_document<T: DeserializeOwned>(text: &[u8], flags: &str) -> serde_json::Result<T> {
+pub(super) fn parse_spec_document<T: DeserializeOwned>(text: &[u8], flags_pointer: &str) -> serde_json::Result<T> {
     const NAMES: [(&str, &str); 2] =
         [("SCHED_FLAG_RESET_ON_FORK", "SCHED_RESET_ON_FORK"), ("SCHED_FLAG_DL_OVERRUN", "SCHED_FLAG_D_L_OVERRUN")];
     let parse_with_renamed_flags = |parse_error: serde_json::Error| {
         let mut document: Value = serde_json::from_slice(text)?;
         let mut is_renamed = false;
-        for flag in document.pointer_mut(flags).and_then(Value::as_array_mut).into_iter().flatten() {
+        for flag in document.pointer_mut(flags_pointer).and_then(Value::as_array_mut).into_iter().flatten() {
             if let Some((_, replacement)) = NAMES.iter().find(|(name, _)| flag.as_str() == Some(*name)) {
                 (*flag, is_renamed) = (Value::from(*replacement), true);
             }
@@ -74,7 +74,7 @@ pub(super) fn parse_spec_document<T: DeserializeOwned>(text: &[u8], flags: &str)
     serde_json::from_slice(text).or_else(parse_with_renamed_flags)
 }
 
-/// Options of `create` that are not part of the bundle.
+/// Options of `create` that are not part of the OCI bundle.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct BundleOptions<'a> {
     /// The cache directory for compiled seccomp filters.
@@ -101,21 +101,21 @@ pub(super) fn convert_spec_to_bundle(
     options: BundleOptions<'_>,
     warnings: &mut Vec<String>,
 ) -> Result<Bundle> {
-    let linux = specification.linux().as_ref().ok_or_else(|| missing_field_error("linux"))?;
+    let linux_spec = specification.linux().as_ref().ok_or_else(|| missing_field_error("linux"))?;
     let process = specification.process().as_ref().ok_or_else(|| missing_field_error("process"))?;
     let root = specification.root().as_ref().ok_or_else(|| missing_field_error("root"))?;
     check_mount_and_hook_counts(specification)?;
     let rootfs = directory.join(root.path());
     let rootfs = fs::canonicalize(&rootfs).map_err(|source| Error::Unreadable { path: rootfs, source })?;
-    let namespaces = convert_namespaces(linux)?;
-    let id_maps = user_namespace_id_maps(linux, &namespaces)?;
-    let is_new = |kind| namespaces.iter().any(|namespace| namespace.kind == kind && namespace.path.is_none());
-    let has_new_uts = is_new(CloneFlags::CLONE_NEWUTS);
+    let namespaces = convert_namespaces(linux_spec)?;
+    let id_maps = user_namespace_id_maps(linux_spec, &namespaces)?;
+    let is_new_namespace = |kind| namespaces.iter().any(|namespace| namespace.kind == kind && namespace.path.is_none());
+    let has_new_uts = is_new_namespace(CloneFlags::CLONE_NEWUTS);
     check_hostname_needs_uts(specification, &namespaces)?;
-    let isolated = [CloneFlags::CLONE_NEWIPC, CloneFlags::CLONE_NEWNET, CloneFlags::CLONE_NEWUTS]
+    let isolated_namespaces = [CloneFlags::CLONE_NEWIPC, CloneFlags::CLONE_NEWNET, CloneFlags::CLONE_NEWUTS]
         .map(|kind| namespaces.iter().any(|namespace| namespace.kind == kind));
-    let sysctls = linux.sysctl().clone().unwrap_or_default();
-    sysctls.keys().try_for_each(|name| validate_sysctl_namespace(name, isolated))?;
+    let sysctls = linux_spec.sysctl().clone().unwrap_or_default();
+    sysctls.keys().try_for_each(|name| validate_sysctl_namespace(name, isolated_namespaces))?;
     let mounts = specification.mounts().iter().flatten();
     let state = State {
         oci_version: specification.version(),
@@ -125,10 +125,10 @@ pub(super) fn convert_spec_to_bundle(
         bundle: directory,
         annotations: specification.annotations().as_ref(),
     };
-    let filter = linux.seccomp().as_ref();
+    let filter = linux_spec.seccomp().as_ref();
     let context = ProcessContext { filter, filters: options.filters, more_files: options.more_files, state: &state };
-    let mut plan = program::build_pre_exec_plan(process, context, warnings)?;
-    set_linux_attributes(&mut plan.attributes, linux)?;
+    let mut exec_plan = program::build_pre_exec_plan(process, context, warnings)?;
+    set_linux_attributes(&mut exec_plan.attributes, linux_spec)?;
     Ok(Bundle {
         id: id.to_owned(),
         version: specification.version().clone(),
@@ -136,28 +136,28 @@ pub(super) fn convert_spec_to_bundle(
         directory: directory.to_owned(),
         rootfs,
         read_only: root.readonly().unwrap_or(false),
-        propagation: parse_rootfs_propagation(linux)?,
-        time_offsets: format_time_offsets(linux, is_new(CLONE_NEWTIME))?,
+        propagation: parse_rootfs_propagation(linux_spec)?,
+        time_offsets: format_time_offsets(linux_spec, is_new_namespace(CLONE_NEWTIME))?,
         hostname: specification.hostname().clone().filter(|_| has_new_uts),
         domainname: specification.domainname().clone().filter(|_| has_new_uts),
         mounts: mounts
-            .map(|requested| convert_mount(requested, directory, (&id_maps, &namespaces), warnings))
+            .map(|mount_spec| convert_mount(mount_spec, directory, (&id_maps, &namespaces), warnings))
             .collect::<Result<_>>()?,
         users: id_maps,
-        shared_root: (!is_new(CloneFlags::CLONE_NEWNS)).then(|| options.state_dir.join(SHARED_ROOT)),
-        links: net_devices_to_move(linux, &namespaces)?,
+        shared_root: (!is_new_namespace(CloneFlags::CLONE_NEWNS)).then(|| options.state_dir.join(SHARED_ROOT)),
+        links: net_devices_to_move(linux_spec, &namespaces)?,
         namespaces,
-        mount_label: selinux_mount_label(linux, warnings),
-        devices: linux.devices().iter().flatten().map(convert_device).collect::<Result<_>>()?,
+        mount_label: selinux_mount_label(linux_spec, warnings),
+        devices: linux_spec.devices().iter().flatten().map(convert_device).collect::<Result<_>>()?,
         sysctls: sysctls.into_iter().collect(),
-        masked_paths: validated_masked_paths(linux)?,
-        read_only_paths: linux.readonly_paths().clone().unwrap_or_default(),
-        plan,
+        masked_paths: validated_masked_paths(linux_spec)?,
+        read_only_paths: linux_spec.readonly_paths().clone().unwrap_or_default(),
+        plan: exec_plan,
         init: false,
         hooks: specification.hooks().clone().unwrap_or_default(),
         cgroup: match options.scope {
             Some(scope) => scope.cgroup_path()?,
-            None => resolve_cgroup_path(id, linux.cgroups_path().as_deref())?,
+            None => resolve_cgroup_path(id, linux_spec.cgroups_path().as_deref())?,
         },
         no_pivot: options.no_pivot,
         keeps_keyring: options.keeps_keyring,
@@ -166,13 +166,13 @@ pub(super) fn convert_spec_to_bundle(
 
 /// Rejects numbers of mounts or hooks that would keep the host busy for hours.
 fn check_mount_and_hook_counts(specification: &Spec) -> Result<()> {
-    let mounts = specification.mounts().iter().flatten().count();
+    let mount_count = specification.mounts().iter().flatten().count();
     let hooks = specification.hooks().as_ref().map_or(0, |hooks| {
         let pre_start_hooks =
             [hooks.prestart(), hooks.create_runtime(), hooks.create_container(), hooks.start_container()];
         pre_start_hooks.into_iter().chain([hooks.poststart(), hooks.poststop()]).flatten().flatten().count()
     });
-    for (kind, count, limit) in [("mounts", mounts, MOUNTS_MAX), ("hooks", hooks, HOOKS_MAX)] {
+    for (kind, count, limit) in [("mounts", mount_count, MOUNTS_MAX), ("hooks", hooks, HOOKS_MAX)] {
         if count > limit {
             let message = format!("the specification has {count} {kind}, but the limit for a container is {limit}");
             return Err(Error::Invalid(message));
@@ -202,9 +202,9 @@ fn selinux_mount_label(linux: &Linux, warnings: &mut Vec<String>) -> Option<Stri
 
 /// The host's network devices to move into the container, with their new names.
 fn net_devices_to_move(linux: &Linux, namespaces: &[Namespace]) -> Result<BTreeMap<String, String>> {
-    let requested = linux.net_devices().iter().flatten();
+    let requested_devices = linux.net_devices().iter().flatten();
     let name_in_container = |device: &LinuxNetDevice| device.name().clone().filter(|name| !name.is_empty());
-    let links: BTreeMap<String, String> = requested
+    let links: BTreeMap<String, String> = requested_devices
         .map(|(name, device)| (name.clone(), name_in_container(device).unwrap_or_else(|| name.clone())))
         .collect();
     if !links.is_empty() && namespaces.iter().all(|namespace| namespace.kind != CloneFlags::CLONE_NEWNET) {
@@ -226,13 +226,13 @@ fn is_valid_interface_name(name: &str) -> bool {
 
 /// The container's scope, where systemd manages the cgroups.
 pub(super) fn parse_systemd_scope(id: &str, specification: &Spec) -> Result<Scope> {
-    let requested = specification.linux().as_ref().and_then(|linux| linux.cgroups_path().as_deref());
-    Ok(Scope::parse(id, requested.and_then(Path::to_str).unwrap_or_default())?)
+    let requested_path = specification.linux().as_ref().and_then(|linux| linux.cgroups_path().as_deref());
+    Ok(Scope::parse(id, requested_path.and_then(Path::to_str).unwrap_or_default())?)
 }
 
 /// The container's cgroup: `cgroupsPath`, or its ID below the root cgroup.
-pub(super) fn resolve_cgroup_path(id: &str, requested: Option<&Path>) -> Result<CgroupPath> {
-    let path = requested.and_then(Path::to_str).filter(|path| !path.is_empty()).unwrap_or(id).trim_matches('/');
+pub(super) fn resolve_cgroup_path(id: &str, requested_path: Option<&Path>) -> Result<CgroupPath> {
+    let path = requested_path.and_then(Path::to_str).filter(|path| !path.is_empty()).unwrap_or(id).trim_matches('/');
     let (parent, name) = path.rsplit_once('/').unwrap_or(("", path));
     if name.is_empty() {
         return Err(Error::Invalid("linux.cgroupsPath is the root of all cgroups".to_owned()));
@@ -242,18 +242,18 @@ pub(super) fn resolve_cgroup_path(id: &str, requested: Option<&Path>) -> Result<
 
 fn convert_namespaces(linux: &Linux) -> Result<Vec<Namespace>> {
     let mut namespaces: Vec<Namespace> = Vec::new();
-    for requested in linux.namespaces().iter().flatten() {
-        let kind = CloneFlags::from_bits_retain(requested.typ() as i32);
-        let name = requested.typ().to_string();
+    for namespace_spec in linux.namespaces().iter().flatten() {
+        let kind = CloneFlags::from_bits_retain(namespace_spec.typ() as i32);
+        let name = namespace_spec.typ().to_string();
         if namespaces.iter().any(|other| other.kind == kind) {
             return Err(Error::Invalid(format!("there are two {name} namespaces")));
         }
-        let path = requested.path().clone().filter(|path| !path.as_os_str().is_empty());
+        let path = namespace_spec.path().clone().filter(|path| !path.as_os_str().is_empty());
         namespaces.push(Namespace { name, kind, path });
     }
-    let is_new =
+    let is_new_namespace =
         |kind| namespaces.iter().any(|namespace: &Namespace| namespace.kind == kind && namespace.path.is_none());
-    if is_new(CloneFlags::CLONE_NEWUSER) && !is_new(CloneFlags::CLONE_NEWNS) {
+    if is_new_namespace(CloneFlags::CLONE_NEWUSER) && !is_new_namespace(CloneFlags::CLONE_NEWNS) {
         // Root in a new user namespace has no privileges in any existing mount namespace.
         return Err(Error::Invalid("a new user namespace needs a new mount namespace".to_owned()));
     }
@@ -266,15 +266,15 @@ fn convert_id_mappings(mappings: &Option<Vec<LinuxIdMapping>>) -> Vec<Range> {
 }
 
 fn user_namespace_id_maps(linux: &Linux, namespaces: &[Namespace]) -> Result<Option<IdMaps>> {
-    let maps =
+    let id_maps =
         IdMaps { users: convert_id_mappings(linux.uid_mappings()), groups: convert_id_mappings(linux.gid_mappings()) };
-    let is_empty = maps.users.is_empty() && maps.groups.is_empty();
+    let is_empty = id_maps.users.is_empty() && id_maps.groups.is_empty();
     match namespaces.iter().find(|namespace| namespace.kind == CloneFlags::CLONE_NEWUSER) {
-        Some(Namespace { path: None, .. }) if maps.users.is_empty() || maps.groups.is_empty() => {
+        Some(Namespace { path: None, .. }) if id_maps.users.is_empty() || id_maps.groups.is_empty() => {
             Err(Error::Invalid("a new user namespace needs linux.uidMappings and linux.gidMappings".to_owned()))
         }
-        Some(Namespace { path: None, .. }) => Ok(Some(maps)),
-        // A bundle that joins a namespace may repeat its mappings.
+        Some(Namespace { path: None, .. }) => Ok(Some(id_maps)),
+        // An OCI bundle that joins an existing user namespace may repeat that namespace's ID mappings.
         Some(_) => Ok(None),
         None if is_empty => Ok(None),
         None => Err(Error::Invalid("there are id mappings, but there is no user namespace".to_owned())),
@@ -317,8 +317,8 @@ pub(super) fn set_linux_attributes(attributes: &mut ProcessAttributes, linux: &L
     Ok(())
 }
 
-fn convert_memory_policy(requested: &LinuxMemoryPolicy) -> Result<MemoryPolicy> {
-    let mode = match requested.mode() {
+fn convert_memory_policy(policy_spec: &LinuxMemoryPolicy) -> Result<MemoryPolicy> {
+    let mode = match policy_spec.mode() {
         MemoryPolicyModeType::MpolDefault => 0,
         MemoryPolicyModeType::MpolPreferred => 1,
         MemoryPolicyModeType::MpolBind => 2,
@@ -333,25 +333,25 @@ fn convert_memory_policy(requested: &LinuxMemoryPolicy) -> Result<MemoryPolicy> 
         MemoryPolicyFlagType::MpolFStaticNodes => 1 << 15,
     };
     Ok(MemoryPolicy {
-        mode: requested.flags().iter().flatten().fold(mode, |mode, next| mode | flag(next)),
-        nodes: parse_bitmask(requested.nodes(), NODE_WORDS, "linux.memoryPolicy.nodes")?,
+        mode: policy_spec.flags().iter().flatten().fold(mode, |mode, next_flag| mode | flag(next_flag)),
+        nodes: parse_bitmask(policy_spec.nodes(), NODE_WORDS, "linux.memoryPolicy.nodes")?,
     })
 }
 
 fn convert_personality(linux: &Linux) -> Result<Option<u64>> {
-    let Some(requested) = linux.personality() else { return Ok(None) };
-    if requested.flags().as_ref().is_some_and(|flags| !flags.is_empty()) {
+    let Some(personality_spec) = linux.personality() else { return Ok(None) };
+    if personality_spec.flags().as_ref().is_some_and(|flags| !flags.is_empty()) {
         return Err(Error::NotSupported("linux.personality.flags".to_owned()));
     }
-    Ok(Some(match requested.domain() {
+    Ok(Some(match personality_spec.domain() {
         LinuxPersonalityDomain::PerLinux => 0,
         LinuxPersonalityDomain::PerLinux32 => PER_LINUX32,
     }))
 }
 
-fn convert_device(requested: &LinuxDevice) -> Result<Node> {
-    let path = requested.path().display().to_string();
-    let kind = match requested.typ() {
+fn convert_device(device_spec: &LinuxDevice) -> Result<Node> {
+    let path = device_spec.path().display().to_string();
+    let kind = match device_spec.typ() {
         LinuxDeviceType::B => SFlag::S_IFBLK,
         LinuxDeviceType::C | LinuxDeviceType::U => SFlag::S_IFCHR,
         LinuxDeviceType::P => SFlag::S_IFIFO,
@@ -360,29 +360,29 @@ fn convert_device(requested: &LinuxDevice) -> Result<Node> {
     let number = |number: i64| u64::try_from(number).unwrap_or(0);
     Ok(Node {
         kind,
-        major: number(requested.major()),
-        minor: number(requested.minor()),
-        mode: requested.file_mode().unwrap_or(0o666) & 0o7777,
-        uid: requested.uid().unwrap_or(0),
-        gid: requested.gid().unwrap_or(0),
+        major: number(device_spec.major()),
+        minor: number(device_spec.minor()),
+        mode: device_spec.file_mode().unwrap_or(0o666) & 0o7777,
+        uid: device_spec.uid().unwrap_or(0),
+        gid: device_spec.gid().unwrap_or(0),
         path,
     })
 }
 
 fn convert_mount(
-    requested: &Wanted,
+    mount_spec: &Wanted,
     directory: &Path,
     container: (&Option<IdMaps>, &[Namespace]),
     warnings: &mut Vec<String>,
 ) -> Result<Mount> {
-    let target = requested.destination().display().to_string();
-    let mut options = Options::parse(requested.options().as_deref().unwrap_or_default());
-    let kind = requested.typ().clone().unwrap_or_default();
-    if kind == "bind" {
+    let target = mount_spec.destination().display().to_string();
+    let mut options = Options::parse(mount_spec.options().as_deref().unwrap_or_default());
+    let fs_type = mount_spec.typ().clone().unwrap_or_default();
+    if fs_type == "bind" {
         options.bind = options.bind.or(Some(false));
     }
-    let source = requested.source().clone();
-    let source_kind = match kind.as_str() {
+    let source = mount_spec.source().clone();
+    let source_kind = match fs_type.as_str() {
         _ if options.bind.is_some() => {
             let source = source.ok_or_else(|| Error::Invalid(format!("the bind mount {target} has no source")))?;
             if !options.data.is_empty() {
@@ -393,14 +393,14 @@ fn convert_mount(
             }
             MountSourceKind::Bind {
                 source: directory.join(source),
-                ids: idmapped_mount_ids(requested, &mut options, container)?,
+                ids: idmapped_mount_ids(mount_spec, &mut options, container)?,
             }
         }
         "" => return Err(Error::Invalid(format!("the mount {target} has no type"))),
         "cgroup" => MountSourceKind::Cgroups,
         _ => MountSourceKind::FileSystem {
-            source: source.unwrap_or_else(|| PathBuf::from(&kind)).display().to_string(),
-            kind,
+            source: source.unwrap_or_else(|| PathBuf::from(&fs_type)).display().to_string(),
+            kind: fs_type,
         },
     };
     if options.maps_ids.is_some() && !matches!(source_kind, MountSourceKind::Bind { .. }) {
@@ -411,19 +411,19 @@ fn convert_mount(
 
 /// The ID mapping of an idmapped bind mount: its own or, if only the option is given, the container's.
 fn idmapped_mount_ids(
-    requested: &Wanted,
+    mount_spec: &Wanted,
     options: &mut Options,
-    (maps, namespaces): (&Option<IdMaps>, &[Namespace]),
+    (container_maps, namespaces): (&Option<IdMaps>, &[Namespace]),
 ) -> Result<Option<Ids>> {
     let mount_maps = IdMaps {
-        users: convert_id_mappings(requested.uid_mappings()),
-        groups: convert_id_mappings(requested.gid_mappings()),
+        users: convert_id_mappings(mount_spec.uid_mappings()),
+        groups: convert_id_mappings(mount_spec.gid_mappings()),
     };
     if !mount_maps.users.is_empty() && !mount_maps.groups.is_empty() {
         options.maps_ids = options.maps_ids.or(Some(false));
         return Ok(Some(Ids::Maps(mount_maps)));
     }
-    let target = requested.destination().display();
+    let target = mount_spec.destination().display();
     if !mount_maps.users.is_empty() || !mount_maps.groups.is_empty() {
         return Err(Error::Invalid(format!("the mount {target} needs uidMappings and gidMappings")));
     }
@@ -431,8 +431,8 @@ fn idmapped_mount_ids(
         return Ok(None);
     }
     let user_namespace = namespaces.iter().find(|namespace| namespace.kind == CloneFlags::CLONE_NEWUSER);
-    match (maps, user_namespace.and_then(|namespace| namespace.path.clone())) {
-        (Some(maps), _) => Ok(Some(Ids::Maps(maps.clone()))),
+    match (container_maps, user_namespace.and_then(|namespace| namespace.path.clone())) {
+        (Some(container_maps), _) => Ok(Some(Ids::Maps(container_maps.clone()))),
         (None, Some(path)) => Ok(Some(Ids::At(path))),
         (None, None) => Err(Error::Invalid(format!(
             "the idmapped mount {target} has no id mappings, and the \

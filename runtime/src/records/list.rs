@@ -92,31 +92,47 @@ impl CachedContainer {
 /// Omits field names, which would be repeated for each container.
 impl Serialize for CachedContainer {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let it = &self.summary;
-        let basic_fields = (&it.id, &it.name, &it.image, &it.image_id, &it.command, it.created);
-        let settings = (&it.exposed, it.publishes, &it.labels, &it.network, &it.networks, &it.mounts, &it.annotations);
-        (basic_fields, settings, &it.links, &it.state, self.auto_remove, self.shim.pidfd_inode()).serialize(serializer)
+        let container = &self.summary;
+        let basic_fields = (
+            &container.id,
+            &container.name,
+            &container.image,
+            &container.image_id,
+            &container.command,
+            container.created,
+        );
+        let settings = (
+            &container.exposed,
+            container.publishes,
+            &container.labels,
+            &container.network,
+            &container.networks,
+            &container.mounts,
+            &container.annotations,
+        );
+        (basic_fields, settings, &container.links, &container.state, self.auto_remove, self.shim.pidfd_inode())
+            .serialize(serializer)
     }
 }
 
 impl<'de> Deserialize<'de> for CachedContainer {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let (basic_fields, settings, links, state, auto_remove, inode) = Deserialize::deserialize(deserializer)?;
-        let (id, name, image, image_id, command, created) = basic_fields;
-        let (exposed, publishes, labels, network, networks, mounts, annotations) = settings;
+        let (id, name, image, image_id, command, created_at) = basic_fields;
+        let (exposed_ports, publishes_ports, labels, network, networks, mounts, annotations) = settings;
         let summary = ContainerSummary {
             id,
             name,
             image,
             image_id,
             command,
-            created,
+            created: created_at,
             state,
-            exposed,
+            exposed: exposed_ports,
             labels,
             network,
             networks,
-            publishes,
+            publishes: publishes_ports,
             sandbox: None,
             mounts,
             annotations,
@@ -127,12 +143,12 @@ impl<'de> Deserialize<'de> for CachedContainer {
 }
 
 impl Runtime {
-    /// Lists containers, newest first; without `all`, only running ones. Repairs any broken state that it finds.
+    /// Lists containers, newest first; without `include_stopped`, only running ones. Repairs any broken state that it finds.
     ///
     /// # Errors
     /// The state cannot be read.
-    pub fn list(&self, all: bool) -> Result<Vec<ContainerSummary>> {
-        let mut summaries = self.load_container_summaries(all)?;
+    pub fn list(&self, include_stopped: bool) -> Result<Vec<ContainerSummary>> {
+        let mut summaries = self.load_container_summaries(include_stopped)?;
         for container in summaries.iter_mut().filter(|it| it.publishes && it.state.status.is_active()) {
             container.sandbox = self.load_network_sandbox(&container.id).map(Arc::new);
         }
@@ -143,8 +159,8 @@ impl Runtime {
     ///
     /// # Errors
     /// The state cannot be read.
-    pub fn list_with_networks(&self, all: bool) -> Result<Vec<ContainerSummary>> {
-        let mut summaries = self.load_container_summaries(all)?;
+    pub fn list_with_networks(&self, include_stopped: bool) -> Result<Vec<ContainerSummary>> {
+        let mut summaries = self.load_container_summaries(include_stopped)?;
         // If a sandbox record is corrupt, fall back to loading them individually.
         let load_individually =
             |_| summaries.iter().filter_map(|summary| self.load_network_sandbox(&summary.id)).map(Arc::new).collect();
@@ -157,13 +173,13 @@ impl Runtime {
         Ok(summaries)
     }
 
-    fn load_container_summaries(&self, all: bool) -> Result<Vec<ContainerSummary>> {
+    fn load_container_summaries(&self, include_stopped: bool) -> Result<Vec<ContainerSummary>> {
         let scan = self.scan_containers()?;
         if let Err(error) = self.remove_stale_resources(&scan) {
             tracing::warn!(error = %DisplayChain(&error), "cannot clean up all leftovers of stopped or removed containers");
         }
         let mut summaries = scan.containers;
-        summaries.retain(|container| all || container.state.status.is_active());
+        summaries.retain(|container| include_stopped || container.state.status.is_active());
         summaries.sort_unstable_by(|a, b| b.created.cmp(&a.created).then_with(|| a.id.cmp(&b.id)));
         Ok(summaries)
     }
@@ -197,11 +213,11 @@ pub(crate) fn summarize_container(record: &ContainerRecord, state: ContainerStat
 
 /// Arguments that contain a space are quoted; the executable never is.
 fn command_line<'a>(args: impl Iterator<Item = &'a String>) -> String {
-    let quoted = args.enumerate().map(|(index, arg)| match index > 0 && arg.contains(' ') {
+    let quoted_args = args.enumerate().map(|(index, arg)| match index > 0 && arg.contains(' ') {
         true => format!("'{arg}'"),
         false => arg.clone(),
     });
-    quoted.collect::<Vec<_>>().join(" ")
+    quoted_args.collect::<Vec<_>>().join(" ")
 }
 
 #[cfg(test)]

@@ -15,9 +15,9 @@ const NOUNS: [&str; 40] = [
 
 /// Generates a random name; after a few attempts, with a number appended.
 pub fn generate_name(attempt: usize) -> String {
-    let random: [u8; 2] = rand::random();
-    let adjective = ADJECTIVES[usize::from(random[0]) % ADJECTIVES.len()];
-    let noun = NOUNS[usize::from(random[1]) % NOUNS.len()];
+    let random_bytes: [u8; 2] = rand::random();
+    let adjective = ADJECTIVES[usize::from(random_bytes[0]) % ADJECTIVES.len()];
+    let noun = NOUNS[usize::from(random_bytes[1]) % NOUNS.len()];
     match attempt {
         0..3 => format!("{adjective}_{noun}"),
         _ => format!("{adjective}_{noun}{}", rand::random::<u16>()),

@@ -19,7 +19,7 @@ impl Backoff {
     /// The delay before the next start of a container that was up for `uptime`.
     pub(crate) fn next_delay(&mut self, uptime: Duration) -> Duration {
         let delay = match self.last {
-            Some(last) if uptime < BACKOFF_RESET_UPTIME => (last * 2).min(DELAY_MAX),
+            Some(last_delay) if uptime < BACKOFF_RESET_UPTIME => (last_delay * 2).min(DELAY_MAX),
             _ => DELAY_MIN,
         };
         self.last = Some(delay);
@@ -28,11 +28,11 @@ impl Backoff {
 }
 
 /// Whether the policy restarts a container that exited by itself.
-pub(crate) fn should_restart(policy: RestartPolicy, exit_code: i32, restarts: u32) -> bool {
+pub(crate) fn should_restart(policy: RestartPolicy, exit_code: i32, restart_count: u32) -> bool {
     match policy {
         RestartPolicy::No => false,
         RestartPolicy::Always | RestartPolicy::UnlessStopped => true,
-        RestartPolicy::OnFailure(max_restarts) => exit_code != 0 && (max_restarts == 0 || restarts < max_restarts),
+        RestartPolicy::OnFailure(max_restarts) => exit_code != 0 && (max_restarts == 0 || restart_count < max_restarts),
     }
 }
 

@@ -75,7 +75,7 @@ impl Roots {
         [self.root.as_ref(), self.run_root.as_ref(), self.cgroup_parent.as_ref(), id.as_ref()]
     }
 
-    /// Creates both directories and checks their owner. Their contents are trusted, including what to remove or kill.
+    /// Creates the data root and the run root, and checks their owner. skep trusts their contents, including what to remove or kill.
     ///
     /// # Errors
     /// One of the directories belongs to another user, or the run directory belongs to another data root.
@@ -303,7 +303,7 @@ impl ContainerPaths {
         files::remove_tree(&self.bundle())?;
         files::remove_tree(&self.libcontainer_state_dir())?;
         unmount(&self.shared_memory())?;
-        // Earlier releases created this as the lower directory for images without layers.
+        // Earlier releases created an `empty` directory as the overlay's lower directory for images without layers.
         let empty_dir = self.run.join("empty");
         for directory in [&self.rootfs(), &self.image_mount_point(), &self.shared_memory(), &empty_dir, &self.run] {
             match std::fs::remove_dir(directory) {
@@ -338,7 +338,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn cgroup_parent_is_made_absolute_and_cannot_escape_root() {
+    fn cgroup_parent_becomes_an_absolute_path_and_cannot_escape_the_root() {
         for (written, path) in [("own.slice", "/own.slice"), ("a/b/", "/a/b"), ("/skep", "/skep"), ("/", "/")] {
             assert_eq!(normalize_cgroup_parent(written).unwrap(), path);
         }

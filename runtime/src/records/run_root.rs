@@ -18,12 +18,13 @@ const LINK: &str = "data-root";
 impl Roots {
     /// The data root that owns the run directory, if it differs from `self.root`.
     pub fn conflicting_root(&self) -> Option<PathBuf> {
-        let owner = fs::read_link(self.run_root.join(LINK)).ok().or_else(|| self.root_without_link())?;
+        let owning_root = fs::read_link(self.run_root.join(LINK)).ok().or_else(|| self.root_without_link())?;
         // There is no conflict if the owning data root was renamed, or was deleted while no container was running.
         let is_replaced = || {
-            matches!(owner.try_exists(), Ok(false)) && self.started_containers().all(|paths| paths.directory.exists())
+            matches!(owning_root.try_exists(), Ok(false))
+                && self.started_containers().all(|paths| paths.directory.exists())
         };
-        (owner != self.root && !is_same_file(&owner, &self.root) && !is_replaced()).then_some(owner)
+        (owning_root != self.root && !is_same_file(&owning_root, &self.root) && !is_replaced()).then_some(owning_root)
     }
 
     /// Checks, without changing anything, that the run directory can be used with this data root.
@@ -31,10 +32,10 @@ impl Roots {
     /// # Errors
     /// [`Error::InvalidConfig`] if the run directory belongs to another data root.
     pub fn check_run_root(&self) -> Result<()> {
-        let Some(owner) = self.conflicting_root() else { return Ok(()) };
-        let (run_root, root, owner) = (self.run_root.display(), self.root.display(), owner.display());
+        let Some(owning_root) = self.conflicting_root() else { return Ok(()) };
+        let (run_root, root, owning_root) = (self.run_root.display(), self.root.display(), owning_root.display());
         Err(Error::InvalidConfig(format!(
-            "{run_root} belongs to the data root {owner}, and cannot be shared with {root}: use --root {owner}, or \
+            "{run_root} belongs to the data root {owning_root}, and cannot be shared with {root}: use --root {owning_root}, or \
              another --run-root. If a systemd drop-in selects that root, set it as SKEP_ROOT in /etc/skep/skep.env. To \
              switch this host to the SKEP_ROOT in that file, run `skep system halt --release`, \
              which stops all containers, and then `skep system install`"
@@ -44,7 +45,9 @@ impl Roots {
     /// Records this data root as the owner of the run directory, unless another data root owns it. Both directories must exist.
     pub(super) fn claim_run_root(&self) -> Result<()> {
         let link = self.run_root.join(LINK);
-        if fs::read_link(&link).is_ok_and(|owner| owner == self.root || is_same_file(&owner, &self.root)) {
+        if fs::read_link(&link)
+            .is_ok_and(|owning_root| owning_root == self.root || is_same_file(&owning_root, &self.root))
+        {
             return Ok(());
         }
         let _lock = FileLock::exclusive(&link.with_extension("lock"))?;
@@ -80,10 +83,12 @@ impl Roots {
             return None;
         }
         self.started_containers().find_map(|paths| {
-            let load = |path: PathBuf| files::load_json::<serde_json::Value>(&path).ok().flatten();
-            let launch = load(paths.launch_file()).or_else(|| load(paths.legacy_launch_file()))?;
-            let upper = Path::new(launch.get("container").or(launch.get("sandbox"))?["rootfs"]["upper"].as_str()?);
-            upper.ancestors().nth(3).filter(|_| upper.exists()).map(Path::to_owned)
+            let load_json = |path: PathBuf| files::load_json::<serde_json::Value>(&path).ok().flatten();
+            let launch_config = load_json(paths.launch_file()).or_else(|| load_json(paths.legacy_launch_file()))?;
+            let upper_dir = Path::new(
+                launch_config.get("container").or(launch_config.get("sandbox"))?["rootfs"]["upper"].as_str()?,
+            );
+            upper_dir.ancestors().nth(3).filter(|_| upper_dir.exists()).map(Path::to_owned)
         })
     }
 
@@ -95,6 +100,6 @@ impl Roots {
 }
 
 fn is_same_file(a: &Path, b: &Path) -> bool {
-    let device_and_inode = |path| fs::metadata(path).map(|file| (file.dev(), file.ino())).ok();
-    device_and_inode(a).is_some_and(|file| Some(file) == device_and_inode(b))
+    let device_and_inode = |path| fs::metadata(path).map(|metadata| (metadata.dev(), metadata.ino())).ok();
+    device_and_inode(a).is_some_and(|metadata| Some(metadata) == device_and_inode(b))
 }

@@ -78,8 +78,8 @@ pub(crate) struct LivenessCache {
 
 impl LivenessCache {
     /// Starts with a pidfd inode that another process has determined.
-    pub(crate) fn with_pidfd_inode(mark: Option<u64>) -> Self {
-        Self { mark: mark.map(OnceLock::from).unwrap_or_default(), ..Self::default() }
+    pub(crate) fn with_pidfd_inode(pidfd_inode: Option<u64>) -> Self {
+        Self { mark: pidfd_inode.map(OnceLock::from).unwrap_or_default(), ..Self::default() }
     }
 
     /// The process's pidfd inode, unique until the next boot (Linux 6.9 and later), once it was found alive. Checking
@@ -180,7 +180,7 @@ pub struct Health {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum HealthStatus {
-    /// Nothing is known yet.
+    /// The health check has not yet found the container healthy or unhealthy.
     Starting,
     /// The last probe was good.
     Healthy,

@@ -19,7 +19,7 @@ pub(crate) struct VolumeMountSource {
 }
 
 impl VolumeMountSource {
-    /// Parses the options; without any, the volume is a plain directory.
+    /// Parses the `local` volume driver's options. Without any, the volume is a plain directory.
     ///
     /// # Errors
     /// [`Error::InvalidConfig`], with Docker's message, if the options are invalid.
@@ -35,18 +35,19 @@ impl VolumeMountSource {
             return volume_size_limit(options).map(|_| None);
         }
         let option_value = |name: &str| options.get(name).cloned().unwrap_or_default();
-        let source = Self { kind: option_value("type"), device: option_value("device"), options: option_value("o") };
+        let mount_source =
+            Self { kind: option_value("type"), device: option_value("device"), options: option_value("o") };
         // Compose files make NFS optional with variables that may all be unset. Docker requires only the keys.
         if options.contains_key("type") && options.contains_key("device") && options.values().all(String::is_empty) {
             return Ok(None);
         }
-        if source.device.is_empty() {
+        if mount_source.device.is_empty() {
             return invalid_config("missing required option: \"device\"".to_owned());
         }
-        if source.kind.is_empty() {
+        if mount_source.kind.is_empty() {
             return invalid_config("missing required option: \"type\"".to_owned());
         }
-        Ok(Some(source))
+        Ok(Some(mount_source))
     }
 
     /// Whether the volume's files are lost when it is unmounted.
@@ -121,7 +122,7 @@ pub(crate) fn check_subpath(volume: &str, subpath: &str) -> Result<()> {
     if volume.is_empty() {
         return Err(Error::InvalidConfig("must not set Subpath when using anonymous volumes".to_owned()));
     }
-    match subpath.starts_with('/') || subpath.split('/').any(|step| step == "..") {
+    match subpath.starts_with('/') || subpath.split('/').any(|component| component == "..") {
         true => Err(Error::InvalidConfig("subpath must be a relative path within the volume".to_owned())),
         false => Ok(()),
     }

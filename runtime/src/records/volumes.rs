@@ -80,13 +80,13 @@ struct VolumeRecord {
 }
 
 impl VolumeRecord {
-    fn new(labels: &BTreeMap<String, String>, options: &BTreeMap<String, String>, anonymous: bool) -> Self {
+    fn new(labels: &BTreeMap<String, String>, options: &BTreeMap<String, String>, is_anonymous: bool) -> Self {
         Self {
             version: config::VERSION,
             created: crate::kernel::process::now(),
             labels: labels.clone(),
             options: options.clone(),
-            anonymous,
+            anonymous: is_anonymous,
             data_id: Some(format!("{:.32}", names::random_id())),
         }
     }
@@ -120,7 +120,7 @@ impl Volumes {
         }
     }
 
-    /// Atomically creates a volume from a copy of the directory `source`, unless the volume exists. `anonymous` means
+    /// Atomically creates a volume from a copy of the directory `source`, unless the volume exists. `is_anonymous` means
     /// that its name was generated.
     ///
     /// # Errors
@@ -130,23 +130,23 @@ impl Volumes {
         &self,
         name: &str,
         labels: &BTreeMap<String, String>,
-        anonymous: bool,
+        is_anonymous: bool,
         source: &Path,
     ) -> Result<Volume> {
         names::check_volume_name(name).map_err(Error::InvalidVolumeName)?;
         // Use a separate lock from the global volume lock, because copying can take a long time.
-        let _copying = FileLock::exclusive(&self.directory().join(".copy.lock"))?;
+        let _copy_lock = FileLock::exclusive(&self.directory().join(".copy.lock"))?;
         if let Some(volume) = self.load(name)? {
             return Ok(volume);
         }
         let copy_dir = self.directory().join(".copy");
         // Remove the leftovers of a copy that was killed.
         files::remove_tree(&copy_dir)?;
-        let created = copy_volume(source, &copy_dir, labels, anonymous)
+        let create_result = copy_volume(source, &copy_dir, labels, is_anonymous)
             .and_then(|()| self.rename_copy_to_volume(&copy_dir, name));
         // Do not leave a failed copy behind: it may have filled the disk.
         files::remove_tree(&copy_dir).ok();
-        created
+        create_result
     }
 
     /// Renames a complete volume directory to this name, unless another process has created that volume meanwhile.
@@ -211,9 +211,9 @@ impl Volumes {
             Err(error) => return Err(error),
         }
         let _unpinned = self.claim_for_removal(name)?;
-        let users = self.containers_using_volume(name)?;
-        if !users.is_empty() {
-            return Err(Error::VolumeInUse { name: name.to_owned(), users: users.join(", ") });
+        let container_ids = self.containers_using_volume(name)?;
+        if !container_ids.is_empty() {
+            return Err(Error::VolumeInUse { name: name.to_owned(), users: container_ids.join(", ") });
         }
         self.delete_volume_files(name)
     }
@@ -222,9 +222,9 @@ impl Volumes {
     fn check_no_mounts(&self, name: &str, action: &str) -> Result<()> {
         match mounts_in_tree(&self.directory().join(name))?.last() {
             None => Ok(()),
-            Some(point) => Err(Error::VolumeConflict(format!(
+            Some(mount_point) => Err(Error::VolumeConflict(format!(
                 "cannot {action} volume {name}: {} is a mount point: unmount it first",
-                point.display()
+                mount_point.display()
             ))),
         }
     }
@@ -274,7 +274,7 @@ impl Volumes {
         self.remove_operation_leftovers();
         let _lock = self.lock()?;
         self.remove_incomplete_volumes();
-        let mut removed = Vec::new();
+        let mut removed_volumes = Vec::new();
         for volume in self.list()? {
             if should_prune(&volume) && self.containers_using_volume(&volume.name)?.is_empty() {
                 let _unpinned = match self.claim_for_removal(&volume.name) {
@@ -282,13 +282,13 @@ impl Volumes {
                     claim_result => claim_result?,
                 };
                 match self.delete_volume_files(&volume.name) {
-                    Ok(()) => removed.push(volume),
+                    Ok(()) => removed_volumes.push(volume),
                     Err(Error::VolumeConflict(reason)) => tracing::error!("{reason}"),
                     Err(error) => return Err(error),
                 }
             }
         }
-        Ok(removed)
+        Ok(removed_volumes)
     }
 
     /// Ids of containers that use a volume.
@@ -296,7 +296,8 @@ impl Volumes {
     /// # Errors
     /// The containers cannot be read.
     pub(crate) fn containers_using_volume(&self, name: &str) -> Result<Vec<String>> {
-        let is_this_volume = |kind: &MountType| matches!(kind, MountType::Volume { name: other, .. } if other == name);
+        let is_this_volume =
+            |mount_type: &MountType| matches!(mount_type, MountType::Volume { name: other, .. } if other == name);
         let records = self.runtime.load_all_records()?;
         Ok(records.into_iter().filter(|r| r.mounts.iter().any(|m| is_this_volume(&m.kind))).map(|r| r.id).collect())
     }
@@ -312,7 +313,7 @@ impl Volumes {
         name: &str,
         labels: &BTreeMap<String, String>,
         options: &BTreeMap<String, String>,
-        anonymous: bool,
+        is_anonymous: bool,
     ) -> Result<(Volume, bool)> {
         names::check_volume_name(name).map_err(Error::InvalidVolumeName)?;
         if let Some(volume) = self.load(name)? {
@@ -321,19 +322,20 @@ impl Volumes {
         VolumeMountSource::from_options(options)?;
         let directory = self.directory().join(name);
         // An existing directory without a record is adopted by the volume, but must not be removed on failure.
-        let is_new = fs::symlink_metadata(&directory).is_err_and(|error| error.kind() == io::ErrorKind::NotFound);
-        if !is_new {
+        let is_new_directory =
+            fs::symlink_metadata(&directory).is_err_and(|error| error.kind() == io::ErrorKind::NotFound);
+        if !is_new_directory {
             // The process that created the directory was killed before it wrote volume.json.
             quota::release_project_quota(&directory, &self.data(name));
         }
-        let created =
+        let create_result =
             Self::create_data_directory(&directory).and_then(|()| Self::apply_size_limit(name, &directory, options));
-        let created = created.and_then(|()| self.write_volume_record(name, labels, options, anonymous));
-        if created.is_err() && is_new {
+        let create_result = create_result.and_then(|()| self.write_volume_record(name, labels, options, is_anonymous));
+        if create_result.is_err() && is_new_directory {
             quota::release_project_quota(&directory, &self.data(name));
             files::remove_tree(&directory).ok();
         }
-        Ok((created?, true))
+        Ok((create_result?, true))
     }
 
     fn create_data_directory(directory: &Path) -> Result<()> {
@@ -369,9 +371,9 @@ impl Volumes {
         name: &str,
         labels: &BTreeMap<String, String>,
         options: &BTreeMap<String, String>,
-        anonymous: bool,
+        is_anonymous: bool,
     ) -> Result<Volume> {
-        store_record(&self.directory().join(name), &VolumeRecord::new(labels, options, anonymous))?;
+        store_record(&self.directory().join(name), &VolumeRecord::new(labels, options, is_anonymous))?;
         self.emit_create_event(name)
     }
 
@@ -420,11 +422,11 @@ fn store_record(directory: &Path, record: &VolumeRecord) -> Result<()> {
 }
 
 /// Creates a complete volume, including its record, in a directory that does not exist yet.
-fn copy_volume(source: &Path, target: &Path, labels: &BTreeMap<String, String>, anonymous: bool) -> Result<()> {
+fn copy_volume(source: &Path, target: &Path, labels: &BTreeMap<String, String>, is_anonymous: bool) -> Result<()> {
     fs::create_dir(target).map_err(Error::file_error("create directory", target))?;
     set_mode(target, 0o701)?;
     // Take the creation time first: writes during the copy may be missed, so they must count as newer than the volume.
-    let record = VolumeRecord::new(labels, &BTreeMap::new(), anonymous);
+    let record = VolumeRecord::new(labels, &BTreeMap::new(), is_anonymous);
     copy_directory(source, &target.join("_data"))?;
     store_record(target, &record)
 }

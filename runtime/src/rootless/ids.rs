@@ -74,13 +74,13 @@ pub(crate) fn parse_subid_ranges(text: &str, names: &[&str], host_id: u32) -> Ve
     let mut next_inner_id = 1_u32;
     for line in text.lines() {
         let fields: Vec<&str> = line.trim().split(':').collect();
-        let [name, first, count] = fields[..] else { continue };
-        let (Ok(first), Ok(count)) = (first.parse::<u32>(), count.parse::<u32>()) else { continue };
-        let Some(end) = next_inner_id.checked_add(count).filter(|_| count > 0 && names.contains(&name)) else {
+        let [name, first_id, count] = fields[..] else { continue };
+        let (Ok(first_id), Ok(count)) = (first_id.parse::<u32>(), count.parse::<u32>()) else { continue };
+        let Some(end_id) = next_inner_id.checked_add(count).filter(|_| count > 0 && names.contains(&name)) else {
             continue;
         };
-        ranges.push([next_inner_id, first, count]);
-        next_inner_id = end;
+        ranges.push([next_inner_id, first_id, count]);
+        next_inner_id = end_id;
     }
     ranges
 }

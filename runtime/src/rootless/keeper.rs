@@ -19,17 +19,17 @@ use crate::kernel::{cgroup, process};
 use crate::records::roots::Roots;
 use crate::shim_log;
 
-/// The lock that every process in the namespaces holds shared.
+/// The path of the lock file on which every process in the rootless namespaces holds a shared lock.
 pub(super) fn keeper_lock_path(run_root: &Path) -> PathBuf {
     run_root.join("keeper.lock")
 }
 
-/// The file that records the keeper's process ID.
+/// The file that records the PID of the keeper, the process that holds the rootless namespaces open.
 fn record_path(run_root: &Path) -> PathBuf {
     run_root.join("keeper.json")
 }
 
-/// The running keeper, if any.
+/// The running keeper process, which holds the rootless namespaces open; `None` if there is none.
 fn running_keeper(roots: &Roots) -> Result<Option<ProcessId>> {
     let keeper: Option<ProcessId> = files::load_json(&record_path(&roots.run_root))?;
     Ok(keeper.filter(|keeper| keeper.is_alive()))
@@ -58,8 +58,8 @@ pub(super) fn spawn_keeper_process(roots: &Roots) -> Result<()> {
     let spawn_error = Error::syscall_error("start the process that holds the rootless namespaces");
     let spawn_and_wait = || -> io::Result<()> {
         let (mut reader, writer) = io::pipe()?;
-        let keeper = Helper::new("skep-keeper").args(["__keeper"]).args([&roots.root, &roots.run_root]);
-        keeper.spawn_detached(None, Some(writer.as_fd()))?;
+        let keeper_command = Helper::new("skep-keeper").args(["__keeper"]).args([&roots.root, &roots.run_root]);
+        keeper_command.spawn_detached(None, Some(writer.as_fd()))?;
         // Close our end, so that the keeper is the pipe's only writer.
         drop(writer);
         match reader.read(&mut [0])? {
@@ -72,7 +72,7 @@ pub(super) fn spawn_keeper_process(roots: &Roots) -> Result<()> {
     spawn_and_wait().map_err(spawn_error)
 }
 
-/// The keeper's entry point; returns its exit code.
+/// The entry point of the keeper process, which holds the rootless namespaces open. Returns its exit code.
 pub(crate) fn main(roots: &Roots) -> i32 {
     shim_log::init(&roots.root);
     match hold_namespaces(roots) {

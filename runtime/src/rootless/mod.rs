@@ -54,14 +54,14 @@ impl Presence {
 /// The kernel or the administrator does not allow unprivileged user namespaces; the errors say how to allow them.
 pub fn enter(roots: &Roots, login: Option<&str>) -> Result<(Presence, Vec<String>)> {
     roots.ensure_owned_directories()?;
-    let presence = Presence { _share: FileLock::shared(&keeper::keeper_lock_path(&roots.run_root))? };
+    let namespace_guard = Presence { _share: FileLock::shared(&keeper::keeper_lock_path(&roots.run_root))? };
     if let Some(keeper_namespaces) = keeper::open_keeper_namespaces(roots)? {
-        return keeper_namespaces.join().map(|()| (presence, Vec::new()));
+        return keeper_namespaces.join().map(|()| (namespace_guard, Vec::new()));
     }
     let _creation_lock = FileLock::exclusive(&roots.run_root.join("keeper.making"))?;
     // Another process may have created the namespaces meanwhile.
     if let Some(keeper_namespaces) = keeper::open_keeper_namespaces(roots)? {
-        return keeper_namespaces.join().map(|()| (presence, Vec::new()));
+        return keeper_namespaces.join().map(|()| (namespace_guard, Vec::new()));
     }
     let warnings = match Namespaces::from_running_shim(roots) {
         Some(shim_namespaces) => shim_namespaces.join().map(|()| Vec::new())?,
@@ -71,5 +71,5 @@ pub fn enter(roots: &Roots, login: Option<&str>) -> Result<(Presence, Vec<String
         }
     };
     keeper::spawn_keeper_process(roots)?;
-    Ok((presence, warnings))
+    Ok((namespace_guard, warnings))
 }

@@ -44,8 +44,8 @@ impl Namespaces {
         if process.is_alive() { Ok(namespaces) } else { Err(io::ErrorKind::NotFound.into()) }
     }
 
-    /// Recovers the namespaces of a dead keeper from a shim, which holds its starter's mount namespace open for
-    /// cleanup.
+    /// Reopens the rootless namespaces through a running shim after the keeper process has died. A shim keeps the mount namespace of the
+    /// command that started it open for cleanup.
     pub(super) fn from_running_shim(roots: &Roots) -> Option<Self> {
         let mut shims = stored_container_states(roots).filter_map(|state| state.shim.filter(|shim| shim.is_alive()));
         shims.find_map(|shim| {
@@ -82,39 +82,40 @@ fn stored_container_states(roots: &Roots) -> impl Iterator<Item = ContainerState
 /// Kills processes that run without a shim in namespaces that can no longer be joined, and waits for them. This must be
 /// done before entering new namespaces, from which they cannot be signalled.
 pub(super) fn kill_orphans(roots: &Roots) {
-    let boot = skep_common::procfs::boot_id();
-    let is_orphaned = |state: &ContainerState| state.boot_id == boot && !state.shim.is_some_and(ProcessId::is_alive);
+    let current_boot_id = skep_common::procfs::boot_id();
+    let is_orphaned =
+        |state: &ContainerState| state.boot_id == current_boot_id && !state.shim.is_some_and(ProcessId::is_alive);
     let mut orphans: Vec<ProcessId> =
         stored_container_states(roots).filter(is_orphaned).filter_map(|state| state.init).collect();
-    orphans.retain(|init| match process::signal_if_alive(*init, libc::SIGKILL) {
+    orphans.retain(|init_process| match process::signal_if_alive(*init_process, libc::SIGKILL) {
         Ok(()) => true,
         Err(error) => {
-            tracing::warn!(pid = init.pid, %error, "cannot kill a container process that has no shim");
+            tracing::warn!(pid = init_process.pid, %error, "cannot kill a container process that has no shim");
             false
         }
     });
     let deadline = Instant::now() + KILL_TIMEOUT;
-    while orphans.iter().any(|init| init.is_alive()) && Instant::now() < deadline {
+    while orphans.iter().any(|init_process| init_process.is_alive()) && Instant::now() < deadline {
         sleep(POLL_INTERVAL);
     }
 }
 
 /// Creates and enters new namespaces. Returns warnings for the user.
 pub(super) fn create_rootless_namespaces(login: Option<&str>) -> Result<Vec<String>> {
-    let (channel, far_end) = status::create_status_channel().map_err(Error::syscall_error("socketpair"))?;
+    let (channel, child_channel) = status::create_status_channel().map_err(Error::syscall_error("socketpair"))?;
     let parent_pid = std::process::id().cast_signed();
-    let helper = match sys::fork().map_err(Error::syscall_error("fork"))? {
+    let helper_pid = match sys::fork().map_err(Error::syscall_error("fork"))? {
         Fork::Child => {
             drop(channel);
             // The child stays outside the new user namespace to write its ID maps. It exits silently if the parent does not request them.
-            if wait_for_byte(far_end.as_fd()).is_ok() {
+            if wait_for_byte(child_channel.as_fd()).is_ok() {
                 match ids::write_id_maps(parent_pid, login) {
                     Ok(warning) => warning
                         .into_iter()
-                        .for_each(|text| send_message(far_end.as_fd(), &Message::Warning(text), None)),
+                        .for_each(|text| send_message(child_channel.as_fd(), &Message::Warning(text), None)),
                     Err(error) => {
                         let error = setup_error("cannot map the ids of /etc/subuid and /etc/subgid", error);
-                        send_message(far_end.as_fd(), &Message::Failed(error), None);
+                        send_message(child_channel.as_fd(), &Message::Failed(error), None);
                     }
                 }
             }
@@ -122,7 +123,7 @@ pub(super) fn create_rootless_namespaces(login: Option<&str>) -> Result<Vec<Stri
         }
         Fork::Parent(pid) => Pid::from_raw(pid),
     };
-    drop(far_end);
+    drop(child_channel);
     let unshare_result = unshare(CloneFlags::CLONE_NEWUSER);
     let mut report = Report::default();
     let receive_result = match unshare_result {
@@ -130,7 +131,7 @@ pub(super) fn create_rootless_namespaces(login: Option<&str>) -> Result<Vec<Stri
         Err(_) => Ok(()),
     };
     drop(channel);
-    waitpid(helper, None).map_err(|errno| Error::syscall_error("waitpid")(errno.into()))?;
+    waitpid(helper_pid, None).map_err(|errno| Error::syscall_error("waitpid")(errno.into()))?;
     unshare_result.map_err(|errno| Error::NoUserNamespaces(errno.into()))?;
     receive_result.map_err(Error::syscall_error("recvmsg"))?;
     if let Some(failure) = report.failure {

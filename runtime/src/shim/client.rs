@@ -12,9 +12,9 @@ use super::disk::Ticket;
 use crate::streams::control::Request;
 use crate::streams::framed::FramedSocket;
 
-/// Bytes of pending output above which the first client applies backpressure to the container.
+/// Bytes of pending output above which the client that started the container applies backpressure to it.
 const BACKPRESSURE_THRESHOLD: usize = 128 << 10;
-/// Bytes of pending output above which any other client is disconnected.
+/// Bytes of pending output above which a client is disconnected, unless it is the client that started the container.
 const DISCONNECT_THRESHOLD: usize = 1 << 20;
 
 /// A client connected to the shim's control socket.
@@ -34,13 +34,13 @@ pub(super) struct Client {
 }
 
 impl Client {
-    pub(super) fn new(stream: UnixStream, first: bool) -> io::Result<Self> {
+    pub(super) fn new(stream: UnixStream, started_container: bool) -> io::Result<Self> {
         Ok(Self {
             socket: FramedSocket::new(stream)?,
             request: None,
             pending_reply: None,
             keepalive: None,
-            first,
+            first: started_container,
             detached: false,
         })
     }
@@ -74,16 +74,16 @@ impl Client {
     }
 
     /// Sends a frame, now or when the client reads.
-    pub(super) fn send(&mut self, kind: u8, payload: &[u8]) {
-        self.socket.send(kind, payload);
+    pub(super) fn send(&mut self, frame_type: u8, payload: &[u8]) {
+        self.socket.send(frame_type, payload);
         if !self.first && self.socket.pending_bytes() > DISCONNECT_THRESHOLD {
             self.socket.disconnect();
         }
     }
 
     /// Sends a last frame.
-    pub(super) fn send_final_frame(&mut self, kind: u8, payload: &[u8]) {
-        self.socket.send_final_frame(kind, payload);
+    pub(super) fn send_final_frame(&mut self, frame_type: u8, payload: &[u8]) {
+        self.socket.send_final_frame(frame_type, payload);
     }
 
     /// Sends as much buffered data as the client accepts.

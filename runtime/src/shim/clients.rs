@@ -98,7 +98,7 @@ impl Clients {
         }
     }
 
-    /// A run has ended and a restart follows: notifies the clients that only wait for this run.
+    /// When the container exits and is about to be restarted, notifies the clients that wait only for its current run.
     pub(super) fn notify_run_ended(&mut self, exit_code: i32) {
         let payload = serde_json::to_vec(&Ended { exit_code }).unwrap_or_default();
         for client in &mut self.list {

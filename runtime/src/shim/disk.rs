@@ -41,14 +41,14 @@ impl Worker {
     fn spawn() -> io::Result<Self> {
         sys::use_one_heap();
         let completions = Arc::new(EventFd::from_flags(EfdFlags::EFD_CLOEXEC | EfdFlags::EFD_NONBLOCK)?);
-        let ((jobs, queue), counter) = (mpsc::channel::<Job>(), Arc::clone(&completions));
+        let ((job_sender, job_receiver), completion_counter) = (mpsc::channel::<Job>(), Arc::clone(&completions));
         let thread = thread::Builder::new().spawn(move || {
-            for job in queue {
+            for job in job_receiver {
                 job();
-                counter.write(1).ok();
+                completion_counter.write(1).ok();
             }
         })?;
-        Ok(Self { jobs, completions, thread })
+        Ok(Self { jobs: job_sender, completions, thread })
     }
 }
 

@@ -23,7 +23,7 @@ use crate::streams::control::{Ended, kind};
 impl Shim {
     /// Handles the exit of the container's process.
     pub(super) fn handle_container_exit(&mut self, exit_code: i32) {
-        let Phase::Running(mut run) = mem::replace(&mut self.phase, Phase::Over) else { return };
+        let Phase::Running(mut container_run) = mem::replace(&mut self.phase, Phase::Over) else { return };
         let cgroup = Cgroup::find(&self.rules.cgroup);
         // In a shared PID namespace, the other processes do not die with the init process, and might keep writing forever.
         if let Ok(cgroup) = &cgroup {
@@ -31,17 +31,17 @@ impl Shim {
         }
         self.end_holds();
         self.disk.finish();
-        self.output.drain_remaining_output(&mut run.ends, &mut self.clients);
+        self.output.drain_remaining_output(&mut container_run.ends, &mut self.clients);
         let oom_kill_count = cgroup.map_or(0, |cgroup| cgroup.oom_kills());
         self.state.init = None;
         self.state.exit_code = exit_code;
-        self.state.oom_killed = oom_kill_count > run.oom_kills;
+        self.state.oom_killed = oom_kill_count > container_run.oom_kills;
         self.state.finished_at = Some(process::now());
         if !self.is_stop_requested()
             && restart_policy::should_restart(self.rules.policy, exit_code, self.state.restart_count)
         {
             self.state.status = Status::Restarting;
-            self.phase = Phase::Between(Instant::now() + self.backoff.next_delay(run.started_at.elapsed()));
+            self.phase = Phase::Between(Instant::now() + self.backoff.next_delay(container_run.started_at.elapsed()));
             self.clients.notify_run_ended(exit_code);
         } else {
             self.state.status = Status::Exited;
@@ -50,7 +50,7 @@ impl Shim {
         if self.state.oom_killed {
             self.emit_event("oom", &[]);
         }
-        let (exit_code, seconds) = (exit_code.to_string(), run.started_at.elapsed().as_secs().to_string());
+        let (exit_code, seconds) = (exit_code.to_string(), container_run.started_at.elapsed().as_secs().to_string());
         self.emit_event("die", &[("exitCode", &exit_code), ("execDuration", &seconds)]);
         self.send_recorded_replies();
     }
@@ -94,7 +94,7 @@ impl Shim {
         )
     }
 
-    /// Releases resources in the starter's mount namespace, where the container's mounts were made.
+    /// Releases the container's resources in the mount namespace of the command that started it, where its mounts were created.
     fn release_resources(&self) -> Result<()> {
         let context = &self.context;
         // setns(2) fails while the file system attributes are shared, for example with a thread that is still exiting.

@@ -37,22 +37,26 @@ impl Shim {
         let mut poll_set = PollSet::default();
         poll_set.add(EventSource::Signals, Some(self.signals.as_fd()), PollFlags::POLLIN);
         poll_set.add(EventSource::Listener, Some(self.clients.listener()), PollFlags::POLLIN);
-        let run = self.phase.current_run();
-        if let Some(run) = run {
+        let container_run = self.phase.current_run();
+        if let Some(container_run) = container_run {
             if !self.output.has_backpressure(&self.clients) {
                 for stream in [LogStream::Stdout, LogStream::Stderr] {
-                    poll_set.add(EventSource::Output(stream), run.ends.output_fd(stream), PollFlags::POLLIN);
+                    poll_set.add(EventSource::Output(stream), container_run.ends.output_fd(stream), PollFlags::POLLIN);
                 }
             }
-            poll_set.add(EventSource::Input, run.ends.pending_stdin_fd(), PollFlags::POLLOUT);
-            poll_set.add(EventSource::Probe, run.prober.as_ref().and_then(Prober::probe_output_fd), PollFlags::POLLIN);
+            poll_set.add(EventSource::Input, container_run.ends.pending_stdin_fd(), PollFlags::POLLOUT);
+            poll_set.add(
+                EventSource::Probe,
+                container_run.prober.as_ref().and_then(Prober::probe_output_fd),
+                PollFlags::POLLIN,
+            );
         }
         poll_set.add(EventSource::Log, self.output.log.blocking_process_fd(), PollFlags::POLLOUT);
         poll_set.add(EventSource::Dns, self.dns.as_ref().map(AsFd::as_fd), PollFlags::POLLIN);
         poll_set.add(EventSource::Ports, self.ports.proxy_exit_fd(), PollFlags::POLLIN);
         poll_set.add(EventSource::Door, self.ports.pending_client_fd(), PollFlags::POLLIN);
         poll_set.add(EventSource::Disk, self.disk.completion_fd(), PollFlags::POLLIN);
-        let input_is_full = run.is_some_and(|run| run.ends.input_is_full());
+        let input_is_full = container_run.is_some_and(|container_run| container_run.ends.input_is_full());
         for (index, client) in self.clients.iter().enumerate() {
             let mut flags = PollFlags::empty();
             if !(client.wants_stdin() && input_is_full) {
@@ -66,12 +70,12 @@ impl Shim {
         let timeout = match self.next_timer_deadline() {
             None => PollTimeout::NONE,
             Some(deadline) => {
-                let remaining = deadline.saturating_duration_since(Instant::now()) + Duration::from_millis(1);
-                PollTimeout::try_from(remaining).unwrap_or(PollTimeout::MAX)
+                let time_left = deadline.saturating_duration_since(Instant::now()) + Duration::from_millis(1);
+                PollTimeout::try_from(time_left).unwrap_or(PollTimeout::MAX)
             }
         };
         if should_trim_memory {
-            // Trim last: any code executed afterwards is paged back in.
+            // Release unused memory last, because any code executed afterwards is paged back in.
             kernel::trim_memory();
         }
         poll_set.poll(timeout)
@@ -80,9 +84,9 @@ impl Shim {
     /// The next timer deadline.
     fn next_timer_deadline(&self) -> Option<Instant> {
         let phase_deadlines = match &self.phase {
-            Phase::Running(run) => {
-                let active_prober = run.prober.as_ref().filter(|_| self.can_probe());
-                [run.kill_at, active_prober.and_then(Prober::next_probe_deadline)]
+            Phase::Running(container_run) => {
+                let active_prober = container_run.prober.as_ref().filter(|_| self.can_probe());
+                [container_run.kill_at, active_prober.and_then(Prober::next_probe_deadline)]
             }
             Phase::Between(restart_at) => [Some(*restart_at), None],
             Phase::Beginning | Phase::Over => [None, None],
@@ -97,14 +101,20 @@ impl Shim {
             EventSource::Signals => self.on_signals(),
             EventSource::Listener => self.clients.accept_pending(),
             EventSource::Output(stream) => {
-                if let Some(run) = self.phase.current_run_mut() {
-                    self.output.forward_output_burst(stream, &mut run.ends, &mut self.clients);
+                if let Some(container_run) = self.phase.current_run_mut() {
+                    self.output.forward_output_burst(stream, &mut container_run.ends, &mut self.clients);
                 }
             }
             EventSource::Log => self.output.log.flush(),
-            EventSource::Input => _ = self.phase.current_run_mut().map(|run| run.ends.flush_stdin()),
+            EventSource::Input => {
+                _ = self.phase.current_run_mut().map(|container_run| container_run.ends.flush_stdin())
+            }
             EventSource::Probe => {
-                _ = self.phase.current_run_mut().and_then(|run| run.prober.as_mut()).map(Prober::read_probe_output)
+                _ = self
+                    .phase
+                    .current_run_mut()
+                    .and_then(|container_run| container_run.prober.as_mut())
+                    .map(Prober::read_probe_output)
             }
             EventSource::Dns => _ = self.dns.as_mut().map(|dns| dns.process_ready_events(Instant::now())),
             EventSource::Ports => self.ports.on_proxy_exit(&self.context),
@@ -124,12 +134,15 @@ impl Shim {
     /// Handles expired timers; true when the last run has ended.
     fn handle_expired_timers(&mut self) -> bool {
         let now = Instant::now();
-        let stop_deadline = self.phase.current_run_mut().and_then(|run| run.kill_at.take_if(|at| now >= *at));
-        if stop_deadline.or(self.lease.kill_at.take_if(|at| now >= *at)).is_some() {
+        let stop_deadline = self
+            .phase
+            .current_run_mut()
+            .and_then(|container_run| container_run.kill_at.take_if(|deadline| now >= *deadline));
+        if stop_deadline.or(self.lease.kill_at.take_if(|deadline| now >= *deadline)).is_some() {
             self.kill_all_processes();
         }
         if let Some(dns) = self.dns.as_mut()
-            && dns.next_deadline().is_some_and(|at| now >= at)
+            && dns.next_deadline().is_some_and(|deadline| now >= deadline)
         {
             dns.process_ready_events(now);
         }
@@ -153,16 +166,16 @@ impl Shim {
 
     /// Starts a probe that is due, and ends one that has timed out.
     fn drive_health_probe(&mut self, now: Instant) {
-        let Some(run) = self.phase.current_run_mut() else { return };
-        let Some(prober) = &mut run.prober else { return };
+        let Some(container_run) = self.phase.current_run_mut() else { return };
+        let Some(prober) = &mut container_run.prober else { return };
         prober.kill_probe_if_overdue(now);
         if !prober.is_due(now) {
             return;
         }
         // Reload launch.json each time: it is large and rarely needed.
-        let Ok(mut launch) = Launch::load(&self.context.paths) else { return };
-        self.secret_env.apply_to(&mut launch.container.process);
-        let result = prober.start_probe(&launch.container, run.init);
+        let Ok(mut launch_config) = Launch::load(&self.context.paths) else { return };
+        self.secret_env.apply_to(&mut launch_config.container.process);
+        let result = prober.start_probe(&launch_config.container, container_run.init);
         self.trim_at = Some(now);
         if let Some(result) = result {
             self.handle_probe_result(result);
@@ -171,9 +184,11 @@ impl Shim {
 
     /// Handles a finished health probe.
     pub(super) fn handle_probe_result(&mut self, result: HealthResult) {
-        let (Some(run), Some(health)) = (self.phase.current_run_mut(), self.state.health.as_mut()) else { return };
-        let Some(prober) = &mut run.prober else { return };
-        let uptime = run.started_at.elapsed();
+        let (Some(container_run), Some(health)) = (self.phase.current_run_mut(), self.state.health.as_mut()) else {
+            return;
+        };
+        let Some(prober) = &mut container_run.prober else { return };
+        let uptime = container_run.started_at.elapsed();
         let new_status = health.record_probe_result(&prober.check, result, uptime).then_some(health.status);
         prober.next = Instant::now() + health.next_probe_delay(&prober.check, uptime);
         let write_result = files::store_json_without_sync(&self.context.paths.health_file(), health);

@@ -62,8 +62,8 @@ impl Shim {
     /// Thaws the container if this client has disconnected and was the last one keeping it frozen.
     pub(super) fn thaw_if_released_by(&mut self, index: usize) {
         let client = self.clients.client_mut(index);
-        let is_released = client.is_disconnected() && client.request == Some(Request::Hold);
-        if is_released && !self.is_frozen_by_client() && self.state.status == Status::Paused {
+        let is_hold_released = client.is_disconnected() && client.request == Some(Request::Hold);
+        if is_hold_released && !self.is_frozen_by_client() && self.state.status == Status::Paused {
             self.set_container_frozen(false).inspect(|()| self.emit_event("unpause", &[])).ok();
         }
     }
@@ -77,11 +77,11 @@ impl Shim {
         }
     }
 
-    pub(super) fn set_container_frozen(&mut self, frozen: bool) -> Result<()> {
+    pub(super) fn set_container_frozen(&mut self, should_freeze: bool) -> Result<()> {
         let cgroup = Cgroup::find(&self.rules.cgroup)?;
         let requested_at = Instant::now();
         self.end_holds();
-        if frozen {
+        if should_freeze {
             cgroup.freeze()?;
             self.state.status = Status::Paused;
         } else {
@@ -89,7 +89,7 @@ impl Shim {
             self.state.status = Status::Running;
         }
         match self.phase.current_run_mut().and_then(|run| run.prober.as_mut()) {
-            Some(prober) if frozen => prober.pause_probe_timeout(requested_at),
+            Some(prober) if should_freeze => prober.pause_probe_timeout(requested_at),
             Some(prober) => prober.resume_probe_timeout(Instant::now()),
             None => {}
         }

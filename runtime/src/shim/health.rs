@@ -58,7 +58,9 @@ pub(crate) fn probe_timeout(check: &HealthCheck) -> Duration {
 /// The command line of a probe.
 pub(crate) fn probe_command(check: &HealthCheck) -> Vec<String> {
     match check.test.split_first() {
-        Some((kind, args)) if kind == "CMD-SHELL" => vec!["/bin/sh".to_owned(), "-c".to_owned(), args.join(" ")],
+        Some((test_type, args)) if test_type == "CMD-SHELL" => {
+            vec!["/bin/sh".to_owned(), "-c".to_owned(), args.join(" ")]
+        }
         Some((_, args)) => args.to_vec(),
         None => Vec::new(),
     }

@@ -24,27 +24,27 @@ pub(super) struct Lease {
     /// The fence process's kill timer. The descriptor is shared with that process, so it is never replaced.
     fence_timer: Option<TimerFd>,
     has_expired: bool,
-    /// The end of the grace period after the expiry. No later `stop` postpones it.
+    /// When the container is killed: the end of the grace period after its lease expired. No later `stop` postpones it.
     pub(super) kill_at: Option<Instant>,
 }
 
 impl Lease {
-    /// Sets the deadline, in milliseconds since boot, or removes it. After an error the previous one stays in force.
-    pub(super) fn set(&mut self, until_ms: Option<u64>, grace: Option<Duration>) -> io::Result<()> {
-        let alarm = until_ms.map(Alarm::at).transpose()?;
-        if alarm.is_some() && self.fence_timer.is_none() {
+    /// Sets the lease deadline, in milliseconds since boot, or removes it. After an error, the previous deadline stays in force.
+    pub(super) fn set(&mut self, until_ms: Option<u64>, grace_period: Option<Duration>) -> io::Result<()> {
+        let expiry_alarm = until_ms.map(Alarm::at).transpose()?;
+        if expiry_alarm.is_some() && self.fence_timer.is_none() {
             self.fence_timer = Some(TimerFd::new(ClockId::CLOCK_BOOTTIME, TimerFlags::TFD_CLOEXEC)?);
         }
-        match (&self.fence_timer, until_ms.zip(grace)) {
-            (Some(timer), Some((until_ms, grace))) => {
-                let fence_deadline = (Duration::from_millis(until_ms) + FENCE_DELAY).saturating_add(grace);
+        match (&self.fence_timer, until_ms.zip(grace_period)) {
+            (Some(timer), Some((until_ms, grace_period))) => {
+                let fence_deadline = (Duration::from_millis(until_ms) + FENCE_DELAY).saturating_add(grace_period);
                 let fence_deadline = fence_deadline.min(Duration::from_millis(u64::MAX));
                 timer.set(Expiration::OneShot(fence_deadline.into()), TimerSetTimeFlags::TFD_TIMER_ABSTIME)?;
             }
             (Some(timer), None) => timer.unset()?,
             (None, _) => {}
         }
-        self.alarm = alarm;
+        self.alarm = expiry_alarm;
         Ok(())
     }
 
@@ -79,10 +79,15 @@ impl Shim {
 
     /// Starts an external fence process if the container has a lease but no live fence.
     pub(super) fn ensure_fence(&mut self) -> Result<()> {
-        let (Some(run), Some(timer)) = (self.phase.current_run_mut(), self.lease.fence_timer()) else { return Ok(()) };
-        if run.fence_pid.is_none() && !run.external_fence.as_ref().is_some_and(ExternalFence::is_alive) {
-            let fence = ExternalFence::spawn(timer, run.init, &Cgroup::find(&self.rules.cgroup)?);
-            run.external_fence = Some(fence.map_err(Error::syscall_error("start the container's fence"))?);
+        let (Some(container_run), Some(timer)) = (self.phase.current_run_mut(), self.lease.fence_timer()) else {
+            return Ok(());
+        };
+        if container_run.fence_pid.is_none()
+            && !container_run.external_fence.as_ref().is_some_and(ExternalFence::is_alive)
+        {
+            let fence_process = ExternalFence::spawn(timer, container_run.init, &Cgroup::find(&self.rules.cgroup)?);
+            container_run.external_fence =
+                Some(fence_process.map_err(Error::syscall_error("start the container's fence"))?);
         }
         Ok(())
     }
@@ -93,8 +98,8 @@ impl Shim {
         if std::mem::replace(&mut self.lease.has_expired, true) {
             return;
         }
-        let grace = self.rules.grace_period().map(|grace| grace.saturating_sub(time_since_expiry));
-        self.lease.kill_at = grace.and_then(|grace| Instant::now().checked_add(grace));
+        let grace_period = self.rules.grace_period().map(|grace_period| grace_period.saturating_sub(time_since_expiry));
+        self.lease.kill_at = grace_period.and_then(|grace_period| Instant::now().checked_add(grace_period));
         if self.is_stop_requested() {
             return;
         }

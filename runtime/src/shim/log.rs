@@ -41,7 +41,7 @@ pub(super) struct Log {
     keeper: LogSink,
 }
 
-/// Where the lines go.
+/// Where the shim sends a container's log lines.
 enum LogSink {
     Nobody,
     /// The shim writes the log itself.
@@ -203,11 +203,14 @@ impl LogProcess {
         Ok(())
     }
 
-    /// Spawns the log process. `which` is `"first"` if the collector must be reachable at start, or `"again"` for a respawn.
-    fn spawn(&mut self, which: &str) -> std::io::Result<UnixStream> {
+    /// Spawns the log process. `start_mode` is `"first"` if the collector must be reachable at start, or `"again"` for a respawn.
+    fn spawn(&mut self, start_mode: &str) -> std::io::Result<UnixStream> {
         self.spawned_at = Instant::now();
         let (shim_end, helper_end) = UnixStream::pair()?;
-        Helper::new("skep-log").args(&self.arguments).args([which]).spawn_detached(Some(helper_end.as_fd()), None)?;
+        Helper::new("skep-log")
+            .args(&self.arguments)
+            .args([start_mode])
+            .spawn_detached(Some(helper_end.as_fd()), None)?;
         Ok(shim_end)
     }
 

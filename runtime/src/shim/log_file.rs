@@ -24,15 +24,15 @@ pub(super) struct QueuedLogFile {
 #[derive(Default)]
 struct Batch {
     text: Vec<u8>,
-    /// Each line's time, stream and end in the text.
+    /// Each log line's timestamp, stream and end offset in the batch's text.
     lines: Vec<(Timestamp, LogStream, usize)>,
 }
 
 impl Batch {
     fn write_to(self, file: &mut LogFile) {
-        let mut start = 0;
-        for (time, stream, end) in self.lines {
-            file.write(time, stream, &self.text[mem::replace(&mut start, end)..end]);
+        let mut start_offset = 0;
+        for (time, stream, end_offset) in self.lines {
+            file.write(time, stream, &self.text[mem::replace(&mut start_offset, end_offset)..end_offset]);
         }
     }
 }

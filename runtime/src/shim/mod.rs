@@ -86,7 +86,7 @@ struct ShimContext {
     roots: Roots,
     paths: ContainerPaths,
     id: String,
-    /// The starter's mount namespace, in which resources are released.
+    /// The mount namespace of the command that started the container, in which the container's resources are released.
     mounts: OwnedFd,
 }
 
@@ -126,28 +126,28 @@ struct Shim {
 
 /// Runs a shim; the result is the process' exit code.
 pub(crate) fn main(roots: Roots, id: String) -> i32 {
-    let Ok(starter) = std::io::stdin().as_fd().try_clone_to_owned() else { return 125 };
-    let mut starter = UnixStream::from(starter);
-    if let Err(error) = detach_from_starter(&starter) {
-        start_request::send_start_report(&mut starter, &start_request::failure_report(&error));
+    let Ok(starter_socket) = std::io::stdin().as_fd().try_clone_to_owned() else { return 125 };
+    let mut starter_socket = UnixStream::from(starter_socket);
+    if let Err(error) = detach_from_starter(&starter_socket) {
+        start_request::send_start_report(&mut starter_socket, &start_request::failure_report(&error));
         return 125;
     }
-    let report = starter.try_clone();
-    match start_request::receive_start_request(roots, id, starter).and_then(supervise_container) {
+    let report_socket = starter_socket.try_clone();
+    match start_request::receive_start_request(roots, id, starter_socket).and_then(supervise_container) {
         Ok(()) => 0,
         Err(error) => {
-            if let Ok(mut starter) = report {
-                start_request::send_start_report(&mut starter, &start_request::failure_report(&error));
+            if let Ok(mut starter_socket) = report_socket {
+                start_request::send_start_report(&mut starter_socket, &start_request::failure_report(&error));
             }
             125
         }
     }
 }
 
-/// Detaches this process from what it inherited from its starter; it is already an orphan.
-fn detach_from_starter(starter: &UnixStream) -> Result<()> {
+/// Drops the state that the shim inherited from the command that started it. The shim is already an orphan.
+fn detach_from_starter(starter_socket: &UnixStream) -> Result<()> {
     kernel::prepare_process()?;
-    inherited::detach_from_caller(c"skep-shim", starter.as_fd())?;
+    inherited::detach_from_caller(c"skep-shim", starter_socket.as_fd())?;
     nix::sys::prctl::set_child_subreaper(true)
         .map_err(|errno| Error::syscall_error("prctl(PR_SET_CHILD_SUBREAPER)")(errno.into()))?;
     // When the host runs out of memory, it should kill a container's process and leave the shim to report that. Lowering the OOM score
@@ -158,32 +158,33 @@ fn detach_from_starter(starter: &UnixStream) -> Result<()> {
 
 /// The shim's main function, once it has received its start request.
 fn supervise_container(inputs: StartInputs) -> Result<()> {
-    let StartInputs { context, mut starter, order: request, first_client, dns, mut files, lock } = inputs;
-    let signals = signals::block_and_open_signalfd()?;
-    let launch = Launch::load(&context.paths)?;
-    let secret_env = secret_env::SecretEnv::take_from(&mut files, &launch.secret_env)?;
-    let presence = Presence::acquire(&context.roots.run_root)?;
+    let StartInputs { context, starter: mut starter_socket, order: request, first_client, dns, mut files, lock } =
+        inputs;
+    let signal_fd = signals::block_and_open_signalfd()?;
+    let launch_config = Launch::load(&context.paths)?;
+    let secret_env = secret_env::SecretEnv::take_from(&mut files, &launch_config.secret_env)?;
+    let namespace_guard = Presence::acquire(&context.roots.run_root)?;
     shim_log::init(&context.roots.root);
     cgroup::move_to_shim_cgroup(&context.roots.cgroup_parent, &rootless::keeper_and_network_pids(&context.roots));
-    let sources = launch.container.mounts.iter().filter_map(|mount| match &mount.kind {
+    let bind_sources = launch_config.container.mounts.iter().filter_map(|mount| match &mount.kind {
         MountKind::Bind { source, .. } => Some(source.as_path()),
         MountKind::Image { .. } | MountKind::Tmpfs { .. } => None,
     });
-    let shared_memory = match &launch.container.shm {
+    let shared_memory = match &launch_config.container.shm {
         Shm::Path(path) => Some(path.as_path()),
         Shm::Private(_) | Shm::Missing => None,
     };
     namespaces::unmount_other_containers_mounts(
-        network_namespace_path(&launch),
+        network_namespace_path(&launch_config),
         &context.roots,
-        sources.chain(shared_memory),
+        bind_sources.chain(shared_memory),
     );
     let state = register_shim(&context.paths, request.restarted)?;
     // This is done under the container's lock, so a client that arrives later finds a running container.
     let early_clients = early_attach::connect_waiting_clients(&context.roots, &context.id);
     drop(lock);
     let clients = Clients::listen(&context.paths)?;
-    let (supervision, mut lease) = (SupervisionSettings::from_launch(&launch), Lease::default());
+    let (supervision, mut lease) = (SupervisionSettings::from_launch(&launch_config), Lease::default());
     lease
         .set(request.lease_until_ms, supervision.grace_period())
         .map_err(Error::syscall_error("set the lease's timer"))?;
@@ -194,10 +195,14 @@ fn supervise_container(inputs: StartInputs) -> Result<()> {
         going_down: false,
         is_being_removed: false,
         trim_at: None,
-        output: Output::new(&launch.log, &context),
-        dns: launch.dns.as_ref().zip(dns).and_then(|(settings, sockets)| start::start_dns_server(settings, sockets)),
+        output: Output::new(&launch_config.log, &context),
+        dns: launch_config
+            .dns
+            .as_ref()
+            .zip(dns)
+            .and_then(|(settings, sockets)| start::start_dns_server(settings, sockets)),
         ports: Ports::default(),
-        _presence: presence,
+        _presence: namespace_guard,
         lease,
         disk: DiskQueue::default(),
         last_record: Ticket::default(),
@@ -206,26 +211,26 @@ fn supervise_container(inputs: StartInputs) -> Result<()> {
         secret_env,
         context,
         state: ContainerState { leased: request.lease_until_ms.is_some(), ..state },
-        signals,
+        signals: signal_fd,
         clients,
     };
-    let reserve_result = shim.ports.reserve(&shim.context, &launch.ports, &launch.ipv4_ports);
+    let reserve_result = shim.ports.reserve(&shim.context, &launch_config.ports, &launch_config.ipv4_ports);
     if let Some(index) = first_client.and_then(|stream| shim.clients.add_backpressure_client(stream)) {
         // The client's request has already arrived: handle it now, so that the client misses no output.
         shim.handle_client_frames(index);
     }
     shim.add_early_clients(early_clients);
-    match reserve_result.and_then(|()| shim.start_container_process(launch)) {
-        Ok(warnings) => start_request::send_start_report(&mut starter, &StartReport::Started { warnings }),
+    match reserve_result.and_then(|()| shim.start_container_process(launch_config)) {
+        Ok(warnings) => start_request::send_start_report(&mut starter_socket, &StartReport::Started { warnings }),
         Err(error) => {
             let (message, exit_code) = shim.record_start_failure(&error);
             shim.save_state();
             shim.tear_down_container();
-            start_request::send_start_report(&mut starter, &StartReport::Failed { message, exit_code });
+            start_request::send_start_report(&mut starter_socket, &StartReport::Failed { message, exit_code });
             return Ok(());
         }
     }
-    drop(starter);
+    drop(starter_socket);
     // Keep a pidfd open: every container listing checks whether this shim is alive.
     let _self_pidfd = process::own_pidfd();
     shim.run_event_loop();
@@ -243,14 +248,14 @@ fn network_namespace_path(launch: &Launch) -> Option<&Path> {
 }
 
 /// Records this shim in state.json: from here on it owns the container's state.
-fn register_shim(paths: &ContainerPaths, restarted: bool) -> Result<ContainerState> {
+fn register_shim(paths: &ContainerPaths, is_restart: bool) -> Result<ContainerState> {
     let previous_state: ContainerState = files::load_json(&paths.state_file())?.unwrap_or_default();
     let state = ContainerState {
         version: config::VERSION,
         status: previous_state.status,
         shim: Some(process::current_process_id()),
         boot_id: skep_common::procfs::boot_id(),
-        restart_count: if restarted { previous_state.restart_count } else { 0 },
+        restart_count: if is_restart { previous_state.restart_count } else { 0 },
         started_at: previous_state.started_at,
         finished_at: previous_state.finished_at,
         exit_code: previous_state.exit_code,

@@ -17,11 +17,11 @@ use skep_net::NetPaths;
 use crate::kernel::cgroup::unescape_mount_path;
 use crate::records::roots::{Roots, SHARED_MEMORY};
 
-/// Unmounts every bind-mounted namespace except `keep_netns`, and all volumes and shared memory outside the directories in `used`.
+/// Unmounts every bind-mounted namespace except `keep_netns`, and all volumes and shared memory outside the directories in `used_paths`.
 pub(super) fn unmount_other_containers_mounts<'a>(
     keep_netns: Option<&Path>,
     roots: &Roots,
-    used: impl Iterator<Item = &'a Path>,
+    used_paths: impl Iterator<Item = &'a Path>,
 ) {
     let netns_dir = NetPaths::new(&roots.root, &roots.run_root).namespaces_directory();
     if let Err(error) = release_netns_directory(keep_netns, &netns_dir) {
@@ -31,9 +31,9 @@ pub(super) fn unmount_other_containers_mounts<'a>(
     let mountinfo = String::from_utf8_lossy(&mountinfo);
     // Paths in the mount table contain no symbolic links.
     let resolve_path = |path: &Path| std::fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
-    let (keep_netns, used) = (keep_netns.map(resolve_path), used.map(resolve_path).collect::<Vec<_>>());
+    let (keep_netns, used_paths) = (keep_netns.map(resolve_path), used_paths.map(resolve_path).collect::<Vec<_>>());
     let (volumes, containers) = (resolve_path(&roots.volumes()), resolve_path(&roots.container_run_root()));
-    let is_used = |path: &Path| used.iter().any(|used| path.starts_with(used));
+    let is_used = |path: &Path| used_paths.iter().any(|used_paths| path.starts_with(used_paths));
     for path in releasable_mounts(&mountinfo, &volumes, &containers)
         .filter(|path| Some(path) != keep_netns.as_ref() && !is_used(path))
     {
@@ -48,7 +48,8 @@ fn release_netns_directory(keep_netns: Option<&Path>, directory: &Path) -> io::R
     let keep_netns = keep_netns.filter(|path| path.starts_with(directory));
     let keep_netns = keep_netns.map(|path| Ok::<_, io::Error>((path, File::open(path)?))).transpose()?;
     if umount2(directory, MntFlags::MNT_DETACH).is_err() {
-        // The directory becomes a mount point with its first namespace, unless an older release created that namespace.
+        // The netns directory becomes a mount point when its first namespace is created, unless an older skep release created that
+        // namespace.
         return Ok(());
     }
     let Some((path, namespace)) = keep_netns else { return Ok(()) };
@@ -67,7 +68,7 @@ pub(super) fn rebind_netns(path: &Path, mounts: &OwnedFd) -> io::Result<()> {
     let namespace = File::open(path);
     setns(&shim_mounts, CloneFlags::CLONE_NEWNS)?;
     let namespace = namespace?;
-    // The file is created shortly before the namespace is mounted on it.
+    // A network namespace's file is created shortly before the namespace is mounted on it, so it may still be a plain file.
     if fstatfs(&namespace)?.filesystem_type() != NSFS_MAGIC {
         return Err(io::ErrorKind::NotFound.into());
     }
@@ -81,16 +82,16 @@ fn bind_mount_namespace_file(namespace: &File, path: &Path) -> io::Result<()> {
 
 /// Mount points below `volumes`, shared memory below `containers`, and nsfs mounts, from proc_pid_mountinfo(5).
 fn releasable_mounts<'a>(
-    table: &'a str,
+    mountinfo: &'a str,
     volumes: &'a Path,
     containers: &'a Path,
 ) -> impl Iterator<Item = PathBuf> + 'a {
-    table.lines().filter_map(move |line| {
-        let (mount, kind) = line.split_once(" - ")?;
-        let path = PathBuf::from(unescape_mount_path(mount.split(' ').nth(4)?));
+    mountinfo.lines().filter_map(move |line| {
+        let (mount_fields, fs_fields) = line.split_once(" - ")?;
+        let path = PathBuf::from(unescape_mount_path(mount_fields.split(' ').nth(4)?));
         let is_volume = path != volumes && path.starts_with(volumes);
         let is_shared_memory = path.starts_with(containers) && path.ends_with(SHARED_MEMORY);
-        (kind.starts_with("nsfs ") || is_volume || is_shared_memory).then_some(path)
+        (fs_fields.starts_with("nsfs ") || is_volume || is_shared_memory).then_some(path)
     })
 }
 

@@ -32,19 +32,24 @@ impl Output {
     }
 
     /// Forwards a burst of output, stopping early if the log or a client applies backpressure.
-    pub(super) fn forward_output_burst(&mut self, stream: LogStream, ends: &mut HostStdio, clients: &mut Clients) {
+    pub(super) fn forward_output_burst(
+        &mut self,
+        stream: LogStream,
+        host_stdio: &mut HostStdio,
+        clients: &mut Clients,
+    ) {
         for _ in 0..BURST_READS {
-            if !self.forward_one_read(stream, ends, clients) || self.has_backpressure(clients) {
+            if !self.forward_one_read(stream, host_stdio, clients) || self.has_backpressure(clients) {
                 return;
             }
         }
     }
 
     /// Forwards the remaining output after the container has exited.
-    pub(super) fn drain_remaining_output(&mut self, ends: &mut HostStdio, clients: &mut Clients) {
+    pub(super) fn drain_remaining_output(&mut self, host_stdio: &mut HostStdio, clients: &mut Clients) {
         for stream in [LogStream::Stdout, LogStream::Stderr] {
             for _ in 0..DRAIN_READS {
-                if !self.forward_one_read(stream, ends, clients) {
+                if !self.forward_one_read(stream, host_stdio, clients) {
                     break;
                 }
             }
@@ -52,9 +57,9 @@ impl Output {
         self.log.flush_at_container_exit();
     }
 
-    fn forward_one_read(&mut self, stream: LogStream, ends: &mut HostStdio, clients: &mut Clients) -> bool {
+    fn forward_one_read(&mut self, stream: LogStream, host_stdio: &mut HostStdio, clients: &mut Clients) -> bool {
         self.buffer.resize(READ_SIZE, 0);
-        let Some(count) = ends.read_output(stream, &mut self.buffer) else { return false };
+        let Some(count) = host_stdio.read_output(stream, &mut self.buffer) else { return false };
         let bytes = &self.buffer[..count];
         self.log.write(stream, bytes);
         clients.broadcast_output(stream, bytes);

@@ -36,16 +36,22 @@ pub(super) struct Ports {
 }
 
 impl Ports {
-    /// Reserves a container's ports; those in `ipv4` are IPv4-only.
+    /// Reserves a container's ports; those in `ipv4_only_ports` are IPv4-only.
     ///
     /// # Errors
     /// The ports cannot be bound in rootless mode.
-    pub(super) fn reserve(&mut self, context: &ShimContext, published: &[HostPort], ipv4: &[HostPort]) -> Result<()> {
+    pub(super) fn reserve(
+        &mut self,
+        context: &ShimContext,
+        published_ports: &[HostPort],
+        ipv4_only_ports: &[HostPort],
+    ) -> Result<()> {
         if !skep_net::lacks_network_admin_rights() {
-            self.ipv6_listeners =
-                Ipv6Listeners::open(&published.iter().filter(|port| !ipv4.contains(port)).copied().collect::<Vec<_>>());
-            self.held.reserve_ports(published);
-        } else if !published.is_empty() {
+            self.ipv6_listeners = Ipv6Listeners::open(
+                &published_ports.iter().filter(|port| !ipv4_only_ports.contains(port)).copied().collect::<Vec<_>>(),
+            );
+            self.held.reserve_ports(published_ports);
+        } else if !published_ports.is_empty() {
             self.listening = Some((spawn_proxy(context, None)?, Instant::now()));
         }
         Ok(())
@@ -135,9 +141,9 @@ fn send_listeners(stream: &UnixStream, listeners: &Ipv6Listeners) -> io::Result<
     let sockets = listeners.sockets();
     let count = sockets.chunks(SOCKETS_MAX).len();
     let mut messages = (1..).zip(sockets.chunks(SOCKETS_MAX));
-    messages.try_for_each(|(number, chunk)| {
-        let text: &[u8] = if number < count { b"more" } else { b"" };
-        descriptors::send_with_fds(stream, text, chunk)
+    messages.try_for_each(|(message_number, chunk)| {
+        let continuation_marker: &[u8] = if message_number < count { b"more" } else { b"" };
+        descriptors::send_with_fds(stream, continuation_marker, chunk)
     })
 }
 

@@ -21,7 +21,7 @@ use crate::shim::health;
 /// The maximum output stored per probe, in bytes.
 const OUTPUT_MAX: usize = 4096;
 
-/// The maximum number of consecutive 1 KiB reads of a probe's output: the capacity of a pipe.
+/// The maximum number of consecutive 1 KiB reads of a health probe's output, which together equal the capacity of a pipe.
 const BURST: usize = 64;
 
 /// Runs the probes of one container.
@@ -47,8 +47,8 @@ struct RunningProbe {
 }
 
 impl Prober {
-    pub(super) fn new(check: HealthCheck, first: Duration) -> Self {
-        Self { check, next: Instant::now() + first, running: None, paused: None }
+    pub(super) fn new(health_check: HealthCheck, first_probe_delay: Duration) -> Self {
+        Self { check: health_check, next: Instant::now() + first_probe_delay, running: None, paused: None }
     }
 
     /// When [`Prober::start_probe`] is next due, or when the running probe times out.
@@ -82,7 +82,7 @@ impl Prober {
         }
     }
 
-    /// Kills an overdue probe. Its exit is handled like any other.
+    /// Kills a health probe that has exceeded its timeout. Its exit is then handled like that of any other probe.
     pub(super) fn kill_probe_if_overdue(&mut self, now: Instant) {
         if let Some(probe) = self.running.as_mut().filter(|probe| !probe.timed_out && now >= probe.deadline) {
             probe.timed_out = true;
@@ -91,8 +91,8 @@ impl Prober {
     }
 
     /// Starts a probe; a probe that cannot start counts as failed.
-    pub(super) fn start_probe(&mut self, container: &KernelConfig, init: ProcessId) -> Option<HealthResult> {
-        let start = crate::kernel::process::now();
+    pub(super) fn start_probe(&mut self, container: &KernelConfig, init_process: ProcessId) -> Option<HealthResult> {
+        let started_at = crate::kernel::process::now();
         let process = Process {
             args: health::probe_command(&self.check),
             terminal: false,
@@ -101,8 +101,8 @@ impl Prober {
         };
         let config = ExecConfig {
             container,
-            init_pid: init.pid,
-            init_start_time: init.start_time,
+            init_pid: init_process.pid,
+            init_start_time: init_process.start_time,
             process,
             privileged: container.privileged,
         };
@@ -111,13 +111,15 @@ impl Prober {
             let stdio = Stdio::Fds { stdin: None, stdout: Some(write_end), stderr: Some(stderr_fd) };
             Ok((read_end, exec::spawn_pending(&config, stdio)))
         });
-        let failure_result =
-            |output: String| Some(HealthResult { start, end: crate::kernel::process::now(), exit_code: -1, output });
+        let failure_result = |output: String| {
+            Some(HealthResult { start: started_at, end: crate::kernel::process::now(), exit_code: -1, output })
+        };
         match spawn_result {
             Ok((output, Ok(process))) => {
                 let deadline = Instant::now() + health::probe_timeout(&self.check);
                 let (output, text) = (Some(output), Vec::new());
-                self.running = Some(RunningProbe { process, output, text, start, deadline, timed_out: false });
+                self.running =
+                    Some(RunningProbe { process, output, text, start: started_at, deadline, timed_out: false });
                 None
             }
             Ok((_, Err(error))) => failure_result(crate::error_chain::DisplayChain(&error).to_string()),

@@ -35,10 +35,10 @@ impl Shim {
         if self.rules.auto_remove || self.is_being_removed { Durability::Volatile } else { durability }
     }
 
-    pub(super) fn log_write_error(&mut self, written: Result<()>) {
-        if written.is_err() {
+    pub(super) fn log_write_error(&mut self, write_result: Result<()>) {
+        if write_result.is_err() {
             let id = self.context.id.clone();
-            self.record(move || log_write_error(&id, written));
+            self.record(move || log_write_error(&id, write_result));
         }
     }
 
@@ -61,25 +61,26 @@ impl Shim {
 
     /// Queues a state or event write for the disk thread. If the disk hangs until the queue is full, events are dropped and the state is
     /// saved later.
-    fn record(&mut self, write: impl FnOnce() + Send + 'static) {
+    fn record(&mut self, write_record: impl FnOnce() + Send + 'static) {
         if self.phase.current_run().is_none() {
-            write();
+            write_record();
         } else if !self.disk.is_full() {
-            self.last_record = self.disk.submit(write);
+            self.last_record = self.disk.submit(write_record);
         }
     }
 
     /// Sends a client its last frame once all state changes and events so far have been written to disk.
-    pub(super) fn reply_when_recorded(&mut self, index: usize, kind: u8, payload: Vec<u8>) {
-        self.clients.client_mut(index).pending_reply = Some((self.last_record, kind, payload));
+    pub(super) fn reply_when_recorded(&mut self, client_index: usize, frame_kind: u8, payload: Vec<u8>) {
+        self.clients.client_mut(client_index).pending_reply = Some((self.last_record, frame_kind, payload));
         self.send_recorded_replies();
     }
 
     pub(super) fn send_recorded_replies(&mut self) {
         for index in self.clients.indices() {
             let client = self.clients.client_mut(index);
-            if let Some((_, kind, payload)) = client.pending_reply.take_if(|reply| self.disk.is_complete(reply.0)) {
-                client.send_final_frame(kind, &payload);
+            if let Some((_, frame_kind, payload)) = client.pending_reply.take_if(|reply| self.disk.is_complete(reply.0))
+            {
+                client.send_final_frame(frame_kind, &payload);
             }
         }
     }
@@ -93,8 +94,8 @@ impl Shim {
     }
 }
 
-fn log_write_error(id: &str, written: Result<()>) {
-    if let Err(error) = written {
+fn log_write_error(id: &str, write_result: Result<()>) {
+    if let Err(error) = write_result {
         tracing::error!(container.id = %id, %error, "cannot write the container's state");
     }
 }

@@ -22,8 +22,8 @@ use crate::streams::control::{Request, kind};
 
 impl Shim {
     /// Adds the clients that connected before the container started, and handles their requests.
-    pub(super) fn add_early_clients(&mut self, waiting: Vec<(UnixStream, Request)>) {
-        for (stream, request) in waiting {
+    pub(super) fn add_early_clients(&mut self, waiting_clients: Vec<(UnixStream, Request)>) {
+        for (stream, request) in waiting_clients {
             if let Some(index) = self.clients.add_backpressure_client(stream) {
                 self.on_request(index, request);
             }
@@ -31,22 +31,22 @@ impl Shim {
     }
 
     /// A client has sent data or has disconnected.
-    pub(super) fn handle_client_frames(&mut self, index: usize) {
-        let had_stdin = self.clients.client_mut(index).wants_stdin();
-        for (frame_kind, payload) in self.clients.client_mut(index).read() {
+    pub(super) fn handle_client_frames(&mut self, client_index: usize) {
+        let had_stdin = self.clients.client_mut(client_index).wants_stdin();
+        for (frame_kind, payload) in self.clients.client_mut(client_index).read() {
             match frame_kind {
                 kind::REQUEST => match serde_json::from_slice::<Request>(&payload) {
-                    Ok(request) => self.on_request(index, request),
+                    Ok(request) => self.on_request(client_index, request),
                     Err(_) => self
                         .clients
-                        .client_mut(index)
+                        .client_mut(client_index)
                         .send_final_frame(kind::REFUSED, b"this shim does not know the request"),
                 },
-                kind::STDIN if !had_stdin && !self.clients.client_mut(index).wants_stdin() => {}
+                kind::STDIN if !had_stdin && !self.clients.client_mut(client_index).wants_stdin() => {}
                 kind::STDIN if payload.is_empty() && self.rules.stdin_once => self.close_container_stdin(),
                 kind::STDIN => {
-                    if let Some(run) = self.phase.current_run_mut() {
-                        run.ends.write_stdin(&payload);
+                    if let Some(container_run) = self.phase.current_run_mut() {
+                        container_run.ends.write_stdin(&payload);
                     }
                 }
                 kind::WINDOW => {
@@ -54,26 +54,26 @@ impl Shim {
                         self.resize_terminal(u16::from_be_bytes([a, b]), u16::from_be_bytes([c, d])).ok();
                     }
                 }
-                kind::KEEPALIVE => self.on_keepalive(index),
+                kind::KEEPALIVE => self.on_keepalive(client_index),
                 kind::LEAVE => {
-                    self.clients.client_mut(index).detach();
+                    self.clients.client_mut(client_index).detach();
                     self.emit_event("detach", &[]);
                 }
                 _ => {}
             }
         }
-        let client = self.clients.client_mut(index);
+        let client = self.clients.client_mut(client_index);
         if client.is_disconnected() && client.wants_stdin() && self.rules.stdin_once {
             self.close_container_stdin();
         }
-        self.thaw_if_released_by(index);
+        self.thaw_if_released_by(client_index);
     }
 
-    fn on_request(&mut self, index: usize, request: Request) {
+    fn on_request(&mut self, client_index: usize, request: Request) {
         if request == Request::Hold && (self.state.status != Status::Paused || self.is_frozen_by_client()) {
-            return self.freeze_for_client(index);
+            return self.freeze_for_client(client_index);
         }
-        let is_renewal = self.state.leased && matches!(request, Request::Lease { until_ms: Some(_) });
+        let is_lease_renewal = self.state.leased && matches!(request, Request::Lease { until_ms: Some(_) });
         let mut response = Vec::new();
         let outcome = match &request {
             Request::Attach { .. } => {
@@ -99,7 +99,7 @@ impl Shim {
             Request::Pause => Some(self.set_container_frozen(true).inspect(|()| self.emit_event("pause", &[]))),
             Request::Unpause => Some(self.set_container_frozen(false).inspect(|()| self.emit_event("unpause", &[]))),
             // A container that the user has paused stays paused after this client's `Hold` request ends.
-            Request::Hold => return self.clients.client_mut(index).send_final_frame(kind::DONE, b""),
+            Request::Hold => return self.clients.client_mut(client_index).send_final_frame(kind::DONE, b""),
             Request::Resize { rows, columns } => Some(self.resize_terminal(*rows, *columns)),
             Request::Reload => Some(Launch::load(&self.context.paths).map(|launch| self.rules.policy = launch.restart)),
             Request::Names => Some(self.reload_dns().map(|ports| response.extend(ports))),
@@ -109,25 +109,25 @@ impl Shim {
             }
             Request::Lease { until_ms } => Some(self.set_lease(*until_ms)),
         };
-        let client = self.clients.client_mut(index);
+        let client = self.clients.client_mut(client_index);
         client.request = Some(request);
         match outcome {
             None => {}
-            Some(Ok(())) if is_renewal => client.send_final_frame(kind::DONE, &response),
-            Some(Ok(())) => self.reply_when_recorded(index, kind::DONE, response),
+            Some(Ok(())) if is_lease_renewal => client.send_final_frame(kind::DONE, &response),
+            Some(Ok(())) => self.reply_when_recorded(client_index, kind::DONE, response),
             Some(Err(error)) => client.send_final_frame(kind::REFUSED, DisplayChain(&error).to_string().as_bytes()),
         }
     }
 
     /// Reloads the DNS server for the container's current networks. Returns its ports as JSON.
     fn reload_dns(&mut self) -> Result<Vec<u8>> {
-        let launch = Launch::load(&self.context.paths)?;
+        let launch_config = Launch::load(&self.context.paths)?;
         let no_dns_error = || Error::InvalidConfig("the container has no embedded DNS server".to_owned());
-        let config = start::dns_config(launch.dns.as_ref().ok_or_else(no_dns_error)?);
+        let config = start::dns_config(launch_config.dns.as_ref().ok_or_else(no_dns_error)?);
         match &mut self.dns {
             Some(server) => server.replace_config(config),
             None => {
-                let Namespace::Path(namespace) = &launch.container.namespaces.network else {
+                let Namespace::Path(namespace) = &launch_config.container.namespaces.network else {
                     return Err(no_dns_error());
                 };
                 let sockets = DnsSockets::open(namespace)?;
@@ -147,8 +147,9 @@ impl Shim {
     /// Replaces the contents of the in-memory files, now and for later runs, and signals the program.
     fn replace_memory_files(&mut self, source: &Path, sizes: &[Option<u64>], signals: &[Option<i32>]) -> Result<()> {
         let read_error = || Error::syscall_error("read the contents of the in-memory files");
-        self.files =
-            File::open(source).and_then(|updates| self.files.with_updates(updates, sizes)).map_err(read_error())?;
+        self.files = File::open(source)
+            .and_then(|updates_file| self.files.with_updates(updates_file, sizes))
+            .map_err(read_error())?;
         let contents = self.files.read().map_err(read_error())?;
         let mut to_send = BTreeSet::new();
         let rewrite_result = match self.phase.current_run().and_then(|run| run.memory_files.as_ref()) {
@@ -157,21 +158,21 @@ impl Shim {
             }
             None => Ok(()),
         };
-        // Signal even if one file could not be written, because the others have changed.
+        // Signal the container even if one in-memory file could not be written, because the other files have changed.
         to_send.into_iter().for_each(|signal| self.signal_container(signal));
         rewrite_result.map_err(Error::syscall_error("write a secret or config to tmpfs"))
     }
 
     fn close_container_stdin(&mut self) {
-        if let Some(run) = self.phase.current_run_mut() {
-            run.ends.close_stdin_after_flush();
+        if let Some(container_run) = self.phase.current_run_mut() {
+            container_run.ends.close_stdin_after_flush();
         }
     }
 
     fn resize_terminal(&mut self, rows: u16, columns: u16) -> Result<()> {
         match &self.phase {
-            Phase::Running(run) => {
-                run.ends.resize(rows, columns).map_err(Error::syscall_error("resize the terminal"))?;
+            Phase::Running(container_run) => {
+                container_run.ends.resize(rows, columns).map_err(Error::syscall_error("resize the terminal"))?;
                 self.emit_event("resize", &[("height", &rows.to_string()), ("width", &columns.to_string())]);
                 Ok(())
             }
@@ -184,23 +185,25 @@ impl Shim {
         let signal = signal.unwrap_or(self.rules.stop_signal);
         self.signal_container(signal);
         if signal != libc::SIGKILL
-            && let Some(run) = self.phase.current_run_mut()
+            && let Some(container_run) = self.phase.current_run_mut()
         {
             let grace_period = u64::try_from(timeout.unwrap_or(self.rules.stop_timeout)).ok().map(Duration::from_secs);
             // A deadline that overflows the clock means no deadline.
-            run.kill_at = grace_period.and_then(|grace_period| Instant::now().checked_add(grace_period));
+            container_run.kill_at = grace_period.and_then(|grace_period| Instant::now().checked_add(grace_period));
         }
         self.thaw_if_frozen();
     }
 
     /// Sends a signal to the container's main process, if it is running.
     pub(super) fn signal_container(&mut self, signal: i32) {
-        let Some(run) = self.phase.current_run() else { return };
-        match run.fence_pid {
+        let Some(container_run) = self.phase.current_run() else { return };
+        match container_run.fence_pid {
             // The PID cannot have been reused: only this process can reap it.
-            None => sys::kill(run.init.pid, signal).ok(),
+            None => sys::kill(container_run.init.pid, signal).ok(),
             // Resume the fence process too: while stopped, it would not propagate the container's exit.
-            Some(fence) => process::signal_unless_reaped(run.init, signal).and(sys::kill(fence, libc::SIGCONT)).ok(),
+            Some(fence_pid) => {
+                process::signal_unless_reaped(container_run.init, signal).and(sys::kill(fence_pid, libc::SIGCONT)).ok()
+            }
         };
         self.emit_event("kill", &[("signal", &signal.to_string())]);
         if signal == libc::SIGKILL {

@@ -17,15 +17,15 @@ pub(super) enum Phase {
     Beginning,
     /// The container's process is running or paused.
     Running(Box<ContainerRun>),
-    /// A run has ended; the next starts at this time.
+    /// The container has exited, and is restarted at this time.
     Between(Instant),
-    /// The last run has ended.
+    /// The container has exited and will not be restarted.
     Over,
 }
 
 /// The state of one run, dropped when the program exits.
 pub(super) struct ContainerRun {
-    /// The program: the container's first process.
+    /// The container's init process.
     pub(super) init: ProcessId,
     /// The PID of the enclosing fence process, if any, which kills the container when its timer expires or the shim dies. It is the
     /// program's parent, and exits with the program's exit code.

@@ -27,7 +27,7 @@ impl SecretEnv {
         process.env = merge_variables(&self.0, &process.env);
     }
 
-    /// The value of one variable.
+    /// Returns the value of one secret environment variable.
     pub(super) fn value(&self, name: &str) -> Result<&str> {
         let value = self.0.iter().find_map(|variable| variable.strip_prefix(name)?.strip_prefix('='));
         value.ok_or_else(|| Error::InvalidConfig(format!("the container has no secret variable {name}")))

@@ -40,10 +40,12 @@ impl Shim {
         // Check the lease before recording an exit, because the fence process may already have killed the container.
         self.enforce_lease();
         while let Ok(Some((pid, exit_code))) = process::try_reap_child(None) {
-            let Phase::Running(run) = &mut self.phase else { continue };
-            if run.fence_pid.unwrap_or(run.init.pid) == pid {
+            let Phase::Running(container_run) = &mut self.phase else { continue };
+            if container_run.fence_pid.unwrap_or(container_run.init.pid) == pid {
                 self.handle_container_exit(exit_code);
-            } else if let Some(result) = run.prober.as_mut().and_then(|prober| prober.on_child_exit(pid, exit_code)) {
+            } else if let Some(result) =
+                container_run.prober.as_mut().and_then(|prober| prober.on_child_exit(pid, exit_code))
+            {
                 self.handle_probe_result(result);
             }
         }

@@ -25,7 +25,8 @@ use crate::records::config::{ContainerRecord, NetworkMode};
 use crate::records::state::{Health, Status};
 use crate::streams::stdio::HostStdio;
 
-/// How long after a start the shim waits before trimming its memory: the exit of a short run needs much of it again.
+/// How long the shim waits after starting the container before it trims its own memory: if the container exits quickly, the shim needs much
+/// of that memory again.
 const TRIM_DELAY: Duration = Duration::from_millis(200);
 
 /// The configuration of a container's DNS server.
@@ -61,37 +62,44 @@ impl Shim {
     /// # Errors
     /// The container cannot be created, or its program cannot be run. Nothing of this run is left then, except what
     /// `tear_down` removes.
-    pub(super) fn start_container_process(&mut self, mut launch: Launch) -> Result<Vec<String>> {
-        require_namespace_owners_alive(&launch)?;
+    pub(super) fn start_container_process(&mut self, mut launch_config: Launch) -> Result<Vec<String>> {
+        require_namespace_owners_alive(&launch_config)?;
         self.output.log.start()?;
-        self.secret_env.apply_to(&mut launch.container.process);
-        launch.container.contents =
+        self.secret_env.apply_to(&mut launch_config.container.process);
+        launch_config.container.contents =
             self.files.read().map_err(Error::syscall_error("read the contents of the in-memory files"))?;
-        let (mut host_stdio, stdio) = HostStdio::new(launch.container.process.terminal, launch.stdin_open)
-            .map_err(Error::syscall_error("pipe2"))?;
-        let mut created =
-            kernel::create_fenced(&launch.container, &self.context.paths.bundle(), stdio, self.lease.fence_timer())?;
-        if let Some(master) = created.pty_master.take() {
-            host_stdio.set_terminal(master, launch.stdin_open).map_err(Error::syscall_error("open the terminal"))?;
+        let (mut host_stdio, stdio) =
+            HostStdio::new(launch_config.container.process.terminal, launch_config.stdin_open)
+                .map_err(Error::syscall_error("pipe2"))?;
+        let mut created_container = kernel::create_fenced(
+            &launch_config.container,
+            &self.context.paths.bundle(),
+            stdio,
+            self.lease.fence_timer(),
+        )?;
+        if let Some(master_fd) = created_container.pty_master.take() {
+            host_stdio
+                .set_terminal(master_fd, launch_config.stdin_open)
+                .map_err(Error::syscall_error("open the terminal"))?;
         }
-        // Checked again, in case a PID was reused before its namespace was joined.
-        let start_result = require_namespace_owners_alive(&launch)
+        // Check again that the owners of the joined namespaces are alive, in case a PID was reused before its namespace was joined.
+        let start_result = require_namespace_owners_alive(&launch_config)
             .and_then(|()| self.lease.require_valid())
-            .and_then(|()| Ok(kernel::start(&mut created)?));
+            .and_then(|()| Ok(kernel::start(&mut created_container)?));
         if let Err(error) = start_result {
-            let child = Pid::from_raw(created.fence_pid.unwrap_or(created.init_pid));
+            let child = Pid::from_raw(created_container.fence_pid.unwrap_or(created_container.init_pid));
             kill(child, Signal::SIGKILL).ok();
             waitpid(child, None).ok();
             return Err(error);
         }
-        let init = ProcessId { pid: created.init_pid, start_time: created.init_start_time };
+        let init_process = ProcessId { pid: created_container.init_pid, start_time: created_container.init_start_time };
         self.phase = Phase::Running(Box::new(ContainerRun {
-            init,
-            fence_pid: created.fence_pid,
+            init: init_process,
+            fence_pid: created_container.fence_pid,
             external_fence: None,
             started_at: Instant::now(),
             ends: host_stdio,
-            memory_files: created.memory_files.take(),
+            memory_files: created_container.memory_files.take(),
             prober: self.rules.health_check.clone().map(|check| {
                 let first_probe_delay = Health::starting().next_probe_delay(&check, Duration::ZERO);
                 Prober::new(check, first_probe_delay)
@@ -101,7 +109,7 @@ impl Shim {
         }));
         self.ensure_fence()?;
         self.state.status = Status::Running;
-        self.state.init = Some(init);
+        self.state.init = Some(init_process);
         self.state.started_at = Some(process::now());
         self.state.exit_code = 0;
         self.state.oom_killed = false;
@@ -112,29 +120,30 @@ impl Shim {
         self.write_state_file(Durability::Durable)?;
         Journal::new(&self.context.roots).record_container_event_from_disk(&self.context.paths, "start", &[]);
         self.trim_at = Some(Instant::now() + TRIM_DELAY);
-        Ok(created.warnings)
+        Ok(created_container.warnings)
     }
 
-    /// Starts the next run, or postpones it; false if there will be none.
+    /// Restarts the container's process, or postpones the restart. Returns false if the container will not run again.
     pub(super) fn restart_container_process(&mut self) -> bool {
-        let restart_result = Launch::load(&self.context.paths).and_then(|launch| {
+        let restart_result = Launch::load(&self.context.paths).and_then(|launch_config| {
             let record: Option<ContainerRecord> = files::load_json(&self.context.paths.config_file())?;
-            if let Some(path) = super::network_namespace_path(&launch)
+            if let Some(path) = super::network_namespace_path(&launch_config)
                 && let Err(error) = super::namespaces::rebind_netns(path, &self.context.mounts)
             {
                 if error.kind() == ErrorKind::NotFound
-                    && let Some(NetworkMode::Container(other)) = record.as_ref().map(|record| &record.config.network)
-                    && self.context.roots.container_paths(other).config_file().exists()
+                    && let Some(NetworkMode::Container(network_owner)) =
+                        record.as_ref().map(|record| &record.config.network)
+                    && self.context.roots.container_paths(network_owner).config_file().exists()
                 {
-                    self.wait_for_network_of(other);
+                    self.wait_for_network_of(network_owner);
                     return Ok(());
                 }
                 return Err(Error::file_error("join the network at", path)(error));
             }
-            kernel::delete(&launch.container)?;
+            kernel::delete(&launch_config.container)?;
             record.iter().try_for_each(|record| ensure_bind_sources(&self.context.roots, &record.mounts))?;
             self.state.restart_count += 1;
-            self.start_container_process(launch).map(drop)
+            self.start_container_process(launch_config).map(drop)
         });
         match restart_result {
             Ok(()) => true,
@@ -148,10 +157,10 @@ impl Shim {
     }
 
     /// Waits for the container that owns the network, which may be started again. Waiting does not count as a restart.
-    fn wait_for_network_of(&mut self, other: &str) {
+    fn wait_for_network_of(&mut self, network_owner: &str) {
         self.phase = Phase::Between(Instant::now() + self.backoff.next_delay(Duration::ZERO));
         if self.state.error.is_empty() {
-            self.state.error = format!("cannot join network namespace of a non running container: {other}");
+            self.state.error = format!("cannot join network namespace of a non running container: {network_owner}");
             self.save_state_unsynced();
         }
     }
@@ -159,8 +168,8 @@ impl Shim {
     /// Records why a run failed to start, with Docker's message.
     pub(super) fn record_start_failure(&mut self, error: &Error) -> (String, i32) {
         // The program may have been started: kill it before anything is written.
-        if let Phase::Running(run) = std::mem::replace(&mut self.phase, Phase::Over) {
-            kernel::fence::kill_container(Some(run.init), Cgroup::find(&self.rules.cgroup).ok().as_ref());
+        if let Phase::Running(container_run) = std::mem::replace(&mut self.phase, Phase::Over) {
+            kernel::fence::kill_container(Some(container_run.init), Cgroup::find(&self.rules.cgroup).ok().as_ref());
         }
         let (message, exit_code) = match error {
             Error::Kernel(source) => {

@@ -1,6 +1,6 @@
 //! The shim's startup handshake: the start request from its starter, and the report back.
 //!
-//! The starter sends one message, with the descriptors, and reads one line: the report.
+//! The process that starts the shim sends one message, with the file descriptors, and reads one line: the start report.
 
 use std::io::{self, Write};
 use std::os::fd::OwnedFd;
@@ -34,9 +34,9 @@ pub(super) struct StartInputs {
 ///
 /// # Errors
 /// The starter has disconnected or sent an invalid request.
-pub(super) fn receive_start_request(roots: Roots, id: String, starter: UnixStream) -> Result<StartInputs> {
+pub(super) fn receive_start_request(roots: Roots, id: String, starter_socket: UnixStream) -> Result<StartInputs> {
     let (text, fds) =
-        descriptors::receive_with_fds(&starter).map_err(Error::syscall_error("receive the start request"))?;
+        descriptors::receive_with_fds(&starter_socket).map_err(Error::syscall_error("receive the start request"))?;
     let request: StartRequest =
         serde_json::from_slice(&text).map_err(|source| Error::Damaged { path: "order".into(), source })?;
     let mut fds = fds.into_iter();
@@ -44,26 +44,26 @@ pub(super) fn receive_start_request(roots: Roots, id: String, starter: UnixStrea
     let eof_error = || io::Error::from(io::ErrorKind::UnexpectedEof);
     let mounts = fds.next().ok_or_else(eof_error).map_err(Error::syscall_error("receive the start request"))?;
     let first_client = if request.attach { fds.next().map(UnixStream::from) } else { None };
-    let dns = if request.dns { fds.next().zip(fds.next()) } else { None };
+    let dns_sockets = if request.dns { fds.next().zip(fds.next()) } else { None };
     let files = fds.next().ok_or_else(eof_error).map_err(Error::syscall_error("receive the start request"))?;
     let files = ContentsMemfd::from_received(files.into(), request.files.clone());
     let paths = roots.container_paths(&id);
     Ok(StartInputs {
         context: ShimContext { roots, paths, id, mounts },
-        starter,
+        starter: starter_socket,
         order: request,
         first_client,
-        dns,
+        dns: dns_sockets,
         files,
         lock,
     })
 }
 
 /// Reports the outcome to the process that started the shim. If that process was killed, the container keeps running.
-pub(super) fn send_start_report(starter: &mut UnixStream, report: &StartReport) {
+pub(super) fn send_start_report(starter_socket: &mut UnixStream, report: &StartReport) {
     let mut text = serde_json::to_vec(report).unwrap_or_default();
     text.push(b'\n');
-    starter.write_all(&text).ok();
+    starter_socket.write_all(&text).ok();
 }
 
 /// The report of a shim that failed to start.

@@ -32,12 +32,12 @@ impl Runtime {
     /// # Errors
     /// [`Error::NotRunning`](crate::Error::NotRunning), [`Error::Paused`](crate::Error::Paused) or
     /// [`Error::Restarting`](crate::Error::Restarting) if the container is stopped, paused or restarting.
-    pub fn attach(&self, name_or_id: &str, attach: Attach) -> Result<Session> {
+    pub fn attach(&self, name_or_id: &str, streams: Attach) -> Result<Session> {
         let (record, state) = self.record(name_or_id)?;
         Operation::Attach.check_allowed_in_status(state.status, &record.id)?;
-        let attach = Attach { stdin: attach.stdin && record.config.stdin_open, ..attach };
-        let socket = self.send_shim_request(&record.id, &attach.shim_attach_request())?;
+        let streams = Attach { stdin: streams.stdin && record.config.stdin_open, ..streams };
+        let socket = self.send_shim_request(&record.id, &streams.shim_attach_request())?;
         let session = Session::for_container(self.clone(), record.id, state.shim, socket)?;
-        Ok(session.with_settings(record.config.tty, attach.stdin, Vec::new()))
+        Ok(session.with_settings(record.config.tty, streams.stdin, Vec::new()))
     }
 }

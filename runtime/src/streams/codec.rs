@@ -79,8 +79,8 @@ impl OutputDecoder {
                 kind::STDOUT => return Ok(Some(Output::Stdout(payload))),
                 kind::STDERR => return Ok(Some(Output::Stderr(payload))),
                 kind::ENDED => {
-                    let ended = serde_json::from_slice(&payload).unwrap_or(Ended { exit_code: 125 });
-                    return Ok(Some(Output::Ended(ended.exit_code)));
+                    let exit_status = serde_json::from_slice(&payload).unwrap_or(Ended { exit_code: 125 });
+                    return Ok(Some(Output::Ended(exit_status.exit_code)));
                 }
                 kind::REFUSED => return Err(Error::Refused(String::from_utf8_lossy(&payload).into_owned())),
                 // Ignore unknown frame kinds, which a newer shim may send.

@@ -84,7 +84,8 @@ pub(crate) enum Request {
     Pause,
     /// Thaws the container. The shim replies `DONE`.
     Unpause,
-    /// Freeze for as long as the connection is open; `DONE` once frozen. An already paused container is left alone.
+    /// Freezes the container for as long as the connection is open, and replies `DONE` once it is frozen. An already paused container is
+    /// left alone.
     Hold,
     /// Resizes the terminal. The shim replies `DONE`.
     Resize { rows: u16, columns: u16 },
@@ -165,18 +166,18 @@ pub(crate) struct StartRequest {
 }
 
 /// A frame ready to be written.
-pub(crate) fn encode_frame(kind: u8, payload: &[u8]) -> Vec<u8> {
+pub(crate) fn encode_frame(frame_kind: u8, payload: &[u8]) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(HEADER_LEN + payload.len());
-    push_frame(&mut bytes, kind, payload);
+    push_frame(&mut bytes, frame_kind, payload);
     bytes
 }
 
 /// Appends a frame to a buffer; a payload that is too long becomes several frames.
-pub(crate) fn push_frame(buffer: &mut Vec<u8>, kind: u8, payload: &[u8]) {
+pub(crate) fn push_frame(buffer: &mut Vec<u8>, frame_kind: u8, payload: &[u8]) {
     let mut remaining_payload = payload;
     loop {
         let (chunk, tail) = remaining_payload.split_at(remaining_payload.len().min(PAYLOAD_MAX));
-        buffer.push(kind);
+        buffer.push(frame_kind);
         buffer.extend_from_slice(&(chunk.len() as u32).to_be_bytes());
         buffer.extend_from_slice(chunk);
         remaining_payload = tail;
@@ -187,8 +188,8 @@ pub(crate) fn push_frame(buffer: &mut Vec<u8>, kind: u8, payload: &[u8]) {
 }
 
 /// A frame with a value as JSON.
-pub(crate) fn encode_json_frame<T: Serialize>(kind: u8, value: &T) -> Vec<u8> {
-    encode_frame(kind, &serde_json::to_vec(value).unwrap_or_default())
+pub(crate) fn encode_json_frame<T: Serialize>(frame_kind: u8, value: &T) -> Vec<u8> {
+    encode_frame(frame_kind, &serde_json::to_vec(value).unwrap_or_default())
 }
 
 /// Collects bytes into frames.
@@ -213,7 +214,7 @@ impl Decoder {
         if length > PAYLOAD_MAX {
             return Err(io::Error::from(io::ErrorKind::InvalidData));
         }
-        let kind = header[0];
+        let frame_kind = header[0];
         if self.buffer.len() < HEADER_LEN + length {
             return Ok(None);
         }
@@ -222,25 +223,28 @@ impl Decoder {
         if self.buffer.is_empty() {
             self.buffer = Vec::new();
         }
-        Ok(Some((kind, payload)))
+        Ok(Some((frame_kind, payload)))
     }
 }
 
 /// Appends a JSON value, which may be longer than one frame, as frames of one kind followed by an empty frame.
-pub(crate) fn push_chunked_json<T: Serialize>(buffer: &mut Vec<u8>, kind: u8, value: &T) {
-    push_frame(buffer, kind, &serde_json::to_vec(value).unwrap_or_default());
-    push_frame(buffer, kind, b"");
+pub(crate) fn push_chunked_json<T: Serialize>(buffer: &mut Vec<u8>, frame_kind: u8, value: &T) {
+    push_frame(buffer, frame_kind, &serde_json::to_vec(value).unwrap_or_default());
+    push_frame(buffer, frame_kind, b"");
 }
 
 /// Blocks until it has read a JSON value written by [`push_chunked_json`].
-pub(crate) fn read_chunked_json<T: serde::de::DeserializeOwned>(stream: &mut UnixStream, kind: u8) -> io::Result<T> {
+pub(crate) fn read_chunked_json<T: serde::de::DeserializeOwned>(
+    stream: &mut UnixStream,
+    expected_kind: u8,
+) -> io::Result<T> {
     let mut text = Vec::new();
     loop {
         match read_frame(stream)? {
-            Some((frame_kind, chunk)) if frame_kind == kind && chunk.is_empty() => {
+            Some((frame_kind, chunk)) if frame_kind == expected_kind && chunk.is_empty() => {
                 return Ok(serde_json::from_slice(&text)?);
             }
-            Some((frame_kind, chunk)) if frame_kind == kind => text.extend(chunk),
+            Some((frame_kind, chunk)) if frame_kind == expected_kind => text.extend(chunk),
             Some(_) => return Err(io::ErrorKind::InvalidData.into()),
             None => return Err(io::ErrorKind::UnexpectedEof.into()),
         }
@@ -270,8 +274,8 @@ pub(crate) fn read_frame(stream: &mut impl Read) -> io::Result<Option<(u8, Vec<u
 }
 
 /// Sends a frame with a value as JSON.
-pub(crate) fn send_json_frame<T: Serialize>(stream: &mut UnixStream, kind: u8, value: &T) -> io::Result<()> {
-    stream.write_all(&encode_json_frame(kind, value))
+pub(crate) fn send_json_frame<T: Serialize>(stream: &mut UnixStream, frame_kind: u8, value: &T) -> io::Result<()> {
+    stream.write_all(&encode_json_frame(frame_kind, value))
 }
 
 /// Sends a request, the first thing on every connection.

@@ -56,15 +56,15 @@ impl Runtime {
     /// # Errors
     /// [`Error::NoSuchContainer`] if the container does not exist, or [`Error::Paused`] or [`Error::Restarting`] if it is in one of those
     /// states.
-    pub fn attach_ahead(&self, name_or_id: &str, attach: Attach) -> Result<Ahead> {
+    pub fn attach_ahead(&self, name_or_id: &str, streams: Attach) -> Result<Ahead> {
         let (record, state) = self.record(name_or_id)?;
-        let attach = Attach { stdin: attach.stdin && record.config.stdin_open, ..attach };
+        let streams = Attach { stdin: streams.stdin && record.config.stdin_open, ..streams };
         if !state.status.is_active()
-            && let Some(waiting_client) = self.register_early_client(&record, &attach.shim_attach_request())?
+            && let Some(waiting_client) = self.register_early_client(&record, &streams.shim_attach_request())?
         {
             return Ok(Ahead::Awaited(waiting_client));
         }
-        self.attach(&record.id, attach).map(Ahead::Running)
+        self.attach(&record.id, streams).map(Ahead::Running)
     }
 
     /// A session that only reports the exit of the container's current run or, if it is not running, of its next.
@@ -145,8 +145,9 @@ impl Awaited {
     /// The connection is broken.
     pub fn session(&self, socket: UnixStream) -> Result<Session> {
         let peer_pid = getsockopt(&socket, PeerCredentials).ok().map(|peer| peer.pid());
-        let shim = peer_pid.and_then(|pid| Some(ProcessId { pid, start_time: skep_common::procfs::start_ticks(pid)? }));
-        let session = Session::for_container(Runtime::clone(&self.runtime), self.id.clone(), shim, socket)?;
+        let shim_process =
+            peer_pid.and_then(|pid| Some(ProcessId { pid, start_time: skep_common::procfs::start_ticks(pid)? }));
+        let session = Session::for_container(Runtime::clone(&self.runtime), self.id.clone(), shim_process, socket)?;
         Ok(session.with_settings(self.terminal, self.takes_input, Vec::new()))
     }
 }
@@ -160,7 +161,7 @@ impl Drop for Awaited {
 /// Connects once to each client that waits for a container.
 pub(crate) fn connect_waiting_clients(roots: &Roots, id: &str) -> Vec<(UnixStream, Request)> {
     let directory = roots.early_attach_dir();
-    // Without the directory, no client has ever waited.
+    // If the directory for waiting clients does not exist, no client has ever waited.
     let Ok(entries) = fs::read_dir(&directory) else { return Vec::new() };
     let mut clients = Vec::new();
     for entry in entries.flatten() {
@@ -179,8 +180,8 @@ pub(crate) fn connect_waiting_clients(roots: &Roots, id: &str) -> Vec<(UnixStrea
 /// Tells the clients that wait for a container that it will not start.
 pub(crate) fn reject_waiting_clients(roots: &Roots, id: &str) {
     for (mut socket, _) in connect_waiting_clients(roots, id) {
-        let refusal = control::encode_frame(kind::REFUSED, b"the container was not started");
-        std::io::Write::write_all(&mut socket, &refusal).ok();
+        let rejection_frame = control::encode_frame(kind::REFUSED, b"the container was not started");
+        std::io::Write::write_all(&mut socket, &rejection_frame).ok();
     }
 }
 

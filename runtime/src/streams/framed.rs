@@ -18,7 +18,7 @@ pub(crate) struct FramedSocket {
     stream: UnixStream,
     decoder: Decoder,
     output: Vec<u8>,
-    /// Close once everything is sent.
+    /// Close the socket once all buffered data has been sent.
     closing: bool,
     disconnected: bool,
     /// The peer no longer reads. Its earlier data can still be read, followed by EOF.
@@ -76,36 +76,36 @@ impl FramedSocket {
     }
 
     /// Sends a frame, now or when the other side reads.
-    pub(crate) fn send(&mut self, kind: u8, payload: &[u8]) {
+    pub(crate) fn send(&mut self, frame_kind: u8, payload: &[u8]) {
         if self.closing || self.disconnected || self.write_closed {
             return;
         }
-        control::push_frame(&mut self.output, kind, payload);
+        control::push_frame(&mut self.output, frame_kind, payload);
         self.flush();
     }
 
     /// Sends a last frame.
-    pub(crate) fn send_final_frame(&mut self, kind: u8, payload: &[u8]) {
-        self.send(kind, payload);
+    pub(crate) fn send_final_frame(&mut self, frame_kind: u8, payload: &[u8]) {
+        self.send(frame_kind, payload);
         self.closing = true;
     }
 
     /// Sends as much buffered data as the peer accepts.
     pub(crate) fn flush(&mut self) {
-        let mut sent = 0;
-        while sent < self.output.len() {
-            match self.stream.write(&self.output[sent..]) {
+        let mut bytes_sent = 0;
+        while bytes_sent < self.output.len() {
+            match self.stream.write(&self.output[bytes_sent..]) {
                 Ok(0) => break,
-                Ok(count) => sent += count,
+                Ok(count) => bytes_sent += count,
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
                 Err(_) => {
                     self.write_closed = true;
-                    sent = self.output.len();
+                    bytes_sent = self.output.len();
                 }
             }
         }
-        self.output.drain(..sent);
+        self.output.drain(..bytes_sent);
         if self.output.is_empty() {
             self.output = Vec::new();
         }

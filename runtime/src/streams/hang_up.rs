@@ -21,16 +21,16 @@ impl Runtime {
     /// # Errors
     /// [`Error::HungUp`] if the shim is alive and has disconnected this client.
     pub(crate) fn exit_code_after_disconnect(&self, id: &str, shim: Option<ProcessId>) -> Result<i32> {
-        let started = Instant::now();
+        let started_at = Instant::now();
         loop {
             let Some((_, state)) = self.load_record_and_state(id)? else { return Ok(EXIT_CODE_KILLED) };
-            match state.shim.filter(|now| now.is_alive()) {
+            match state.shim.filter(|current_shim| current_shim.is_alive()) {
                 None => break,
-                Some(now) if is_different_shim(now, shim) => return Ok(EXIT_CODE_KILLED),
-                Some(_) if state.status.is_active() && started.elapsed() > SHIM_EXIT_TIMEOUT => {
+                Some(current_shim) if is_different_shim(current_shim, shim) => return Ok(EXIT_CODE_KILLED),
+                Some(_) if state.status.is_active() && started_at.elapsed() > SHIM_EXIT_TIMEOUT => {
                     return Err(Error::HungUp(id.to_owned()));
                 }
-                Some(_) if started.elapsed() > SHIM_TRANSITION_TIMEOUT => return Err(Error::Busy(id.to_owned())),
+                Some(_) if started_at.elapsed() > SHIM_TRANSITION_TIMEOUT => return Err(Error::Busy(id.to_owned())),
                 Some(_) => sleep(Duration::from_millis(10)),
             }
         }
@@ -42,13 +42,16 @@ impl Runtime {
             return Ok(EXIT_CODE_KILLED);
         }
         Ok(match self.load_record_and_state(id)? {
-            Some((_, state)) if !state.shim.is_some_and(|now| is_different_shim(now, shim)) => state.exit_code,
+            Some((_, state)) if !state.shim.is_some_and(|current_shim| is_different_shim(current_shim, shim)) => {
+                state.exit_code
+            }
             _ => EXIT_CODE_KILLED,
         })
     }
 }
 
-/// Whether the shim supervises a later run, started by the process that repaired the previous one.
-fn is_different_shim(current: ProcessId, previous: Option<ProcessId>) -> bool {
-    previous.is_some_and(|previous| previous != current)
+/// Whether the container now has a different shim, which supervises a later run that was started by the process that cleaned up the
+/// previous run.
+fn is_different_shim(current_shim: ProcessId, previous_shim: Option<ProcessId>) -> bool {
+    previous_shim.is_some_and(|previous_shim| previous_shim != current_shim)
 }

@@ -71,8 +71,8 @@ impl Session {
     }
 
     /// A session with an exec process.
-    pub(crate) fn for_exec(id: String, program: ProcessId, socket: UnixStream) -> Result<Self> {
-        Self::new(socket, PeerKind::Exec { id, program })
+    pub(crate) fn for_exec(id: String, exec_process: ProcessId, socket: UnixStream) -> Result<Self> {
+        Self::new(socket, PeerKind::Exec { id, program: exec_process })
     }
 
     /// A session with a process on another host: `socket` carries the same frames as a session on that host.
@@ -144,26 +144,26 @@ impl Peer {
     ///
     /// # Errors
     /// [`Error::InvalidSignal`] if the number is not a valid signal. Also fails if the shim does not respond.
-    pub fn signal(&self, number: i32) -> Result<()> {
+    pub fn signal(&self, signal_number: i32) -> Result<()> {
         match &self.0 {
-            PeerKind::Shim { runtime, id, .. } => match runtime.send_container_signal(id, &number.to_string()) {
+            PeerKind::Shim { runtime, id, .. } => match runtime.send_container_signal(id, &signal_number.to_string()) {
                 Err(Error::NotRunning(_) | Error::NoSuchContainer(_)) => Ok(()),
                 other => other,
             },
-            PeerKind::Exec { program, .. } => {
-                if !(1..=64).contains(&number) {
-                    return Err(Error::InvalidSignal(number.to_string()));
+            PeerKind::Exec { program: exec_process, .. } => {
+                if !(1..=64).contains(&signal_number) {
+                    return Err(Error::InvalidSignal(signal_number.to_string()));
                 }
-                process::signal_if_alive(*program, number).map_err(Error::syscall_error("kill"))
+                process::signal_if_alive(*exec_process, signal_number).map_err(Error::syscall_error("kill"))
             }
-            PeerKind::Elsewhere(remote_end) => remote_end.signal(number),
+            PeerKind::Elsewhere(remote_end) => remote_end.signal(signal_number),
         }
     }
 
     /// The PID of an exec process on this host.
     pub fn pid(&self) -> Option<i32> {
         match &self.0 {
-            PeerKind::Exec { program, .. } => Some(program.pid),
+            PeerKind::Exec { program: exec_process, .. } => Some(exec_process.pid),
             PeerKind::Shim { .. } | PeerKind::Elsewhere(_) => None,
         }
     }

@@ -16,7 +16,7 @@ use crate::runtime::Runtime;
 
 /// Index of the received bytes among an interface's counters.
 const RX_BYTES_INDEX: usize = 0;
-/// Index of the sent bytes.
+/// The index of the sent bytes among a network interface's counters.
 const TX_BYTES_INDEX: usize = 8;
 
 /// A sample of a container's resource usage.
@@ -175,8 +175,8 @@ fn pids_in_same_namespace(init_pid: i32) -> Vec<i32> {
     if init_namespace.is_none() || init_namespace == namespace_of("self") {
         return vec![init_pid];
     }
-    let processes = fs::read_dir("/proc").into_iter().flatten().flatten();
-    let entry_names = processes.filter_map(|entry| entry.file_name().into_string().ok());
+    let proc_entries = fs::read_dir("/proc").into_iter().flatten().flatten();
+    let entry_names = proc_entries.filter_map(|entry| entry.file_name().into_string().ok());
     entry_names.filter(|pid| namespace_of(pid) == init_namespace).filter_map(|pid| pid.parse().ok()).collect()
 }
 
@@ -197,8 +197,8 @@ fn counters(text: &str) -> impl Iterator<Item = (&str, impl Iterator<Item = u64>
 fn parse_interface_traffic(text: &str) -> BTreeMap<String, InterfaceTraffic> {
     let to_traffic = |(name, counters): (&str, _)| {
         let counters: Vec<u64> = Iterator::collect(counters);
-        let traffic_at = |first: usize| {
-            let counter_at = |index: usize| counters.get(first + index).copied().unwrap_or(0);
+        let traffic_at = |first_column: usize| {
+            let counter_at = |index: usize| counters.get(first_column + index).copied().unwrap_or(0);
             Traffic { bytes: counter_at(0), packets: counter_at(1), errors: counter_at(2), dropped: counter_at(3) }
         };
         (name.to_owned(), InterfaceTraffic { received: traffic_at(RX_BYTES_INDEX), sent: traffic_at(TX_BYTES_INDEX) })
@@ -220,7 +220,7 @@ pub(crate) fn read_top_row(pid: i32) -> Option<TopRow> {
     let stat = ProcessStat::of(pid)?;
     let cpu_seconds = (stat.user_ticks + stat.system_ticks) / TICKS_PER_SECOND;
     let start_seconds = procfs::boot_seconds() + (stat.start_ticks / TICKS_PER_SECOND) as i64;
-    let start = Timestamp::from_second(start_seconds).unwrap_or_default();
+    let start_time = Timestamp::from_second(start_seconds).unwrap_or_default();
     let command = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
     let command = String::from_utf8_lossy(&command).trim_end_matches('\0').replace('\0', " ");
     let command = match command.is_empty() {
@@ -231,7 +231,7 @@ pub(crate) fn read_top_row(pid: i32) -> Option<TopRow> {
         uid: u32::try_from(status_number("Uid")?).ok()?,
         pid,
         ppid: i32::try_from(status_number("PPid")?).ok()?,
-        start,
+        start: start_time,
         cpu_seconds,
         terminal: match stat.terminal {
             0 => "?".to_owned(),

@@ -38,8 +38,8 @@ fn into_nonblocking_file(fd: OwnedFd) -> io::Result<File> {
 
 impl HostStdio {
     /// Creates both ends of a process's standard streams.
-    pub(crate) fn new(terminal: bool, stdin_open: bool) -> io::Result<(Self, Stdio)> {
-        if terminal {
+    pub(crate) fn new(has_terminal: bool, stdin_open: bool) -> io::Result<(Self, Stdio)> {
+        if has_terminal {
             return Ok((Self { terminal: true, ..Self::default() }, Stdio::Terminal));
         }
         let create_pipe = || pipe2(OFlag::O_CLOEXEC);
@@ -57,13 +57,13 @@ impl HostStdio {
         Ok((streams, Stdio::Fds { stdin, stdout: Some(stdout), stderr: Some(stderr) }))
     }
 
-    /// Sets the terminal once it has been created.
-    pub(crate) fn set_terminal(&mut self, master: OwnedFd, stdin_open: bool) -> io::Result<()> {
+    /// Connects the streams to the pseudo-terminal's master once it has been created.
+    pub(crate) fn set_terminal(&mut self, pty_master: OwnedFd, stdin_open: bool) -> io::Result<()> {
         if stdin_open {
-            self.stdin = Some(into_nonblocking_file(master.try_clone()?)?);
+            self.stdin = Some(into_nonblocking_file(pty_master.try_clone()?)?);
         }
-        self._slave = Some(terminal::open_slave(master.as_fd())?);
-        self.outputs[0] = Some(into_nonblocking_file(master)?);
+        self._slave = Some(terminal::open_slave(pty_master.as_fd())?);
+        self.outputs[0] = Some(into_nonblocking_file(pty_master)?);
         Ok(())
     }
 
@@ -127,19 +127,19 @@ impl HostStdio {
 
     pub(crate) fn flush_stdin(&mut self) {
         let Some(file) = self.stdin.as_mut() else { return };
-        let mut written = 0;
-        while written < self.stdin_waiting.len() {
-            match file.write(&self.stdin_waiting[written..]) {
-                Ok(count) => written += count,
+        let mut bytes_written = 0;
+        while bytes_written < self.stdin_waiting.len() {
+            match file.write(&self.stdin_waiting[bytes_written..]) {
+                Ok(count) => bytes_written += count,
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
                 Err(_) => {
                     self.stdin_ends = true;
-                    written = self.stdin_waiting.len();
+                    bytes_written = self.stdin_waiting.len();
                 }
             }
         }
-        self.stdin_waiting.drain(..written);
+        self.stdin_waiting.drain(..bytes_written);
         if self.stdin_waiting.is_empty() {
             self.stdin_waiting = Vec::new();
             if self.stdin_ends {
@@ -151,7 +151,7 @@ impl HostStdio {
     /// Sets the terminal's size.
     pub(crate) fn resize(&self, rows: u16, columns: u16) -> io::Result<()> {
         match (&self.outputs[0], self.terminal) {
-            (Some(master), true) => crate::streams::terminal::set_size(master.as_fd(), rows, columns),
+            (Some(pty_master), true) => crate::streams::terminal::set_size(pty_master.as_fd(), rows, columns),
             _ => Ok(()),
         }
     }

@@ -5,7 +5,7 @@ use std::os::fd::BorrowedFd;
 
 use crate::kernel::sys::terminal;
 
-/// Sets rows and columns.
-pub(crate) fn set_size(master: BorrowedFd<'_>, rows: u16, columns: u16) -> io::Result<()> {
-    terminal::set_size(master, rows, columns)
+/// Sets the size of a pseudo-terminal, in rows and columns.
+pub(crate) fn set_size(pty_master: BorrowedFd<'_>, rows: u16, columns: u16) -> io::Result<()> {
+    terminal::set_size(pty_master, rows, columns)
 }

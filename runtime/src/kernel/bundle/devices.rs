@@ -29,7 +29,7 @@ pub(crate) struct Node {
     pub(crate) gid: u32,
 }
 
-/// The nodes that the OCI runtime specification requires in every container.
+/// The device nodes that the OCI runtime specification requires in every container.
 fn default_nodes() -> impl Iterator<Item = Node> {
     let nodes = [("null", 1, 3), ("zero", 1, 5), ("full", 1, 7), ("random", 1, 8), ("urandom", 1, 9), ("tty", 5, 0)];
     nodes.into_iter().map(|(name, major, minor)| Node {
@@ -64,7 +64,7 @@ fn create_node(root: &Root, node: &Node) -> io::Result<()> {
     let mode = Mode::from_bits_truncate(node.mode);
     match mknodat(&directory, name, node.kind, mode, makedev(node.major, node.minor)) {
         Ok(()) => {}
-        // The node already exists, from the image or from the user.
+        // The device node already exists, from the image or from the user.
         Err(Errno::EEXIST) => return Ok(()),
         Err(error) => return Err(error.into()),
     }

@@ -42,7 +42,7 @@ pub(super) struct HostHandles {
 
 impl HostHandles {
     pub(super) fn open(bundle: &Bundle, cloned_mounts: Option<Vec<Option<OwnedFd>>>) -> Result<Self> {
-        let cgroups = Paths::find(&bundle.cgroup)?;
+        let cgroup_paths = Paths::find(&bundle.cgroup)?;
         let opened = |path: &Path| {
             let opened = open(path, OFlag::O_RDONLY | OFlag::O_CLOEXEC, Mode::empty());
             opened.map_err(|error| file_error("open the namespace", path, error.into()))
@@ -66,8 +66,14 @@ impl HostHandles {
             Some(cloned_mounts) => cloned_mounts,
             None => bundle.mounts.iter().map(clone_source).collect::<Result<_>>()?,
         };
-        let handles = cgroups.open_join_handles()?;
-        Ok(Self { cgroups, handles, joined: namespaces_to_join, mounts, copies: cloned_mounts })
+        let cgroup_handles = cgroup_paths.open_join_handles()?;
+        Ok(Self {
+            cgroups: cgroup_paths,
+            handles: cgroup_handles,
+            joined: namespaces_to_join,
+            mounts,
+            copies: cloned_mounts,
+        })
     }
 }
 
@@ -80,26 +86,26 @@ fn file_error(action: &'static str, path: &Path, source: io::Error) -> KernelErr
 fn clone_bind_source(
     bundle: &Bundle,
     source_kind: &MountSourceKind,
-    bind: Option<bool>,
+    bind_recursive: Option<bool>,
     maps_ids: Option<bool>,
 ) -> Result<Option<OwnedFd>> {
-    let MountSourceKind::Bind { source, ids } = source_kind else { return Ok(None) };
-    if ids.is_none() && bundle.find_namespace(CloneFlags::CLONE_NEWUSER).is_none() {
+    let MountSourceKind::Bind { source, ids: id_mapping } = source_kind else { return Ok(None) };
+    if id_mapping.is_none() && bundle.find_namespace(CloneFlags::CLONE_NEWUSER).is_none() {
         return Ok(None);
     }
     let path =
         CString::new(source.as_os_str().as_bytes()).map_err(|error| file_error("mount", source, error.into()))?;
-    let tree = match mount_api::clone_tree(&path, bind == Some(true)) {
+    let cloned_tree = match mount_api::clone_tree(&path, bind_recursive == Some(true)) {
         // Before Linux 5.2: fall back to mounting the source by path, which may work.
-        Err(error) if error.raw_os_error() == Some(libc::ENOSYS) && ids.is_none() => return Ok(None),
+        Err(error) if error.raw_os_error() == Some(libc::ENOSYS) && id_mapping.is_none() => return Ok(None),
         Err(error) => return Err(KernelError::MountSource { path: source.clone(), source: error }),
-        Ok(tree) => tree,
+        Ok(cloned_tree) => cloned_tree,
     };
-    if let Some(ids) = ids {
+    if let Some(id_mapping) = id_mapping {
         let apply_idmap = || -> io::Result<()> {
-            let user_namespace = ids.open_user_namespace()?;
+            let user_namespace = id_mapping.open_user_namespace()?;
             mount_api::set_attributes(
-                tree.as_fd(),
+                cloned_tree.as_fd(),
                 maps_ids == Some(true),
                 (libc::MOUNT_ATTR_IDMAP, 0),
                 Some(user_namespace.as_fd()),
@@ -107,7 +113,7 @@ fn clone_bind_source(
         };
         apply_idmap().map_err(|error| file_error("map the ids of", source, error))?;
     }
-    Ok(Some(tree))
+    Ok(Some(cloned_tree))
 }
 
 /// Joins or creates all namespaces and forks the init process in them. Runs in a child of the caller of
@@ -115,14 +121,14 @@ fn clone_bind_source(
 pub(super) fn enter_namespaces_and_fork_init(
     bundle: &Bundle,
     entry: &HostHandles,
-    gate: &StartBarrier,
+    start_barrier: &StartBarrier,
     channel: &OwnedFd,
 ) -> Result<(), ProcessError> {
     let error_with_context = |context: String| move |error: nix::Error| setup_error(&context, error.desc());
     cgroup::join_cgroups(&entry.handles).map_err(|error| setup_error("cannot join the cgroups", error))?;
     // At this point the process still has the host's `/proc` and its privileges on the host.
-    if let Some(score) = bundle.plan.oom_score_adj {
-        inherited::set_oom_score(Some(score))?;
+    if let Some(oom_score) = bundle.plan.oom_score_adj {
+        inherited::set_oom_score(Some(oom_score))?;
     }
     pre_exec::raise_hard_rlimits(&bundle.plan)?;
     // setns(2) fails for a process that shares its file system attributes with others.
@@ -155,7 +161,7 @@ pub(super) fn enter_namespaces_and_fork_init(
             Ok(())
         }
         Fork::Child => {
-            let error = first_process::set_up_and_exec(bundle, entry, gate, channel);
+            let error = first_process::set_up_and_exec(bundle, entry, start_barrier, channel);
             send_message(channel.as_fd(), &Message::Failed(error), None);
             sys::exit_now(1)
         }

@@ -27,10 +27,10 @@ use crate::kernel::pre_exec::setup_error;
 pub(super) fn set_up_and_exec(
     bundle: &Bundle,
     entry: &HostHandles,
-    gate: &StartBarrier,
+    start_barrier: &StartBarrier,
     channel: &OwnedFd,
 ) -> ProcessError {
-    let environment = match set_up_container(bundle, entry, gate, channel) {
+    let environment = match set_up_container(bundle, entry, start_barrier, channel) {
         Ok(environment) => environment,
         Err(error) => return error,
     };
@@ -38,9 +38,9 @@ pub(super) fn set_up_and_exec(
         return setup_error("the process creating the container has exited", error);
     }
     // From here on, errors go through the start barrier to the process that starts the container.
-    let error = match wait_for_start(bundle, gate, environment) {
+    let error = match wait_for_start(bundle, start_barrier, environment) {
         Ok(environment) => {
-            gate.report_exec();
+            start_barrier.report_exec();
             if bundle.init {
                 // By the time the exec fails, the channel may have taken the descriptor number of one of the start barrier's FIFOs.
                 let error = init::exec_as_init(&bundle.plan.arguments, &environment, channel.as_fd());
@@ -51,7 +51,7 @@ pub(super) fn set_up_and_exec(
         }
         Err(error) => error,
     };
-    gate.report_error(&error);
+    start_barrier.report_error(&error);
     sys::exit_now(1)
 }
 
@@ -59,7 +59,7 @@ pub(super) fn set_up_and_exec(
 fn set_up_container(
     bundle: &Bundle,
     entry: &HostHandles,
-    gate: &StartBarrier,
+    start_barrier: &StartBarrier,
     channel: &OwnedFd,
 ) -> Result<Vec<CString>, ProcessError> {
     setsid().map_err(|error| setup_error("setsid", error))?;
@@ -89,13 +89,13 @@ fn set_up_container(
     hooks::run_hooks("createContainer", bundle.hooks.create_container().as_ref(), &state, &HookEnvironment::default())?;
     tree::enter_rootfs(bundle)?;
     let terminal = set_up_after_pivot(bundle, &rootfs_builder.read_only_later, channel)?;
-    // Drop the builder now, because its descriptors are about to be closed.
+    // Drop the rootfs builder now, because its file descriptors are about to be closed.
     drop(rootfs_builder);
     if let (Some(root), Some(namespace)) = (&bundle.shared_root, &entry.mounts) {
         tree::attach_to_shared_namespace(root, namespace)?;
     }
     let identity = user::resolve_user(&bundle.plan.user)?;
-    let barrier_fds: [BorrowedFd<'_>; 2] = gate.fifo_descriptors().map(AsFd::as_fd);
+    let barrier_fds: [BorrowedFd<'_>; 2] = start_barrier.fifo_descriptors().map(AsFd::as_fd);
     let environment = pre_exec::set_up_process(&bundle.plan, &identity, terminal, channel.as_fd(), &barrier_fds)?;
     pre_exec::check_executable(&bundle.plan.arguments, &environment)?;
     Ok(environment)
@@ -132,10 +132,12 @@ fn open_terminal(bundle: &Bundle, channel: &OwnedFd) -> io::Result<OwnedFd> {
 /// process.
 fn wait_for_start(
     bundle: &Bundle,
-    gate: &StartBarrier,
+    start_barrier: &StartBarrier,
     environment: Vec<CString>,
 ) -> Result<Vec<CString>, ProcessError> {
-    gate.wait().map_err(|error| setup_error("cannot wait on the start FIFO for the OCI start command", error))?;
+    start_barrier
+        .wait()
+        .map_err(|error| setup_error("cannot wait on the start FIFO for the OCI start command", error))?;
     let hook_env = HookEnvironment {
         directory: None,
         environment: Some(environment.clone()),

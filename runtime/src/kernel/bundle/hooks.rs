@@ -44,14 +44,14 @@ pub(crate) struct HookEnvironment {
 
 /// Runs hooks in order, stopping at the first failure.
 pub(crate) fn run_hooks(
-    stage: &str,
+    lifecycle_stage: &str,
     hooks: Option<&Vec<Hook>>,
     state: &State<'_>,
     hook_env: &HookEnvironment,
 ) -> Result<(), ProcessError> {
     for (index, hook) in hooks.into_iter().flatten().enumerate() {
         run_hook(hook, state, hook_env).map_err(|error| {
-            setup_error(&format!("error running {stage} hook #{index} ({})", hook.path().display()), error)
+            setup_error(&format!("error running {lifecycle_stage} hook #{index} ({})", hook.path().display()), error)
         })?;
     }
     Ok(())

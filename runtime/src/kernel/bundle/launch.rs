@@ -32,7 +32,7 @@ pub(crate) struct Launched {
     pub(crate) channel: OwnedFd,
 }
 
-/// Inputs from the caller in addition to the bundle.
+/// The inputs for launching a container that the caller supplies in addition to the OCI bundle.
 #[derive(Debug, Default)]
 pub(crate) struct LaunchInputs {
     /// The container's standard streams; `None` inherits the caller's.
@@ -63,8 +63,8 @@ impl Bundle {
     }
 }
 
-fn syscall_error(call: &'static str) -> impl FnOnce(io::Error) -> KernelError {
-    move |source| KernelError::System { call, source }
+fn syscall_error(syscall_name: &'static str) -> impl FnOnce(io::Error) -> KernelError {
+    move |source| KernelError::System { call: syscall_name, source }
 }
 
 /// Creates the container, except for its cgroups, which must already exist. The caller must be single-threaded, and its executable must not
@@ -73,8 +73,8 @@ fn syscall_error(call: &'static str) -> impl FnOnce(io::Error) -> KernelError {
 /// # Errors
 /// Errors reported by the container's processes or hooks. Nothing is left running; the caller cleans up the cgroups.
 pub(crate) fn launch_container(bundle: &Bundle, barrier: StartBarrier, inputs: LaunchInputs) -> Result<Launched> {
-    let LaunchInputs { streams, copies } = inputs;
-    let entry = HostHandles::open(bundle, copies)?;
+    let LaunchInputs { streams, copies: cloned_mounts } = inputs;
+    let entry = HostHandles::open(bundle, cloned_mounts)?;
     let (channel, far_end) = status::create_status_channel().map_err(syscall_error("socketpair"))?;
     // Processes in a joined namespace must not be able to inspect or trace the processes that are entering it (CVE-2016-9962).
     nix::sys::prctl::set_dumpable(false).map_err(|error| syscall_error("prctl (dumpable)")(error.into()))?;
@@ -92,17 +92,17 @@ pub(crate) fn launch_container(bundle: &Bundle, barrier: StartBarrier, inputs: L
         Fork::Parent(pid) => pid,
     };
     drop((far_end, entry, barrier, streams));
-    let mut report = Report::default();
-    let setup_result = supervise_setup(bundle, child_pid, &channel, &mut report);
-    let init_identity = report.pid.and_then(|pid| Some((pid, start_time(pid)?)));
+    let mut setup_report = Report::default();
+    let setup_result = supervise_setup(bundle, child_pid, &channel, &mut setup_report);
+    let init_identity = setup_report.pid.and_then(|pid| Some((pid, start_time(pid)?)));
     match (setup_result, init_identity) {
         (Ok(()), Some((pid, start_time))) => {
             waitpid(Pid::from_raw(child_pid), None).map_err(|error| syscall_error("waitpid")(error.into()))?;
-            Ok(Launched { pid, start_time, terminal: report.terminal, channel })
+            Ok(Launched { pid, start_time, terminal: setup_report.terminal, channel })
         }
         (setup_result, _) => {
             drop(channel);
-            for pid in [Some(child_pid), report.pid].into_iter().flatten().map(Pid::from_raw) {
+            for pid in [Some(child_pid), setup_report.pid].into_iter().flatten().map(Pid::from_raw) {
                 kill(pid, Signal::SIGKILL).ok();
                 waitpid(pid, None).ok();
             }
@@ -116,14 +116,14 @@ fn early_exit_error() -> KernelError {
     KernelError::Reported("the container's init process exited before it was ready".to_owned())
 }
 
-fn supervise_setup(bundle: &Bundle, child_pid: i32, channel: &OwnedFd, report: &mut Report) -> Result<()> {
-    if let Some(maps) = &bundle.users {
-        wait_for_setup_step(channel, report, Step::Users)?;
-        maps.write_for_process(child_pid).map_err(syscall_error("write (the ids of the user namespace)"))?;
+fn supervise_setup(bundle: &Bundle, child_pid: i32, channel: &OwnedFd, setup_report: &mut Report) -> Result<()> {
+    if let Some(id_maps) = &bundle.users {
+        wait_for_setup_step(channel, setup_report, Step::Users)?;
+        id_maps.write_for_process(child_pid).map_err(syscall_error("write (the ids of the user namespace)"))?;
         status::resume_child(channel).map_err(syscall_error("sendmsg"))?;
     }
-    wait_for_setup_step(channel, report, Step::Mounted)?;
-    let pid = report.pid.ok_or_else(early_exit_error)?;
+    wait_for_setup_step(channel, setup_report, Step::Mounted)?;
+    let pid = setup_report.pid.ok_or_else(early_exit_error)?;
     if !bundle.links.is_empty() {
         skep_net::move_links(&bundle.links, Path::new(&format!("/proc/{pid}/ns/net")))
             .map_err(|error| KernelError::Reported(DisplayChain(&error).to_string()))?;
@@ -133,20 +133,22 @@ fn supervise_setup(bundle: &Bundle, child_pid: i32, channel: &OwnedFd, report: &
     hooks::run_hooks("prestart", hooks.prestart().as_ref(), &state, &hook_env)?;
     hooks::run_hooks("createRuntime", hooks.create_runtime().as_ref(), &state, &hook_env)?;
     status::resume_child(channel).map_err(syscall_error("sendmsg"))?;
-    if let Some(agent) = &bundle.plan.agent {
-        agent.send_notify_fd(channel, report)?;
+    if let Some(seccomp_agent) = &bundle.plan.agent {
+        seccomp_agent.send_notify_fd(channel, setup_report)?;
     }
-    wait_for_setup_step(channel, report, Step::Ready)
+    wait_for_setup_step(channel, setup_report, Step::Ready)
 }
 
-/// Reads messages until the new process reaches `step`. Its PID may arrive later, from another process.
-fn wait_for_setup_step(channel: &OwnedFd, report: &mut Report, step: Step) -> Result<()> {
-    let is_reached = |report: &Report| report.step == Some(step) && (step == Step::Users || report.pid.is_some());
-    read_messages(channel, report, |report| report.failure.is_some() || is_reached(report))
+/// Reads messages until the new process reaches `setup_step`. Its PID may arrive later, from another process.
+fn wait_for_setup_step(channel: &OwnedFd, setup_report: &mut Report, setup_step: Step) -> Result<()> {
+    let is_reached = |setup_report: &Report| {
+        setup_report.step == Some(setup_step) && (setup_step == Step::Users || setup_report.pid.is_some())
+    };
+    read_messages(channel, setup_report, |setup_report| setup_report.failure.is_some() || is_reached(setup_report))
         .map_err(syscall_error("recvmsg"))?;
-    match report.failure.take() {
+    match setup_report.failure.take() {
         Some(failure) => Err(KernelError::Process(failure)),
-        None if is_reached(report) => Ok(()),
+        None if is_reached(setup_report) => Ok(()),
         None => Err(early_exit_error()),
     }
 }

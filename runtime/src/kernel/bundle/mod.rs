@@ -13,7 +13,7 @@
 //!
 //! Invariants:
 //! - **The init process exits by itself** if its caller is killed before the container is recorded.
-//! - **Whatever a bundle requests is either applied or rejected**, by the code that builds a [`Bundle`] from it.
+//! - **Whatever an OCI bundle requests is either applied or rejected**, by the code that builds a [`Bundle`] from it.
 
 pub(crate) mod devices;
 mod enter;
@@ -45,7 +45,7 @@ pub(crate) struct Bundle {
     pub(crate) version: String,
     /// The bundle's annotations, which are passed to hooks.
     pub(crate) annotations: Option<HashMap<String, String>>,
-    /// The bundle directory.
+    /// The directory of the OCI bundle.
     pub(crate) directory: PathBuf,
     /// The path of the container's root file system, without symbolic links.
     pub(crate) rootfs: PathBuf,
@@ -95,7 +95,7 @@ pub(crate) struct Namespace {
     pub(crate) path: Option<PathBuf>,
 }
 
-/// One mount of a bundle.
+/// One mount in an OCI bundle's configuration.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Mount {
     /// Path inside the container.

@@ -109,9 +109,10 @@ impl Options {
             self.flags.set(*flag, *set);
         } else if let Some(flags) = parse_propagation_flags(option) {
             self.propagation.push(flags);
-        } else if let Some((_, set, clear)) = RECURSIVE_ATTRS.iter().find(|(name, ..)| *name == option) {
+        } else if let Some((_, set, attrs_to_clear)) = RECURSIVE_ATTRS.iter().find(|(name, ..)| *name == option) {
             // A later option overrides an earlier one.
-            self.recursive_attrs = ((self.recursive_attrs.0 & !clear) | set, (self.recursive_attrs.1 & !set) | clear);
+            self.recursive_attrs =
+                ((self.recursive_attrs.0 & !attrs_to_clear) | set, (self.recursive_attrs.1 & !set) | attrs_to_clear);
         } else {
             return false;
         }
@@ -153,8 +154,8 @@ pub(crate) fn known_options() -> Vec<&'static str> {
         "tmpcopyup",
     ];
     let flags = MORE_FLAGS.iter().map(|(name, ..)| *name);
-    let extra = PROPAGATION.iter().map(|(name, _)| *name).chain(RECURSIVE_ATTRS.iter().map(|(name, ..)| *name));
-    let mut names: Vec<&str> = OTHERS.into_iter().chain(flags).chain(extra).collect();
+    let extra_options = PROPAGATION.iter().map(|(name, _)| *name).chain(RECURSIVE_ATTRS.iter().map(|(name, ..)| *name));
+    let mut names: Vec<&str> = OTHERS.into_iter().chain(flags).chain(extra_options).collect();
     names.sort_unstable();
     names
 }

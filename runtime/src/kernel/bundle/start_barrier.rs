@@ -83,12 +83,12 @@ fn open_start_fifo(directory: &Path) -> nix::Result<OwnedFd> {
 pub(crate) fn release_barrier(directory: &Path) -> io::Result<Option<ProcessError>> {
     let start_fifo = open_start_fifo(directory)?;
     let flags = OFlag::O_RDONLY | OFlag::O_NONBLOCK | OFlag::O_CLOEXEC;
-    let outcome = open(&directory.join(OUTCOME), flags, Mode::empty())?;
-    fcntl(&outcome, FcntlArg::F_SETFL(OFlag::empty()))?;
+    let outcome_fifo = open(&directory.join(OUTCOME), flags, Mode::empty())?;
+    fcntl(&outcome_fifo, FcntlArg::F_SETFL(OFlag::empty()))?;
     write(&start_fifo, b"1")?;
     drop(start_fifo);
     let mut text = Vec::new();
-    File::from(outcome).read_to_end(&mut text)?;
+    File::from(outcome_fifo).read_to_end(&mut text)?;
     match text.trim_ascii() {
         _ if text.is_empty() => Err(io::ErrorKind::UnexpectedEof.into()),
         b"" => Ok(None),

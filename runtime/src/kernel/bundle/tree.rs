@@ -66,29 +66,29 @@ fn mount_error(subject: impl std::fmt::Display) -> impl FnOnce(io::Error) -> Pro
 fn mount_trusted_path(
     source: Option<&str>,
     target: &str,
-    kind: Option<&str>,
+    fs_type: Option<&str>,
     flags: MsFlags,
     data: &str,
 ) -> io::Result<()> {
-    Ok(mount(source, target, kind, flags, Some(data).filter(|data| !data.is_empty()))?)
+    Ok(mount(source, target, fs_type, flags, Some(data).filter(|data| !data.is_empty()))?)
 }
 
 impl<'a> RootfsBuilder<'a> {
-    /// Turns the bundle's root into a separate mount.
+    /// Turns the OCI bundle's root file system into a separate mount.
     pub(super) fn prepare_root(bundle: &'a Bundle) -> Result<Self> {
-        let (root, stage) = prepare_root(bundle).map_err(mount_error("the root file system"))?;
-        Ok(Self { bundle, root, stage, mount_count: 0, read_only_later: Vec::new() })
+        let (root, staging_dir) = prepare_root(bundle).map_err(mount_error("the root file system"))?;
+        Ok(Self { bundle, root, stage: staging_dir, mount_count: 0, read_only_later: Vec::new() })
     }
 
     /// Creates one mount. `cloned_mount` is the host mount that the caller cloned for it.
     pub(super) fn add_mount(
         &mut self,
-        requested: &'a Mount,
+        mount_spec: &'a Mount,
         cloned_mount: Option<&OwnedFd>,
         cgroups: &Paths,
     ) -> Result<()> {
         let create_mount = || -> io::Result<()> {
-            let source = match &requested.source_kind {
+            let source = match &mount_spec.source_kind {
                 MountSourceKind::Bind { source, .. } if cloned_mount.is_none() => {
                     Some(open(source, OFlag::O_PATH | OFlag::O_CLOEXEC, Mode::empty())?)
                 }
@@ -98,36 +98,36 @@ impl<'a> RootfsBuilder<'a> {
                 Some(source) => file_type_of(&fstat(source)?) == SFlag::S_IFDIR,
                 None => true,
             };
-            validate_mount(requested, source.as_ref().or(cloned_mount))?;
+            validate_mount(mount_spec, source.as_ref().or(cloned_mount))?;
             let if_missing = if is_directory { Missing::MakeDirectory } else { Missing::MakeFile };
-            let target = open_mount_target(&self.root, requested, if_missing)?;
+            let target = open_mount_target(&self.root, mount_spec, if_missing)?;
             let staging_path = self.create_staging_point(is_directory)?;
-            match (&requested.source_kind, cloned_mount, source) {
-                (MountSourceKind::Bind { .. }, Some(tree), _) => {
-                    mount_api::attach_detached_mount(tree.as_fd(), &CString::new(staging_path.as_str())?)?;
+            match (&mount_spec.source_kind, cloned_mount, source) {
+                (MountSourceKind::Bind { .. }, Some(cloned_tree), _) => {
+                    mount_api::attach_detached_mount(cloned_tree.as_fd(), &CString::new(staging_path.as_str())?)?;
                 }
                 (MountSourceKind::Bind { .. }, None, Some(source)) => {
                     let mut flags = MsFlags::MS_BIND;
-                    flags.set(MsFlags::MS_REC, requested.options.bind == Some(true));
+                    flags.set(MsFlags::MS_REC, mount_spec.options.bind == Some(true));
                     mount_trusted_path(Some(&descriptor_path(&source)), &staging_path, None, flags, "")?;
                 }
-                (MountSourceKind::FileSystem { kind, source }, ..) => {
-                    self.mount_new_file_system(requested, (kind, source), &target, &staging_path)?
+                (MountSourceKind::FileSystem { kind: fs_type, source }, ..) => {
+                    self.mount_new_file_system(mount_spec, (fs_type, source), &target, &staging_path)?
                 }
-                _ => self.mount_own_cgroups(requested, cgroups, &staging_path)?,
+                _ => self.mount_own_cgroups(mount_spec, cgroups, &staging_path)?,
             }
-            apply_mount_options(requested, &staging_path)?;
+            apply_mount_options(mount_spec, &staging_path)?;
             mount_trusted_path(Some(&staging_path), &descriptor_path(&target), None, MsFlags::MS_MOVE, "")
         };
-        let description = match &requested.source_kind {
+        let description = match &mount_spec.source_kind {
             MountSourceKind::Bind { source, .. } => source.display().to_string(),
             MountSourceKind::Cgroups => "cgroup".to_owned(),
             MountSourceKind::FileSystem { source, .. } => source.clone(),
         };
-        create_mount().map_err(mount_error(format!("{description:?} to rootfs at {:?}", requested.target)))?;
+        create_mount().map_err(mount_error(format!("{description:?} to rootfs at {:?}", mount_spec.target)))?;
         self.mount_count += 1;
-        if is_tmpfs(&requested.source_kind) && requested.options.flags.contains(MsFlags::MS_RDONLY) {
-            self.read_only_later.push(&requested.target);
+        if is_tmpfs(&mount_spec.source_kind) && mount_spec.options.flags.contains(MsFlags::MS_RDONLY) {
+            self.read_only_later.push(&mount_spec.target);
         }
         Ok(())
     }
@@ -144,14 +144,14 @@ impl<'a> RootfsBuilder<'a> {
 
     fn mount_new_file_system(
         &self,
-        requested: &Mount,
-        (kind, source): (&str, &str),
+        mount_spec: &Mount,
+        (fs_type, source): (&str, &str),
         target: &OwnedFd,
-        stage: &str,
+        staging_point: &str,
     ) -> io::Result<()> {
-        let mut flags = requested.options.flags;
-        let mut data = requested.options.data.clone();
-        if is_tmpfs(&requested.source_kind) {
+        let mut flags = mount_spec.options.flags;
+        let mut data = mount_spec.options.data.clone();
+        if is_tmpfs(&mount_spec.source_kind) {
             flags.remove(MsFlags::MS_RDONLY);
             // Default to the mode of the covered directory. A `mode=` in the options comes later and wins.
             let mode = fstat(target)?.st_mode & 0o7777;
@@ -159,32 +159,35 @@ impl<'a> RootfsBuilder<'a> {
         }
         let label = self.bundle.file_label();
         // The kernel rejects the SELinux label option for proc, sysfs and mqueue.
-        if !matches!(kind, "proc" | "sysfs" | "mqueue") {
+        if !matches!(fs_type, "proc" | "sysfs" | "mqueue") {
             data = with_selinux_label(&data, label);
         }
-        mount_trusted_path(Some(source), stage, Some(kind), flags, &data)?;
-        let private_ipc = self.bundle.find_namespace(CloneFlags::CLONE_NEWIPC).is_some_and(|ipc| ipc.path.is_none());
-        if kind == "mqueue" && private_ipc && !label.is_empty() && !flags.contains(MsFlags::MS_RDONLY) {
-            selinux::set_file_label(Path::new(stage), label)?;
+        mount_trusted_path(Some(source), staging_point, Some(fs_type), flags, &data)?;
+        let has_private_ipc =
+            self.bundle.find_namespace(CloneFlags::CLONE_NEWIPC).is_some_and(|ipc| ipc.path.is_none());
+        if fs_type == "mqueue" && has_private_ipc && !label.is_empty() && !flags.contains(MsFlags::MS_RDONLY) {
+            selinux::set_file_label(Path::new(staging_point), label)?;
         }
-        if requested.options.copies_up {
-            let stage = open(stage, OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC, Mode::empty())?;
-            copy_tree::copy_directory_tree(target.as_fd(), stage.as_fd())?;
+        if mount_spec.options.copies_up {
+            let staging_point =
+                open(staging_point, OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC, Mode::empty())?;
+            copy_tree::copy_directory_tree(target.as_fd(), staging_point.as_fd())?;
         }
         Ok(())
     }
 
     /// Mounts the container's cgroups: through its cgroup namespace if it has one, otherwise directory by directory.
-    fn mount_own_cgroups(&self, requested: &Mount, cgroups: &Paths, stage: &str) -> io::Result<()> {
-        let writable = !requested.options.flags.contains(MsFlags::MS_RDONLY);
+    fn mount_own_cgroups(&self, mount_spec: &Mount, cgroups: &Paths, staging_point: &str) -> io::Result<()> {
+        let writable = !mount_spec.options.flags.contains(MsFlags::MS_RDONLY);
         let label = self.bundle.file_label();
         if cgroups.version() == 2 || self.bundle.find_namespace(CloneFlags::CLONE_NEWCGROUP).is_some() {
-            return mount_cgroups(stage, &cgroups.container_mount_layout(), writable, label).map_err(io::Error::other);
+            return mount_cgroups(staging_point, &cgroups.container_mount_layout(), writable, label)
+                .map_err(io::Error::other);
         }
         let base_flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC;
         mount_trusted_path(
             Some("tmpfs"),
-            stage,
+            staging_point,
             Some("tmpfs"),
             base_flags,
             &with_selinux_label("mode=755,size=64k", label),
@@ -192,15 +195,19 @@ impl<'a> RootfsBuilder<'a> {
         let mut flags = base_flags;
         flags.set(MsFlags::MS_RDONLY, !writable);
         for (name, directory) in cgroups.v1_directories() {
-            let path = format!("{stage}/{name}");
+            let path = format!("{staging_point}/{name}");
             fs::create_dir(&path)?;
             mount_trusted_path(directory.to_str(), &path, None, MsFlags::MS_BIND, "")?;
             remount_with_flags(&path, flags, false).map_err(io::Error::other)?;
             for controller in name.split(',').filter(|controller| *controller != name) {
-                std::os::unix::fs::symlink(&name, format!("{stage}/{controller}"))?;
+                std::os::unix::fs::symlink(&name, format!("{staging_point}/{controller}"))?;
             }
         }
-        if writable { Ok(()) } else { remount_with_flags(stage, MsFlags::MS_RDONLY, false).map_err(io::Error::other) }
+        if writable {
+            Ok(())
+        } else {
+            remount_with_flags(staging_point, MsFlags::MS_RDONLY, false).map_err(io::Error::other)
+        }
     }
 }
 
@@ -209,16 +216,16 @@ fn is_tmpfs(source_kind: &MountSourceKind) -> bool {
 }
 
 /// Resolves a mount target. A target in `/proc` must be named directly: no symbolic link can redirect a mount there.
-fn open_mount_target(root: &Root, requested: &Mount, if_missing: Missing) -> io::Result<OwnedFd> {
-    let (target, links) = (&requested.target, symlink_policy(requested));
-    let resolved = if is_allowed_proc_target(target) {
-        root.resolve_path(target, links, if_missing)
+fn open_mount_target(root: &Root, mount_spec: &Mount, if_missing: Missing) -> io::Result<OwnedFd> {
+    let (target, link_policy) = (&mount_spec.target, symlink_policy(mount_spec));
+    let resolved_target = if is_allowed_proc_target(target) {
+        root.resolve_path(target, link_policy, if_missing)
     } else {
-        resolve_mount_target(root, target, links, if_missing)
+        resolve_mount_target(root, target, link_policy, if_missing)
     };
-    resolved.map_err(|error| match error.raw_os_error() {
+    resolved_target.map_err(|error| match error.raw_os_error() {
         // Use runc's message, which other tools match on.
-        Some(libc::ELOOP) if links == Links::Refuse => {
+        Some(libc::ELOOP) if link_policy == Links::Refuse => {
             io::Error::other("it must be mounted on ordinary directory, and that is a symbolic link")
         }
         _ => error,
@@ -226,9 +233,9 @@ fn open_mount_target(root: &Root, requested: &Mount, if_missing: Missing) -> io:
 }
 
 /// Kernel file systems, which other code relies on, must not be mounted through a symbolic link (CVE-2019-19921).
-fn symlink_policy(requested: &Mount) -> Links {
-    let is_kernel_fs = matches!(&requested.source_kind, MountSourceKind::FileSystem { kind, .. } if matches!(kind.as_str(), "proc" | "sysfs"));
-    if is_kernel_fs || is_proc_root(&requested.target) { Links::Refuse } else { Links::Follow }
+fn symlink_policy(mount_spec: &Mount) -> Links {
+    let is_kernel_fs = matches!(&mount_spec.source_kind, MountSourceKind::FileSystem { kind, .. } if matches!(kind.as_str(), "proc" | "sysfs"));
+    if is_kernel_fs || is_proc_root(&mount_spec.target) { Links::Refuse } else { Links::Follow }
 }
 
 fn is_proc_root(target: &str) -> bool {
@@ -237,37 +244,38 @@ fn is_proc_root(target: &str) -> bool {
 
 /// Whether a target is `/proc`, or a file below it that may be mounted over.
 fn is_allowed_proc_target(target: &str) -> bool {
-    is_proc_root(target) || OVERRIDABLE_PROC_FILES.iter().any(|allowed| Path::new(target) == Path::new(allowed))
+    is_proc_root(target)
+        || OVERRIDABLE_PROC_FILES.iter().any(|allowed_path| Path::new(target) == Path::new(allowed_path))
 }
 
 /// Allows only procfs on `/proc`, and below it only mounts over files that describe the host.
-fn validate_mount(requested: &Mount, source: Option<&OwnedFd>) -> io::Result<()> {
-    if is_proc_root(&requested.target) {
-        let is_proc = match (&requested.source_kind, source) {
+fn validate_mount(mount_spec: &Mount, source: Option<&OwnedFd>) -> io::Result<()> {
+    if is_proc_root(&mount_spec.target) {
+        let is_proc = match (&mount_spec.source_kind, source) {
             (MountSourceKind::FileSystem { kind, .. }, _) => kind == "proc",
             (_, Some(source)) => fstatfs(source)?.filesystem_type() == PROC_SUPER_MAGIC,
             _ => false,
         };
         return if is_proc { Ok(()) } else { Err(io::Error::other("only a proc file system can be mounted there")) };
     }
-    if is_allowed_proc_target(&requested.target) {
+    if is_allowed_proc_target(&mount_spec.target) {
         Ok(())
     } else {
-        validate_mount_target(&requested.target).map_err(io::Error::other)
+        validate_mount_target(&mount_spec.target).map_err(io::Error::other)
     }
 }
 
 /// Applies the flags, attributes and propagation that can only be set on an existing mount.
-fn apply_mount_options(requested: &Mount, stage: &str) -> io::Result<()> {
-    let options = &requested.options;
-    if matches!(requested.source_kind, MountSourceKind::Bind { .. }) && !options.flags.is_empty() {
-        remount_with_flags(stage, options.flags, false).map_err(io::Error::other)?;
+fn apply_mount_options(mount_spec: &Mount, staging_point: &str) -> io::Result<()> {
+    let options = &mount_spec.options;
+    if matches!(mount_spec.source_kind, MountSourceKind::Bind { .. }) && !options.flags.is_empty() {
+        remount_with_flags(staging_point, options.flags, false).map_err(io::Error::other)?;
     }
     if options.recursive_attrs != (0, 0) {
-        let mount = open(stage, OFlag::O_PATH | OFlag::O_CLOEXEC, Mode::empty())?;
+        let mount = open(staging_point, OFlag::O_PATH | OFlag::O_CLOEXEC, Mode::empty())?;
         mount_api::set_attributes(mount.as_fd(), true, options.recursive_attrs, None)?;
     }
-    options.propagation.iter().try_for_each(|flags| mount_trusted_path(None, stage, None, *flags, ""))
+    options.propagation.iter().try_for_each(|flags| mount_trusted_path(None, staging_point, None, *flags, ""))
 }
 
 /// Returns the root and the staging directory for mounts.
@@ -287,8 +295,8 @@ fn prepare_root(bundle: &Bundle) -> io::Result<(Root, OwnedFd)> {
     mount_trusted_path(Some("tmpfs"), path, Some("tmpfs"), MsFlags::empty(), "mode=700")?;
     // Keep the staging tmpfs out of recursive bind mounts.
     set_propagation(path, MsFlags::MS_UNBINDABLE)?;
-    let base = open(rootfs, flags, Mode::empty())?;
-    let path_in_base = |name: &str| format!("{}/{name}", descriptor_path(&base));
+    let base_dir = open(rootfs, flags, Mode::empty())?;
+    let path_in_base = |name: &str| format!("{}/{name}", descriptor_path(&base_dir));
     fs::create_dir(path_in_base("root"))?;
     fs::create_dir(path_in_base("stage"))?;
     mount_trusted_path(

@@ -43,7 +43,7 @@ impl IdMaps {
 }
 
 impl Ids {
-    /// A user namespace with these ids.
+    /// Opens a user namespace with these ID mappings.
     pub(super) fn open_user_namespace(&self) -> io::Result<OwnedFd> {
         match self {
             Self::Maps(maps) => create_namespace_in_child("user", Some(maps), || unshare(CloneFlags::CLONE_NEWUSER)),
@@ -53,23 +53,23 @@ impl Ids {
 }
 
 fn format_id_map(ranges: &[Range]) -> String {
-    ranges.iter().map(|[inside, outside, count]| format!("{inside} {outside} {count}\n")).collect()
+    ranges.iter().map(|[container_id, host_id, count]| format!("{container_id} {host_id} {count}\n")).collect()
 }
 
-/// Creates a namespace, named as in `/proc/PID/ns`, in a child that exits once it is opened. `maps`, if given, are the
+/// Creates a namespace, named as in `/proc/PID/ns`, in a child that exits once it is opened. `id_maps`, if given, are the
 /// mappings of the user namespace that the child also creates.
 ///
 /// The forked child only makes system calls, so the caller may be multi-threaded.
 pub(crate) fn create_namespace_in_child(
     name: &str,
-    maps: Option<&IdMaps>,
-    create: impl FnOnce() -> nix::Result<()>,
+    id_maps: Option<&IdMaps>,
+    unshare_namespace: impl FnOnce() -> nix::Result<()>,
 ) -> io::Result<OwnedFd> {
     let (channel, far_end) = status::create_status_channel()?;
     let pid = match sys::fork()? {
         Fork::Child => {
             drop(channel);
-            if create().is_ok() && write(&far_end, b"1").is_ok() {
+            if unshare_namespace().is_ok() && write(&far_end, b"1").is_ok() {
                 // No byte is ever sent: the child waits for the other end to be closed.
                 wait_for_byte(far_end.as_fd()).ok();
             }
@@ -79,7 +79,7 @@ pub(crate) fn create_namespace_in_child(
     };
     drop(far_end);
     let open_result = wait_for_byte(channel.as_fd()).and_then(|()| {
-        maps.map_or(Ok(()), |maps| maps.write_for_process(pid))?;
+        id_maps.map_or(Ok(()), |id_maps| id_maps.write_for_process(pid))?;
         let path = format!("/proc/{pid}/ns/{name}");
         Ok(open(path.as_str(), OFlag::O_RDONLY | OFlag::O_CLOEXEC, Mode::empty())?)
     });

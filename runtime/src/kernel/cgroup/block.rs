@@ -72,7 +72,7 @@ fn throttle_file_and_key(kind: BlockLimitKind) -> Option<(&'static str, &'static
     })
 }
 
-/// The file that this kernel has for weights.
+/// The name of the cgroup file that this kernel provides for block I/O weights.
 fn find_weight_file(directory: &Path, is_per_device: bool) -> Option<&'static str> {
     let v1_files = match is_per_device {
         false => ["blkio.weight", "blkio.bfq.weight"],

@@ -29,7 +29,7 @@ const DEFAULT_RULES: [&str; 11] = [
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Rule {
     pub(crate) allow: bool,
-    /// `b` or `c`; `a` matches all devices, regardless of the other fields.
+    /// The device type: `b` (block) or `c` (character); `a` matches all devices, regardless of the other fields.
     pub(crate) kind: char,
     pub(crate) major: Option<u32>,
     pub(crate) minor: Option<u32>,
@@ -40,7 +40,7 @@ impl Rule {
     fn parse(text: &str) -> Result<Self> {
         let format_error = || KernelError::Config(format!("invalid device cgroup rule format: {text:?}"));
         let mut fields = text.split_whitespace();
-        let kind = match fields.next() {
+        let device_type = match fields.next() {
             Some("a") => 'a',
             Some("b") => 'b',
             Some("c") => 'c',
@@ -52,27 +52,28 @@ impl Rule {
         };
         let (major, minor) = fields.next().and_then(|field| field.split_once(':')).ok_or_else(format_error)?;
         let access = fields.next().ok_or_else(format_error)?.to_owned();
-        let is_valid = !access.is_empty() && access.chars().all(|letter| "rwm".contains(letter));
-        if !is_valid || fields.next().is_some() {
+        let is_valid_access = !access.is_empty() && access.chars().all(|letter| "rwm".contains(letter));
+        if !is_valid_access || fields.next().is_some() {
             return Err(format_error());
         }
-        Ok(Self { allow: true, kind, major: parse_number(major)?, minor: parse_number(minor)?, access })
+        Ok(Self { allow: true, kind: device_type, major: parse_number(major)?, minor: parse_number(minor)?, access })
     }
 
     /// Whether this rule matches every device that the other one does.
     fn covers(&self, other: &Self) -> bool {
-        let covers = |this: Option<u32>, other: Option<u32>| this.is_none() || this == other;
-        self.kind == other.kind && covers(self.major, other.major) && covers(self.minor, other.minor)
+        let covers_number = |this: Option<u32>, other: Option<u32>| this.is_none() || this == other;
+        self.kind == other.kind && covers_number(self.major, other.major) && covers_number(self.minor, other.minor)
     }
 
     /// Whether the rules have a device and an access type in common.
     fn overlaps(&self, other: &Self) -> bool {
-        let intersects = |this: Option<u32>, other: Option<u32>| this.is_none() || other.is_none() || this == other;
+        let numbers_intersect =
+            |this: Option<u32>, other: Option<u32>| this.is_none() || other.is_none() || this == other;
         let has_same_access = self.access.chars().any(|letter| other.access.contains(letter));
         has_same_access
             && self.kind == other.kind
-            && intersects(self.major, other.major)
-            && intersects(self.minor, other.minor)
+            && numbers_intersect(self.major, other.major)
+            && numbers_intersect(self.minor, other.minor)
     }
 
     fn to_cgroup_line(&self) -> String {
@@ -121,7 +122,7 @@ pub(crate) struct Node {
 pub(crate) fn stat_device_node(device: &Device) -> Result<Node> {
     let status = stat(&device.source)
         .map_err(|error| KernelError::MountSource { path: device.source.clone(), source: error.into() })?;
-    let kind = match file_type_of(&status) {
+    let device_type = match file_type_of(&status) {
         SFlag::S_IFBLK => 'b',
         SFlag::S_IFCHR => 'c',
         _ => {
@@ -129,7 +130,7 @@ pub(crate) fn stat_device_node(device: &Device) -> Result<Node> {
         }
     };
     Ok(Node {
-        kind,
+        kind: device_type,
         major: major(status.st_rdev) as u32,
         minor: minor(status.st_rdev) as u32,
         mode: status.st_mode & 0o7777,
@@ -150,23 +151,23 @@ pub(super) fn enforce_device_rules(paths: &Paths, rules: &[Rule]) -> Result<()> 
             return Ok(());
         };
         let device_list = V1DeviceList::from_rules(rules)?;
-        let (allow, deny) = (directory.join("devices.allow"), directory.join("devices.deny"));
-        write_cgroup_file(&deny, "a")?;
+        let (allow_file, deny_file) = (directory.join("devices.allow"), directory.join("devices.deny"));
+        write_cgroup_file(&deny_file, "a")?;
         if device_list.allows_others {
-            write_cgroup_file(&allow, "a")?;
+            write_cgroup_file(&allow_file, "a")?;
         }
-        let file = if device_list.allows_others { deny } else { allow };
+        let file = if device_list.allows_others { deny_file } else { allow_file };
         return write_values_separately(&file, device_list.exceptions.iter().map(|rule| rule.to_cgroup_line()));
     }
-    let unified = paths.hierarchies.iter().find(|hierarchy| hierarchy.unified);
-    let directory = unified.map(|h| paths.directory(h)).ok_or(KernelError::NoCgroup)?;
-    let attach = || -> std::io::Result<()> {
+    let v2_hierarchy = paths.hierarchies.iter().find(|hierarchy| hierarchy.unified);
+    let directory = v2_hierarchy.map(|h| paths.directory(h)).ok_or(KernelError::NoCgroup)?;
+    let attach_program = || -> std::io::Result<()> {
         let program = load_device_program(&compile_bpf(rules))?;
         let flags = OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC;
         let cgroup = open(&directory, flags, Mode::empty())?;
         attach_device_program(&program, cgroup.as_fd())
     };
-    attach().map_err(cgroup_error("restrict devices of", &directory))
+    attach_program().map_err(cgroup_error("restrict devices of", &directory))
 }
 
 /// The state of the v1 devices controller: a default of allow or deny, and its exceptions.
@@ -243,10 +244,10 @@ fn compile_bpf(rules: &[Rule]) -> Vec<Instruction> {
         bpf_instruction(LOAD_WORD, MINOR, CONTEXT, 8, 0),
     ];
     for rule in rules.iter().rev() {
-        let mut checks = Vec::new();
+        let mut check_instructions = Vec::new();
         match rule.kind {
-            'b' => checks.push(bpf_instruction(JUMP_UNEQUAL, KIND, 0, 0, 1)),
-            'c' => checks.push(bpf_instruction(JUMP_UNEQUAL, KIND, 0, 0, 2)),
+            'b' => check_instructions.push(bpf_instruction(JUMP_UNEQUAL, KIND, 0, 0, 1)),
+            'c' => check_instructions.push(bpf_instruction(JUMP_UNEQUAL, KIND, 0, 0, 2)),
             _ => {}
         }
         let access_mask = [('m', 1), ('r', 2), ('w', 4)]
@@ -257,26 +258,26 @@ fn compile_bpf(rules: &[Rule]) -> Vec<Instruction> {
             // An allow rule matches if no other access is requested; a deny rule matches if any of its access bits is.
             let (bits, skip_opcode) =
                 if rule.allow { (7 & !access_mask, JUMP_UNEQUAL) } else { (access_mask, JUMP_EQUAL) };
-            checks.push(bpf_instruction(COPY, CONTEXT, ACCESS, 0, 0));
-            checks.push(bpf_instruction(AND, CONTEXT, 0, 0, bits));
-            checks.push(bpf_instruction(skip_opcode, CONTEXT, 0, 0, 0));
+            check_instructions.push(bpf_instruction(COPY, CONTEXT, ACCESS, 0, 0));
+            check_instructions.push(bpf_instruction(AND, CONTEXT, 0, 0, bits));
+            check_instructions.push(bpf_instruction(skip_opcode, CONTEXT, 0, 0, 0));
         }
         if let Some(major) = rule.major {
-            checks.push(bpf_instruction(JUMP_UNEQUAL, MAJOR, 0, 0, major as i32));
+            check_instructions.push(bpf_instruction(JUMP_UNEQUAL, MAJOR, 0, 0, major as i32));
         }
         if let Some(minor) = rule.minor {
-            checks.push(bpf_instruction(JUMP_UNEQUAL, MINOR, 0, 0, minor as i32));
+            check_instructions.push(bpf_instruction(JUMP_UNEQUAL, MINOR, 0, 0, minor as i32));
         }
         // Two verdict instructions follow the checks; a failed check jumps past them to the next rule.
-        let length = checks.len();
-        for (index, check) in checks.iter_mut().enumerate() {
+        let check_count = check_instructions.len();
+        for (index, check) in check_instructions.iter_mut().enumerate() {
             if matches!(check.code, JUMP_EQUAL | JUMP_UNEQUAL) {
-                check.offset = (length - index - 1 + 2) as i16;
+                check.offset = (check_count - index - 1 + 2) as i16;
             }
         }
-        program.extend(checks);
+        program.extend(check_instructions);
         program.extend([bpf_instruction(SET, RESULT, 0, 0, rule.allow.into()), bpf_instruction(EXIT, 0, 0, 0, 0)]);
-        if length == 0 {
+        if check_count == 0 {
             // This rule always matches, and the verifier rejects unreachable instructions.
             return program;
         }
@@ -348,7 +349,7 @@ mod tests {
     }
 
     #[test]
-    fn cgroup_v1_device_list_applies_or_rejects_overriding_rules() {
+    fn cgroup_v1_device_rules_override_earlier_ones_or_fail_if_v1_cannot_express_that() {
         let rule = |allow, text: &str| Rule { allow, ..Rule::parse(text).unwrap() };
         let (allow, deny) = (|text: &str| rule(true, text), |text: &str| rule(false, text));
         let resolve = |rules: &[Rule]| {

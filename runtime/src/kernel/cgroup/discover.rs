@@ -88,8 +88,8 @@ pub(super) static CACHED_HIERARCHIES: OnceLock<Vec<Hierarchy>> = OnceLock::new()
 /// All hierarchies of this host; in rootless mode only the delegated part, which is often empty. May move this process
 /// into a delegated scope.
 pub(crate) fn discover_hierarchies() -> Result<Vec<Hierarchy>> {
-    if let Some(cached) = CACHED_HIERARCHIES.get() {
-        return Ok(cached.clone());
+    if let Some(cached_hierarchies) = CACHED_HIERARCHIES.get() {
+        return Ok(cached_hierarchies.clone());
     }
     let mut hierarchies = read_mounted_hierarchies()?;
     let read_membership = || fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
@@ -106,9 +106,9 @@ pub(crate) fn discover_hierarchies() -> Result<Vec<Hierarchy>> {
         return Err(KernelError::NoCgroup);
     }
     if hierarchies.iter().any(|hierarchy| !hierarchy.unified && !hierarchy.controllers.is_empty()) {
-        let is_unmanaged = read_membership().lines().any(|line| line == "0::/");
+        let is_in_v2_root = read_membership().lines().any(|line| line == "0::/");
         for hierarchy in hierarchies.iter_mut().filter(|hierarchy| hierarchy.unified) {
-            hierarchy.optional = is_unmanaged;
+            hierarchy.optional = is_in_v2_root;
         }
     }
     Ok(hierarchies)
@@ -134,15 +134,15 @@ fn rootless_hierarchies(hierarchies: Vec<Hierarchy>, read_membership: impl Fn() 
     let find_subtree = |hierarchies| {
         find_delegated_subtree(hierarchies, &read_membership(), |procs| access(procs, AccessFlags::W_OK).is_ok())
     };
-    let delegated = find_subtree(hierarchies.clone());
-    if !delegated.is_empty() || !matches!(hierarchies.as_slice(), [Hierarchy { unified: true, .. }]) {
-        return delegated;
+    let delegated_hierarchies = find_subtree(hierarchies.clone());
+    if !delegated_hierarchies.is_empty() || !matches!(hierarchies.as_slice(), [Hierarchy { unified: true, .. }]) {
+        return delegated_hierarchies;
     }
     match systemd::enter_users_scope() {
         Ok(()) => find_subtree(hierarchies),
         Err(failure) => {
             tracing::debug!(%failure, "no cgroups are delegated to the user");
-            delegated
+            delegated_hierarchies
         }
     }
 }
@@ -193,17 +193,17 @@ fn read_hierarchies(mountinfo: impl BufRead, expected_count: usize) -> io::Resul
 fn parse_mountinfo_line(line: &str) -> Option<Hierarchy> {
     let (mount_fields, fs_fields) = line.split_once(" - ")?;
     let mut fs_fields = fs_fields.split(' ');
-    let kind = fs_fields.next().filter(|kind| matches!(*kind, "cgroup" | "cgroup2"))?;
-    let base = PathBuf::from(unescape_mount_path(mount_fields.split(' ').nth(4)?));
+    let fs_type = fs_fields.next().filter(|fs_type| matches!(*fs_type, "cgroup" | "cgroup2"))?;
+    let mount_point = PathBuf::from(unescape_mount_path(mount_fields.split(' ').nth(4)?));
     let options: Vec<&str> = fs_fields.nth(1).unwrap_or_default().split(',').collect();
     let supported = V1_CONTROLLERS.iter().filter(|supported| options.contains(supported));
-    base.starts_with(ROOT).then(|| Hierarchy {
-        unified: kind == "cgroup2",
+    mount_point.starts_with(ROOT).then(|| Hierarchy {
+        unified: fs_type == "cgroup2",
         optional: false,
         controllers: supported.map(|supported| (*supported).to_owned()).collect(),
         name: options.iter().find_map(|option| option.strip_prefix("name=")).map(str::to_owned),
-        directory: base.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default(),
-        base,
+        directory: mount_point.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default(),
+        base: mount_point,
     })
 }
 

@@ -31,16 +31,16 @@ fn apply_v1_limits(paths: &Paths, limits: &CgroupLimits, warnings: &mut Vec<Stri
         apply_v1_memory_limits(&paths.require_controller_directory("memory", "a memory limit")?, limits, warnings)?;
     }
     if let Some(period) = limits.cpu_period {
-        let cpu = paths.require_controller_directory("cpu", "a CPU limit")?;
-        write_cgroup_file(&cpu.join("cpu.cfs_period_us"), &period.to_string())?;
+        let cpu_dir = paths.require_controller_directory("cpu", "a CPU limit")?;
+        write_cgroup_file(&cpu_dir.join("cpu.cfs_period_us"), &period.to_string())?;
     }
     if let Some(quota) = limits.cpu_quota {
-        let cpu = paths.require_controller_directory("cpu", "a CPU limit")?;
-        write_cgroup_file(&cpu.join("cpu.cfs_quota_us"), &quota.to_string())?;
+        let cpu_dir = paths.require_controller_directory("cpu", "a CPU limit")?;
+        write_cgroup_file(&cpu_dir.join("cpu.cfs_quota_us"), &quota.to_string())?;
     }
     if let Some(shares) = limits.cpu_shares {
-        let cpu = paths.require_controller_directory("cpu", "a CPU weight")?;
-        write_cgroup_file(&cpu.join("cpu.shares"), &shares.to_string())?;
+        let cpu_dir = paths.require_controller_directory("cpu", "a CPU weight")?;
+        write_cgroup_file(&cpu_dir.join("cpu.shares"), &shares.to_string())?;
     }
     apply_cpuset(paths, limits)?;
     if let Some(pids) = limits.pids {
@@ -54,21 +54,22 @@ fn apply_v1_memory_limits(directory: &Path, limits: &CgroupLimits, warnings: &mu
     let limit = directory.join("memory.limit_in_bytes");
     let memsw_file = directory.join("memory.memsw.limit_in_bytes");
     if let Some(memory) = limits.memory {
-        let swap = memory_plus_swap_limit(limits).filter(|_| memsw_file.exists());
-        if swap.is_none() && limits.memory_swap.is_some_and(|swap| swap != 0 && swap != -1) {
+        let memsw_limit = memory_plus_swap_limit(limits).filter(|_| memsw_file.exists());
+        if memsw_limit.is_none() && limits.memory_swap.is_some_and(|memsw_limit| memsw_limit != 0 && memsw_limit != -1)
+        {
             warnings.push("the kernel does not support swap limits: memory limited without swap".to_owned());
         }
         // Order the writes so that the memory limit never exceeds memory plus swap, even temporarily.
-        let is_increase = swap.is_some_and(|swap| {
+        let is_increase = memsw_limit.is_some_and(|memsw_limit| {
             let current_limit: u64 = read_number(&memsw_file);
-            swap < 0 || swap as u64 > current_limit
+            memsw_limit < 0 || memsw_limit as u64 > current_limit
         });
-        if let (Some(swap), true) = (swap, is_increase) {
-            write_cgroup_file(&memsw_file, &swap.to_string())?;
+        if let (Some(memsw_limit), true) = (memsw_limit, is_increase) {
+            write_cgroup_file(&memsw_file, &memsw_limit.to_string())?;
         }
         write_cgroup_file(&limit, &memory.to_string())?;
-        if let (Some(swap), false) = (swap, is_increase) {
-            write_cgroup_file(&memsw_file, &swap.to_string())?;
+        if let (Some(memsw_limit), false) = (memsw_limit, is_increase) {
+            write_cgroup_file(&memsw_file, &memsw_limit.to_string())?;
         }
     }
     if let Some(reservation) = limits.memory_reservation {
@@ -103,10 +104,10 @@ fn apply_v2_limits(paths: &Paths, limits: &CgroupLimits, warnings: &mut Vec<Stri
         let swap_file = directory.join("memory.swap.max");
         match memory_plus_swap_limit(limits) {
             Some(memory_plus_swap) if swap_file.exists() => {
-                let swap = if memory_plus_swap < 0 { -1 } else { (memory_plus_swap - memory).max(0) };
-                write_cgroup_file(&swap_file, &format_limit_or_max(swap))?;
+                let swap_limit = if memory_plus_swap < 0 { -1 } else { (memory_plus_swap - memory).max(0) };
+                write_cgroup_file(&swap_file, &format_limit_or_max(swap_limit))?;
             }
-            Some(_) if limits.memory_swap.is_some_and(|swap| swap > 0) => {
+            Some(_) if limits.memory_swap.is_some_and(|swap_limit| swap_limit > 0) => {
                 warnings.push("the kernel does not support swap limits: memory limited without swap".to_owned());
             }
             _ => {}
@@ -142,8 +143,8 @@ fn apply_v2_limits(paths: &Paths, limits: &CgroupLimits, warnings: &mut Vec<Stri
 /// Converts v1 shares (2 to 262144) to a v2 weight (1 to 10000) as runc does: on a curve through the minimum, the
 /// maximum and the defaults, so that requesting the default shares does not give less than other containers get.
 pub(super) fn weight_of_shares(shares: u64) -> u64 {
-    let magnitude = (shares.clamp(2, 262_144) as f64).log2();
-    let exponent = (magnitude * magnitude + 125.0 * magnitude) / 612.0 - 7.0 / 34.0;
+    let log2_shares = (shares.clamp(2, 262_144) as f64).log2();
+    let exponent = (log2_shares * log2_shares + 125.0 * log2_shares) / 612.0 - 7.0 / 34.0;
     10_f64.powf(exponent).ceil().clamp(1.0, 10_000.0) as u64
 }
 
@@ -167,8 +168,8 @@ pub(super) fn inherit_cpuset(directory: &Path) -> Result<()> {
     };
     for file in ["cpuset.cpus", "cpuset.mems"] {
         let child_file = directory.join(file);
-        let current = fs::read_to_string(&child_file).map_err(cgroup_error("read", &child_file))?;
-        if current.trim().is_empty() {
+        let current_value = fs::read_to_string(&child_file).map_err(cgroup_error("read", &child_file))?;
+        if current_value.trim().is_empty() {
             let parent_file = parent.join(file);
             let value = fs::read_to_string(&parent_file).map_err(cgroup_error("read", &parent_file))?;
             write_cgroup_file(&child_file, value.trim())?;
@@ -183,24 +184,24 @@ pub(super) fn inherit_cpuset(directory: &Path) -> Result<()> {
 /// cgroup, its processes are moved to a leaf.
 pub(super) fn enable_subtree_controllers(directory: &Path, controllers: &[String], is_root: bool) -> Result<()> {
     let file = directory.join("cgroup.subtree_control");
-    let enabled = fs::read_to_string(&file).map_err(cgroup_error("read", &file))?;
+    let enabled_controllers = fs::read_to_string(&file).map_err(cgroup_error("read", &file))?;
     let available_path = directory.join("cgroup.controllers");
     let available = fs::read_to_string(&available_path).map_err(cgroup_error("read", &available_path))?;
     const USED: [&str; 7] = ["cpu", "cpuset", "memory", "pids", "io", "hugetlb", "rdma"];
-    let missing: Vec<String> = controllers
+    let missing_controllers: Vec<String> = controllers
         .iter()
         .filter(|name| USED.contains(&name.as_str()))
         .filter(|name| available.split_whitespace().any(|available| available == *name))
-        .filter(|name| !enabled.split_whitespace().any(|controller| controller == *name))
+        .filter(|name| !enabled_controllers.split_whitespace().any(|controller| controller == *name))
         .map(|name| format!("+{name}"))
         .collect();
-    if missing.is_empty() {
+    if missing_controllers.is_empty() {
         return Ok(());
     }
-    match write_cgroup_file(&file, &missing.join(" ")) {
+    match write_cgroup_file(&file, &missing_controllers.join(" ")) {
         Err(KernelError::Cgroup { source, .. }) if is_root && is_cgroup_busy_error(&source) => {
             move_processes_to_leaf(directory)?;
-            write_cgroup_file(&file, &missing.join(" "))
+            write_cgroup_file(&file, &missing_controllers.join(" "))
         }
         other => other,
     }
@@ -211,14 +212,14 @@ fn is_cgroup_busy_error(error: &io::Error) -> bool {
 }
 
 fn move_processes_to_leaf(directory: &Path) -> Result<()> {
-    let leaf = directory.join("init");
-    match fs::create_dir(&leaf) {
+    let leaf_cgroup = directory.join("init");
+    match fs::create_dir(&leaf_cgroup) {
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {
-            return Err(cgroup_error("create", &leaf)(error));
+            return Err(cgroup_error("create", &leaf_cgroup)(error));
         }
         _ => {}
     }
-    let (source_procs, leaf_procs) = (directory.join("cgroup.procs"), leaf.join("cgroup.procs"));
+    let (source_procs, leaf_procs) = (directory.join("cgroup.procs"), leaf_cgroup.join("cgroup.procs"));
     let pid_list = fs::read_to_string(&source_procs).map_err(cgroup_error("read", &source_procs))?;
     for pid in pid_list.lines() {
         match write_cgroup_file(&leaf_procs, pid) {

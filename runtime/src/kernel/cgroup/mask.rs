@@ -23,11 +23,11 @@ use super::{Result, cgroup_error};
 #[derive(Debug)]
 #[must_use]
 pub(crate) enum CgroupMask {
-    /// A cgroup v2 mount is at the hierarchies' usual path.
+    /// The hierarchies are hidden by a cgroup v2 mount at their usual path, and libcontainer is given a dummy cgroup path.
     Detour {
         /// A relative path from the v2 root to a directory that is not a cgroup.
         path: PathBuf,
-        /// Whether v2 was mounted for this purpose, because it is not the host's only hierarchy.
+        /// Whether skep mounted cgroup v2 just to hide the host's hierarchies, because v2 is not the host's only one.
         is_mounted: bool,
     },
     /// The hierarchies are unmounted in a copy of the mount namespace. The file is the original mount namespace, which keeps the
@@ -36,27 +36,27 @@ pub(crate) enum CgroupMask {
 }
 
 impl CgroupMask {
-    /// Hides the hierarchies. `directory` belongs to the container.
+    /// Hides the host's cgroup hierarchies from libcontainer. `directory` belongs to the container.
     ///
     /// # Errors
     /// There are no cgroups, or nothing can be mounted.
     pub(crate) fn new(directory: &Path) -> Result<Self> {
         let hierarchies = discover_hierarchies()?;
         // On a host without cgroup v2, mounting it once would make every process appear in a v2 cgroup from then on.
-        let mask = match in_user_namespace() || !hierarchies.iter().any(|it| it.unified) && !has_v1_mount_outside_root()
-        {
-            true => Self::in_private_namespace(hierarchies),
-            false => Self::with_dummy_v2_path(directory),
-        };
-        mask.map_err(cgroup_error("hide", Path::new(ROOT)))
+        let cgroup_mask =
+            match in_user_namespace() || !hierarchies.iter().any(|it| it.unified) && !has_v1_mount_outside_root() {
+                true => Self::in_private_namespace(hierarchies),
+                false => Self::with_dummy_v2_path(directory),
+            };
+        cgroup_mask.map_err(cgroup_error("hide", Path::new(ROOT)))
     }
 
     fn in_private_namespace(hierarchies: Vec<Hierarchy>) -> io::Result<Self> {
         let original_namespace = File::open("/proc/self/ns/mnt")?;
         unshare(CloneFlags::CLONE_NEWNS)?;
-        let mask = Self::Apart(original_namespace);
+        let cgroup_mask = Self::Apart(original_namespace);
         unmount_hierarchies(CACHED_HIERARCHIES.get_or_init(|| hierarchies))?;
-        Ok(mask)
+        Ok(cgroup_mask)
     }
 
     /// Points libcontainer at a dummy cgroup v2 directory whose `cgroup.procs` is a link to `/dev/null`. With v2, libcontainer writes its
@@ -72,9 +72,9 @@ impl CgroupMask {
             return Ok(Self::Detour { path, is_mounted: false });
         }
         let original_namespace = File::open("/proc/self/ns/cgroup")?;
-        let mask = mount_cgroup2_read_only().map(|()| Self::Detour { path, is_mounted: true });
+        let cgroup_mask = mount_cgroup2_read_only().map(|()| Self::Detour { path, is_mounted: true });
         setns(original_namespace, CloneFlags::CLONE_NEWCGROUP)?;
-        Ok(mask?)
+        Ok(cgroup_mask?)
     }
 
     /// The cgroup path to give libcontainer; `None` if any path will do.
@@ -121,7 +121,7 @@ fn unmount_hierarchies(hierarchies: &[Hierarchy]) -> io::Result<()> {
         unmount_result => unmount_result,
     };
     unmount(Path::new(ROOT))?;
-    // Usually these were already unmounted with their common parent directory.
+    // Usually the cgroup hierarchies were already unmounted with their common parent directory.
     for Hierarchy { base, .. } in hierarchies.iter().filter(|it| it.base != Path::new(ROOT) && it.base.exists()) {
         unmount(base)?;
     }

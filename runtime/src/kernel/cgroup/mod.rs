@@ -51,7 +51,7 @@ const EXIT_GRACE: Duration = Duration::from_millis(500);
 /// A child of a container's cgroup, for an exec process.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct SubCgroup {
-    /// The controllers whose hierarchies it applies to; empty means all.
+    /// The controllers in whose hierarchies the sub-cgroup is used; empty means all.
     controllers: Vec<String>,
     path: PathBuf,
 }
@@ -71,8 +71,8 @@ impl SubCgroup {
     }
 
     fn applies_to_hierarchy(&self, hierarchy: &Hierarchy) -> bool {
-        let is_named = |controller: &String| self.controllers.contains(controller);
-        self.controllers.is_empty() || hierarchy.controllers.iter().chain(&hierarchy.name).any(is_named)
+        let is_selected_controller = |controller: &String| self.controllers.contains(controller);
+        self.controllers.is_empty() || hierarchy.controllers.iter().chain(&hierarchy.name).any(is_selected_controller)
     }
 }
 
@@ -128,15 +128,20 @@ impl Paths {
 
     /// Like [`Self::find`], with the hierarchies already known.
     pub(crate) fn find_in_hierarchies(hierarchies: Vec<Hierarchy>, path: &CgroupPath) -> Result<Self> {
-        let parent: Vec<String> =
+        let parent_components: Vec<String> =
             path.parent.split('/').filter(|component| !component.is_empty()).map(str::to_owned).collect();
         let is_invalid =
             |component: &str| component.is_empty() || component == "." || component == ".." || component.contains('/');
-        if parent.iter().any(|component| is_invalid(component)) || is_invalid(&path.name) {
+        if parent_components.iter().any(|component| is_invalid(component)) || is_invalid(&path.name) {
             return Err(KernelError::Config(format!("invalid cgroup path {:?} / {:?}", path.parent, path.name)));
         }
         let has_v1_controllers = hierarchies.iter().any(|h| !h.unified && !h.controllers.is_empty());
-        Ok(Self { version: if has_v1_controllers { 1 } else { 2 }, hierarchies, parent, name: path.name.clone() })
+        Ok(Self {
+            version: if has_v1_controllers { 1 } else { 2 },
+            hierarchies,
+            parent: parent_components,
+            name: path.name.clone(),
+        })
     }
 
     /// The cgroup version: 1 (also for the hybrid layout) or 2.
@@ -184,7 +189,7 @@ impl Paths {
         self.hierarchies.iter().try_for_each(check_access)
     }
 
-    /// Recreates the cgroups and sets the limits, removing any leftovers of a killed predecessor.
+    /// Recreates the container's cgroups and sets their limits, removing anything that a killed earlier run left.
     pub(crate) fn create(
         &self,
         resources: &Resources,
@@ -214,12 +219,12 @@ impl Paths {
         self.recreate_using_remover(Self::remove_cgroups_without_killing)
     }
 
-    fn recreate_using_remover(&self, remove: fn(&Self) -> Result<()>) -> Result<()> {
+    fn recreate_using_remover(&self, remove_cgroups: fn(&Self) -> Result<()>) -> Result<()> {
         for hierarchy in self.hierarchies.iter().filter(|hierarchy| !hierarchy.optional) {
-            let is_new = self.make_directory(hierarchy)?;
-            if !is_new {
-                remove(self)?;
-                return self.recreate_using_remover(remove);
+            let was_created = self.make_directory(hierarchy)?;
+            if !was_created {
+                remove_cgroups(self)?;
+                return self.recreate_using_remover(remove_cgroups);
             }
         }
         Ok(())
@@ -294,13 +299,13 @@ impl Paths {
     /// Creates the directory and its parents in one hierarchy. Returns false if it already existed.
     fn make_directory(&self, hierarchy: &Hierarchy) -> Result<bool> {
         let mut path = hierarchy.base.clone();
-        let mut is_new = false;
+        let mut was_created = false;
         for component in self.parent.iter().chain([&self.name]) {
             if self.version == 2 && hierarchy.unified {
                 limits::enable_subtree_controllers(&path, &hierarchy.controllers, path == hierarchy.base)?;
             }
             path.push(component);
-            is_new = match fs::create_dir(&path) {
+            was_created = match fs::create_dir(&path) {
                 Ok(()) => true,
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => false,
                 Err(error) => return Err(cgroup_error("create", &path)(error)),
@@ -309,7 +314,7 @@ impl Paths {
                 limits::inherit_cpuset(&path)?;
             }
         }
-        Ok(is_new)
+        Ok(was_created)
     }
 
     /// Opens the files through which a single-threaded process joins the cgroups, by writing `0` to each.
@@ -325,27 +330,27 @@ impl Paths {
         if let Some(unknown) = sub.iter().find(unknown) {
             return Err(missing_controller_error(&unknown.controllers.join(","), "a cgroup below the container's"));
         }
-        let mut handles = Vec::with_capacity(self.hierarchies.len());
+        let mut join_fds = Vec::with_capacity(self.hierarchies.len());
         for hierarchy in &self.hierarchies {
             let file = if hierarchy.unified { "cgroup.procs" } else { "tasks" };
             let sub_cgroup = sub.iter().rev().find(|sub| sub.applies_to_hierarchy(hierarchy));
             let path = self.directory(hierarchy).join(sub_cgroup.map_or(Path::new(""), |sub| &sub.path)).join(file);
             match open(&path, OFlag::O_WRONLY | OFlag::O_CLOEXEC, Mode::empty()) {
-                Ok(handle) => handles.push(handle),
+                Ok(handle) => join_fds.push(handle),
                 // The container was created without this optional hierarchy.
                 Err(Errno::ENOENT) if hierarchy.optional => {}
                 Err(error) => return Err(cgroup_error("join", &path)(error.into())),
             }
         }
-        Ok(handles)
+        Ok(join_fds)
     }
 
     /// Cgroup v2: opens a handle to join the cgroup at `path` from the root, if that is the container's cgroup or a descendant.
     pub(crate) fn open_join_handle_at(&self, path: &Path) -> Option<OwnedFd> {
-        let unified = self.hierarchies.iter().find(|hierarchy| hierarchy.unified)?;
-        let directory = unified.base.join(path);
+        let v2_hierarchy = self.hierarchies.iter().find(|hierarchy| hierarchy.unified)?;
+        let directory = v2_hierarchy.base.join(path);
         let is_plain_path = path.components().all(|part| matches!(part, std::path::Component::Normal(_)));
-        if !is_plain_path || !directory.starts_with(self.directory(unified)) {
+        if !is_plain_path || !directory.starts_with(self.directory(v2_hierarchy)) {
             return None;
         }
         let flags = OFlag::O_WRONLY | OFlag::O_CLOEXEC;
@@ -365,7 +370,8 @@ impl Paths {
     /// # Errors
     /// The cgroup cannot be read. A missing cgroup is not an error, and has no processes.
     pub fn processes(&self) -> Result<Vec<i32>> {
-        // One hierarchy would normally do, but read all: a killed predecessor may have got only halfway through them.
+        // One cgroup hierarchy would normally be enough, but read all: an earlier process may have been killed after handling only some of
+        // them.
         let mut pids = Vec::new();
         for directory in self.directories() {
             collect_processes(&directory, &mut pids)?;
@@ -409,10 +415,10 @@ impl Paths {
         self.directories().for_each(|directory| drop(fs::remove_dir(directory)));
     }
 
-    fn remove_cgroups_with_timeout(&self, timeout: Duration, clear: impl Fn() -> Result<()>) -> Result<()> {
+    fn remove_cgroups_with_timeout(&self, timeout: Duration, clear_processes: impl Fn() -> Result<()>) -> Result<()> {
         let deadline = Instant::now() + timeout;
         let mut remaining_dirs: Vec<PathBuf> = self.directories().filter(|path| path.exists()).collect();
-        let mut pause = Duration::from_micros(200);
+        let mut retry_delay = Duration::from_micros(200);
         loop {
             let mut failure = None;
             remaining_dirs.retain(|directory| match remove_cgroup_tree(directory) {
@@ -428,9 +434,9 @@ impl Paths {
             if Instant::now() > deadline {
                 return Err(error);
             }
-            clear()?;
-            sleep(pause);
-            pause = (pause * 2).min(Duration::from_millis(20));
+            clear_processes()?;
+            sleep(retry_delay);
+            retry_delay = (retry_delay * 2).min(Duration::from_millis(20));
         }
     }
 
@@ -454,8 +460,8 @@ impl Paths {
         let path = self.set_frozen(true)?;
         let deadline = Instant::now() + FREEZE_AND_KILL_TIMEOUT;
         loop {
-            let state = fs::read_to_string(&path).map_err(cgroup_error("read", &path))?;
-            if state.trim() == "FROZEN" || state.lines().any(|line| line == "frozen 1") {
+            let freezer_state = fs::read_to_string(&path).map_err(cgroup_error("read", &path))?;
+            if freezer_state.trim() == "FROZEN" || freezer_state.lines().any(|line| line == "frozen 1") {
                 return Ok(());
             }
             if Instant::now() > deadline {
@@ -490,25 +496,25 @@ impl Paths {
     /// The freezer's control file and its state file.
     fn freezer_files(&self) -> Result<(PathBuf, PathBuf)> {
         if self.version == 1 {
-            let state = self.require_controller_directory("freezer", "pause")?.join("freezer.state");
-            return Ok((state.clone(), state));
+            let state_file = self.require_controller_directory("freezer", "pause")?.join("freezer.state");
+            return Ok((state_file.clone(), state_file));
         }
-        let unified = self.hierarchies.iter().find(|hierarchy| hierarchy.unified);
+        let v2_hierarchy = self.hierarchies.iter().find(|hierarchy| hierarchy.unified);
         let directory =
-            unified.map(|h| self.directory(h)).ok_or_else(|| missing_controller_error("freezer", "pause"))?;
+            v2_hierarchy.map(|h| self.directory(h)).ok_or_else(|| missing_controller_error("freezer", "pause"))?;
         Ok((directory.join("cgroup.freeze"), directory.join("cgroup.events")))
     }
 
     fn set_frozen(&self, frozen: bool) -> Result<PathBuf> {
-        let (file, result) = self.freezer_files()?;
+        let (control_file, state_file) = self.freezer_files()?;
         let value = match (self.version, frozen) {
             (1, true) => "FROZEN",
             (1, false) => "THAWED",
             (_, true) => "1",
             (_, false) => "0",
         };
-        write_cgroup_file(&file, value)?;
-        Ok(result)
+        write_cgroup_file(&control_file, value)?;
+        Ok(state_file)
     }
 
     /// Sets the limits that are not `None`.
@@ -535,32 +541,32 @@ pub(crate) fn move_to_shim_cgroup(parent: &str, helper_pids: &[i32]) {
         discover::CACHED_HIERARCHIES.get_or_init(|| hierarchies);
     }
     let move_result =
-        Paths::find(&CgroupPath { parent: parent.to_owned(), name: SHIMS.to_owned() }).and_then(|shims| {
-            let handles = shims.open_join_handles().or_else(|_| {
-                shims.create_missing_cgroups()?;
-                shims.open_join_handles()
+        Paths::find(&CgroupPath { parent: parent.to_owned(), name: SHIMS.to_owned() }).and_then(|shim_cgroups| {
+            let join_fds = shim_cgroups.open_join_handles().or_else(|_| {
+                shim_cgroups.create_missing_cgroups()?;
+                shim_cgroups.open_join_handles()
             })?;
-            join_cgroups(&handles).map_err(cgroup_error("join", Path::new(SHIMS)))?;
-            Ok(handles)
+            join_cgroups(&join_fds).map_err(cgroup_error("join", Path::new(SHIMS)))?;
+            Ok(join_fds)
         });
     match move_result {
-        Ok(handles) => helper_pids.iter().for_each(|pid| move_process_to_cgroups(&handles, *pid)),
+        Ok(join_fds) => helper_pids.iter().for_each(|pid| move_process_to_cgroups(&join_fds, *pid)),
         Err(error) => tracing::warn!(error = %DisplayChain(&error), "cannot leave the caller's cgroups"),
     }
 }
 
 /// Moves another process into the cgroups.
-fn move_process_to_cgroups(handles: &[OwnedFd], pid: i32) {
-    let number = pid.to_string();
-    let join_result = handles.iter().try_for_each(|handle| nix::unistd::write(handle, number.as_bytes()).map(drop));
+fn move_process_to_cgroups(join_fds: &[OwnedFd], pid: i32) {
+    let pid_text = pid.to_string();
+    let join_result = join_fds.iter().try_for_each(|handle| nix::unistd::write(handle, pid_text.as_bytes()).map(drop));
     if let Err(errno) = join_result {
         tracing::warn!(pid, %errno, "cannot move the process out of the caller's cgroups");
     }
 }
 
 /// Moves this process into the cgroups, using handles from [`Paths::open_join_handles`]. The caller must be single-threaded.
-pub(crate) fn join_cgroups(handles: &[impl AsFd]) -> io::Result<()> {
-    for handle in handles {
+pub(crate) fn join_cgroups(join_fds: &[impl AsFd]) -> io::Result<()> {
+    for handle in join_fds {
         nix::unistd::write(handle, b"0")?;
     }
     Ok(())

@@ -35,16 +35,17 @@ pub(super) fn apply_realtime_bandwidth(paths: &Paths, runtime: Option<u64>, peri
 /// has too little, the kernel reports that for the container's cgroup.
 fn raise_ancestor_runtime(cpu_dir: &Path, ancestors: &[PathBuf], runtime: u64) {
     let mut required_runtimes = Vec::new();
-    let (mut descendant, mut required) = (cpu_dir, runtime);
+    let (mut descendant, mut required_runtime) = (cpu_dir, runtime);
     for ancestor in ancestors {
         let siblings = subdirectories(ancestor).unwrap_or_default().into_iter().filter(|child| child != descendant);
-        required += siblings.map(|child| read_number(&child.join(RUNTIME))).sum::<u64>();
-        required_runtimes.push((ancestor.join(RUNTIME), required));
+        required_runtime += siblings.map(|child| read_number(&child.join(RUNTIME))).sum::<u64>();
+        required_runtimes.push((ancestor.join(RUNTIME), required_runtime));
         descendant = ancestor;
     }
-    for (file, required) in required_runtimes.into_iter().rev().filter(|(file, required)| read_number(file) < *required)
+    for (file, required_runtime) in
+        required_runtimes.into_iter().rev().filter(|(file, required_runtime)| read_number(file) < *required_runtime)
     {
-        if let Err(error) = write_cgroup_file(&file, &required.to_string()) {
+        if let Err(error) = write_cgroup_file(&file, &required_runtime.to_string()) {
             tracing::debug!(%error, "cannot raise the real-time runtime of a parent cgroup");
         }
     }

@@ -103,7 +103,7 @@ impl Paths {
     pub(crate) fn read_resource_usage(&self) -> Result<Usage> {
         self.check_has_cgroup()?;
         let mut usage = Usage::default();
-        let (memory, inactive) = match self.version() {
+        let (memory, inactive_file) = match self.version() {
             1 => {
                 usage.cpu_ns = self
                     .controller_directory("cpuacct")
@@ -119,8 +119,8 @@ impl Paths {
             }
         };
         if let Some(directory) = self.controller_directory("memory") {
-            let inactive = read_keyed_value(&directory.join("memory.stat"), inactive);
-            usage.memory_bytes = read_number(&directory.join(memory)).saturating_sub(inactive);
+            let inactive_file = read_keyed_value(&directory.join("memory.stat"), inactive_file);
+            usage.memory_bytes = read_number(&directory.join(memory)).saturating_sub(inactive_file);
         }
         for traffic in self.read_block_io_stats() {
             *(if traffic.is_written { &mut usage.written_bytes } else { &mut usage.read_bytes }) += traffic.bytes;
@@ -158,8 +158,8 @@ impl Paths {
             "blkio.bfq.io_service_bytes_recursive",
         ];
         let Some(directory) = self.controller_directory("blkio") else { return Vec::new() };
-        let texts = files.iter().filter_map(|file| fs::read_to_string(directory.join(file)).ok());
-        texts.map(|text| parse_v1_block_stats(&text)).find(|blocks| !blocks.is_empty()).unwrap_or_default()
+        let file_contents = files.iter().filter_map(|file| fs::read_to_string(directory.join(file)).ok());
+        file_contents.map(|text| parse_v1_block_stats(&text)).find(|blocks| !blocks.is_empty()).unwrap_or_default()
     }
 
     /// How many processes of the container were killed because memory ran out.
@@ -272,11 +272,11 @@ fn parse_v1_block_stats(text: &str) -> Vec<BlockTraffic> {
     text.lines().filter_map(parse_line).collect()
 }
 
-/// Lines of `8:0 rbytes=4096 wbytes=0 rios=1 …`.
+/// Parses cgroup v2 `io.stat` lines such as `8:0 rbytes=4096 wbytes=0 rios=1 …`.
 fn parse_v2_block_stats(text: &str) -> Vec<BlockTraffic> {
     let parse_line = |line: &str| {
-        let (number, counters) = line.split_once(' ')?;
-        let (major, minor) = parse_device_number(number)?;
+        let (device_number, counters) = line.split_once(' ')?;
+        let (major, minor) = parse_device_number(device_number)?;
         let bytes =
             |key: &str| counters.split(' ').find_map(|field| field.strip_prefix(key)?.parse().ok()).unwrap_or(0);
         Some([("rbytes=", false), ("wbytes=", true)].map(|(key, is_written)| BlockTraffic {

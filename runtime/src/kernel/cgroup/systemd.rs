@@ -104,12 +104,12 @@ impl Scope {
     /// [`KernelError::NoSystemd`], or systemd rejects the request.
     pub(crate) fn start(&self, container: &str, properties: Vec<Property>) -> Result<ScopePlaceholder> {
         let mut bus = connect_to_systemd().map_err(|failure| self.to_kernel_error("start", failure))?;
-        let placeholder =
+        let scope_placeholder =
             ScopePlaceholder::new().map_err(|source| KernelError::System { call: "fork (for a scope)", source })?;
         let base_properties = [
             ("Description", Value::Text(format!("container {container}"))),
             ("Slice", Value::Text(self.slice.clone())),
-            ("PIDs", Value::Processes(vec![placeholder.pid.as_raw().unsigned_abs()])),
+            ("PIDs", Value::Processes(vec![scope_placeholder.pid.as_raw().unsigned_abs()])),
             ("Delegate", Value::Flag(true)),
             ("DefaultDependencies", Value::Flag(false)),
             ("CPUAccounting", Value::Flag(true)),
@@ -117,7 +117,7 @@ impl Scope {
             ("TasksAccounting", Value::Flag(true)),
         ];
         let properties: Vec<Property> = base_properties.into_iter().chain(properties).collect();
-        let mut start = || {
+        let mut start_unit = || {
             let mut body = Text::default();
             body.string(&self.name);
             body.string("replace");
@@ -125,17 +125,17 @@ impl Scope {
             body.write_empty_struct_array();
             bus.call(&SYSTEMD, "StartTransientUnit", "ssa(sv)a(sa(sv))", body)
         };
-        let start_result = match start() {
+        let start_result = match start_unit() {
             // systemd keeps a failed unit for inspection; reset it and retry.
             Err(Failure::Refused { head, .. }) if head.contains("UnitExists") => {
                 self.call_cleanup_method("ResetFailedUnit", None);
-                start()
+                start_unit()
             }
             start_result => start_result,
         };
-        let join_result = start_result.and_then(|()| wait_until_in_scope(&self.name, placeholder.pid, || Ok(())));
+        let join_result = start_result.and_then(|()| wait_until_in_scope(&self.name, scope_placeholder.pid, || Ok(())));
         join_result.map_err(|failure| self.to_kernel_error("start", failure))?;
-        Ok(placeholder)
+        Ok(scope_placeholder)
     }
 
     /// Sends changed limits to systemd.
@@ -143,7 +143,7 @@ impl Scope {
     /// # Errors
     /// As [`start`](Self::start).
     pub(crate) fn update_unit_properties(&self, properties: &[Property]) -> Result<()> {
-        let send = || {
+        let send_request = || {
             let mut body = Text::default();
             body.string(&self.name);
             // The `runtime` argument: do not persist across reboots.
@@ -151,7 +151,7 @@ impl Scope {
             body.write_properties(properties);
             connect_to_systemd()?.call(&SYSTEMD, "SetUnitProperties", "sba(sv)", body)
         };
-        send().map_err(|failure| self.to_kernel_error("update", failure))
+        send_request().map_err(|failure| self.to_kernel_error("update", failure))
     }
 
     /// Stops the empty scope and makes systemd forget it.
@@ -162,13 +162,13 @@ impl Scope {
 
     /// Calls a cleanup method. An unknown scope counts as success, and without systemd there is nothing to release.
     fn call_cleanup_method(&self, method: &str, mode: Option<&str>) {
-        let send = || {
+        let send_request = || {
             let mut body = Text::default();
             body.string(&self.name);
             mode.iter().for_each(|mode| body.string(mode));
             connect_to_systemd()?.call(&SYSTEMD, method, if mode.is_some() { "ss" } else { "s" }, body)
         };
-        match send() {
+        match send_request() {
             Err(Failure::Refused { head, .. }) if head.contains("NoSuchUnit") => {}
             Err(failure) => tracing::debug!(?failure, unit = self.name, method, "cannot release the systemd scope"),
             Ok(()) => {}
@@ -228,20 +228,20 @@ pub fn leave_callers_unit() {
 
 /// Requests a new scope for this process, and waits until the process is in it.
 fn move_self_to_new_scope(mut bus: Bus) -> Result<(), Failure> {
-    let current = process::current_process_id();
-    let name = format!("{DEFAULT_PREFIX}-{}-{}.scope", current.pid, current.start_time);
+    let current_process = process::current_process_id();
+    let name = format!("{DEFAULT_PREFIX}-{}-{}.scope", current_process.pid, current_process.start_time);
     let mut body = Text::default();
     body.string(&name);
     body.string("fail");
     body.write_properties(&[
         ("Description", Value::Text("skep".to_owned())),
-        ("PIDs", Value::Processes(vec![current.pid.unsigned_abs()])),
+        ("PIDs", Value::Processes(vec![current_process.pid.unsigned_abs()])),
         // Have systemd unload the scope if it fails, which is how the failure is detected.
         ("CollectMode", Value::Text("inactive-or-failed".to_owned())),
     ]);
     body.write_empty_struct_array();
     bus.call(&SYSTEMD, "StartTransientUnit", "ssa(sv)a(sa(sv))", body)?;
-    wait_until_in_scope(&name, Pid::from_raw(current.pid), || {
+    wait_until_in_scope(&name, Pid::from_raw(current_process.pid), || {
         let mut body = Text::default();
         body.string(&name);
         bus.call(&SYSTEMD, "GetUnit", "s", body)
@@ -284,25 +284,24 @@ impl Drop for ScopePlaceholder {
 pub(crate) fn limits_to_unit_properties(version: u8, limits: &CgroupLimits) -> Vec<Property> {
     // systemd represents "no limit" as `u64::MAX`.
     let to_number = |value: i64| Value::Number(u64::try_from(value).unwrap_or(u64::MAX));
-    let is_legacy = version == 1;
-    let by_version = |legacy: &'static str, unified: &'static str| if is_legacy { legacy } else { unified };
-    let shares = limits.cpu_shares.map(|shares| if is_legacy { shares } else { weight_of_shares(shares) });
-    let io_weight =
-        limits.blkio_weight.map(u64::from).map(|weight| if is_legacy { weight } else { to_v2_weight(weight) });
-    let swap = memory_plus_swap_limit(limits).filter(|_| !is_legacy).zip(limits.memory);
-    let swap =
-        swap.map(|(memory_and_swap, memory)| if memory_and_swap < 0 { -1 } else { (memory_and_swap - memory).max(0) });
+    let is_v1 = version == 1;
+    let name_for_version = |v1_name: &'static str, v2_name: &'static str| if is_v1 { v1_name } else { v2_name };
+    let shares = limits.cpu_shares.map(|shares| if is_v1 { shares } else { weight_of_shares(shares) });
+    let io_weight = limits.blkio_weight.map(u64::from).map(|weight| if is_v1 { weight } else { to_v2_weight(weight) });
+    let swap_limit = memory_plus_swap_limit(limits).filter(|_| !is_v1).zip(limits.memory);
+    let swap_limit = swap_limit
+        .map(|(memory_and_swap, memory)| if memory_and_swap < 0 { -1 } else { (memory_and_swap - memory).max(0) });
     let quota = limits.cpu_quota.map(|quota| quota_per_second(quota, limits.cpu_period.unwrap_or(100_000)));
-    let candidates = [
-        (by_version("MemoryLimit", "MemoryMax"), limits.memory.map(to_number)),
-        ("MemoryLow", limits.memory_reservation.filter(|_| !is_legacy).map(to_number)),
-        ("MemorySwapMax", swap.map(to_number)),
+    let optional_properties = [
+        (name_for_version("MemoryLimit", "MemoryMax"), limits.memory.map(to_number)),
+        ("MemoryLow", limits.memory_reservation.filter(|_| !is_v1).map(to_number)),
+        ("MemorySwapMax", swap_limit.map(to_number)),
         ("TasksMax", limits.pids.map(to_number)),
-        (by_version("CPUShares", "CPUWeight"), shares.map(Value::Number)),
+        (name_for_version("CPUShares", "CPUWeight"), shares.map(Value::Number)),
         ("CPUQuotaPerSecUSec", quota.map(Value::Number)),
-        (by_version("BlockIOWeight", "IOWeight"), io_weight.map(Value::Number)),
+        (name_for_version("BlockIOWeight", "IOWeight"), io_weight.map(Value::Number)),
     ];
-    candidates.into_iter().filter_map(|(name, value)| Some((name, value?))).collect()
+    optional_properties.into_iter().filter_map(|(name, value)| Some((name, value?))).collect()
 }
 
 /// The CPU quota in microseconds per second, rounded up to systemd's granularity of 1%.
@@ -325,25 +324,27 @@ pub(crate) fn device_rules_to_unit_properties(version: u8, rules: &[Rule]) -> Ve
     }
     let proc_devices = fs::read_to_string("/proc/devices").unwrap_or_default();
     let effective_rules = &rules[last_of_all.map_or(0, |index| index + 1)..];
-    let allowed = effective_rules.iter().filter(|rule| rule.allow);
+    let allow_rules = effective_rules.iter().filter(|rule| rule.allow);
     let devices =
-        allowed.filter_map(|rule| Some((device_specifier(rule, &proc_devices)?, rule.access.clone()))).collect();
+        allow_rules.filter_map(|rule| Some((device_specifier(rule, &proc_devices)?, rule.access.clone()))).collect();
     vec![("DevicePolicy", Value::Text("strict".to_owned())), ("DeviceAllow", Value::Devices(devices))]
 }
 
 /// The systemd specifier for a rule's devices: one device by number, all of a driver by its name in the kernel's
-/// `table`, or all. Other rules cannot be expressed.
-fn device_specifier(rule: &Rule, table: &str) -> Option<String> {
-    let (kind, heading) = if rule.kind == 'b' { ("block", "Block devices:") } else { ("char", "Character devices:") };
+/// `proc_devices`, or all. Other rules cannot be expressed.
+fn device_specifier(rule: &Rule, proc_devices: &str) -> Option<String> {
+    let (device_type, heading) =
+        if rule.kind == 'b' { ("block", "Block devices:") } else { ("char", "Character devices:") };
     match (rule.major, rule.minor) {
-        (Some(major), Some(minor)) => Some(format!("/dev/{kind}/{major}:{minor}")),
-        (None, None) => Some(format!("{kind}-*")),
+        (Some(major), Some(minor)) => Some(format!("/dev/{device_type}/{major}:{minor}")),
+        (None, None) => Some(format!("{device_type}-*")),
         (None, Some(_)) => None,
         (Some(major), None) => {
-            let drivers = table.lines().skip_while(|line| *line != heading).skip(1).take_while(|line| !line.is_empty());
+            let drivers =
+                proc_devices.lines().skip_while(|line| *line != heading).skip(1).take_while(|line| !line.is_empty());
             let mut drivers = drivers.filter_map(|line| line.trim().split_once(' '));
             let (_, name) = drivers.find(|(number, _)| number.parse() == Ok(major))?;
-            Some(format!("{kind}-{name}"))
+            Some(format!("{device_type}-{name}"))
         }
     }
 }
@@ -354,7 +355,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn systemd_scope_name_and_cgroup_path_follow_slice_prefix_name() {
+    fn systemd_cgroup_driver_builds_the_scope_path_from_slice_prefix_and_name() {
         let path = |text: &str| {
             let CgroupPath { parent, name } = Scope::parse("box", text).unwrap().cgroup_path().unwrap();
             format!("{parent}/{name}")

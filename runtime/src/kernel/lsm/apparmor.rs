@@ -17,19 +17,19 @@ const DIRECTORY: &str = "/sys/kernel/security/apparmor";
 
 /// Whether AppArmor is enabled in this kernel.
 pub fn is_enabled() -> bool {
-    let enabled = fs::read_to_string("/sys/module/apparmor/parameters/enabled");
-    enabled.is_ok_and(|text| text.starts_with('Y')) && Path::new(DIRECTORY).exists()
+    let enabled_parameter = fs::read_to_string("/sys/module/apparmor/parameters/enabled");
+    enabled_parameter.is_ok_and(|text| text.starts_with('Y')) && Path::new(DIRECTORY).exists()
 }
 
 /// The profile to execute a container's programs with. The default one is loaded where the kernel does not have it yet.
-pub(super) fn resolve_profile(requested: &AppArmor, warnings: &mut Vec<String>) -> Result<Option<String>> {
-    let profile_name = match requested {
+pub(super) fn resolve_profile(requested_profile: &AppArmor, warnings: &mut Vec<String>) -> Result<Option<String>> {
+    let profile_name = match requested_profile {
         AppArmor::Unconfined => return Ok(None),
         AppArmor::Default => DEFAULT,
         AppArmor::Profile(name) => name,
     };
     if !is_enabled() {
-        return match requested {
+        return match requested_profile {
             AppArmor::Profile(name) => Err(KernelError::Config(format!(
                 "AppArmor is not enabled on this machine: it cannot confine the container by the profile {name:?}"
             ))),
@@ -38,7 +38,7 @@ pub(super) fn resolve_profile(requested: &AppArmor, warnings: &mut Vec<String>) 
     }
     if in_user_namespace() {
         // Only root can use the host's profiles.
-        return match requested {
+        return match requested_profile {
             AppArmor::Profile(name) => Err(KernelError::Config(format!(
                 "only root can confine a container with the AppArmor profile {name:?}: leave it out, or run skep as \
                  root"
@@ -78,6 +78,6 @@ pub fn load_default() -> std::io::Result<()> {
 /// Checks the kernel's list of profiles, each `NAME (MODE)`. If the list is unavailable, the exec will report a missing
 /// profile.
 fn is_profile_loaded(name: &str) -> bool {
-    let listed = fs::read_to_string(Path::new(DIRECTORY).join("profiles")).unwrap_or_default();
-    listed.lines().any(|line| line.rsplit_once(" (").is_some_and(|(listed, _)| listed == name))
+    let profile_text = fs::read_to_string(Path::new(DIRECTORY).join("profiles")).unwrap_or_default();
+    profile_text.lines().any(|line| line.rsplit_once(" (").is_some_and(|(profile_text, _)| profile_text == name))
 }

@@ -58,9 +58,9 @@ impl Confinement {
     /// # Errors
     /// There is no /proc.
     pub(crate) fn with_label(label: SecurityLabel) -> Result<Self> {
-        let processes = open("/proc", OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC, Mode::empty())
+        let proc_dir = open("/proc", OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC, Mode::empty())
             .map_err(|error| KernelError::System { call: "open (of /proc)", source: error.into() })?;
-        Ok(Self { processes: Rc::new(processes), label })
+        Ok(Self { processes: Rc::new(proc_dir), label })
     }
 
     /// The descriptor that [`apply_on_next_exec`](Self::apply_on_next_exec) needs.

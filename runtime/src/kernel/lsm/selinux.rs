@@ -97,14 +97,14 @@ pub fn configuration_problem() -> Option<(String, String)> {
     match is_present().then(read_switch)? {
         Some(Value::Bool(false)) => None,
         None | Some(Value::Bool(true)) => (!is_enabled()).then(|| {
-            let remedy = format!(
+            let fix_hint = format!(
                 "run `dnf install container-selinux policycoreutils-python-utils && skep system install` and restart \
                  skep-agent, or set \"{SWITCH}\": false in {SETTINGS}"
             );
-            ("this host has SELinux, but it does not confine containers".to_owned(), remedy)
+            ("this host has SELinux, but it does not confine containers".to_owned(), fix_hint)
         }),
-        Some(other) => {
-            Some((format!("{SETTINGS}: {SWITCH} is {other}"), "write true or false, without quotes".to_owned()))
+        Some(invalid_value) => {
+            Some((format!("{SETTINGS}: {SWITCH} is {invalid_value}"), "write true or false, without quotes".to_owned()))
         }
     }
 }
@@ -117,7 +117,7 @@ pub fn host_warning() -> Option<String> {
     configuration_problem().map(|(problem, remedy)| format!("{problem} ({remedy})"))
 }
 
-/// The type in a label.
+/// The type field of an SELinux label.
 pub(crate) fn type_of(label: &str) -> &str {
     label.split(':').nth(2).unwrap_or_default()
 }
@@ -128,19 +128,19 @@ pub(crate) fn file_label(path: &Path) -> Option<String> {
     Some(String::from_utf8_lossy(&label).trim_end_matches('\0').to_owned())
 }
 
-/// Whether the policy lets this process serve a Unix socket that has a container's process label.
+/// Whether the SELinux policy lets this process serve a Unix socket that has a container's process label.
 pub(crate) fn can_listen_as(label: &str) -> bool {
-    let current = read_to_string(CURRENT).unwrap_or_default();
-    Decision::query(current.trim_end_matches(['\0', '\n']), label, "unix_stream_socket")
+    let current_label = read_to_string(CURRENT).unwrap_or_default();
+    Decision::query(current_label.trim_end_matches(['\0', '\n']), label, "unix_stream_socket")
         .is_some_and(|decision| decision.allows(&["create", "bind", "listen", "accept", "read", "write"]))
 }
 
-/// Runs `create`, whose new sockets get `label`. An exec resets that, so child processes are not affected.
-pub(crate) fn with_socket_label<T>(label: &str, create: impl FnOnce() -> T) -> io::Result<T> {
+/// Runs `create_sockets`, whose new sockets get `label`. An exec resets that, so child processes are not affected.
+pub(crate) fn with_socket_label<T>(label: &str, create_sockets: impl FnOnce() -> T) -> io::Result<T> {
     const SOCKET_LABEL: &str = "/proc/thread-self/attr/sockcreate";
     fs::write(SOCKET_LABEL, label)?;
-    let created = create();
-    fs::write(SOCKET_LABEL, "\n").map(|()| created)
+    let result = create_sockets();
+    fs::write(SOCKET_LABEL, "\n").map(|()| result)
 }
 
 /// Drops the MCS categories of this single-threaded process. Returns whether that takes effect only at its next exec.
@@ -169,9 +169,9 @@ fn context_without_categories(context: &str) -> Option<String> {
     range.rsplit('-').next()?.starts_with("s0:").then(|| format!("{user}:{role}:{DOMAIN}:s0"))
 }
 
-/// Gives `to` the label of `from`, if that has one.
-pub(crate) fn copy_label(from: &File, to: &File) -> io::Result<()> {
-    from.get_xattr(ATTRIBUTE)?.map_or(Ok(()), |label| to.set_xattr(ATTRIBUTE, &label))
+/// Copies the SELinux label of `source_file`, if it has one, to `target_file`.
+pub(crate) fn copy_label(source_file: &File, target_file: &File) -> io::Result<()> {
+    source_file.get_xattr(ATTRIBUTE)?.map_or(Ok(()), |label| target_file.set_xattr(ATTRIBUTE, &label))
 }
 
 /// Labels an open file.
@@ -196,17 +196,17 @@ pub(crate) fn shared_label() -> Option<String> {
 }
 
 fn labels_from_contexts(contexts: &str, id: &str, options: &Options) -> Option<Labels> {
-    let context = |name: &str| {
+    let parse_context = |name: &str| {
         let (_, value) =
             contexts.lines().filter_map(|line| line.split_once('=')).find(|(key, _)| key.trim() == name)?;
         let parts: Vec<String> = value.trim().trim_matches('"').splitn(4, ':').map(str::to_owned).collect();
         <[String; 4]>::try_from(parts).ok()
     };
-    let (mut process, mut files) = (context("process")?, context("file")?);
-    let (shared, read_only) =
-        (files.join(":"), context("ro_file").map_or_else(|| files.join(":"), |parts| parts.join(":")));
-    let level = format!("s0:{}", mcs_categories_for_id(id));
-    (process[3], files[3]) = (level.clone(), level);
+    let (mut process, mut files) = (parse_context("process")?, parse_context("file")?);
+    let (shared_label, read_only_label) =
+        (files.join(":"), parse_context("ro_file").map_or_else(|| files.join(":"), |parts| parts.join(":")));
+    let mcs_level = format!("s0:{}", mcs_categories_for_id(id));
+    (process[3], files[3]) = (mcs_level.clone(), mcs_level);
     for (part, value) in &options.parts {
         match part.as_str() {
             "user" => process[0].clone_from(value),
@@ -216,16 +216,22 @@ fn labels_from_contexts(contexts: &str, id: &str, options: &Options) -> Option<L
             _ => (process[3], files[3]) = (value.clone(), value.clone()),
         }
     }
-    Some(Labels { process: process.join(":"), files: files.join(":"), shared, read_only })
+    Some(Labels {
+        process: process.join(":"),
+        files: files.join(":"),
+        shared: shared_label,
+        read_only: read_only_label,
+    })
 }
 
 /// Two MCS categories derived from a container's random ID.
 fn mcs_categories_for_id(id: &str) -> String {
     let hex_at = |offset: usize| id.get(offset..offset + 4).and_then(|digits| u16::from_str_radix(digits, 16).ok());
     let first_category = hex_at(0).unwrap_or(0) % CATEGORIES;
-    let other = hex_at(4).unwrap_or(1) % CATEGORIES;
-    let other = if other == first_category { (first_category + 1) % CATEGORIES } else { other };
-    format!("c{},c{}", first_category.min(other), first_category.max(other))
+    let second_category = hex_at(4).unwrap_or(1) % CATEGORIES;
+    let second_category =
+        if second_category == first_category { (first_category + 1) % CATEGORIES } else { second_category };
+    format!("c{},c{}", first_category.min(second_category), first_category.max(second_category))
 }
 
 /// Labels a file, or a directory with all that is below it except for mounts. Links are labelled, not followed.
@@ -350,7 +356,7 @@ mod tests {
     }
 
     #[test]
-    fn selinux_categories_are_dropped_only_from_runtime_context_and_only_once() {
+    fn selinux_categories_are_stripped_only_from_a_container_runtime_t_context() {
         let lowered = "u:r:container_runtime_t:s0";
         for range in ["s0-s0:c0.c1023\0", "s0:c1,c2", "s0:c1-s0:c1.c5\n"] {
             assert_eq!(context_without_categories(&format!("u:r:container_runtime_t:{range}")).unwrap(), lowered);

@@ -15,7 +15,7 @@ use super::super::sys;
 /// The agent that handles the system calls for which the filter's action is to notify.
 #[derive(Debug, Clone)]
 pub(crate) struct Agent {
-    /// The socket that the agent listens on.
+    /// The Unix socket that the seccomp notify agent listens on.
     pub(crate) socket: PathBuf,
     /// The container process state sent to the agent, as defined by the OCI runtime specification. A PID that is not
     /// set yet stands for the filtered process.
@@ -28,16 +28,18 @@ impl Agent {
     ///
     /// # Errors
     /// Nothing listens at the socket. A failure of the process is left to the next reader of its channel.
-    pub(crate) fn send_notify_fd(&self, channel: &OwnedFd, report: &mut Report) -> Result<()> {
-        let has_loaded = |report: &Report| matches!(report.step, Some(Step::Filtered(_)));
-        read_messages(channel, report, |report| report.failure.is_some() || has_loaded(report))
-            .map_err(|source| KernelError::System { call: "recvmsg", source })?;
-        let (Some(Step::Filtered(number)), Some(pid)) = (report.step, report.pid) else { return Ok(()) };
+    pub(crate) fn send_notify_fd(&self, channel: &OwnedFd, status_report: &mut Report) -> Result<()> {
+        let has_loaded_filter = |status_report: &Report| matches!(status_report.step, Some(Step::Filtered(_)));
+        read_messages(channel, status_report, |status_report| {
+            status_report.failure.is_some() || has_loaded_filter(status_report)
+        })
+        .map_err(|source| KernelError::System { call: "recvmsg", source })?;
+        let (Some(Step::Filtered(number)), Some(pid)) = (status_report.step, status_report.pid) else { return Ok(()) };
         let send_to_agent = || -> io::Result<()> {
             let notify_fd = sys::duplicate_process_fd(pid, number)?;
-            let agent = UnixStream::connect(&self.socket)?;
+            let agent_socket = UnixStream::connect(&self.socket)?;
             status::send_with_fd(
-                agent.as_fd(),
+                agent_socket.as_fd(),
                 self.state_for_pid(pid).to_string().as_bytes(),
                 Some(notify_fd.as_fd()),
             )?;
@@ -52,9 +54,9 @@ impl Agent {
 
     fn state_for_pid(&self, pid: i32) -> Value {
         let mut state = self.state.clone();
-        for pointer in ["/pid", "/state/pid"] {
-            if let Some(number) = state.pointer_mut(pointer).filter(|number| **number == 0) {
-                *number = pid.into();
+        for json_pointer in ["/pid", "/state/pid"] {
+            if let Some(pid_value) = state.pointer_mut(json_pointer).filter(|pid_value| **pid_value == 0) {
+                *pid_value = pid.into();
             }
         }
         state

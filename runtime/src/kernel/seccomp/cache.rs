@@ -19,26 +19,26 @@ const INSTRUCTION_LEN: usize = 8;
 /// The maximum size of a cache file, derived from the kernel's limit on BPF instructions.
 const FILE_LEN_MAX: u64 = (HASH_LEN + 4096 * INSTRUCTION_LEN) as u64;
 
-/// Name of the file for a profile and a set of capabilities on the running kernel.
+/// The cache file name for a seccomp profile and a set of capabilities on the running kernel.
 pub(super) fn filter_cache_key(profile: &str, capability_set: u64) -> String {
-    let release =
+    let kernel_release =
         nix::sys::utsname::uname().map(|name| name.release().to_string_lossy().into_owned()).unwrap_or_default();
-    let mut hash = Sha256::new();
-    for part in [FORMAT, release.as_str(), profile] {
-        hash.update((part.len() as u64).to_le_bytes());
-        hash.update(part);
+    let mut hasher = Sha256::new();
+    for part in [FORMAT, kernel_release.as_str(), profile] {
+        hasher.update((part.len() as u64).to_le_bytes());
+        hasher.update(part);
     }
-    hash.update(capability_set.to_le_bytes());
-    let digest = hash.finalize();
+    hasher.update(capability_set.to_le_bytes());
+    let digest = hasher.finalize();
     digest.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// The cached filter, if it exists and is complete.
-pub(super) fn load_cached_filter(directory: &Path, key: &str) -> Option<Vec<FilterInstruction>> {
+/// The cached seccomp filter, if it exists and is complete.
+pub(super) fn load_cached_filter(directory: &Path, cache_key: &str) -> Option<Vec<FilterInstruction>> {
     let file = fs::OpenOptions::new()
         .read(true)
         .custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK)
-        .open(directory.join(key))
+        .open(directory.join(cache_key))
         .ok()?;
     let metadata = file.metadata().ok()?;
     if !metadata.is_file() || metadata.uid() != 0 || metadata.mode() & 0o022 != 0 {
@@ -47,11 +47,11 @@ pub(super) fn load_cached_filter(directory: &Path, key: &str) -> Option<Vec<Filt
     let mut content = Vec::new();
     file.take(FILE_LEN_MAX + 1).read_to_end(&mut content).ok()?;
     let (hash, body) = content.split_at_checked(HASH_LEN)?;
-    let (chunks, rest) = body.as_chunks::<INSTRUCTION_LEN>();
-    if body.is_empty() || !rest.is_empty() || Sha256::digest(body).as_slice() != hash {
+    let (chunks, trailing_bytes) = body.as_chunks::<INSTRUCTION_LEN>();
+    if body.is_empty() || !trailing_bytes.is_empty() || Sha256::digest(body).as_slice() != hash {
         return None;
     }
-    let decode = |bytes: &[u8; INSTRUCTION_LEN]| {
+    let decode_instruction = |bytes: &[u8; INSTRUCTION_LEN]| {
         let [c0, c1, jump_true, jump_false, o0, o1, o2, o3] = *bytes;
         FilterInstruction {
             code: u16::from_le_bytes([c0, c1]),
@@ -60,27 +60,27 @@ pub(super) fn load_cached_filter(directory: &Path, key: &str) -> Option<Vec<Filt
             operand: u32::from_le_bytes([o0, o1, o2, o3]),
         }
     };
-    Some(chunks.iter().map(decode).collect())
+    Some(chunks.iter().map(decode_instruction).collect())
 }
 
-/// Caches a filter. A failure is only logged.
-pub(super) fn store_cached_filter(directory: &Path, key: &str, program: &[FilterInstruction]) {
-    let mut body = Vec::with_capacity(program.len() * INSTRUCTION_LEN);
-    for op in program {
-        body.extend(op.code.to_le_bytes());
-        body.extend([op.jump_true, op.jump_false]);
-        body.extend(op.operand.to_le_bytes());
+/// Caches a compiled seccomp filter. A failure is only logged.
+pub(super) fn store_cached_filter(directory: &Path, cache_key: &str, instructions: &[FilterInstruction]) {
+    let mut body = Vec::with_capacity(instructions.len() * INSTRUCTION_LEN);
+    for instruction in instructions {
+        body.extend(instruction.code.to_le_bytes());
+        body.extend([instruction.jump_true, instruction.jump_false]);
+        body.extend(instruction.operand.to_le_bytes());
     }
     let hash = Sha256::digest(&body);
-    let write = || -> std::io::Result<()> {
+    let write_cache_file = || -> std::io::Result<()> {
         fs::DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
         let mut file = tempfile::NamedTempFile::new_in(directory)?;
         file.write_all(&hash)?;
         file.write_all(&body)?;
-        file.persist(directory.join(key))?;
+        file.persist(directory.join(cache_key))?;
         Ok(())
     };
-    if let Err(error) = write() {
+    if let Err(error) = write_cache_file() {
         tracing::debug!(%error, directory = %directory.display(), "cannot cache a compiled seccomp filter");
     }
 }

@@ -41,8 +41,8 @@ const ARM_PRIVATE: u32 = 0xf_0000;
 
 type Program = Vec<FilterInstruction>;
 
-fn bpf_instruction(code: u16, jump_true: u8, jump_false: u8, operand: u32) -> FilterInstruction {
-    FilterInstruction { code, jump_true, jump_false, operand }
+fn bpf_instruction(opcode: u16, jump_true: u8, jump_false: u8, operand: u32) -> FilterInstruction {
+    FilterInstruction { code: opcode, jump_true, jump_false, operand }
 }
 
 fn parse_syscall_line(line: &str, architecture: Architecture) -> Option<(&str, u32)> {
@@ -57,25 +57,25 @@ fn parse_syscall_line(line: &str, architecture: Architecture) -> Option<(&str, u
     Some((name, fields.nth(column)?.parse().ok()?))
 }
 
-/// Compiles for a container with these capabilities.
+/// Compiles a seccomp profile to BPF for a container with these capabilities.
 pub(super) fn compile_profile(profile: &Profile, capability_set: u64) -> Result<Program> {
     let rules = profile.rules_for_capabilities(capability_set)?;
-    let default = profile.default_action()?;
-    let mut program = vec![bpf_instruction(LOAD, 0, 0, ARCHITECTURE_OFFSET)];
+    let default_action = profile.default_action()?;
+    let mut bpf_program = vec![bpf_instruction(LOAD, 0, 0, ARCHITECTURE_OFFSET)];
     for architecture in profile.architectures() {
-        let section = compile_architecture(profile, &rules, default, architecture);
-        program.push(bpf_instruction(JUMP_EQUAL, 1, 0, architecture.audit_arch()));
-        program.push(bpf_instruction(JUMP, 0, 0, section.len() as u32));
-        program.extend(section);
+        let architecture_code = compile_architecture(profile, &rules, default_action, architecture);
+        bpf_program.push(bpf_instruction(JUMP_EQUAL, 1, 0, architecture.audit_arch()));
+        bpf_program.push(bpf_instruction(JUMP, 0, 0, architecture_code.len() as u32));
+        bpf_program.extend(architecture_code);
     }
-    program.push(bpf_instruction(RETURN, 0, 0, ACTION_KILL_PROCESS));
-    if program.len() > INSTRUCTIONS_MAX {
+    bpf_program.push(bpf_instruction(RETURN, 0, 0, ACTION_KILL_PROCESS));
+    if bpf_program.len() > INSTRUCTIONS_MAX {
         return Err(invalid_profile_error(format!(
             "too many rules: {} instructions, the kernel's limit is {INSTRUCTIONS_MAX}",
-            program.len()
+            bpf_program.len()
         )));
     }
-    Ok(program)
+    Ok(bpf_program)
 }
 
 /// Whether this instruction returns the notify action, which lets an agent decide the call.
@@ -91,7 +91,7 @@ struct Outcome {
     otherwise: u32,
 }
 
-fn compile_architecture(profile: &Profile, rules: &[Rule], default: u32, architecture: Architecture) -> Program {
+fn compile_architecture(profile: &Profile, rules: &[Rule], default_action: u32, architecture: Architecture) -> Program {
     let mut syscalls: Vec<(&str, u32)> =
         SYSCALL_TABLE.lines().filter_map(|line| parse_syscall_line(line, architecture)).collect();
     syscalls.sort_by_key(|(_, number)| *number);
@@ -101,48 +101,48 @@ fn compile_architecture(profile: &Profile, rules: &[Rule], default: u32, archite
 
     // The first system call number of each range, and its outcome.
     let mut ranges: Vec<(u32, Outcome)> = Vec::new();
-    let mut add_range = |start: u32, outcome: Outcome| {
-        ranges.pop_if(|(last_start, _)| *last_start == start);
+    let mut add_range = |first_syscall: u32, outcome: Outcome| {
+        ranges.pop_if(|(last_start, _)| *last_start == first_syscall);
         if ranges.last().is_none_or(|(_, last_outcome)| *last_outcome != outcome) {
-            ranges.push((start, outcome));
+            ranges.push((first_syscall, outcome));
         }
     };
-    let unconditional = |action: u32| Outcome { rules: Vec::new(), otherwise: action };
-    add_range(0, unconditional(default));
+    let unconditional_outcome = |action: u32| Outcome { rules: Vec::new(), otherwise: action };
+    add_range(0, unconditional_outcome(default_action));
     for (name, number) in syscalls.iter().filter(|(_, number)| *number <= highest_listed) {
-        add_range(*number, syscall_outcome(rules, name, default));
-        add_range(number + 1, unconditional(default));
+        add_range(*number, syscall_outcome(rules, name, default_action));
+        add_range(number + 1, unconditional_outcome(default_action));
     }
     let is_permissive = matches!(default, ACTION_ALLOW | ACTION_LOG);
-    let unknown_syscall_action = if is_permissive { default } else { errno_action(libc::ENOSYS) };
-    add_range(highest_listed + 1, unconditional(unknown_syscall_action));
+    let unknown_syscall_action = if is_permissive { default_action } else { errno_action(libc::ENOSYS) };
+    add_range(highest_listed + 1, unconditional_outcome(unknown_syscall_action));
     for (name, number) in arm_private_calls {
-        add_range(number, syscall_outcome(rules, name, default));
-        add_range(number + 1, unconditional(unknown_syscall_action));
+        add_range(number, syscall_outcome(rules, name, default_action));
+        add_range(number + 1, unconditional_outcome(unknown_syscall_action));
     }
     if architecture == Architecture::X86_64 {
-        add_range(X32, unconditional(errno_action(libc::ENOSYS)));
+        add_range(X32, unconditional_outcome(errno_action(libc::ENOSYS)));
     }
-    let mut program = vec![bpf_instruction(LOAD, 0, 0, NUMBER_OFFSET)];
-    program.extend(compile_binary_search(&ranges));
-    program
+    let mut bpf_program = vec![bpf_instruction(LOAD, 0, 0, NUMBER_OFFSET)];
+    bpf_program.extend(compile_binary_search(&ranges));
+    bpf_program
 }
 
-fn syscall_outcome(rules: &[Rule], name: &str, default: u32) -> Outcome {
-    let mut conditional = Vec::new();
-    let mut otherwise = default;
+fn syscall_outcome(rules: &[Rule], name: &str, default_action: u32) -> Outcome {
+    let mut conditional_rules = Vec::new();
+    let mut fallback_action = default_action;
     for rule in rules.iter().filter(|rule| rule.name == name) {
         if rule.conditions.is_empty() {
-            otherwise = rule.action;
+            fallback_action = rule.action;
         } else {
-            conditional.push((rule.conditions.clone(), rule.action));
+            conditional_rules.push((rule.conditions.clone(), rule.action));
         }
     }
     // Conditions need no check if all of them lead to the fallback action.
-    if conditional.iter().all(|(_, action)| *action == otherwise) {
-        conditional.clear();
+    if conditional_rules.iter().all(|(_, action)| *action == fallback_action) {
+        conditional_rules.clear();
     }
-    Outcome { rules: conditional, otherwise }
+    Outcome { rules: conditional_rules, otherwise: fallback_action }
 }
 
 /// Emits a binary search for the range of the system call number, which is already loaded.
@@ -155,60 +155,60 @@ fn compile_binary_search(ranges: &[(u32, Outcome)]) -> Program {
             let pivot = right.first().map_or(0, |(start, _)| *start);
             let (left, right) = (compile_binary_search(left), compile_binary_search(right));
             // A conditional jump reaches at most 255 instructions; an unconditional jump has no such limit.
-            let mut program = match u8::try_from(left.len()) {
+            let mut bpf_program = match u8::try_from(left.len()) {
                 Ok(length) => vec![bpf_instruction(JUMP_GREATER_OR_EQUAL, length, 0, pivot)],
                 Err(_) => vec![
                     bpf_instruction(JUMP_GREATER_OR_EQUAL, 0, 1, pivot),
                     bpf_instruction(JUMP, 0, 0, left.len() as u32),
                 ],
             };
-            program.extend(left);
-            program.extend(right);
-            program
+            bpf_program.extend(left);
+            bpf_program.extend(right);
+            bpf_program
         }
     }
 }
 
 fn compile_outcome(outcome: &Outcome) -> Program {
-    let mut program = Vec::new();
+    let mut bpf_program = Vec::new();
     for (conditions, action) in &outcome.rules {
-        program.extend(compile_rule(conditions, *action));
+        bpf_program.extend(compile_rule(conditions, *action));
     }
-    program.push(bpf_instruction(RETURN, 0, 0, outcome.otherwise));
-    program
+    bpf_program.push(bpf_instruction(RETURN, 0, 0, outcome.otherwise));
+    bpf_program
 }
 
-/// Returns the action if all conditions hold; falls through otherwise.
+/// Emits BPF code that returns the action if all conditions hold, and falls through otherwise.
 fn compile_rule(conditions: &[Argument], action: u32) -> Program {
-    let mut program = vec![bpf_instruction(RETURN, 0, 0, action)];
+    let mut bpf_program = vec![bpf_instruction(RETURN, 0, 0, action)];
     for condition in conditions.iter().rev() {
         // The instructions after this condition are skipped when it does not hold.
-        let mut condition_code = compile_condition(condition, program.len());
-        condition_code.append(&mut program);
-        program = condition_code;
+        let mut condition_code = compile_condition(condition, bpf_program.len());
+        condition_code.append(&mut bpf_program);
+        bpf_program = condition_code;
     }
-    program
+    bpf_program
 }
 
-/// Falls through if the condition holds; otherwise skips `skip_len` more instructions.
+/// Emits BPF code that falls through if the condition holds, and otherwise skips `skip_len` more instructions.
 fn compile_condition(condition: &Argument, skip_len: usize) -> Program {
     let offset = ARGUMENTS_OFFSET + 8 * u32::from(condition.index);
     // Little-endian: the low half comes first.
     let (load_low, load_high) = (bpf_instruction(LOAD, 0, 0, offset), bpf_instruction(LOAD, 0, 0, offset + 4));
     let (value, skip_len) = (condition.value, skip_len as u8);
     let (value_low, value_high) = (value as u32, (value >> 32) as u32);
-    let compare_greater = |code: u16, expected: bool| {
+    let compare_greater = |opcode: u16, expected: bool| {
         // Compare the high 32 bits first. The comparison is true if they are greater and false if they are less. If they are equal, the low
         // 32 bits decide.
         let (when_true, when_false) = if expected { (0, skip_len) } else { (skip_len, 0) };
-        let to_true = |distance: u8| distance + when_true;
-        let to_false = |distance: u8| distance + when_false;
+        let true_jump_offset = |distance: u8| distance + when_true;
+        let false_jump_offset = |distance: u8| distance + when_false;
         vec![
             load_high,
-            bpf_instruction(JUMP_GREATER, to_true(3), 0, value_high),
-            bpf_instruction(JUMP_EQUAL, 0, to_false(2), value_high),
+            bpf_instruction(JUMP_GREATER, true_jump_offset(3), 0, value_high),
+            bpf_instruction(JUMP_EQUAL, 0, false_jump_offset(2), value_high),
             load_low,
-            bpf_instruction(code, to_true(0), to_false(0), value_low),
+            bpf_instruction(opcode, true_jump_offset(0), false_jump_offset(0), value_low),
         ]
     };
     match condition.op {

@@ -19,7 +19,7 @@ pub(crate) use agent::Agent;
 /// Docker's default profile, written down as data.
 const DEFAULT_PROFILE: &str = include_str!("default.json");
 
-/// The default profile as an explicit profile, which also applies to a privileged container.
+/// Returns the default seccomp profile as an explicitly set profile, so that it also applies to a privileged container.
 pub(crate) fn default_profile() -> Result<Seccomp> {
     serde_json::from_str(DEFAULT_PROFILE)
         .map(Seccomp::Profile)
@@ -27,11 +27,11 @@ pub(crate) fn default_profile() -> Result<Seccomp> {
 }
 
 /// The seccomp filter for a process of a container. A privileged container that uses the default profile gets no filter. Otherwise, a
-/// `privileged` process gets the profile's rules for all capabilities.
+/// `is_privileged` process gets the profile's rules for all capabilities.
 pub(crate) fn container_filter(
     container: &KernelConfig,
     process: &Process,
-    privileged: bool,
+    is_privileged: bool,
 ) -> Result<Option<Vec<FilterInstruction>>> {
     if container.privileged && container.seccomp == Seccomp::Default {
         return Ok(None);
@@ -39,24 +39,24 @@ pub(crate) fn container_filter(
     let all_capabilities = ["ALL".to_owned()];
     load_or_compile_filter(
         &container.seccomp,
-        if privileged { &all_capabilities } else { &process.capabilities },
+        if is_privileged { &all_capabilities } else { &process.capabilities },
         &container.filter_dir,
     )
 }
 
-/// The filter for a process with these capabilities; `None` is no filter.
+/// The seccomp filter for a process with these capabilities; `None` means no filter.
 pub(crate) fn load_or_compile_filter(
     seccomp: &Seccomp,
     capability_names: &[String],
     directory: &Path,
 ) -> Result<Option<Vec<FilterInstruction>>> {
-    let program = build_filter_allowing_notify(seccomp, capability_names, directory)?;
-    if program.iter().flatten().any(compile::is_notify_return) {
+    let bpf_program = build_filter_allowing_notify(seccomp, capability_names, directory)?;
+    if bpf_program.iter().flatten().any(compile::is_notify_return) {
         return Err(invalid_profile_error(
             "SCMP_ACT_NOTIFY is only supported for OCI bundles, which specify a seccomp agent",
         ));
     }
-    Ok(program)
+    Ok(bpf_program)
 }
 
 /// Like `load_or_compile_filter`, but allows `SCMP_ACT_NOTIFY` rules, which an [`Agent`] handles.
@@ -79,13 +79,13 @@ pub(crate) fn build_filter_allowing_notify(
         }
     }
     let key = cache::filter_cache_key(&text, capability_mask);
-    if let Some(program) = cache::load_cached_filter(directory, &key) {
-        return Ok(Some(program));
+    if let Some(bpf_program) = cache::load_cached_filter(directory, &key) {
+        return Ok(Some(bpf_program));
     }
     let profile = profile::parse(&text)?;
-    let program = compile::compile_profile(&profile, capability_mask)?;
-    cache::store_cached_filter(directory, &key, &program);
-    Ok(Some(program))
+    let bpf_program = compile::compile_profile(&profile, capability_mask)?;
+    cache::store_cached_filter(directory, &key, &bpf_program);
+    Ok(Some(bpf_program))
 }
 
 fn invalid_profile_error(problem: impl Into<String>) -> KernelError {

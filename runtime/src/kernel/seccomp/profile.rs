@@ -6,7 +6,7 @@ use super::super::capabilities;
 use super::super::error::Result;
 use super::invalid_profile_error;
 
-/// A profile in its JSON form.
+/// A seccomp profile in its JSON form.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Profile {
@@ -32,7 +32,7 @@ struct ArchMap {
 #[derive(Debug, Clone, Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct SyscallRule {
-    /// Old profiles have one name for each rule.
+    /// Old seccomp profiles have a single system call name in each rule.
     #[serde(default)]
     name: Option<String>,
     #[serde(default)]
@@ -59,7 +59,7 @@ struct Condition {
     min_kernel: Option<String>,
 }
 
-/// A condition on one argument of a call.
+/// A condition on one argument of a system call.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Argument {
@@ -95,7 +95,7 @@ pub(super) enum Comparison {
 pub(super) struct Rule {
     pub(super) name: String,
     pub(super) conditions: Vec<Argument>,
-    /// Return value of the filter.
+    /// The value that the seccomp filter returns when the rule matches.
     pub(super) action: u32,
 }
 
@@ -155,8 +155,8 @@ pub(super) fn errno_action(number: i32) -> u32 {
     ACTION_ERRNO | (number as u32 & 0xffff)
 }
 
-fn parse_action(name: &str, number: Option<u32>) -> Result<u32> {
-    let data = number.unwrap_or(libc::EPERM as u32) & 0xffff;
+fn parse_action(name: &str, errno: Option<u32>) -> Result<u32> {
+    let data = errno.unwrap_or(libc::EPERM as u32) & 0xffff;
     Ok(match name {
         "SCMP_ACT_ALLOW" => ACTION_ALLOW,
         "SCMP_ACT_ERRNO" => ACTION_ERRNO | data,
@@ -181,23 +181,23 @@ impl Profile {
 
     /// The native architecture and those it can also run, as the profile lists them.
     pub(super) fn architectures(&self) -> Vec<Architecture> {
-        let native = Architecture::native();
+        let native_arch = Architecture::native();
         let names = self.architectures.iter().flatten().map(String::as_str);
-        let map = self.arch_map.iter().flatten();
-        let sub_architecture_names = map
-            .filter(|map| Architecture::from_name(&map.architecture) == Some(native))
-            .flat_map(|map| map.sub_architectures.iter().flatten().map(String::as_str));
-        let mut selected = vec![native];
+        let arch_mapping = self.arch_map.iter().flatten();
+        let sub_architecture_names = arch_mapping
+            .filter(|arch_mapping| Architecture::from_name(&arch_mapping.architecture) == Some(native_arch))
+            .flat_map(|arch_mapping| arch_mapping.sub_architectures.iter().flatten().map(String::as_str));
+        let mut selected_archs = vec![native_arch];
         for architecture in names.chain(sub_architecture_names).filter_map(Architecture::from_name) {
             let is_compatible = matches!(
-                (native, architecture),
+                (native_arch, architecture),
                 (Architecture::X86_64, Architecture::X86) | (Architecture::Aarch64, Architecture::Arm)
             );
-            if is_compatible && !selected.contains(&architecture) {
-                selected.push(architecture);
+            if is_compatible && !selected_archs.contains(&architecture) {
+                selected_archs.push(architecture);
             }
         }
-        selected
+        selected_archs
     }
 
     /// Every system call that the profile names. Calls newer than all of them are treated as nonexistent.
@@ -232,10 +232,10 @@ impl SyscallRule {
     /// several conditions test the same argument, the conditions are alternatives instead.
     fn alternative_condition_sets(&self) -> Result<Vec<Vec<Argument>>> {
         let arguments = self.args.clone().unwrap_or_default();
-        if let Some(out_of_range) = arguments.iter().find(|argument| argument.index > 5) {
+        if let Some(invalid_argument) = arguments.iter().find(|argument| argument.index > 5) {
             return Err(invalid_profile_error(format!(
                 "system call argument index {} is out of range",
-                out_of_range.index
+                invalid_argument.index
             )));
         }
         let has_repeated_index = arguments
@@ -250,11 +250,12 @@ impl SyscallRule {
     }
 
     fn applies_to_container(&self, capability_set: u64) -> Result<bool> {
-        let has_all = |names: &Option<Vec<String>>| has_capabilities(names, capability_set, true);
-        let has_any = |names: &Option<Vec<String>>| has_capabilities(names, capability_set, false);
-        let native = Architecture::native().go_name();
-        let lists_native =
-            |arches: &Option<Vec<String>>| arches.as_ref().is_some_and(|list| list.iter().any(|name| name == native));
+        let has_all_caps = |names: &Option<Vec<String>>| has_capabilities(names, capability_set, true);
+        let has_any_cap = |names: &Option<Vec<String>>| has_capabilities(names, capability_set, false);
+        let native_arch = Architecture::native().go_name();
+        let lists_native = |arches: &Option<Vec<String>>| {
+            arches.as_ref().is_some_and(|list| list.iter().any(|name| name == native_arch))
+        };
         let arch_included =
             self.includes.arches.as_ref().is_none_or(Vec::is_empty) || lists_native(&self.includes.arches);
         let kernel_included = match &self.includes.min_kernel {
@@ -265,8 +266,8 @@ impl SyscallRule {
             Some(version) => kernel_at_least(version)?,
             None => false,
         };
-        let excluded = has_any(&self.excludes.caps)? || lists_native(&self.excludes.arches) || kernel_excluded;
-        Ok(has_all(&self.includes.caps)? && arch_included && kernel_included && !excluded)
+        let is_excluded = has_any_cap(&self.excludes.caps)? || lists_native(&self.excludes.arches) || kernel_excluded;
+        Ok(has_all_caps(&self.includes.caps)? && arch_included && kernel_included && !is_excluded)
     }
 }
 
@@ -275,22 +276,24 @@ fn has_capabilities(names: &Option<Vec<String>>, capability_set: u64, require_al
     let mut has_any = false;
     for name in names.iter().flatten() {
         // An unknown capability counts as not held.
-        let in_set = capabilities::parse_capability_name(name).is_ok_and(|number| capability_set & (1 << number) != 0);
-        if require_all && !in_set {
+        let has_capability =
+            capabilities::parse_capability_name(name).is_ok_and(|number| capability_set & (1 << number) != 0);
+        if require_all && !has_capability {
             return Ok(false);
         }
-        has_any |= in_set;
+        has_any |= has_capability;
     }
     Ok(require_all || has_any)
 }
 
 fn kernel_at_least(version: &str) -> Result<bool> {
-    let parse = |text: &str| -> Option<(u32, u32)> {
+    let parse_version = |text: &str| -> Option<(u32, u32)> {
         let mut numbers = text.split(|letter: char| !letter.is_ascii_digit());
         Some((numbers.next()?.parse().ok()?, numbers.next()?.parse().ok()?))
     };
-    let minimum = parse(version).ok_or_else(|| invalid_profile_error(format!("invalid kernel version {version:?}")))?;
-    let release =
+    let minimum_version =
+        parse_version(version).ok_or_else(|| invalid_profile_error(format!("invalid kernel version {version:?}")))?;
+    let kernel_release =
         nix::sys::utsname::uname().map(|name| name.release().to_string_lossy().into_owned()).unwrap_or_default();
-    Ok(parse(&release).is_none_or(|running| running >= minimum))
+    Ok(parse_version(&kernel_release).is_none_or(|running_version| running_version >= minimum_version))
 }

@@ -1,6 +1,6 @@
 //! bpf(2), as far as the device rules of cgroup version 2 need it.
 //!
-//! Cgroup version 2 has no device controller: a program attached to the cgroup decides.
+//! Cgroup version 2 has no device controller: an eBPF program attached to the cgroup allows or denies device access.
 
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
@@ -17,7 +17,7 @@ pub(crate) struct Instruction {
     pub registers: u8,
     /// Offset of a memory access or jump.
     pub offset: i16,
-    /// Operand.
+    /// The instruction's immediate operand.
     pub operand: i32,
 }
 
@@ -28,7 +28,7 @@ const ATTACH_TYPE_CGROUP_DEVICE: u32 = 6;
 const FLAG_ALLOW_MULTI: u32 = 2;
 
 /// Loads a program that decides about device access in a cgroup.
-pub(crate) fn load_device_program(program: &[Instruction]) -> io::Result<OwnedFd> {
+pub(crate) fn load_device_program(instructions: &[Instruction]) -> io::Result<OwnedFd> {
     #[repr(C)]
     #[derive(Default)]
     struct Attributes {
@@ -44,8 +44,8 @@ pub(crate) fn load_device_program(program: &[Instruction]) -> io::Result<OwnedFd
     }
     let attributes = Attributes {
         kind: PROG_TYPE_CGROUP_DEVICE,
-        count: program.len() as u32,
-        instructions: program.as_ptr() as u64,
+        count: instructions.len() as u32,
+        instructions: instructions.as_ptr() as u64,
         license: c"Apache".as_ptr() as u64,
         ..Attributes::default()
     };
@@ -58,7 +58,7 @@ pub(crate) fn load_device_program(program: &[Instruction]) -> io::Result<OwnedFd
 }
 
 /// Attaches a loaded program to the cgroup whose directory is given.
-pub(crate) fn attach_device_program(program: &OwnedFd, cgroup: BorrowedFd<'_>) -> io::Result<()> {
+pub(crate) fn attach_device_program(program_fd: &OwnedFd, cgroup: BorrowedFd<'_>) -> io::Result<()> {
     #[repr(C)]
     struct Attributes {
         target: u32,
@@ -68,7 +68,7 @@ pub(crate) fn attach_device_program(program: &OwnedFd, cgroup: BorrowedFd<'_>) -
     }
     let attributes = Attributes {
         target: cgroup.as_raw_fd() as u32,
-        program: program.as_raw_fd() as u32,
+        program: program_fd.as_raw_fd() as u32,
         kind: ATTACH_TYPE_CGROUP_DEVICE,
         flags: FLAG_ALLOW_MULTI,
     };

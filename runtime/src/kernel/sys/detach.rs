@@ -17,7 +17,7 @@ use nix::unistd::Pid;
 
 use super::check_syscall_result;
 
-/// The stack size of each of the two processes, in 16-byte words, which is the stack alignment.
+/// The stack size of the intermediate and the detached process, in units of 16 bytes, which is the stack alignment.
 const STACK_WORDS: usize = 4096;
 
 /// The program to execute.
@@ -51,38 +51,42 @@ struct Shared {
 pub(crate) fn spawn_detached(program: Program, streams: [BorrowedFd<'_>; 3]) -> io::Result<()> {
     let to_pointers = |texts: &[CString]| texts.iter().map(|text| text.as_ptr()).chain([null()]).collect();
     let mut stacks = Box::<[u128]>::new_uninit_slice(2 * STACK_WORDS);
-    let bottom = stacks.as_mut_ptr();
+    let stacks_base = stacks.as_mut_ptr();
     // Block all signals: the caller's handlers must not run in a child that shares its memory.
-    let mask = SigSet::all().thread_swap_mask(SigmaskHow::SIG_SETMASK)?;
-    let shared = Box::new(Shared {
+    let previous_mask = SigSet::all().thread_swap_mask(SigmaskHow::SIG_SETMASK)?;
+    let shared_data = Box::new(Shared {
         arguments: to_pointers(&program.arguments),
         environment: to_pointers(&program.environment),
         program,
         streams: streams.map(|stream| stream.as_raw_fd()),
-        mask,
-        stack: bottom.wrapping_add(STACK_WORDS).cast(),
+        mask: previous_mask,
+        stack: stacks_base.wrapping_add(STACK_WORDS).cast(),
         errno: AtomicI32::new(0),
     });
-    let wait_result =
-        vfork_run(intermediate_main, bottom.wrapping_add(2 * STACK_WORDS).cast(), &shared).map(wait_for_child);
-    mask.thread_set_mask()?;
+    let wait_result = vfork_run(intermediate_main, stacks_base.wrapping_add(2 * STACK_WORDS).cast(), &shared_data)
+        .map(wait_for_child);
+    previous_mask.thread_set_mask()?;
     if matches!(wait_result?, Ok(WaitStatus::Signaled(..))) {
         // Leak the stacks and the shared data: the new process may still be using them.
-        std::mem::forget((stacks, shared));
+        std::mem::forget((stacks, shared_data));
         return Err(io::ErrorKind::Interrupted.into());
     }
-    match shared.errno.load(Ordering::Relaxed) {
+    match shared_data.errno.load(Ordering::Relaxed) {
         0 => Ok(()),
         errno => Err(io::Error::from_raw_os_error(errno)),
     }
 }
 
-/// Runs `work` in a child that shares this address space. Returns when the child execs or exits.
-fn vfork_run(work: extern "C" fn(*mut c_void) -> c_int, stack: *mut c_void, shared: &Shared) -> io::Result<Pid> {
+/// Runs `entry_point` in a child that shares this address space. Returns when the child execs or exits.
+fn vfork_run(
+    entry_point: extern "C" fn(*mut c_void) -> c_int,
+    stack: *mut c_void,
+    shared_data: &Shared,
+) -> io::Result<Pid> {
     let flags = libc::CLONE_VM | libc::CLONE_VFORK | libc::SIGCHLD;
-    // SAFETY: only the child uses the stack. This thread is suspended while the child uses the stack, `shared` and thread-local data
+    // SAFETY: only the child uses the stack. This thread is suspended while the child uses the stack, `shared_data` and thread-local data
     // (errno); the child writes to nothing else.
-    let child = unsafe { libc::clone(work, stack, flags, std::ptr::from_ref(shared).cast_mut().cast()) };
+    let child = unsafe { libc::clone(entry_point, stack, flags, std::ptr::from_ref(shared_data).cast_mut().cast()) };
     check_syscall_result(child.into()).map(|_| Pid::from_raw(child))
 }
 
@@ -96,16 +100,17 @@ fn wait_for_child(child: Pid) -> nix::Result<WaitStatus> {
     }
 }
 
-extern "C" fn intermediate_main(shared: *mut c_void) -> c_int {
-    // SAFETY: `shared` is the pointer passed to `vfork_run`, and its target outlives this process.
-    let shared = unsafe { &*shared.cast::<Shared>() };
-    vfork_run(orphan_main, shared.stack, shared).map_or_else(|error| shared.record_exec_error(&error), |_| 0)
+extern "C" fn intermediate_main(shared_data: *mut c_void) -> c_int {
+    // SAFETY: `shared_data` is the pointer passed to `vfork_run`, and its target outlives this process.
+    let shared_data = unsafe { &*shared_data.cast::<Shared>() };
+    vfork_run(orphan_main, shared_data.stack, shared_data)
+        .map_or_else(|error| shared_data.record_exec_error(&error), |_| 0)
 }
 
-extern "C" fn orphan_main(shared: *mut c_void) -> c_int {
-    // SAFETY: `shared` is the pointer passed to `vfork_run`, which is valid until this process has executed its program or exited.
-    let shared = unsafe { &*shared.cast::<Shared>() };
-    shared.set_up_and_exec().map_or_else(|error| shared.record_exec_error(&error), |()| 0)
+extern "C" fn orphan_main(shared_data: *mut c_void) -> c_int {
+    // SAFETY: `shared_data` is the pointer passed to `vfork_run`, which is valid until this process has executed its program or exited.
+    let shared_data = unsafe { &*shared_data.cast::<Shared>() };
+    shared_data.set_up_and_exec().map_or_else(|error| shared_data.record_exec_error(&error), |()| 0)
 }
 
 impl Shared {
@@ -146,9 +151,9 @@ fn reset_signal_handlers() {
         // SAFETY: all zeros are a valid `sigaction`. The first call only writes to it; the second changes this process' own table
         // of handlers. Signals that cannot be handled are refused.
         unsafe {
-            let mut current: libc::sigaction = std::mem::zeroed();
-            libc::sigaction(signal, null(), &raw mut current);
-            if signal == libc::SIGPIPE || ![libc::SIG_DFL, libc::SIG_IGN].contains(&current.sa_sigaction) {
+            let mut current_action: libc::sigaction = std::mem::zeroed();
+            libc::sigaction(signal, null(), &raw mut current_action);
+            if signal == libc::SIGPIPE || ![libc::SIG_DFL, libc::SIG_IGN].contains(&current_action.sa_sigaction) {
                 libc::signal(signal, libc::SIG_DFL);
             }
         }

@@ -112,7 +112,7 @@ pub(crate) fn kill(pid: i32, signal: i32) -> io::Result<()> {
 
 /// Reaps any exited child, or the one with this PID, and returns its status. Does not block.
 ///
-/// Avoids the signal enum, which lacks the real-time signals that may have killed a child.
+/// This does not use the `Signal` enum, which lacks the real-time signals that may have killed a child.
 pub(crate) fn try_wait_child(pid: Option<i32>) -> io::Result<Option<(i32, ExitStatus)>> {
     let mut status = 0;
     // SAFETY: waitpid(2) writes one int, which outlives the call.
@@ -122,20 +122,20 @@ pub(crate) fn try_wait_child(pid: Option<i32>) -> io::Result<Option<(i32, ExitSt
     Ok((child > 0).then(|| (child, ExitStatus::from_raw(status))))
 }
 
-/// Marks every descriptor from `first` on close-on-exec.
-pub(crate) fn set_close_on_exec_from(first: RawFd) -> io::Result<()> {
+/// Marks every descriptor from `first_fd` on close-on-exec.
+pub(crate) fn set_close_on_exec_from(first_fd: RawFd) -> io::Result<()> {
     const CLOSE_RANGE_CLOEXEC: libc::c_uint = 4;
     // SAFETY: close_range(2) with this flag changes descriptor flags only; no memory is passed.
     let result = check_syscall_result(unsafe {
-        libc::syscall(libc::SYS_close_range, first as libc::c_uint, libc::c_uint::MAX, CLOSE_RANGE_CLOEXEC)
+        libc::syscall(libc::SYS_close_range, first_fd as libc::c_uint, libc::c_uint::MAX, CLOSE_RANGE_CLOEXEC)
     });
     if result.is_ok() {
         return Ok(());
     }
-    // Kernels before 5.11 do not know the call or the flag.
+    // Kernels before 5.11 lack close_range(2) or its `CLOSE_RANGE_CLOEXEC` flag.
     for entry in std::fs::read_dir("/proc/self/fd")? {
         let number = entry?.file_name().to_str().and_then(|name| name.parse().ok());
-        if let Some(fd) = number.filter(|fd: &RawFd| *fd >= first) {
+        if let Some(fd) = number.filter(|fd: &RawFd| *fd >= first_fd) {
             // SAFETY: F_SETFD takes an integer; a descriptor closed meanwhile gives EBADF.
             unsafe { libc::fcntl(fd, libc::F_SETFD, libc::FD_CLOEXEC) };
         }
@@ -156,7 +156,7 @@ pub(crate) fn close_all_but(keep_fds: &[BorrowedFd<'_>]) -> io::Result<()> {
             // SAFETY: close_range(2) takes three integers; every caller guarantees that nothing uses these descriptors any more.
             let result = unsafe { libc::syscall(libc::SYS_close_range, range_start, keep_fd - 1, 0) };
             if result < 0 {
-                // Kernels before 5.9 do not know the call.
+                // Kernels before 5.9 lack close_range(2).
                 return close_fds_via_proc(&keep_fds);
             }
         }
@@ -185,17 +185,17 @@ pub(crate) fn has_close_range() -> bool {
     unsafe { libc::syscall(libc::SYS_close_range, invalid_fd, invalid_fd, CLOSE_RANGE_CLOEXEC) == 0 }
 }
 
-/// Makes descriptor `to` a copy of `from`, open across exec, whatever it was before.
-pub(crate) fn dup_onto(from: BorrowedFd<'_>, to: RawFd) -> io::Result<()> {
-    if from.as_raw_fd() == to {
+/// Makes descriptor `target_fd` a copy of `source_fd`, open across exec, whatever it was before.
+pub(crate) fn dup_onto(source_fd: BorrowedFd<'_>, target_fd: RawFd) -> io::Result<()> {
+    if source_fd.as_raw_fd() == target_fd {
         // dup2 onto itself would leave close-on-exec set.
         // SAFETY: F_SETFD takes an integer.
-        check_syscall_result(unsafe { libc::fcntl(to, libc::F_SETFD, 0) }.into())?;
+        check_syscall_result(unsafe { libc::fcntl(target_fd, libc::F_SETFD, 0) }.into())?;
         return Ok(());
     }
-    // SAFETY: dup2(2) takes two integers; `to` is one of the standard streams, which no owner in
+    // SAFETY: dup2(2) takes two integers; `target_fd` is one of the standard streams, which no owner in
     // this program closes.
-    check_syscall_result(unsafe { libc::dup2(from.as_raw_fd(), to) }.into())?;
+    check_syscall_result(unsafe { libc::dup2(source_fd.as_raw_fd(), target_fd) }.into())?;
     Ok(())
 }
 
@@ -263,20 +263,20 @@ pub(crate) fn has_bounding_capability(capability: u32) -> io::Result<bool> {
     Ok(result == 1)
 }
 
-/// Empties the ambient set.
+/// Clears the ambient capability set.
 pub(crate) fn clear_ambient_capabilities() -> io::Result<()> {
-    let clear = libc::PR_CAP_AMBIENT_CLEAR_ALL as libc::c_ulong;
+    let clear_all_op = libc::PR_CAP_AMBIENT_CLEAR_ALL as libc::c_ulong;
     // SAFETY: PR_CAP_AMBIENT takes integers.
-    let result = unsafe { libc::prctl(libc::PR_CAP_AMBIENT, clear, 0, 0, 0) };
+    let result = unsafe { libc::prctl(libc::PR_CAP_AMBIENT, clear_all_op, 0, 0, 0) };
     check_syscall_result(result.into())?;
     Ok(())
 }
 
 /// Puts a capability, which has to be permitted and inheritable, into the ambient set.
 pub(crate) fn raise_ambient_capability(capability: u32) -> io::Result<()> {
-    let raise = libc::PR_CAP_AMBIENT_RAISE as libc::c_ulong;
+    let raise_op = libc::PR_CAP_AMBIENT_RAISE as libc::c_ulong;
     // SAFETY: PR_CAP_AMBIENT takes integers.
-    let result = unsafe { libc::prctl(libc::PR_CAP_AMBIENT, raise, capability as libc::c_ulong, 0, 0) };
+    let result = unsafe { libc::prctl(libc::PR_CAP_AMBIENT, raise_op, capability as libc::c_ulong, 0, 0) };
     check_syscall_result(result.into())?;
     Ok(())
 }
@@ -374,7 +374,7 @@ pub(crate) struct FilterInstruction {
     pub jump_true: u8,
     /// How many instructions to skip when false.
     pub jump_false: u8,
-    /// Operand.
+    /// The instruction's immediate operand.
     pub operand: u32,
 }
 
@@ -396,18 +396,18 @@ pub(crate) fn install_seccomp_filter(
     const FLAG_NEW_LISTENER: libc::c_ulong = 8;
     let length = libc::c_ushort::try_from(program.len()).map_err(|_| io::Error::from(io::ErrorKind::InvalidInput))?;
     let program = Program { length, instructions: program.as_ptr() };
-    let load = |flags: libc::c_ulong| {
+    let load_filter = |flags: libc::c_ulong| {
         // SAFETY: the structure has the layout of struct sock_fprog and points at `length`
         // instructions of the layout of struct sock_filter; both outlive the call.
         let result = unsafe { libc::syscall(libc::SYS_seccomp, SET_MODE_FILTER, flags, &raw const program) };
         check_syscall_result(result)
     };
     let flags = more_flags | if with_listener { FLAG_NEW_LISTENER } else { 0 };
-    let loaded = match load(FLAG_SPEC_ALLOW | flags) {
-        Err(error) if error.raw_os_error() == Some(libc::EINVAL) => load(flags)?,
+    let load_result = match load_filter(FLAG_SPEC_ALLOW | flags) {
+        Err(error) if error.raw_os_error() == Some(libc::EINVAL) => load_filter(flags)?,
         other => other?,
     };
-    Ok(with_listener.then(|| take_fd_ownership(loaded as i32)))
+    Ok(with_listener.then(|| take_fd_ownership(load_result as i32)))
 }
 
 /// Duplicates another process's descriptor with pidfd_getfd(2) (Linux 5.6 and later).
@@ -415,19 +415,19 @@ pub(crate) fn duplicate_process_fd(pid: i32, target_fd: RawFd) -> io::Result<Own
     // SAFETY: pidfd_open(2) takes integers, and makes a descriptor for this process.
     let pidfd = take_fd_ownership(check_syscall_result(unsafe { libc::syscall(libc::SYS_pidfd_open, pid, 0) })? as i32);
     // SAFETY: pidfd_getfd(2) takes integers and returns a new descriptor; `pidfd` stays open during the call.
-    let copy = unsafe { libc::syscall(libc::SYS_pidfd_getfd, pidfd.as_raw_fd(), target_fd, 0) };
-    Ok(take_fd_ownership(check_syscall_result(copy)? as i32))
+    let duplicate_fd = unsafe { libc::syscall(libc::SYS_pidfd_getfd, pidfd.as_raw_fd(), target_fd, 0) };
+    Ok(take_fd_ownership(check_syscall_result(duplicate_fd)? as i32))
 }
 
 /// execve(2). Returns only on failure.
-pub(crate) fn execve(program: &CString, arguments: &[CString], environment: &[CString]) -> io::Error {
+pub(crate) fn execve(executable_path: &CString, arguments: &[CString], environment: &[CString]) -> io::Error {
     let to_pointers = |strings: &[CString]| -> Vec<*const libc::c_char> {
         strings.iter().map(|string| string.as_ptr()).chain([std::ptr::null()]).collect()
     };
     let (arguments, environment) = (to_pointers(arguments), to_pointers(environment));
     // SAFETY: all strings are NUL-terminated, both lists end with a null pointer, and everything
     // outlives the call.
-    unsafe { libc::execve(program.as_ptr(), arguments.as_ptr(), environment.as_ptr()) };
+    unsafe { libc::execve(executable_path.as_ptr(), arguments.as_ptr(), environment.as_ptr()) };
     io::Error::last_os_error()
 }
 

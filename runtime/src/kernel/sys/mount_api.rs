@@ -14,14 +14,14 @@ pub(crate) fn clone_tree(source: &CStr, recursive: bool) -> io::Result<OwnedFd> 
         flags |= libc::AT_RECURSIVE as libc::c_uint;
     }
     // SAFETY: open_tree(2) reads a NUL-terminated path.
-    let tree =
+    let tree_fd =
         check_syscall_result(unsafe { libc::syscall(libc::SYS_open_tree, libc::AT_FDCWD, source.as_ptr(), flags) })?;
-    Ok(take_fd_ownership(tree as i32))
+    Ok(take_fd_ownership(tree_fd as i32))
 }
 
 /// Attaches a detached mount from [`clone_tree`] at `target`.
-pub(crate) fn attach_detached_mount(tree: BorrowedFd<'_>, target: &CString) -> io::Result<()> {
-    move_mount(tree.as_raw_fd(), (libc::AT_FDCWD, target.as_c_str()), libc::MOVE_MOUNT_F_EMPTY_PATH)
+pub(crate) fn attach_detached_mount(mount_fd: BorrowedFd<'_>, target: &CString) -> io::Result<()> {
+    move_mount(mount_fd.as_raw_fd(), (libc::AT_FDCWD, target.as_c_str()), libc::MOVE_MOUNT_F_EMPTY_PATH)
 }
 
 const SET_GROUP: libc::c_uint =
@@ -35,8 +35,8 @@ pub(crate) fn supports_peer_group_join() -> bool {
 
 /// Adds a private mount to the peer group of another mount of the same files, which may be in another namespace. From
 /// then on, submounts propagate between them.
-pub(crate) fn join_peer_group(mount: BorrowedFd<'_>, other: BorrowedFd<'_>) -> io::Result<()> {
-    move_mount(other.as_raw_fd(), (mount.as_raw_fd(), c""), SET_GROUP)
+pub(crate) fn join_peer_group(mount: BorrowedFd<'_>, peer_mount: BorrowedFd<'_>) -> io::Result<()> {
+    move_mount(peer_mount.as_raw_fd(), (mount.as_raw_fd(), c""), SET_GROUP)
 }
 
 fn move_mount(source_fd: RawFd, (directory, path): (RawFd, &CStr), flags: libc::c_uint) -> io::Result<()> {
@@ -47,19 +47,19 @@ fn move_mount(source_fd: RawFd, (directory, path): (RawFd, &CStr), flags: libc::
     Ok(())
 }
 
-/// Sets and clears `MOUNT_ATTR_…` of a mount and, with `recursive`, of all below it. `MOUNT_ATTR_IDMAP` needs `users`,
+/// Sets and clears `MOUNT_ATTR_…` of a mount and, with `recursive`, of all below it. `MOUNT_ATTR_IDMAP` needs `user_namespace`,
 /// the user namespace that maps the files' owners.
 pub(crate) fn set_attributes(
     mount: BorrowedFd<'_>,
     recursive: bool,
-    (set, clear): (u64, u64),
-    users: Option<BorrowedFd<'_>>,
+    (flags_to_set, flags_to_clear): (u64, u64),
+    user_namespace: Option<BorrowedFd<'_>>,
 ) -> io::Result<()> {
     let attributes = libc::mount_attr {
-        attr_set: set,
-        attr_clr: clear,
+        attr_set: flags_to_set,
+        attr_clr: flags_to_clear,
         propagation: 0,
-        userns_fd: users.map_or(0, |fd| fd.as_raw_fd() as u64),
+        userns_fd: user_namespace.map_or(0, |fd| fd.as_raw_fd() as u64),
     };
     let mut flags = libc::AT_EMPTY_PATH;
     if recursive {

@@ -7,7 +7,7 @@ use std::os::fd::{AsRawFd, BorrowedFd};
 
 use super::check_syscall_result;
 
-/// New files belong to the project of their directory.
+/// The inode flag that makes new files inherit the quota project of their directory.
 const PROJECT_INHERIT: u32 = 0x200;
 /// `PRJQUOTA`, the quotactl(2) quota type for project quotas.
 const PROJECT_QUOTA_TYPE: i32 = 2;
@@ -52,8 +52,8 @@ enum QuotaCommand {
     GetState = 5,
 }
 
-fn quotactl<T>(call: QuotaCommand, device: &CStr, id: u32, data: &mut T) -> io::Result<()> {
-    let command = ((i32::from(b'X') << 8) + call as i32) << 8 | PROJECT_QUOTA_TYPE;
+fn quotactl<T>(quota_command: QuotaCommand, device: &CStr, id: u32, data: &mut T) -> io::Result<()> {
+    let command = ((i32::from(b'X') << 8) + quota_command as i32) << 8 | PROJECT_QUOTA_TYPE;
     // SAFETY: the path is NUL-terminated, and the callers in this file guarantee that `data` is large enough for the command to read or
     // write.
     let result =
@@ -66,34 +66,34 @@ fn quotactl<T>(call: QuotaCommand, device: &CStr, id: u32, data: &mut T) -> io::
 pub(crate) fn is_project_quota_enforced(device: &CStr) -> bool {
     const COUNTED_AND_ENFORCED: u16 = 1 << 4 | 1 << 5;
     // This buffer is larger than `struct fs_quota_stat`. The struct's flags are in the second `u16`.
-    let mut state = [0u16; 64];
-    quotactl(QuotaCommand::GetState, device, 0, &mut state).is_ok()
-        && state[1] & COUNTED_AND_ENFORCED == COUNTED_AND_ENFORCED
+    let mut quota_state = [0u16; 64];
+    quotactl(QuotaCommand::GetState, device, 0, &mut quota_state).is_ok()
+        && quota_state[1] & COUNTED_AND_ENFORCED == COUNTED_AND_ENFORCED
 }
 
-/// Whether a project has limits or files.
-pub(crate) fn is_project_in_use(device: &CStr, project: u32) -> bool {
+/// Whether a quota project has limits or files.
+pub(crate) fn is_project_in_use(device: &CStr, project_id: u32) -> bool {
     let mut quota = Quota::default();
-    quotactl(QuotaCommand::GetQuota, device, project, &mut quota).is_ok()
+    quotactl(QuotaCommand::GetQuota, device, project_id, &mut quota).is_ok()
         && [quota.space_hard, quota.space_soft, quota.space_used, quota.files_used] != [0; 4]
 }
 
 /// Sets a project's disk space limit; 0 means unlimited.
-pub(crate) fn set_project_limit(device: &CStr, project: u32, bytes: u64) -> io::Result<()> {
+pub(crate) fn set_project_limit(device: &CStr, project_id: u32, limit_bytes: u64) -> io::Result<()> {
     const VERSION: i8 = 1;
     const PROJECT_QUOTA_FLAG: i8 = 2;
     const SOFT_AND_HARD_BLOCK_LIMITS: u16 = 1 << 2 | 1 << 3;
-    let sectors = bytes.div_ceil(SECTOR);
+    let sectors = limit_bytes.div_ceil(SECTOR);
     let mut quota = Quota {
         version: VERSION,
         flags: PROJECT_QUOTA_FLAG,
         fields: SOFT_AND_HARD_BLOCK_LIMITS,
-        id: project,
+        id: project_id,
         space_hard: sectors,
         space_soft: sectors,
         ..Quota::default()
     };
-    quotactl(QuotaCommand::SetLimits, device, project, &mut quota)
+    quotactl(QuotaCommand::SetLimits, device, project_id, &mut quota)
 }
 
 /// The project ID that new files in a directory inherit.
@@ -103,12 +103,12 @@ pub(crate) fn inherited_project_id(directory: BorrowedFd<'_>) -> io::Result<Opti
 }
 
 /// Assigns a directory, and everything created in it from now on, to a project.
-pub(crate) fn set_project(directory: BorrowedFd<'_>, project: u32) -> io::Result<()> {
+pub(crate) fn set_project(directory: BorrowedFd<'_>, project_id: u32) -> io::Result<()> {
     // `FS_IOC_FSSETXATTR`
     const SET: libc::c_ulong = 0x401c_5820;
     let mut attributes = read_fsxattr(directory)?;
     attributes.flags |= PROJECT_INHERIT;
-    attributes.project = project;
+    attributes.project = project_id;
     // SAFETY: the call reads a struct fsxattr, which outlives it.
     check_syscall_result(unsafe { libc::ioctl(directory.as_raw_fd(), SET, &raw const attributes) }.into())?;
     Ok(())

@@ -81,9 +81,11 @@ pub(crate) fn reset_cpu_affinity() -> io::Result<()> {
 pub(crate) const CPU_MASK_WORDS: usize = 128;
 
 /// Lets this process run on the CPUs whose bits are set, as far as its cgroup allows.
-pub(crate) fn set_cpu_affinity(set: &[u64]) -> io::Result<()> {
+pub(crate) fn set_cpu_affinity(cpu_mask: &[u64]) -> io::Result<()> {
     // SAFETY: the kernel reads the number of bytes passed, which is exactly the slice; PID 0 is this process.
-    check_syscall_result(unsafe { libc::syscall(libc::SYS_sched_setaffinity, 0, size_of_val(set), set.as_ptr()) })?;
+    check_syscall_result(unsafe {
+        libc::syscall(libc::SYS_sched_setaffinity, 0, size_of_val(cpu_mask), cpu_mask.as_ptr())
+    })?;
     Ok(())
 }
 

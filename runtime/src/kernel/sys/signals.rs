@@ -22,9 +22,9 @@ pub(crate) fn wait_for_signal() -> io::Result<i32> {
     let null = std::ptr::null_mut::<u64>();
     loop {
         // SAFETY: the kernel reads a set of 64 signals; with null pointers it writes no siginfo and waits without a timeout.
-        let received =
+        let signal_number =
             unsafe { libc::syscall(libc::SYS_rt_sigtimedwait, &raw const ALL_SIGNALS, null, null, size_of::<u64>()) };
-        match check_syscall_result(received) {
+        match check_syscall_result(signal_number) {
             Ok(signal) => return Ok(signal as i32),
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
             Err(error) => return Err(error),

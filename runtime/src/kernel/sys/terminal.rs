@@ -6,19 +6,22 @@ use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
 use super::{check_syscall_result, take_fd_ownership};
 
 /// Lets the slave of a new pseudo-terminal be opened.
-pub(crate) fn unlock_pty_slave(master: BorrowedFd<'_>) -> io::Result<()> {
-    let locked: libc::c_int = 0;
+pub(crate) fn unlock_pty_slave(pty_master: BorrowedFd<'_>) -> io::Result<()> {
+    let lock_flag: libc::c_int = 0;
     // SAFETY: TIOCSPTLCK reads one int, which outlives the call.
-    check_syscall_result(unsafe { libc::ioctl(master.as_raw_fd(), libc::TIOCSPTLCK, &raw const locked) }.into())?;
+    check_syscall_result(
+        unsafe { libc::ioctl(pty_master.as_raw_fd(), libc::TIOCSPTLCK, &raw const lock_flag) }.into(),
+    )?;
     Ok(())
 }
 
 /// Opens a pseudo-terminal's slave through its master, not by path; close-on-exec, and not as the controlling terminal.
-pub(crate) fn open_slave(master: BorrowedFd<'_>) -> io::Result<OwnedFd> {
+pub(crate) fn open_slave(pty_master: BorrowedFd<'_>) -> io::Result<OwnedFd> {
     let flags = libc::O_RDWR | libc::O_NOCTTY | libc::O_CLOEXEC;
     // SAFETY: TIOCGPTPEER takes an integer and touches no memory of this process.
-    let slave = check_syscall_result(unsafe { libc::ioctl(master.as_raw_fd(), libc::TIOCGPTPEER, flags) }.into())?;
-    Ok(take_fd_ownership(slave as i32))
+    let slave_fd =
+        check_syscall_result(unsafe { libc::ioctl(pty_master.as_raw_fd(), libc::TIOCGPTPEER, flags) }.into())?;
+    Ok(take_fd_ownership(slave_fd as i32))
 }
 
 /// Makes a terminal the controlling terminal. This process must be the session leader.

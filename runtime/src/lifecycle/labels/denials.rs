@@ -19,19 +19,28 @@ impl Runtime {
         self.explain_denied_mounts(record, |kind| matches!(kind, MountType::Bind { relabel, .. } if relabel.is_empty()))
     }
 
-    fn explain_denied_mounts(&self, record: &ContainerRecord, includes: fn(&MountType) -> bool) -> Vec<String> {
-        let mount_points: Vec<&MountPoint> = record.mounts.iter().filter(|point| includes(&point.kind)).collect();
+    fn explain_denied_mounts(&self, record: &ContainerRecord, should_check: fn(&MountType) -> bool) -> Vec<String> {
+        let mount_points: Vec<&MountPoint> =
+            record.mounts.iter().filter(|mount_point| should_check(&mount_point.kind)).collect();
         if mount_points.is_empty() {
             return Vec::new();
         }
-        let Ok(Some((process, _))) = self.effective_selinux_labels(record) else { return Vec::new() };
-        mount_points.into_iter().filter_map(|point| self.explain_denial(record, &process, point)).collect()
+        let Ok(Some((process_label, _))) = self.effective_selinux_labels(record) else { return Vec::new() };
+        mount_points
+            .into_iter()
+            .filter_map(|mount_point| self.explain_denial(record, &process_label, mount_point))
+            .collect()
     }
 
-    fn explain_denial(&self, record: &ContainerRecord, process: &str, point: &MountPoint) -> Option<String> {
-        let (name, path, supports_relabel) = match &point.kind {
+    fn explain_denial(
+        &self,
+        record: &ContainerRecord,
+        process_label: &str,
+        mount_point: &MountPoint,
+    ) -> Option<String> {
+        let (name, path, supports_relabel) = match &mount_point.kind {
             MountType::Bind { source, relabel, .. } => {
-                let (path, supports_relabel) = match self.roots().resolve_bind_source(source, point.read_only) {
+                let (path, supports_relabel) = match self.roots().resolve_bind_source(source, mount_point.read_only) {
                     Source::Host => (source.clone(), relabel != "z"),
                     Source::Data(path) => (path, false),
                     Source::ApiSocket => (self.container_paths(&record.id).api_socket(), false),
@@ -41,8 +50,8 @@ impl Runtime {
             MountType::Volume { name, .. } => (format!("volume {name}"), self.volume_directory(name)?, false),
             MountType::Image { .. } | MountType::Tmpfs { .. } => return None,
         };
-        let access = FileAccess::query(process, &path)?;
-        if !access.is_enforced || access.is_sufficient(point.read_only) {
+        let access = FileAccess::query(process_label, &path)?;
+        if !access.is_enforced || access.is_sufficient(mount_point.read_only) {
             return None;
         }
         let mut remedies = Vec::from_iter(access.can_read.then_some("mount it read-only"));

@@ -26,16 +26,17 @@ pub(super) fn is_protected(roots: &Roots, path: &Path) -> bool {
     let (path, root, run_root) = (resolve(path), resolve(&roots.root), resolve(&roots.run_root));
     let mut protected_paths =
         SYSTEM_PATHS.split(' ').map(Path::new).chain(root.ancestors()).chain(run_root.ancestors());
-    SYSTEM_TREES.split(' ').any(|tree| path.starts_with(tree))
+    SYSTEM_TREES.split(' ').any(|system_dir| path.starts_with(system_dir))
         || has_login_keys(&path)
-        || file_id(&path).is_some_and(|file| protected_paths.any(|other| file_id(other) == Some(file)))
+        || file_id(&path)
+            .is_some_and(|file| protected_paths.any(|protected_path| file_id(protected_path) == Some(file)))
 }
 
 /// Whether `path` is or contains an account's `authorized_keys`, which sshd cannot read with a container's label.
 fn has_login_keys(path: &Path) -> bool {
-    let candidates = [path.join(".ssh/authorized_keys"), path.join("authorized_keys"), path.to_owned()];
+    let key_file_paths = [path.join(".ssh/authorized_keys"), path.join("authorized_keys"), path.to_owned()];
     // The keys of an SSH server in a container, such as a Git host's, have another SELinux type.
-    candidates.iter().any(|file| {
+    key_file_paths.iter().any(|file| {
         file.ends_with(".ssh/authorized_keys")
             && selinux::file_label(file).is_some_and(|label| selinux::type_of(&label) == "ssh_home_t")
     })
@@ -43,9 +44,9 @@ fn has_login_keys(path: &Path) -> bool {
 
 /// Whether `path` can be relabelled without locking out the system, a confined service or other NFS clients.
 pub(super) fn is_safe_to_relabel(roots: &Roots, path: &Path) -> bool {
-    let is_generic = |label: String| GENERIC_TYPES.split(' ').any(|name| name == selinux::type_of(&label));
+    let has_generic_type = |label: String| GENERIC_TYPES.split(' ').any(|name| name == selinux::type_of(&label));
     (path.is_dir() || path.is_file())
-        && selinux::file_label(path).is_some_and(is_generic)
+        && selinux::file_label(path).is_some_and(has_generic_type)
         && statfs(path).is_ok_and(|status| status.filesystem_type() != NFS_SUPER_MAGIC)
         && !is_protected(roots, path)
 }

@@ -24,10 +24,11 @@ pub struct FrozenVolume {
 }
 
 impl FrozenVolume {
-    /// Whether no writer has run since the freeze. A stop or an `unpause` thaws a container, and a restart policy starts one.
+    /// Whether no container that can write to the volume has run since the freeze. A stop or an `unpause` thaws a container, and a restart
+    /// policy starts one.
     pub fn is_intact(&self) -> bool {
-        self.holds.iter().filter(|hold| hold.is_tracked).all(Hold::is_intact)
-            && self.untracked.iter().all(|(id, since)| self.runtime.suspended_since(id) == Some(*since))
+        self.holds.iter().filter(|freeze_hold| freeze_hold.is_tracked).all(Hold::is_intact)
+            && self.untracked.iter().all(|(id, suspended_at)| self.runtime.suspended_since(id) == Some(*suspended_at))
     }
 
     /// Whether a shim has thawed its container because this process was suspended.
@@ -56,31 +57,36 @@ impl Runtime {
             volumes.get(name)?;
             volumes.repair_users(name)?;
         }
-        let (mut gates, mut writers) = (Vec::new(), BTreeMap::new());
+        let (mut volume_guards, mut writing_containers) = (Vec::new(), BTreeMap::new());
         for name in names {
             match volumes.close_start_gate(name) {
                 Err(Error::VolumeBusy { .. }) => return Ok(None),
-                gate => gates.push(gate?),
+                volume_guard => volume_guards.push(volume_guard?),
             }
-            let users = volumes.read_users(name)?.into_iter().filter(|user| user.is_active && user.can_write);
-            writers.extend(users.map(|user| (user.record.id, user.state.status)));
+            let active_writers = volumes.read_users(name)?.into_iter().filter(|user| user.is_active && user.can_write);
+            writing_containers.extend(active_writers.map(|user| (user.record.id, user.state.status)));
         }
-        if writers.values().any(|status| !status.is_active()) {
+        if writing_containers.values().any(|status| !status.is_active()) {
             return Ok(None);
         }
-        let (mut untracked, mut holds) = (Vec::new(), Vec::new());
-        for (id, status) in writers {
-            let hold = match (status != Status::Restarting).then(|| self.hold(&id, limit)).transpose() {
+        let (mut untracked_writers, mut freeze_holds) = (Vec::new(), Vec::new());
+        for (id, status) in writing_containers {
+            let freeze_hold = match (status != Status::Restarting).then(|| self.hold(&id, limit)).transpose() {
                 Err(Error::NotRunning(_)) => return Ok(None),
-                hold => hold?,
+                freeze_hold => freeze_hold?,
             };
-            if !hold.as_ref().is_some_and(|hold| hold.is_tracked) {
-                let Some(since) = self.suspended_since(&id) else { return Ok(None) };
-                untracked.push((id, since));
+            if !freeze_hold.as_ref().is_some_and(|freeze_hold| freeze_hold.is_tracked) {
+                let Some(suspended_at) = self.suspended_since(&id) else { return Ok(None) };
+                untracked_writers.push((id, suspended_at));
             }
-            holds.extend(hold);
+            freeze_holds.extend(freeze_hold);
         }
-        Ok(Some(FrozenVolume { runtime: self.clone(), untracked, holds, _gates: gates }))
+        Ok(Some(FrozenVolume {
+            runtime: self.clone(),
+            untracked: untracked_writers,
+            holds: freeze_holds,
+            _gates: volume_guards,
+        }))
     }
 
     /// When the state of a container that is paused or waiting to restart last changed; `None` if it may be executing.
@@ -88,7 +94,7 @@ impl Runtime {
         // The shim records a thaw or a start only afterwards. Once it has responded to a request, its state file is up to date.
         self.query_shim(id, &Request::Reload).ok()?;
         let status = self.load_container_state(id).ok()??.status;
-        let modified = fs::metadata(self.container_paths(id).state_file()).ok()?.modified().ok()?;
-        matches!(status, Status::Paused | Status::Restarting).then_some(modified)
+        let state_mtime = fs::metadata(self.container_paths(id).state_file()).ok()?.modified().ok()?;
+        matches!(status, Status::Paused | Status::Restarting).then_some(state_mtime)
     }
 }

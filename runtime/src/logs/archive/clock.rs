@@ -9,7 +9,7 @@ use crate::error::{Error, Result};
 use crate::files;
 
 const FILE: &str = "clock.json";
-/// How often the clock is saved, in seconds. A reboot loses the time since then.
+/// How often the log archive's uptime clock is saved, in seconds. A reboot loses the time since the last save.
 pub(super) const SAVE_INTERVAL: u64 = 600;
 
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -23,7 +23,7 @@ impl Reading {
     fn load(directory: &Path) -> Result<Self> {
         match files::load_json(&directory.join(FILE)) {
             Err(Error::Damaged { .. }) => Ok(Self::default()),
-            loaded => Ok(loaded?.unwrap_or_default()),
+            load_result => Ok(load_result?.unwrap_or_default()),
         }
     }
 
@@ -43,14 +43,14 @@ pub(super) fn now(directory: &Path) -> Result<u64> {
     Ok(Reading::load(directory)?.advanced()?.seconds)
 }
 
-/// Saves the clock if that is due. The clock first advances to at least `latest`, a value that it had reached before a reboot.
-pub(super) fn save(directory: &Path, latest: u64) -> Result<()> {
-    let saved = Reading::load(directory)?;
-    let now = saved.advanced()?;
-    if now.seconds >= latest && now.seconds - saved.seconds < SAVE_INTERVAL {
+/// Saves the clock if that is due. The clock first advances to at least `latest_archived_at`, a value that it had reached before a reboot.
+pub(super) fn save(directory: &Path, latest_archived_at: u64) -> Result<()> {
+    let saved_reading = Reading::load(directory)?;
+    let now = saved_reading.advanced()?;
+    if now.seconds >= latest_archived_at && now.seconds - saved_reading.seconds < SAVE_INTERVAL {
         return Ok(());
     }
-    files::store_json(&directory.join(FILE), &Reading { seconds: now.seconds.max(latest), ..now })
+    files::store_json(&directory.join(FILE), &Reading { seconds: now.seconds.max(latest_archived_at), ..now })
 }
 
 #[cfg(test)]

@@ -41,25 +41,27 @@ fn evict_file(service: &mut Service) -> Option<(Eviction, u64)> {
     }
 }
 
-/// Evicts from the heaviest service until the total weight is within `limit`. `evict` returns the weight that it frees.
+/// Evicts archived logs from the largest service until the total weight (entries or bytes) is within `limit`. `evict` returns the weight
+/// that it frees.
 fn shrink(
     services: &mut [Service],
     limit: u64,
-    weigh: fn(&Entry) -> u64,
+    weight_of: fn(&Entry) -> u64,
     evict: fn(&mut Service) -> Option<(Eviction, u64)>,
 ) -> Vec<Eviction> {
-    let age = |service: &Service| Reverse(service.front().map(|entry| entry.manifest.archived));
-    let rank = |(index, service): (usize, &Service)| (service.iter().map(weigh).sum::<u64>(), age(service), index);
-    let mut heaviest: BinaryHeap<_> = services.iter().enumerate().map(rank).collect();
-    let mut total: u64 = heaviest.iter().map(|(weight, ..)| weight).sum();
+    let age_key = |service: &Service| Reverse(service.front().map(|entry| entry.manifest.archived));
+    let eviction_rank =
+        |(index, service): (usize, &Service)| (service.iter().map(weight_of).sum::<u64>(), age_key(service), index);
+    let mut services_by_weight: BinaryHeap<_> = services.iter().enumerate().map(eviction_rank).collect();
+    let mut total_weight: u64 = services_by_weight.iter().map(|(weight, ..)| weight).sum();
     let mut evictions = Vec::new();
-    while total > limit
-        && let Some((weight, _, index)) = heaviest.pop()
-        && let Some((eviction, freed)) = evict(&mut services[index])
+    while total_weight > limit
+        && let Some((weight, _, index)) = services_by_weight.pop()
+        && let Some((eviction, freed_weight)) = evict(&mut services[index])
     {
         evictions.push(eviction);
-        total -= freed;
-        heaviest.push((weight - freed, age(&services[index]), index));
+        total_weight -= freed_weight;
+        services_by_weight.push((weight - freed_weight, age_key(&services[index]), index));
     }
     evictions
 }

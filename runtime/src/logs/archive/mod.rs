@@ -31,7 +31,7 @@ use crate::runtime::Runtime;
 
 const MANIFEST: &str = "task.json";
 const MANIFEST_COPY: &str = "task.copy.json";
-/// Listed in place of a service's name if neither manifest can be read.
+/// Listed in place of a service's name if neither manifest file of an archived log can be read.
 const DAMAGED: &str = "(damaged)";
 const LIMITS: &str = "limits.json";
 const LOG: &str = "log";
@@ -59,13 +59,13 @@ pub struct LogOwner {
 impl LogOwner {
     /// `None` unless the container is a task's.
     pub(super) fn of(record: &ContainerRecord) -> Option<Self> {
-        let label = |name: &str| record.config.labels.get(name).cloned();
-        let task_name = label("com.docker.swarm.task.name")?;
+        let get_label = |name: &str| record.config.labels.get(name).cloned();
+        let task_name = get_label("com.docker.swarm.task.name")?;
         Some(Self {
-            task_id: label(TASK_LABEL)?,
-            service_id: label("com.docker.swarm.service.id")?,
-            service_name: label("com.docker.swarm.service.name")?,
-            stack: label("com.docker.stack.namespace").unwrap_or_default(),
+            task_id: get_label(TASK_LABEL)?,
+            service_id: get_label("com.docker.swarm.service.id")?,
+            service_name: get_label("com.docker.swarm.service.name")?,
+            stack: get_label("com.docker.stack.namespace").unwrap_or_default(),
             slot: task_name.rsplit('.').nth(1).and_then(|slot| slot.parse().ok()).unwrap_or(0),
             created: record.created,
         })
@@ -73,8 +73,8 @@ impl LogOwner {
 
     /// Whether `reference` is the service's name, or at least 12 characters of the service's or the task's ID.
     pub fn is_named(&self, reference: &str) -> bool {
-        let is_prefix = |id: &str| reference.len() >= ID_PREFIX_MIN && id.starts_with(reference);
-        self.service_name == reference || is_prefix(&self.service_id) || is_prefix(&self.task_id)
+        let matches_id_prefix = |id: &str| reference.len() >= ID_PREFIX_MIN && id.starts_with(reference);
+        self.service_name == reference || matches_id_prefix(&self.service_id) || matches_id_prefix(&self.task_id)
     }
 }
 
@@ -105,7 +105,7 @@ impl Default for LogArchiveLimits {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct ArchivedService {
-    /// The oldest task.
+    /// The service's oldest task in the log archive.
     pub oldest: LogOwner,
     /// The number of tasks.
     pub tasks: u64,
@@ -142,16 +142,16 @@ impl Runtime {
 
     /// Archives the log of a container that is being removed, if it is a task's. May be repeated after a kill.
     pub(crate) fn archive_task_log(&self, record: &ContainerRecord) -> Result<()> {
-        let log = readable_log_path(&record.config.log, &self.container_paths(&record.id));
-        match LogOwner::of(record).zip(log) {
-            Some((owner, log)) => self.log_archive().add(&record.id, owner, &log),
+        let log_path = readable_log_path(&record.config.log, &self.container_paths(&record.id));
+        match LogOwner::of(record).zip(log_path) {
+            Some((log_owner, log_path)) => self.log_archive().add(&record.id, log_owner, &log_path),
             None => Ok(()),
         }
     }
 }
 
 impl LogArchive {
-    /// The limits in force.
+    /// The log archive's current age and size limits.
     ///
     /// # Errors
     /// The limits file cannot be read.
@@ -186,17 +186,18 @@ impl LogArchive {
     /// # Errors
     /// A file cannot be read or deleted.
     pub fn remove(&self, mut is_selected: impl FnMut(&LogOwner) -> bool) -> Result<Vec<ArchivedService>> {
-        let (mut entries, incomplete) = self.load_entries()?;
-        self.delete_abandoned(&incomplete)?;
+        let (mut entries, incomplete_ids) = self.load_entries()?;
+        self.delete_abandoned(&incomplete_ids)?;
         entries.retain(|entry| is_selected(&entry.manifest.owner));
         entries.iter().try_for_each(|entry| self.delete_entry(&entry.id))?;
         Ok(summarize(entries))
     }
 
     fn add(&self, id: &str, owner: LogOwner, log: &Path) -> Result<()> {
-        let is_disabled = self.limits().is_ok_and(|limits| limits.max_age_seconds == 0 || limits.max_bytes == 0);
+        let is_archive_disabled =
+            self.limits().is_ok_and(|limits| limits.max_age_seconds == 0 || limits.max_bytes == 0);
         let log_files = list_log_files(log)?;
-        if is_disabled || self.contains(id) || log_files.iter().all(|(_, bytes)| *bytes == 0) {
+        if is_archive_disabled || self.contains(id) || log_files.iter().all(|(_, bytes)| *bytes == 0) {
             return Ok(());
         }
         let directory = self.directory.join(id);
@@ -204,11 +205,13 @@ impl LogArchive {
         files::make_directory(&directory)?;
         for (index, _) in log_files {
             // Try both the plain and the compressed path, because a compressor may replace the plain file at any moment.
-            for (from, to) in file_paths(log, index).into_iter().zip(file_paths(&self.log_path(id), index)) {
-                match fs::hard_link(&from, to) {
+            for (source_path, archive_path) in
+                file_paths(log, index).into_iter().zip(file_paths(&self.log_path(id), index))
+            {
+                match fs::hard_link(&source_path, archive_path) {
                     Ok(()) => break,
                     Err(error) if error.kind() == ErrorKind::NotFound => {}
-                    Err(error) => return Err(Error::file_error("link", from)(error)),
+                    Err(error) => return Err(Error::file_error("link", source_path)(error)),
                 }
             }
         }
@@ -232,13 +235,14 @@ impl LogArchive {
     }
 
     pub(super) fn load_manifest(&self, id: &str) -> Result<Option<Manifest>> {
-        let load = |name: &str| files::load_json::<Manifest>(&self.directory.join(id).join(name));
-        load(MANIFEST).or_else(|error| load(MANIFEST_COPY).ok().flatten().map(Some).ok_or(error))
+        let load_manifest_file = |name: &str| files::load_json::<Manifest>(&self.directory.join(id).join(name));
+        load_manifest_file(MANIFEST)
+            .or_else(|error| load_manifest_file(MANIFEST_COPY).ok().flatten().map(Some).ok_or(error))
     }
 
-    /// The entries, and the IDs of the incomplete ones.
+    /// Loads the log archive's entries, and the container IDs of the entries that are incomplete.
     fn load_entries(&self) -> Result<(Vec<Entry>, Vec<String>)> {
-        let (mut entries, mut incomplete) = (Vec::new(), Vec::new());
+        let (mut entries, mut incomplete_ids) = (Vec::new(), Vec::new());
         for id in self.ids()? {
             let manifest = match self.load_manifest(&id) {
                 // A damaged entry still takes space, so it counts as the oldest task, and can be removed by its directory's name.
@@ -247,21 +251,21 @@ impl LogArchive {
                         LogOwner { service_id: id.clone(), service_name: DAMAGED.to_owned(), ..LogOwner::default() };
                     Some(Manifest { owner, archived: 0 })
                 }
-                loaded => loaded?,
+                load_result => load_result?,
             };
             match manifest {
                 Some(manifest) => entries.push(Entry { files: list_log_files(&self.log_path(&id))?, id, manifest }),
-                None => incomplete.push(id),
+                None => incomplete_ids.push(id),
             }
         }
-        Ok((entries, incomplete))
+        Ok((entries, incomplete_ids))
     }
 
     /// Deletes the incomplete entries that no container's removal will complete.
-    fn delete_abandoned(&self, incomplete: &[String]) -> Result<()> {
+    fn delete_abandoned(&self, incomplete_ids: &[String]) -> Result<()> {
         // Check in this order, because the manifest is written before the container's directory is removed.
         let is_abandoned = |id: &&String| !self.directory.with_file_name(id).exists() && !self.contains(id);
-        incomplete.iter().filter(is_abandoned).try_for_each(|id| self.delete_entry(id))
+        incomplete_ids.iter().filter(is_abandoned).try_for_each(|id| self.delete_entry(id))
     }
 
     fn delete_entry(&self, id: &str) -> Result<()> {
@@ -274,9 +278,9 @@ fn summarize(mut entries: Vec<Entry>) -> Vec<ArchivedService> {
     entries.sort_by_key(|entry| entry.manifest.owner.created);
     let mut services = BTreeMap::new();
     for entry in entries {
-        let (bytes, oldest) = (entry.bytes(), entry.manifest.owner);
-        let key = (oldest.service_name.clone(), oldest.service_id.clone());
-        let service = services.entry(key).or_insert(ArchivedService { oldest, tasks: 0, bytes: 0 });
+        let (bytes, oldest_owner) = (entry.bytes(), entry.manifest.owner);
+        let key = (oldest_owner.service_name.clone(), oldest_owner.service_id.clone());
+        let service = services.entry(key).or_insert(ArchivedService { oldest: oldest_owner, tasks: 0, bytes: 0 });
         service.tasks += 1;
         service.bytes += bytes;
     }
@@ -290,8 +294,8 @@ fn file_paths(log: &Path, index: u32) -> Vec<PathBuf> {
 
 /// The rotation index and the size of each file of a log, newest first.
 fn list_log_files(log: &Path) -> Result<Vec<(u32, u64)>> {
-    let base = log.file_name().unwrap_or_default().to_string_lossy();
-    let index_of = |name: &str| match name.strip_prefix(&*base)? {
+    let base_name = log.file_name().unwrap_or_default().to_string_lossy();
+    let index_of = |name: &str| match name.strip_prefix(&*base_name)? {
         "" => Some(0),
         suffix => suffix.strip_prefix('.')?.trim_end_matches(".gz").parse().ok(),
     };
@@ -304,8 +308,9 @@ fn list_log_files(log: &Path) -> Result<Vec<(u32, u64)>> {
 
 /// Lists the names in a directory. A missing directory counts as empty.
 fn list_names(directory: &Path) -> Result<Vec<String>> {
-    let read = |entries: fs::ReadDir| entries.map(|it| Ok(it?.file_name().to_string_lossy().into_owned())).collect();
-    match fs::read_dir(directory).and_then(read) {
+    let collect_names =
+        |entries: fs::ReadDir| entries.map(|it| Ok(it?.file_name().to_string_lossy().into_owned())).collect();
+    match fs::read_dir(directory).and_then(collect_names) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(Vec::new()),
         names => names.map_err(Error::file_error("read", directory)),
     }

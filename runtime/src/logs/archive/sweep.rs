@@ -34,13 +34,13 @@ impl Pressure {
         Self { lacking: free_max.min(total / 10).saturating_sub(available), floor: floor_max.min(total / 100) }
     }
 
-    /// How much an archive that uses `used` must free.
+    /// How many bytes or inodes a log archive that uses `used` of them must free.
     fn excess(self, used: u64) -> u64 {
         self.lacking.min(used.saturating_sub(self.floor))
     }
 }
 
-/// Applies an archive's limits. It remembers enough to leave an unchanged archive unread.
+/// Enforces the log archive's limits. It caches enough state to skip reading an archive that has not changed.
 #[derive(Debug)]
 pub struct LogSweeper {
     archive: LogArchive,
@@ -48,13 +48,13 @@ pub struct LogSweeper {
     modified: Option<SystemTime>,
     /// When the next sweep is due, by the archive's clock.
     due: u64,
-    /// What the archive used before the last sweep.
+    /// The bytes that the log archive used before the last sweep.
     used_bytes: u64,
     used_inodes: u64,
 }
 
 impl LogSweeper {
-    /// A sweeper whose first sweep is due.
+    /// Creates a log archive sweeper whose first sweep is due immediately.
     pub fn new(archive: LogArchive) -> Self {
         Self { archive, modified: None, due: 0, used_bytes: 0, used_inodes: 0 }
     }
@@ -65,66 +65,67 @@ impl LogSweeper {
     /// A file cannot be read, written or deleted.
     pub fn sweep_if_due(&mut self) -> Result<()> {
         let directory = &self.archive.directory;
-        let modified = match directory.metadata().and_then(|status| status.modified()) {
+        let directory_mtime = match directory.metadata().and_then(|status| status.modified()) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
-            modified => Some(modified.map_err(Error::file_error("read", directory))?),
+            directory_mtime => Some(directory_mtime.map_err(Error::file_error("read", directory))?),
         };
-        let disk = statvfs(directory).map_err(|errno| Error::file_error("measure", directory)(errno.into()))?;
-        let blocks_to_bytes = |blocks: u64| blocks.saturating_mul(disk.fragment_size());
+        let fs_stats = statvfs(directory).map_err(|errno| Error::file_error("measure", directory)(errno.into()))?;
+        let blocks_to_bytes = |blocks: u64| blocks.saturating_mul(fs_stats.fragment_size());
         let space_pressure = Pressure::new(
-            blocks_to_bytes(disk.blocks()),
-            blocks_to_bytes(disk.blocks_available()),
+            blocks_to_bytes(fs_stats.blocks()),
+            blocks_to_bytes(fs_stats.blocks_available()),
             FREE_BYTES,
             FLOOR_BYTES,
         );
-        let inode_pressure = Pressure::new(disk.files(), disk.files_available(), FREE_INODES, FLOOR_INODES);
+        let inode_pressure = Pressure::new(fs_stats.files(), fs_stats.files_available(), FREE_INODES, FLOOR_INODES);
         let must_shrink = space_pressure.excess(self.used_bytes) > 0 || inode_pressure.excess(self.used_inodes) > 0;
         let now = clock::now(directory)?;
-        if modified != self.modified || now >= self.due || must_shrink {
+        if directory_mtime != self.modified || now >= self.due || must_shrink {
             self.due = self.sweep(now, space_pressure, inode_pressure)?;
-            self.modified = modified;
+            self.modified = directory_mtime;
         }
         Ok(())
     }
 
     /// Deletes the archived logs that exceed the limits, and returns when the next sweep is due.
-    fn sweep(&mut self, now: u64, space: Pressure, inodes: Pressure) -> Result<u64> {
+    fn sweep(&mut self, now: u64, space_pressure: Pressure, inode_pressure: Pressure) -> Result<u64> {
         let archive = &self.archive;
         // If the limits cannot be read, delete nothing because of them. They may have been higher than the defaults.
         let stored_limits = archive.limits();
         let limits =
             *stored_limits.as_ref().unwrap_or(&LogArchiveLimits { max_age_seconds: u64::MAX, max_bytes: u64::MAX });
-        let (mut entries, incomplete) = archive.load_entries()?;
-        let expiry = |entry: &Entry| entry.manifest.archived.min(now).saturating_add(limits.max_age_seconds);
-        let expired = entries.extract_if(.., |entry| expiry(entry) <= now);
-        let mut evictions: Vec<_> = expired.map(|entry| Eviction::Entry(entry.id)).collect();
-        let next_due = entries.iter().map(expiry).fold(now.saturating_add(clock::SAVE_INTERVAL), u64::min);
-        let latest = entries.iter().map(|entry| entry.manifest.archived).max();
+        let (mut entries, incomplete_ids) = archive.load_entries()?;
+        let expiry_of = |entry: &Entry| entry.manifest.archived.min(now).saturating_add(limits.max_age_seconds);
+        let expired_entries = entries.extract_if(.., |entry| expiry_of(entry) <= now);
+        let mut evictions: Vec<_> = expired_entries.map(|entry| Eviction::Entry(entry.id)).collect();
+        let next_due = entries.iter().map(expiry_of).fold(now.saturating_add(clock::SAVE_INTERVAL), u64::min);
+        let latest_archived_at = entries.iter().map(|entry| entry.manifest.archived).max();
 
         self.used_bytes = entries.iter().map(Entry::bytes).sum();
         self.used_inodes = entries.len() as u64 * INODES_PER_ENTRY;
-        let (lacking_bytes, lacking_inodes) = (space.excess(self.used_bytes), inodes.excess(self.used_inodes));
-        let budget = self.used_bytes - lacking_bytes;
+        let (lacking_bytes, lacking_inodes) =
+            (space_pressure.excess(self.used_bytes), inode_pressure.excess(self.used_inodes));
+        let byte_budget = self.used_bytes - lacking_bytes;
         let count = (entries.len() as u64).saturating_sub(lacking_inodes.div_ceil(INODES_PER_ENTRY));
         if lacking_bytes > 0 || lacking_inodes > 0 {
             tracing::warn!(lacking_bytes, lacking_inodes, "deleting archived task logs: the disk is nearly full");
         }
-        evictions.extend(choose_evictions(entries, count.min(ENTRIES_MAX), budget.min(limits.max_bytes)));
+        evictions.extend(choose_evictions(entries, count.min(ENTRIES_MAX), byte_budget.min(limits.max_bytes)));
         // Continue after an error, so that one file that cannot be deleted does not prevent deleting the others.
-        let mut outcome = archive.delete_abandoned(&incomplete);
+        let mut sweep_result = archive.delete_abandoned(&incomplete_ids);
         for eviction in evictions {
-            outcome = outcome.and(match eviction {
+            sweep_result = sweep_result.and(match eviction {
                 Eviction::Entry(id) => archive.delete_entry(&id),
                 Eviction::File(id, index) => {
                     file_paths(&archive.log_path(&id), index).iter().try_for_each(|path| files::remove_file(path))
                 }
             });
         }
-        if let Some(latest) = latest {
-            clock::save(&archive.directory, latest)?;
+        if let Some(latest_archived_at) = latest_archived_at {
+            clock::save(&archive.directory, latest_archived_at)?;
         }
-        outcome.and(stored_limits)?;
+        sweep_result.and(stored_limits)?;
         // Completing an entry does not change the directory's modification time.
-        Ok(if incomplete.is_empty() { next_due } else { now })
+        Ok(if incomplete_ids.is_empty() { next_due } else { now })
     }
 }

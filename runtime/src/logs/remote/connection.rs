@@ -114,14 +114,21 @@ impl Connection {
     ///
     /// # Errors
     /// The socket's timeouts cannot be set.
-    pub(super) fn set_timeouts(&self, read: Option<Duration>, write: Option<Duration>) -> io::Result<()> {
-        let [read, write] = [read, write].map(|time| time.or(Some(IO_TIMEOUT)));
-        let set_on_tcp =
-            |stream: &TcpStream| stream.set_read_timeout(read).and_then(|()| stream.set_write_timeout(write));
+    pub(super) fn set_timeouts(
+        &self,
+        read_timeout: Option<Duration>,
+        write_timeout: Option<Duration>,
+    ) -> io::Result<()> {
+        let [read_timeout, write_timeout] = [read_timeout, write_timeout].map(|time| time.or(Some(IO_TIMEOUT)));
+        let set_on_tcp = |stream: &TcpStream| {
+            stream.set_read_timeout(read_timeout).and_then(|()| stream.set_write_timeout(write_timeout))
+        };
         match self {
             Self::Udp(..) | Self::Datagrams(_) => Ok(()),
             Self::Tcp(stream) => set_on_tcp(stream),
-            Self::Unix(stream) => stream.set_read_timeout(read).and_then(|()| stream.set_write_timeout(write)),
+            Self::Unix(stream) => {
+                stream.set_read_timeout(read_timeout).and_then(|()| stream.set_write_timeout(write_timeout))
+            }
             Self::Tls(stream) => set_on_tcp(&stream.sock),
         }
     }
@@ -167,8 +174,8 @@ impl Connection {
         if matches!(self, Self::Udp(..) | Self::Datagrams(_)) {
             return true;
         }
-        let read = self.set_nonblocking(true).and_then(|()| self.read(&mut [0; 64]));
-        let is_open = match read {
+        let read_result = self.set_nonblocking(true).and_then(|()| self.read(&mut [0; 64]));
+        let is_open = match read_result {
             Ok(count) => count > 0,
             Err(error) => error.kind() == io::ErrorKind::WouldBlock,
         };
@@ -179,8 +186,8 @@ impl Connection {
 /// Connects and completes the TLS handshake, so that a verification failure is reported at once.
 fn connect_tls(host: &Host, tls: &Tls) -> io::Result<Connection> {
     let identity = tls.certificate.as_deref().zip(tls.key.as_deref());
-    let authorities: Vec<PathBuf> = tls.authorities.iter().cloned().collect();
-    let config = skep_http::tls_client(&authorities, identity, !tls.is_blind).map_err(io::Error::other)?;
+    let ca_paths: Vec<PathBuf> = tls.authorities.iter().cloned().collect();
+    let config = skep_http::tls_client(&ca_paths, identity, !tls.is_blind).map_err(io::Error::other)?;
     let name = ServerName::try_from(host.name.clone()).map_err(io::Error::other)?;
     let mut session = ClientConnection::new(Arc::new(config), name).map_err(io::Error::other)?;
     let mut stream = host.connect_tcp()?;

@@ -56,7 +56,7 @@ impl Fluentd {
     /// An option is invalid.
     pub(super) fn from_options(
         options: &mut Options<'_>,
-        subject: ContainerInfo<'_>,
+        container_info: ContainerInfo<'_>,
         tag: String,
         attributes: BTreeMap<String, String>,
     ) -> Result<Self> {
@@ -66,13 +66,13 @@ impl Fluentd {
             let message = "conflicting options: cannot specify both 'fluentd-async' and 'fluentd-async-connect'";
             return Err(Error::InvalidConfig(message.to_owned()));
         }
-        let reconnect = options.take_duration_ms("fluentd-async-reconnect-interval")?.unwrap_or(0);
-        if reconnect != 0 && !(100..=10_000).contains(&reconnect) {
+        let reconnect_interval_ms = options.take_duration_ms("fluentd-async-reconnect-interval")?.unwrap_or(0);
+        if reconnect_interval_ms != 0 && !(100..=10_000).contains(&reconnect_interval_ms) {
             let message = "invalid value for fluentd-async-reconnect-interval: it must be between 100ms and 10s";
             return Err(Error::InvalidConfig(message.to_owned()));
         }
         let standard_fields =
-            [("container_id", subject.id.to_owned()), ("container_name", format!("/{}", subject.name))];
+            [("container_id", container_info.id.to_owned()), ("container_name", format!("/{}", container_info.name))];
         let standard_fields = standard_fields.map(|(name, value)| (name.to_owned(), value));
         Ok(Self {
             address: parse_address(options.take("fluentd-address"))?,
@@ -82,7 +82,7 @@ impl Fluentd {
             buffer: options.take_byte_size("fluentd-buffer-limit")?.unwrap_or(1 << 20),
             retry_wait_ms: options.take_duration_ms("fluentd-retry-wait")?.unwrap_or(1000),
             max_retries: options.take_integer("fluentd-max-retries")?,
-            reconnect_ms: reconnect,
+            reconnect_ms: reconnect_interval_ms,
             read_timeout_ms: options.take_duration_ms("fluentd-read-timeout")?.filter(|time| *time > 0),
             write_timeout_ms: options.take_duration_ms("fluentd-write-timeout")?.filter(|time| *time > 0),
             sub_second: options.take_bool("fluentd-sub-second-precision")?.unwrap_or(false),
@@ -95,18 +95,18 @@ impl Fluentd {
         let mut record: BTreeMap<&str, String> =
             [("source", message.stream.as_str().to_owned()), ("log", message.text.to_owned())].into();
         record.extend(self.record.iter().map(|(name, value)| (name.as_str(), value.clone())));
-        if let Some(piece) = message.piece {
+        if let Some(partial_line) = message.piece {
             record.extend([
                 ("partial_message", "true".to_owned()),
-                ("partial_id", piece.id.to_owned()),
-                ("partial_ordinal", piece.ordinal.to_string()),
-                ("partial_last", piece.last.to_string()),
+                ("partial_id", partial_line.id.to_owned()),
+                ("partial_ordinal", partial_line.ordinal.to_string()),
+                ("partial_last", partial_line.last.to_string()),
             ]);
         }
-        let chunk = self.request_ack.then(skep_common::names::random_id);
-        let options: BTreeMap<&str, &String> = chunk.iter().map(|id| ("chunk", id)).collect();
+        let chunk_id = self.request_ack.then(skep_common::names::random_id);
+        let options: BTreeMap<&str, &String> = chunk_id.iter().map(|id| ("chunk", id)).collect();
         let seconds = message.time.as_second();
-        let packed = match self.sub_second {
+        let encoded_message = match self.sub_second {
             true => {
                 let parts = [seconds as u32, message.time.subsec_nanosecond().unsigned_abs()];
                 let time = EventTime((0, serde_bytes::ByteBuf::from(parts.map(u32::to_be_bytes).concat())));
@@ -114,7 +114,7 @@ impl Fluentd {
             }
             false => rmp_serde::to_vec(&(&self.tag, seconds, record, options)),
         };
-        Ok((packed.map_err(io::Error::other)?, chunk))
+        Ok((encoded_message.map_err(io::Error::other)?, chunk_id))
     }
 }
 
@@ -140,15 +140,16 @@ fn parse_address(text: Option<&str>) -> Result<Address> {
 impl Driver for Fluentd {
     fn connect(&self) -> io::Result<Connection> {
         let connection = Connection::open(&self.address, &Tls::default())?;
-        let [read, write] = [self.read_timeout_ms, self.write_timeout_ms].map(|time| time.map(Duration::from_millis));
-        connection.set_timeouts(read, write)?;
+        let [read_timeout, write_timeout] =
+            [self.read_timeout_ms, self.write_timeout_ms].map(|time| time.map(Duration::from_millis));
+        connection.set_timeouts(read_timeout, write_timeout)?;
         Ok(connection)
     }
 
     fn send(&self, connection: &mut Connection, message: &Message<'_>) -> io::Result<()> {
-        let (packed, chunk) = self.encode_forward_message(message)?;
-        connection.send(&packed)?;
-        let Some(chunk) = chunk else { return Ok(()) };
+        let (encoded_message, chunk_id) = self.encode_forward_message(message)?;
+        connection.send(&encoded_message)?;
+        let Some(chunk_id) = chunk_id else { return Ok(()) };
         let (mut response, mut length) = ([0; ACK_LEN_MAX], 0);
         while length < ACK_LEN_MAX {
             match connection.read(&mut response[length..])? {
@@ -156,7 +157,7 @@ impl Driver for Fluentd {
                 count => length += count,
             }
             if let Ok(AckResponse { ack }) = rmp_serde::from_slice(&response[..length]) {
-                return if ack == chunk { Ok(()) } else { Err(io::ErrorKind::InvalidData.into()) };
+                return if ack == chunk_id { Ok(()) } else { Err(io::ErrorKind::InvalidData.into()) };
             }
         }
         Err(io::ErrorKind::InvalidData.into())

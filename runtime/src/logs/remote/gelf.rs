@@ -51,7 +51,7 @@ impl Gelf {
     /// An option is invalid, or does not apply to the chosen protocol (UDP or TCP).
     pub(super) fn from_options(
         options: &mut Options<'_>,
-        subject: ContainerInfo<'_>,
+        container_info: ContainerInfo<'_>,
         tag: String,
         attributes: BTreeMap<String, String>,
     ) -> Result<Self> {
@@ -66,30 +66,33 @@ impl Gelf {
             "none" => Some(CompressionType::None),
             _ => None,
         })?;
-        let level = options.take_parsed("gelf-compression-level", |value| match value.parse::<i32>().ok()? {
-            -1 => Some(Compression::default().level()),
-            level => u32::try_from(level).ok().filter(|level| *level <= 9),
-        })?;
+        let compression_level =
+            options.take_parsed("gelf-compression-level", |value| match value.parse::<i32>().ok()? {
+                -1 => Some(Compression::default().level()),
+                compression_level => {
+                    u32::try_from(compression_level).ok().filter(|compression_level| *compression_level <= 9)
+                }
+            })?;
         let (attempts, delay) =
             (options.take_integer("gelf-tcp-max-reconnect")?, options.take_integer("gelf-tcp-reconnect-delay")?);
         match address {
             Address::Udp(_) if attempts.or(delay).is_some() => {
                 return reject("\"gelf-tcp-max-reconnect\" and \"gelf-tcp-reconnect-delay\" are only valid for TCP");
             }
-            Address::Tcp(_) if compression_type.is_some() || level.is_some() => {
+            Address::Tcp(_) if compression_type.is_some() || compression_level.is_some() => {
                 return reject("compression is only supported on UDP");
             }
             Address::Udp(_) | Address::Tcp(_) => {}
             _ => return reject("gelf: endpoint needs to be TCP or UDP"),
         }
         let standard_fields = [
-            ("_container_id", subject.id.to_owned()),
-            ("_container_name", subject.name.to_owned()),
-            ("_image_id", subject.image_id.to_owned()),
-            ("_image_name", subject.image.to_owned()),
-            ("_command", subject.command_line()),
+            ("_container_id", container_info.id.to_owned()),
+            ("_container_name", container_info.name.to_owned()),
+            ("_image_id", container_info.image_id.to_owned()),
+            ("_image_name", container_info.image.to_owned()),
+            ("_command", container_info.command_line()),
             ("_tag", tag),
-            ("_created", subject.created.to_string()),
+            ("_created", container_info.created.to_string()),
         ];
         let standard_fields = standard_fields.map(|(name, value)| (name.to_owned(), value));
         let extra_fields =
@@ -97,22 +100,22 @@ impl Gelf {
         Ok(Self {
             address,
             packing: compression_type.unwrap_or(CompressionType::Gzip),
-            level: level.unwrap_or(1),
+            level: compression_level.unwrap_or(1),
             attempts: attempts.unwrap_or(3),
             delay_s: delay.unwrap_or(1).into(),
-            host: subject.host.to_owned(),
+            host: container_info.host.to_owned(),
             fields: standard_fields.into_iter().chain(extra_fields).collect(),
         })
     }
 
     fn encode_json(&self, message: &Message<'_>) -> Vec<u8> {
-        let level = if message.stream == LogStream::Stderr { 3 } else { 6 };
+        let syslog_level = if message.stream == LogStream::Stderr { 3 } else { 6 };
         let standard_fields: [(&str, Value); 5] = [
             ("version", "1.1".into()),
             ("host", self.host.as_str().into()),
             ("short_message", message.text.into()),
             ("timestamp", (message.time.as_millisecond() as f64 / 1000.0).into()),
-            ("level", level.into()),
+            ("level", syslog_level.into()),
         ];
         let standard_fields = standard_fields.into_iter().map(|(name, value)| (name.to_owned(), value));
         let fields = self.fields.iter().map(|(name, value)| (name.clone(), value.as_str().into()));

@@ -45,13 +45,13 @@ fn append_field(datagram: &mut Vec<u8>, name: &str, value: &str) {
 }
 
 impl Journald {
-    pub(super) fn new(subject: ContainerInfo<'_>, tag: String, attributes: BTreeMap<String, String>) -> Self {
+    pub(super) fn new(container_info: ContainerInfo<'_>, tag: String, attributes: BTreeMap<String, String>) -> Self {
         let standard_fields = [
-            ("CONTAINER_ID", short_id(subject.id)),
-            ("CONTAINER_ID_FULL", subject.id),
-            ("CONTAINER_NAME", subject.name),
+            ("CONTAINER_ID", short_id(container_info.id)),
+            ("CONTAINER_ID_FULL", container_info.id),
+            ("CONTAINER_NAME", container_info.name),
             ("CONTAINER_TAG", &tag),
-            ("IMAGE_NAME", subject.image),
+            ("IMAGE_NAME", container_info.image),
             ("SYSLOG_IDENTIFIER", &tag),
         ];
         let standard_fields = standard_fields.map(|(name, value)| (name.to_owned(), value.to_owned()));
@@ -87,8 +87,8 @@ fn send_via_memfd(socket: &UnixDatagram, content: &[u8]) -> io::Result<()> {
     let seals = SealFlag::F_SEAL_SHRINK | SealFlag::F_SEAL_GROW | SealFlag::F_SEAL_WRITE | SealFlag::F_SEAL_SEAL;
     fcntl(&file, FcntlArg::F_ADD_SEALS(seals))?;
     let descriptors = [file.as_raw_fd()];
-    let rights = [ControlMessage::ScmRights(&descriptors)];
-    sendmsg::<()>(socket.as_raw_fd(), &[IoSlice::new(&[])], &rights, MsgFlags::MSG_NOSIGNAL, None)?;
+    let control_messages = [ControlMessage::ScmRights(&descriptors)];
+    sendmsg::<()>(socket.as_raw_fd(), &[IoSlice::new(&[])], &control_messages, MsgFlags::MSG_NOSIGNAL, None)?;
     Ok(())
 }
 

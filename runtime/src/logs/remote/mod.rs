@@ -62,14 +62,18 @@ impl Remote {
     ///
     /// # Errors
     /// There is no such driver, or an option is invalid.
-    pub(super) fn from_options(driver: &str, options: &mut Options<'_>, subject: ContainerInfo<'_>) -> Result<Self> {
-        let attributes = attributes::take_attribute_options(options, subject.labels, subject.env)?;
-        let tag = subject.render_log_tag(options.take("tag").unwrap_or("{{.ID}}"))?;
+    pub(super) fn from_options(
+        driver: &str,
+        options: &mut Options<'_>,
+        container_info: ContainerInfo<'_>,
+    ) -> Result<Self> {
+        let attributes = attributes::take_attribute_options(options, container_info.labels, container_info.env)?;
+        let tag = container_info.render_log_tag(options.take("tag").unwrap_or("{{.ID}}"))?;
         Ok(match driver {
-            "syslog" => Self::Syslog(syslog::Syslog::from_options(options, subject, tag)?),
-            "journald" => Self::Journald(journald::Journald::new(subject, tag, attributes)),
-            "fluentd" => Self::Fluentd(fluentd::Fluentd::from_options(options, subject, tag, attributes)?),
-            "gelf" => Self::Gelf(gelf::Gelf::from_options(options, subject, tag, attributes)?),
+            "syslog" => Self::Syslog(syslog::Syslog::from_options(options, container_info, tag)?),
+            "journald" => Self::Journald(journald::Journald::new(container_info, tag, attributes)),
+            "fluentd" => Self::Fluentd(fluentd::Fluentd::from_options(options, container_info, tag, attributes)?),
+            "gelf" => Self::Gelf(gelf::Gelf::from_options(options, container_info, tag, attributes)?),
             _ => return Err(Error::InvalidConfig(format!("logger: no log driver named '{driver}' is registered"))),
         })
     }
@@ -148,8 +152,8 @@ impl Default for RetryPolicy {
 /// so the collector does not have to be reachable yet.
 pub(crate) fn main(roots: &Roots, id: &str, is_restart: bool) -> i32 {
     let Ok(input) = io::stdin().as_fd().try_clone_to_owned().map(UnixStream::from) else { return 125 };
-    let launch = Launch::load(&roots.container_paths(id)).map_err(|error| DisplayChain(&error).to_string());
-    match launch.and_then(|launch| open_outputs(launch, is_restart)) {
+    let launch_config = Launch::load(&roots.container_paths(id)).map_err(|error| DisplayChain(&error).to_string());
+    match launch_config.and_then(|launch_config| open_outputs(launch_config, is_restart)) {
         Ok((file, queue)) => {
             crate::kernel::trim_memory();
             (&input).write_all(b"\n").ok();
@@ -163,10 +167,11 @@ pub(crate) fn main(roots: &Roots, id: &str, is_restart: bool) -> i32 {
     }
 }
 
-fn open_outputs(launch: Launch, is_restart: bool) -> Result<(Option<LogFile>, Option<Arc<Queue>>), String> {
-    let queue = launch.log.remote.clone().map(|remote| sender::spawn_sender_thread(remote, is_restart)).transpose();
+fn open_outputs(launch_config: Launch, is_restart: bool) -> Result<(Option<LogFile>, Option<Arc<Queue>>), String> {
+    let queue =
+        launch_config.log.remote.clone().map(|remote| sender::spawn_sender_thread(remote, is_restart)).transpose();
     let queue = queue.map_err(|error| error.to_string())?;
-    Ok((launch.log.file_settings().map(LogFile::new), queue))
+    Ok((launch_config.log.file_settings().map(LogFile::new), queue))
 }
 
 /// Forwards entries until the input ends.

@@ -130,11 +130,11 @@ impl Queue {
         self.lock_state().ended
     }
 
-    /// Drops all queued entries, and counts `extra` already dequeued ones as dropped.
-    pub(super) fn drop_pending(&self, extra: u64) {
+    /// Drops all queued log entries, and also counts `dequeued_count` entries that were already taken from the queue as dropped.
+    pub(super) fn drop_pending(&self, dequeued_count: u64) {
         let mut state = self.lock_state();
         let discarded_count: u64 = state.entries.drain(..).map(|queued| queued.lost + 1).sum();
-        state.lost += extra + discarded_count;
+        state.lost += dequeued_count + discarded_count;
         state.bytes = 0;
         self.changed.notify_all();
     }

@@ -43,8 +43,9 @@ pub(super) fn spawn_sender_thread(remote: Remote, is_restart: bool) -> io::Resul
         false => Some((driver.connect()?, Instant::now())),
     };
     let queue = Arc::new(Queue::new(policy.buffer, STALL_TIMEOUT));
-    let epoch = skep_common::names::random_id();
-    let sender = Sender { remote, queue: Arc::clone(&queue), connection, epoch, number: 0, lines: [None, None] };
+    let sender_id = skep_common::names::random_id();
+    let sender =
+        Sender { remote, queue: Arc::clone(&queue), connection, epoch: sender_id, number: 0, lines: [None, None] };
     std::thread::Builder::new().name("sender".to_owned()).spawn(move || sender.send_queued_entries())?;
     Ok(queue)
 }
@@ -75,8 +76,8 @@ impl Sender {
         self.queue.mark_drained();
     }
 
-    /// Sends an entry, retrying as long as the policy allows. If it is dropped, it counts as `missing` lines.
-    fn send_entry_with_retries(&mut self, entry: &LogEntry, missing: u64) {
+    /// Sends a log entry, retrying as long as the policy allows. If it is dropped, it counts as `lost_lines` lines.
+    fn send_entry_with_retries(&mut self, entry: &LogEntry, lost_lines: u64) {
         let partial_line = self.track_partial_line(entry.stream, entry.line.ends_with(b"\n"));
         let text = String::from_utf8_lossy(&entry.line);
         self.number += 1;
@@ -103,7 +104,7 @@ impl Sender {
             match attempt {
                 // Retry the first failure at once, because the collector may just have restarted.
                 0 => {}
-                _ if should_give_up => return self.queue.drop_pending(missing),
+                _ if should_give_up => return self.queue.drop_pending(lost_lines),
                 _ => _ = self.queue.mark_collector_down_and_wait(backoff_delay(&policy, attempt - 1)),
             }
         }

@@ -52,7 +52,11 @@ impl Syslog {
     ///
     /// # Errors
     /// An option is invalid.
-    pub(super) fn from_options(options: &mut Options<'_>, subject: ContainerInfo<'_>, tag: String) -> Result<Self> {
+    pub(super) fn from_options(
+        options: &mut Options<'_>,
+        container_info: ContainerInfo<'_>,
+        tag: String,
+    ) -> Result<Self> {
         let address = options.take("syslog-address");
         let address = address.map(|text| Address::parse("syslog-address", text, Some(PORT))).transpose()?;
         let facility = match options.take("syslog-facility") {
@@ -63,7 +67,7 @@ impl Syslog {
                 by_name.or(number).ok_or_else(|| Error::InvalidConfig("invalid syslog facility".to_owned()))?
             }
         };
-        let form = match options.take("syslog-format") {
+        let syslog_format = match options.take("syslog-format") {
             None => SyslogFormat::Local,
             Some("rfc3164") => SyslogFormat::Rfc3164,
             Some("rfc5424") => SyslogFormat::Rfc5424,
@@ -77,7 +81,7 @@ impl Syslog {
             // As in Docker, only the option's presence matters, not its value.
             is_blind: options.take_is_present("syslog-tls-skip-verify"),
         };
-        Ok(Self { address, facility, form, tls, tag, host: subject.host.to_owned() })
+        Ok(Self { address, facility, form: syslog_format, tls, tag, host: container_info.host.to_owned() })
     }
 
     fn format_message(&self, message: &Message<'_>, zone: TimeZone, pid: u32) -> String {
@@ -88,7 +92,7 @@ impl Syslog {
         let offset = if time.offset().is_zero() { "Z".to_owned() } else { time.strftime("%:z").to_string() };
         let rfc3164_time = time.strftime("%b %e %H:%M:%S");
         let rfc5424_time = time.strftime("%Y-%m-%dT%H:%M:%S");
-        let formatted = match self.form {
+        let formatted_message = match self.form {
             SyslogFormat::Local => format!("<{priority}>{rfc3164_time} {tag}[{pid}]: {text}\n"),
             SyslogFormat::Rfc3164 => format!("<{priority}>{rfc3164_time} {host} {tag}[{pid}]: {text}\n"),
             SyslogFormat::Rfc5424 => {
@@ -102,9 +106,9 @@ impl Syslog {
         match (&self.address, self.form) {
             // RFC 5425: each message is prefixed with its length.
             (Some(Address::Tls(_)), SyslogFormat::Rfc5424 | SyslogFormat::Rfc5424Micro) => {
-                format!("{} {formatted}", formatted.len())
+                format!("{} {formatted_message}", formatted_message.len())
             }
-            _ => formatted,
+            _ => formatted_message,
         }
     }
 }

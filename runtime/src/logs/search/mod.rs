@@ -27,17 +27,17 @@ use crate::files;
 use crate::records::config::ContainerRecord;
 use crate::runtime::Runtime;
 
-/// Selects lines.
+/// The criteria that a log line must meet in a search.
 #[derive(Debug, Clone, Default)]
 #[non_exhaustive]
 pub struct LogFilter {
-    /// Only lines that match.
+    /// Include only log lines that match this pattern.
     pub pattern: Option<Arc<LogPattern>>,
     /// Omit lines before this time.
     pub since: Option<Timestamp>,
     /// Omit lines after this time.
     pub until: Option<Timestamp>,
-    /// Only this stream.
+    /// Include only lines from this stream (stdout or stderr).
     pub stream: Option<LogStream>,
 }
 
@@ -55,7 +55,7 @@ impl LogFilter {
 #[derive(Debug, Clone, Default)]
 #[non_exhaustive]
 pub struct LogQuery {
-    /// Selects lines.
+    /// The criteria that a log line must meet.
     pub filter: LogFilter,
     /// Only the last matches of each log. The archived tasks of one slot count as one log.
     pub tail: Option<usize>,
@@ -101,21 +101,21 @@ impl Runtime {
     /// The containers or the archive cannot be listed.
     pub fn search_task_logs(&self, query: &LogQuery, sink: &mut dyn LogSink) -> Result<()> {
         let archive = self.log_archive();
-        let mut sources = self.select_logs(query, sink)?;
-        sources.sort_by_key(|source| Reverse(source.owner.created));
+        let mut task_logs = self.select_logs(query, sink)?;
+        task_logs.sort_by_key(|source| Reverse(source.owner.created));
         if let Some(limit) = query.tail {
-            limit_to_tails(&mut sources, &archive, query, limit, sink);
+            limit_to_tails(&mut task_logs, &archive, query, limit, sink);
         }
         // The logs being merged, ordered by the time of their next line.
-        let mut queue = BTreeMap::new();
-        for (index, source) in sources.into_iter().rev().enumerate() {
-            queue.insert((source.owner.created, index), Box::new(source));
+        let mut merge_queue = BTreeMap::new();
+        for (index, source) in task_logs.into_iter().rev().enumerate() {
+            merge_queue.insert((source.owner.created, index), Box::new(source));
         }
         while sink.proceed()
-            && let Some(((_, index), mut source)) = queue.pop_first()
+            && let Some(((_, index), mut source)) = merge_queue.pop_first()
         {
             match source.advance(&archive, sink) {
-                Ok(next_time) => queue.extend(next_time.map(|time| ((time, index), source))),
+                Ok(next_time) => merge_queue.extend(next_time.map(|time| ((time, index), source))),
                 Err(error) => sink.failed(Error::file_error("read", &source.path)(error)),
             }
         }
@@ -124,13 +124,13 @@ impl Runtime {
 
     /// Lists the containers before the archive, so that a log which moves meanwhile is not missed.
     fn select_logs(&self, query: &LogQuery, sink: &mut dyn LogSink) -> Result<Vec<Source>> {
-        let mut sources = BTreeMap::new();
+        let mut task_logs = BTreeMap::new();
         let mut add_source = |id: &String, owner: LogOwner, path, is_archived| {
             let since = query.filter.since.max(query.resume_at.get(&owner.task_id).copied());
             let (container_id, filter) = (id.clone(), LogFilter { since, ..query.filter.clone() });
             let source =
                 Source { container_id, owner, path, is_archived, filter, tail: None, segments: None, scanner: None };
-            sources.insert(id.clone(), source);
+            task_logs.insert(id.clone(), source);
         };
         for id in self.all_container_ids()?.iter() {
             let paths = self.container_paths(id);
@@ -164,7 +164,7 @@ impl Runtime {
                 Err(error) => sink.failed(error),
             }
         }
-        Ok(sources.into_values().collect())
+        Ok(task_logs.into_values().collect())
     }
 }
 
@@ -219,8 +219,8 @@ impl Source {
             None => {
                 let segments = self.segments.take().map_or_else(|| self.open(archive), Ok)?;
                 self.segments = (!self.is_archived).then(|| segments.clone());
-                let start = self.tail.map_or(Position::START, |tail| tail.start);
-                self.scanner.insert(Box::new(Scanner::new(segments, start, self.filter.clone())))
+                let start_position = self.tail.map_or(Position::START, |tail| tail.start);
+                self.scanner.insert(Box::new(Scanner::new(segments, start_position, self.filter.clone())))
             }
         };
         match (scanner.lines.pop_front(), &mut self.tail) {

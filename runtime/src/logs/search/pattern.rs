@@ -36,11 +36,14 @@ impl LogPattern {
         let compile = |text: &str, ignore_case| {
             RegexBuilder::new(text).case_insensitive(ignore_case).size_limit(COMPILED_BYTES_MAX).build()
         };
-        let exact = compile(pattern, ignore_case).map_err(|error| {
+        let exact_regex = compile(pattern, ignore_case).map_err(|error| {
             pattern_error(format!("{error}\nCorrect it, or search for plain text with --fixed-strings"))
         })?;
-        let parsed = ParserBuilder::new().utf8(false).case_insensitive(ignore_case).build().parse(pattern);
-        Ok(Self { exact, stored: parsed.ok().and_then(|parsed| compile(&stored_form(&parsed), false).ok()) })
+        let syntax_tree = ParserBuilder::new().utf8(false).case_insensitive(ignore_case).build().parse(pattern);
+        Ok(Self {
+            exact: exact_regex,
+            stored: syntax_tree.ok().and_then(|syntax_tree| compile(&stored_form(&syntax_tree), false).ok()),
+        })
     }
 
     /// Whether the pattern matches a line, not counting the line's LF or CRLF.
@@ -53,18 +56,18 @@ impl LogPattern {
 /// Builds a looser pattern for matching the raw log file. It drops anchors and word boundaries, and lets each character match its
 /// JSON-escaped form too.
 fn stored_form(pattern: &Hir) -> String {
-    let join = |parts: &[Hir], separator| parts.iter().map(stored_form).collect::<Vec<_>>().join(separator);
+    let join_parts = |parts: &[Hir], separator| parts.iter().map(stored_form).collect::<Vec<_>>().join(separator);
     match pattern.kind() {
         HirKind::Empty | HirKind::Look(_) => String::new(),
         HirKind::Literal(literal) => literal.0.iter().copied().map(stored_byte).collect(),
         HirKind::Class(class) => stored_class(class.clone()),
-        HirKind::Repetition(repeated) => {
-            let max = repeated.max.map(|max| max.to_string()).unwrap_or_default();
-            format!("(?:{}){{{},{max}}}", stored_form(&repeated.sub), repeated.min)
+        HirKind::Repetition(repetition) => {
+            let max = repetition.max.map(|max| max.to_string()).unwrap_or_default();
+            format!("(?:{}){{{},{max}}}", stored_form(&repetition.sub), repetition.min)
         }
         HirKind::Capture(group) => stored_form(&group.sub),
-        HirKind::Concat(parts) => join(parts, ""),
-        HirKind::Alternation(parts) => format!("(?:{})", join(parts, "|")),
+        HirKind::Concat(parts) => join_parts(parts, ""),
+        HirKind::Alternation(parts) => format!("(?:{})", join_parts(parts, "|")),
     }
 }
 
@@ -76,15 +79,16 @@ fn stored_byte(byte: u8) -> String {
 }
 
 fn stored_class(mut class: Class) -> String {
-    let overlaps = |start: u32, end: u32| ESCAPED.iter().any(|it| start <= u32::from(it.1) && end >= u32::from(it.0));
+    let overlaps_escaped =
+        |start: u32, end: u32| ESCAPED.iter().any(|it| start <= u32::from(it.1) && end >= u32::from(it.0));
     let has_escaped = match &mut class {
         Class::Unicode(class) => {
             class.difference(&ClassUnicode::new([ClassUnicodeRange::new('\n', '\n')]));
-            class.iter().any(|range| overlaps(range.start().into(), range.end().into()))
+            class.iter().any(|range| overlaps_escaped(range.start().into(), range.end().into()))
         }
         Class::Bytes(class) => {
             class.difference(&ClassBytes::new([ClassBytesRange::new(b'\n', b'\n')]));
-            class.iter().any(|range| overlaps(range.start().into(), range.end().into()))
+            class.iter().any(|range| overlaps_escaped(range.start().into(), range.end().into()))
         }
     };
     let class = Hir::class(class);

@@ -92,20 +92,21 @@ impl Scanner {
 
     /// Scans the first `length` bytes of the buffer, which end with a newline.
     fn scan_entries(&mut self, length: usize) {
-        let mut unscanned = &self.buffer[..length];
+        let mut unscanned_bytes = &self.buffer[..length];
         // A match may span the parts of a long line, so the prefilter is skipped if there are such parts. Each part is long enough to cover
         // a whole chunk without a newline.
-        let has_split_lines = unscanned.chunks_exact(LINE_MAX / 2).any(|chunk| memchr(b'\n', chunk).is_none());
+        let has_split_lines = unscanned_bytes.chunks_exact(LINE_MAX / 2).any(|chunk| memchr(b'\n', chunk).is_none());
         let prefilter = self.filter.pattern.as_ref().and_then(|it| it.stored.as_ref()).filter(|_| !has_split_lines);
         loop {
             if let Some(prefilter) = prefilter.filter(|_| self.joiner.is_empty()) {
-                let Some(end) = prefilter.shortest_match(unscanned) else { return };
-                unscanned = &unscanned[memrchr(b'\n', &unscanned[..end]).map_or(0, |newline| newline + 1)..];
+                let Some(match_end) = prefilter.shortest_match(unscanned_bytes) else { return };
+                unscanned_bytes =
+                    &unscanned_bytes[memrchr(b'\n', &unscanned_bytes[..match_end]).map_or(0, |newline| newline + 1)..];
             }
-            let Some(newline) = memchr(b'\n', unscanned) else { return };
-            let line = parse_log_line(&unscanned[..=newline]).and_then(|entry| self.joiner.join(entry));
+            let Some(newline) = memchr(b'\n', unscanned_bytes) else { return };
+            let line = parse_log_line(&unscanned_bytes[..=newline]).and_then(|entry| self.joiner.join(entry));
             self.lines.extend(line.filter(|line| self.filter.accepts(line)));
-            unscanned = &unscanned[newline + 1..];
+            unscanned_bytes = &unscanned_bytes[newline + 1..];
         }
     }
 }

@@ -30,49 +30,53 @@ pub(super) fn find_tail(
     if limit == 0 {
         return Ok(Tail::default());
     }
-    let start = match filter.pattern {
+    let start_position = match filter.pattern {
         Some(_) => Position::START,
         // Seek back one extra line, because the backward search finds only the last part of a long line.
         None => seek_backwards(segments, filter, limit.saturating_add(1), proceed)?,
     };
-    let mut scanner = Scanner::new(segments.to_vec(), start, filter.clone());
-    // Positions, each with the number of matches before it.
-    let (mut best_start, mut later_starts, mut count) = ((start, 0), VecDeque::new(), 0);
+    let mut scanner = Scanner::new(segments.to_vec(), start_position, filter.clone());
+    // Candidate start positions in the log, each with the number of matching lines before it.
+    let (mut best_start, mut later_starts, mut match_count) = ((start_position, 0), VecDeque::new(), 0);
     while proceed() {
         let position = scanner.position();
         if !scanner.scan_block()? {
             break;
         }
         if let Some(position) = position {
-            if later_starts.back().is_some_and(|(_, matches_before)| *matches_before == count) {
+            if later_starts.back().is_some_and(|(_, matches_before)| *matches_before == match_count) {
                 later_starts.pop_back();
             }
-            later_starts.push_back((position, count));
+            later_starts.push_back((position, match_count));
         }
-        count += scanner.lines.drain(..).count();
+        match_count += scanner.lines.drain(..).count();
         while let Some(&next_start) =
-            later_starts.front().filter(|(_, matches_before)| *matches_before <= count.saturating_sub(limit))
+            later_starts.front().filter(|(_, matches_before)| *matches_before <= match_count.saturating_sub(limit))
         {
             best_start = next_start;
             later_starts.pop_front();
         }
     }
-    Ok(Tail { start: best_start.0, skip: (count - best_start.1).saturating_sub(limit), length: count.min(limit) })
+    Ok(Tail {
+        start: best_start.0,
+        skip: (match_count - best_start.1).saturating_sub(limit),
+        length: match_count.min(limit),
+    })
 }
 
 fn seek_backwards(
     segments: &[LogSegment],
     filter: &LogFilter,
-    mut left: usize,
-    proceed: &mut dyn FnMut() -> bool,
+    mut remaining_lines: usize,
+    should_continue: &mut dyn FnMut() -> bool,
 ) -> io::Result<Position> {
     for (index, segment) in segments.iter().enumerate() {
-        let offset = segment.find_tail_start(&mut left, |line| match parse_log_line(line) {
-            _ if !proceed() => TailMatch::Ends,
+        let offset = segment.find_tail_start(&mut remaining_lines, |line| match parse_log_line(line) {
+            _ if !should_continue() => TailMatch::Ends,
             Some(entry) if !is_continued(&entry) && filter.accepts(&entry) => TailMatch::Counts,
             _ => TailMatch::Passes,
         })?;
-        if left == 0 {
+        if remaining_lines == 0 {
             return Ok(Position { files: index + 1, offset });
         }
     }

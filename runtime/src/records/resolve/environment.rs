@@ -9,33 +9,39 @@ fn variable_name(variable: &str) -> &str {
     variable.split('=').next().unwrap_or(variable)
 }
 
-/// Returns the `user` variables, followed by the `image` variables that they do not override. A user variable without a value removes the
+/// Returns the `user_env` variables, followed by the `image_env` variables that they do not override. A user variable without a value removes the
 /// image variable of that name.
-pub(crate) fn merge_env_variables(user: &[String], image: &[String]) -> Vec<String> {
-    let mut merged: Vec<String> = Vec::with_capacity(user.len() + image.len());
-    for (index, variable) in user.iter().enumerate() {
+pub(crate) fn merge_env_variables(user_env: &[String], image_env: &[String]) -> Vec<String> {
+    let mut merged_env: Vec<String> = Vec::with_capacity(user_env.len() + image_env.len());
+    for (index, variable) in user_env.iter().enumerate() {
         let name = variable_name(variable);
-        let overridden = user[index + 1..].iter().any(|later| variable_name(later) == name && later.contains('='));
-        if !overridden && variable.contains('=') {
-            merged.push(variable.clone());
+        let is_overridden = user_env[index + 1..]
+            .iter()
+            .any(|later_variable| variable_name(later_variable) == name && later_variable.contains('='));
+        if !is_overridden && variable.contains('=') {
+            merged_env.push(variable.clone());
         }
     }
-    for variable in image {
-        if !user.iter().any(|other| variable_name(other) == variable_name(variable)) {
-            merged.push(variable.clone());
+    for variable in image_env {
+        if !user_env.iter().any(|user_variable| variable_name(user_variable) == variable_name(variable)) {
+            merged_env.push(variable.clone());
         }
     }
-    merged
+    merged_env
 }
 
-/// Returns `PATH`, `HOSTNAME` and, for a terminal, `TERM`, unless `configured` sets them; followed by `configured`.
-pub(super) fn add_default_variables(configured: &[String], hostname: &str, terminal: bool) -> Vec<String> {
+/// Returns `PATH`, `HOSTNAME` and, for a terminal, `TERM`, unless `configured_env` sets them; followed by `configured_env`.
+pub(super) fn add_default_variables(configured_env: &[String], hostname: &str, has_terminal: bool) -> Vec<String> {
     let mut env = vec![DEFAULT_PATH.to_owned(), format!("HOSTNAME={hostname}")];
-    if terminal {
+    if has_terminal {
         env.push("TERM=xterm".to_owned());
     }
-    env.retain(|default| !configured.iter().any(|other| variable_name(other) == variable_name(default)));
-    env.extend(configured.iter().cloned());
+    env.retain(|default_variable| {
+        !configured_env
+            .iter()
+            .any(|configured_variable| variable_name(configured_variable) == variable_name(default_variable))
+    });
+    env.extend(configured_env.iter().cloned());
     env
 }
 

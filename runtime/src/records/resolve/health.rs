@@ -11,27 +11,30 @@ use crate::error::{Error, Result};
 ///
 /// # Errors
 /// [`Error::InvalidConfig`]: the test type is unknown, or a duration is too short.
-pub(super) fn resolve_health_check(user: Option<&HealthCheck>, image: &ImageConfig) -> Result<Option<HealthCheck>> {
+pub(super) fn resolve_health_check(
+    user_check: Option<&HealthCheck>,
+    image: &ImageConfig,
+) -> Result<Option<HealthCheck>> {
     let from_image = image.healthcheck.clone();
-    let mut check = match (user, from_image) {
-        (Some(user), from_image) => {
-            let base = from_image.unwrap_or_default();
+    let mut health_check = match (user_check, from_image) {
+        (Some(user_check), from_image) => {
+            let image_check = from_image.unwrap_or_default();
             let first_nonzero = |preferred: i64, other: i64| if preferred == 0 { other } else { preferred };
             HealthCheck {
-                test: if user.test.is_empty() { base.test } else { user.test.clone() },
-                interval_ns: first_nonzero(user.interval_ns, base.interval_ns),
-                timeout_ns: first_nonzero(user.timeout_ns, base.timeout_ns),
-                start_period_ns: first_nonzero(user.start_period_ns, base.start_period_ns),
-                start_interval_ns: first_nonzero(user.start_interval_ns, base.start_interval_ns),
-                retries: first_nonzero(user.retries, base.retries),
+                test: if user_check.test.is_empty() { image_check.test } else { user_check.test.clone() },
+                interval_ns: first_nonzero(user_check.interval_ns, image_check.interval_ns),
+                timeout_ns: first_nonzero(user_check.timeout_ns, image_check.timeout_ns),
+                start_period_ns: first_nonzero(user_check.start_period_ns, image_check.start_period_ns),
+                start_interval_ns: first_nonzero(user_check.start_interval_ns, image_check.start_interval_ns),
+                retries: first_nonzero(user_check.retries, image_check.retries),
             }
         }
         (None, Some(from_image)) => from_image,
         (None, None) => return Ok(None),
     };
-    match check.test.first().map(String::as_str) {
+    match health_check.test.first().map(String::as_str) {
         None | Some("NONE") => return Ok(None),
-        Some("CMD" | "CMD-SHELL") if check.test.len() > 1 => {}
+        Some("CMD" | "CMD-SHELL") if health_check.test.len() > 1 => {}
         Some(other) => {
             return Err(Error::InvalidConfig(format!(
                 "Unknown healthcheck type {other:?} (expected CMD or CMD-SHELL with a command)"
@@ -39,17 +42,20 @@ pub(super) fn resolve_health_check(user: Option<&HealthCheck>, image: &ImageConf
         }
     }
     let (second_nanos, minimum_nanos) = (1_000_000_000, 1_000_000);
-    let names =
-        [("Interval", check.interval_ns), ("Timeout", check.timeout_ns), ("StartPeriod", check.start_period_ns)];
+    let names = [
+        ("Interval", health_check.interval_ns),
+        ("Timeout", health_check.timeout_ns),
+        ("StartPeriod", health_check.start_period_ns),
+    ];
     if let Some((name, _)) = names.iter().find(|(_, value)| *value != 0 && *value < minimum_nanos) {
         return Err(Error::InvalidConfig(format!("{name} in Healthcheck cannot be less than 1ms")));
     }
     let or_default = |value: i64, default: i64| if value == 0 { default } else { value };
-    check.interval_ns = or_default(check.interval_ns, 30 * second_nanos);
-    check.timeout_ns = or_default(check.timeout_ns, 30 * second_nanos);
-    check.start_interval_ns = or_default(check.start_interval_ns, 5 * second_nanos);
-    check.retries = or_default(check.retries, 3);
-    Ok(Some(check))
+    health_check.interval_ns = or_default(health_check.interval_ns, 30 * second_nanos);
+    health_check.timeout_ns = or_default(health_check.timeout_ns, 30 * second_nanos);
+    health_check.start_interval_ns = or_default(health_check.start_interval_ns, 5 * second_nanos);
+    health_check.retries = or_default(health_check.retries, 3);
+    Ok(Some(health_check))
 }
 
 #[cfg(test)]

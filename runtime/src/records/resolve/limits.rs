@@ -17,10 +17,14 @@ const CPU_PERIOD: u64 = 100_000;
 ///
 /// # Errors
 /// A value is out of its range, or two contradict each other.
-pub(crate) fn resolve_resource_limits(requested: &Limits, device_rules: &[String], cpus: usize) -> Result<Resources> {
+pub(crate) fn resolve_resource_limits(
+    requested_limits: &Limits,
+    device_rules: &[String],
+    cpus: usize,
+) -> Result<Resources> {
     let invalid_config = |message: String| Err(Error::InvalidConfig(message));
     let to_config_error = |error: limits::LimitError| Error::InvalidConfig(error.to_string());
-    let cgroup_limits = &requested.cgroup;
+    let cgroup_limits = &requested_limits.cgroup;
     let memory = cgroup_limits.memory.filter(|bytes| *bytes != 0);
     let memory_swap = cgroup_limits.memory_swap.filter(|bytes| *bytes != 0);
     limits::check_memory(memory).map_err(to_config_error)?;
@@ -28,15 +32,15 @@ pub(crate) fn resolve_resource_limits(requested: &Limits, device_rules: &[String
     limits::check_swap(memory, memory_swap).map_err(to_config_error)?;
     let memory_swap = memory_swap.or(memory.map(|memory| memory.saturating_mul(2)));
     let (mut cpu_quota, mut cpu_period) = (cgroup_limits.cpu_quota, cgroup_limits.cpu_period);
-    if let Some(nano) = requested.nano_cpus.filter(|nano| *nano != 0) {
+    if let Some(cpu_nanos) = requested_limits.nano_cpus.filter(|cpu_nanos| *cpu_nanos != 0) {
         if cpu_quota.is_some() || cpu_period.is_some() {
             return invalid_config(
                 "Conflicting options: Nano CPUs and CPU Period or Quota cannot both be set".to_owned(),
             );
         }
-        limits::check_cpus(Some(nano), cpus).map_err(to_config_error)?;
+        limits::check_cpus(Some(cpu_nanos), cpus).map_err(to_config_error)?;
         cpu_period = Some(CPU_PERIOD);
-        cpu_quota = Some(nano * CPU_PERIOD as i64 / limits::NANO_CPUS_PER_CPU);
+        cpu_quota = Some(cpu_nanos * CPU_PERIOD as i64 / limits::NANO_CPUS_PER_CPU);
     }
     let limits = CgroupLimits {
         memory,

@@ -18,21 +18,21 @@ pub(super) fn collect_exposed_ports(config: &ContainerConfig, image: &ImageConfi
     exposed_ports
 }
 
-/// The ports that the user publishes, plus all of `exposed` with `-P`.
-pub(super) fn collect_published_ports(config: &ContainerConfig, exposed: &[String]) -> Vec<PortMapping> {
+/// The ports that the user publishes, plus all of `exposed_ports` with `-P`.
+pub(super) fn collect_published_ports(config: &ContainerConfig, exposed_ports: &[String]) -> Vec<PortMapping> {
     let mut ports = config.ports.clone();
     if config.publish_all {
-        publish_exposed(&mut ports, exposed);
+        publish_exposed(&mut ports, exposed_ports);
     }
     ports
 }
 
-fn publish_exposed(ports: &mut Vec<PortMapping>, exposed: &[String]) {
-    for text in exposed {
-        let Some((first, last, protocol)) = parse_exposed(text) else { continue };
-        for container_port in first..=last {
+fn publish_exposed(ports: &mut Vec<PortMapping>, exposed_ports: &[String]) {
+    for text in exposed_ports {
+        let Some((first_port, last_port, protocol)) = parse_exposed(text) else { continue };
+        for container_port in first_port..=last_port {
             let is_same_port =
-                |other: &PortMapping| other.container_port == container_port && other.protocol == protocol;
+                |mapping: &PortMapping| mapping.container_port == container_port && mapping.protocol == protocol;
             if !ports.iter().any(is_same_port) {
                 ports.push(PortMapping { host_ip: None, host_port: None, container_port, protocol });
             }

@@ -7,11 +7,11 @@ use crate::kernel::selinux::Options as SelinuxOptions;
 use crate::kernel::{self, AppArmor, Seccomp, apparmor};
 use crate::records::config::ContainerConfig;
 
-/// Docker's default set, plus `add` and minus `drop`; `ALL` in either means every capability.
+/// Docker's default set, plus `cap_add` and minus `cap_drop`; `ALL` in either means every capability.
 ///
 /// # Errors
 /// A capability name is unknown.
-pub(super) fn resolve_capabilities(add: &[String], drop: &[String]) -> Result<Vec<String>> {
+pub(super) fn resolve_capabilities(cap_add: &[String], cap_drop: &[String]) -> Result<Vec<String>> {
     let mut known_capabilities: Vec<String> = caps::all().iter().map(ToString::to_string).collect();
     known_capabilities.sort();
     let normalize = |field: &str, name: &String| {
@@ -22,16 +22,16 @@ pub(super) fn resolve_capabilities(add: &[String], drop: &[String]) -> Result<Ve
             Err(Error::InvalidConfig(format!("invalid {field}: unknown capability: {full_name:?}")))
         }
     };
-    let add = add.iter().map(|name| normalize("CapAdd", name)).collect::<Result<Vec<_>>>()?;
-    let drop = drop.iter().map(|name| normalize("CapDrop", name)).collect::<Result<Vec<_>>>()?;
+    let cap_add = cap_add.iter().map(|name| normalize("CapAdd", name)).collect::<Result<Vec<_>>>()?;
+    let cap_drop = cap_drop.iter().map(|name| normalize("CapDrop", name)).collect::<Result<Vec<_>>>()?;
     let all_keyword = "ALL".to_owned();
-    let mut capabilities = match (add.contains(&all_keyword), drop.contains(&all_keyword)) {
+    let mut capabilities = match (cap_add.contains(&all_keyword), cap_drop.contains(&all_keyword)) {
         (true, _) => known_capabilities.clone(),
         (false, true) => Vec::new(),
         (false, false) => kernel::default_capabilities(),
     };
-    capabilities.retain(|name| !drop.contains(name));
-    for name in add.into_iter().filter(|name| *name != all_keyword) {
+    capabilities.retain(|name| !cap_drop.contains(name));
+    for name in cap_add.into_iter().filter(|name| *name != all_keyword) {
         if !capabilities.contains(&name) {
             capabilities.push(name);
         }
@@ -54,11 +54,12 @@ impl Security {
     /// A container's masked and read-only paths.
     pub(crate) fn system_paths(&self, config: &ContainerConfig) -> [Vec<String>; 2] {
         let is_unconfined = config.privileged || self.system_paths_unconfined;
-        let configured_or = |configured: &Option<Vec<String>>, defaults: fn() -> Vec<String>| match configured {
-            Some(paths) => paths.clone(),
-            None if is_unconfined => Vec::new(),
-            None => defaults(),
-        };
+        let configured_or =
+            |configured_paths: &Option<Vec<String>>, defaults: fn() -> Vec<String>| match configured_paths {
+                Some(paths) => paths.clone(),
+                None if is_unconfined => Vec::new(),
+                None => defaults(),
+            };
         [
             configured_or(&config.masked_paths, kernel::default_masked_paths),
             configured_or(&config.read_only_paths, kernel::default_read_only_paths),
@@ -79,41 +80,41 @@ impl ContainerConfig {
 /// # Errors
 /// An option is unknown or has an invalid value.
 pub(crate) fn parse_security_options(config: &ContainerConfig) -> Result<Security> {
-    let mut security = Security::default();
+    let mut security_options = Security::default();
     for option in &config.security_opt {
         let invalid_option_error = || Error::InvalidConfig(format!("invalid --security-opt 2: {option:?}"));
         let (name, value) = option.split_once(['=', ':']).unwrap_or((option, ""));
         match (name, value) {
-            ("no-new-privileges", "" | "true") => security.no_new_privileges = true,
-            ("no-new-privileges", "false") => security.no_new_privileges = false,
-            ("seccomp", "unconfined") => security.seccomp = Some(Seccomp::Unconfined),
-            ("seccomp", "builtin") => security.seccomp = Some(Seccomp::Default),
+            ("no-new-privileges", "" | "true") => security_options.no_new_privileges = true,
+            ("no-new-privileges", "false") => security_options.no_new_privileges = false,
+            ("seccomp", "unconfined") => security_options.seccomp = Some(Seccomp::Unconfined),
+            ("seccomp", "builtin") => security_options.seccomp = Some(Seccomp::Default),
             ("seccomp", profile) => {
                 let profile = serde_json::from_str(profile)
                     .map_err(|error| Error::InvalidConfig(format!("Decoding seccomp profile failed: {error}")))?;
-                security.seccomp = Some(Seccomp::Profile(profile));
+                security_options.seccomp = Some(Seccomp::Profile(profile));
             }
-            ("systempaths", "unconfined") => security.system_paths_unconfined = true,
-            ("writable-cgroups", "true") => security.writable_cgroups = true,
-            ("writable-cgroups", "false") => security.writable_cgroups = false,
-            ("apparmor", "unconfined") => security.apparmor = Some(AppArmor::Unconfined),
-            ("apparmor", apparmor::DEFAULT) => security.apparmor = Some(AppArmor::Default),
+            ("systempaths", "unconfined") => security_options.system_paths_unconfined = true,
+            ("writable-cgroups", "true") => security_options.writable_cgroups = true,
+            ("writable-cgroups", "false") => security_options.writable_cgroups = false,
+            ("apparmor", "unconfined") => security_options.apparmor = Some(AppArmor::Unconfined),
+            ("apparmor", apparmor::DEFAULT) => security_options.apparmor = Some(AppArmor::Default),
             ("apparmor", profile) if is_valid_apparmor_profile_name(profile) => {
-                security.apparmor = Some(AppArmor::Profile(profile.to_owned()));
+                security_options.apparmor = Some(AppArmor::Profile(profile.to_owned()));
             }
-            ("label", "disable") => security.selinux.disable = true,
+            ("label", "disable") => security_options.selinux.disable = true,
             ("label", part) => match part.split_once(':') {
                 Some((key @ ("user" | "role" | "type" | "level" | "filetype"), value))
                     if is_valid_selinux_label_part(value) =>
                 {
-                    security.selinux.parts.push((key.to_owned(), value.to_owned()));
+                    security_options.selinux.parts.push((key.to_owned(), value.to_owned()));
                 }
                 _ => return Err(invalid_option_error()),
             },
             _ => return Err(invalid_option_error()),
         }
     }
-    Ok(security)
+    Ok(security_options)
 }
 
 /// Validates part of an SELinux label, which also ends up in mount options.

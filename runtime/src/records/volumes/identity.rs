@@ -40,17 +40,17 @@ impl Volumes {
         read_identity(&self.directory().join(name), name)
     }
 
-    /// Replaces the identity durably, while no volume can be created, removed or replaced.
+    /// Durably replaces the stored identity of a volume's data. No volume can be created, removed or replaced meanwhile.
     ///
     /// # Errors
     /// As [`Self::identity`], or the identity cannot be written.
     pub fn update_identity<T: Serialize + DeserializeOwned>(
         &self,
         name: &str,
-        change: impl FnOnce(StoredIdentity<T>) -> T,
+        update: impl FnOnce(StoredIdentity<T>) -> T,
     ) -> Result<T> {
         let _lock = self.lock()?;
-        let value = change(self.identity(name)?);
+        let value = update(self.identity(name)?);
         self.write_identity(&self.directory().join(name), &value)?;
         Ok(value)
     }
@@ -80,12 +80,12 @@ impl StagingVolume<'_> {
     /// The staging volume has not been opened, or a file cannot be read or written.
     pub fn update_identity<T: Serialize + DeserializeOwned>(
         &self,
-        change: impl FnOnce(StoredIdentity<T>) -> T,
+        update: impl FnOnce(StoredIdentity<T>) -> T,
     ) -> Result<()> {
         if !self.exists()? {
             return Err(Error::NoSuchVolume(self.name.to_owned()));
         }
-        self.volumes.write_identity(&self.staged(), &change(read_identity(&self.staged(), self.name)?))
+        self.volumes.write_identity(&self.staged(), &update(read_identity(&self.staged(), self.name)?))
     }
 }
 
@@ -94,10 +94,10 @@ fn read_identity<T: DeserializeOwned>(directory: &Path, name: &str) -> Result<St
     let record: VolumeRecord =
         files::load_json(&directory.join("volume.json"))?.ok_or_else(|| Error::NoSuchVolume(name.to_owned()))?;
     // Reverse the timestamp's digits, so that the short forms of two IDs differ.
-    let derive = || format!("{:016x}", record.created.as_nanosecond()).chars().rev().collect();
+    let derive_data_id = || format!("{:016x}", record.created.as_nanosecond()).chars().rev().collect();
     Ok(StoredIdentity {
         predates_ids: record.data_id.is_none(),
-        first_id: record.data_id.unwrap_or_else(derive),
+        first_id: record.data_id.unwrap_or_else(derive_data_id),
         value,
     })
 }

@@ -29,7 +29,8 @@ pub(super) const LOCKED: &str = "locked";
 pub(super) const INSTALLED: &str = "installed";
 /// Replaces [`INSTALLED`] when a container starts on the volume.
 pub(super) const USED: &str = "used";
-/// All markers. [`INSTALLED`] is read before [`USED`], so that a concurrent rename cannot hide both.
+/// The marker files that an operation can leave in a volume's directory. [`INSTALLED`] is read before [`USED`], so that a concurrent rename
+/// cannot hide both.
 pub(super) const MARKERS: [&str; 3] = [LOCKED, INSTALLED, USED];
 /// In a container's directory: a link to the name of a volume that was moved away.
 pub(super) const VOLUME_MOVED: &str = "volume-moved";
@@ -87,7 +88,7 @@ fn locked_reason(name: &str, operation: &str) -> String {
     )
 }
 
-/// The value of a marker, if it exists.
+/// Reads the value stored in a marker symlink, if the symlink exists.
 pub(super) fn read_marker(path: &Path) -> Result<Option<String>> {
     match fs::read_link(path) {
         Ok(value) => Ok(Some(value.to_string_lossy().into_owned())),
@@ -102,7 +103,8 @@ pub(super) fn read_marker(path: &Path) -> Result<Option<String>> {
 }
 
 impl Volumes {
-    /// Creates a marker durably, unless it exists. A symbolic link gets its value atomically, and needs no data block.
+    /// Durably creates a marker file, unless it exists. Markers are symbolic links, because a link gets its value atomically and needs no
+    /// data block.
     pub(super) fn write_marker(&self, directory: &Path, marker: &str, value: &str) -> Result<()> {
         let path = directory.join(marker);
         self.with_reserve(|| match symlink(value, &path) {
@@ -111,12 +113,12 @@ impl Volumes {
         })
     }
 
-    /// The swarm operation that has a marker on the volume.
+    /// The ID of the swarm operation, such as a move or restore, that has a marker file in the volume's directory.
     pub(super) fn holder(&self, name: &str) -> Result<Option<String>> {
         for marker in MARKERS {
-            let holder = read_marker(&self.directory().join(name).join(marker))?;
-            if holder.as_deref().is_some_and(|id| !is_local_operation(id)) {
-                return Ok(holder);
+            let operation_id = read_marker(&self.directory().join(name).join(marker))?;
+            if operation_id.as_deref().is_some_and(|id| !is_local_operation(id)) {
+                return Ok(operation_id);
             }
         }
         Ok(None)
@@ -124,7 +126,9 @@ impl Volumes {
 
     pub(super) fn check_no_other_holder(&self, name: &str, operation: &str) -> Result<()> {
         match self.holder(name)? {
-            Some(holder) if holder != operation => Err(busy_error(name, locked_reason(name, &holder))),
+            Some(holding_operation) if holding_operation != operation => {
+                Err(busy_error(name, locked_reason(name, &holding_operation)))
+            }
             _ => Ok(()),
         }
     }
@@ -163,7 +167,7 @@ impl Volumes {
         })
     }
 
-    /// Makes starts of the volume's containers wait.
+    /// Takes a lock that blocks the start of any container that mounts the volume, until the guard is dropped.
     pub(crate) fn close_start_gate(&self, name: &str) -> Result<VolumeGuard> {
         VolumeGuard::acquire(&self.directory().join(name), File::try_lock, OPERATION_TIMEOUT)?
             .ok_or_else(|| busy_error(name, BEING_READ))
@@ -175,7 +179,7 @@ impl Volumes {
     /// [`Error::NoSuchVolume`]; [`Error::VolumeConflict`] if it is backed by its own mount.
     pub fn pin(&self, name: &str) -> Result<VolumeGuard> {
         self.check_no_own_mount(name)?;
-        // The volume is part of a set that is only half installed.
+        // The volume is locked by an operation that has installed only some of its volumes so far.
         if let Some(operation) = read_marker(&self.directory().join(name).join(LOCKED))?
             && read_marker(&self.directory().join(name).join(INSTALLED))?.is_some()
         {
@@ -189,7 +193,7 @@ impl Volumes {
         .ok_or_else(|| busy_error(name, "being removed or replaced: try again"))
     }
 
-    /// Fails if the volume is pinned, and keeps it from being pinned.
+    /// Fails if a reader has pinned the volume against removal; otherwise blocks new pins until the guard is dropped.
     pub(super) fn exclude_pins(&self, name: &str) -> Result<Option<VolumeGuard>> {
         match VolumeGuard::acquire(&self.directory().join(name).join("volume.json"), File::try_lock, Duration::ZERO) {
             Ok(None) => Err(busy_error(name, BEING_READ)),
@@ -203,7 +207,7 @@ impl Volumes {
     pub(super) fn claim_for_removal(&self, name: &str) -> Result<Option<VolumeGuard>> {
         self.check_no_other_holder(name, "").and_then(|()| self.exclude_pins(name)).map_err(|error| match error {
             Error::VolumeBusy { name, reason } => Error::VolumeInUse { name, users: reason },
-            other => other,
+            result => result,
         })
     }
 

@@ -35,7 +35,7 @@ const STAGING_LIFETIME: Duration = Duration::from_secs(30 * 24 * 3600);
 /// What happens to an operation's volumes when it ends. Staging volumes and locks are always removed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OperationEnd {
-    /// The volumes stay.
+    /// The operation's volumes are unlocked and kept.
     Release,
     /// The volumes that the operation has locked are deleted.
     DeleteSource,
@@ -106,7 +106,7 @@ impl Volumes {
     pub fn start_local_operation(&self) -> Result<VolumeOperation> {
         self.remove_operation_leftovers();
         loop {
-            // A concurrent cleanup can take the new directory before it is locked.
+            // A concurrent cleanup can remove the new operation directory before this process has locked it.
             let id = format!("{}{LOCAL_SUFFIX}", names::short_id(&names::random_id()));
             if let Some(operation) = self.claim_local_operation(&id)? {
                 return Ok(operation);
@@ -118,19 +118,23 @@ impl Volumes {
     fn claim_local_operation(&self, id: &str) -> Result<Option<VolumeOperation>> {
         let directory = self.operations_run_directory().join(id);
         files::make_directory(&directory)?;
-        let owner = match VolumeGuard::acquire(&directory, File::try_lock, Duration::ZERO) {
+        let owner_lock = match VolumeGuard::acquire(&directory, File::try_lock, Duration::ZERO) {
             Err(Error::File { source, .. }) if source.kind() == ErrorKind::NotFound => None,
-            owner => owner?,
+            owner_lock => owner_lock?,
         };
-        Ok(owner.map(|owner| VolumeOperation { volumes: self.clone(), id: id.to_owned(), owner: Some(owner) }))
+        Ok(owner_lock.map(|owner_lock| VolumeOperation {
+            volumes: self.clone(),
+            id: id.to_owned(),
+            owner: Some(owner_lock),
+        }))
     }
 
     /// Removes what killed local operations have left, old tombstones and forgotten staging volumes. Failures are logged.
     pub fn remove_operation_leftovers(&self) {
-        let remove = |name: &str| {
+        let remove_leftover = |name: &str| {
             let path = self.operations_directory().join(name);
-            let modified = fs::symlink_metadata(&path).and_then(|status| status.modified());
-            let age = modified.ok().and_then(|time| time.elapsed().ok()).unwrap_or_default();
+            let modified_at = fs::symlink_metadata(&path).and_then(|status| status.modified());
+            let age = modified_at.ok().and_then(|time| time.elapsed().ok()).unwrap_or_default();
             match name.ends_with(TOMBSTONE_SUFFIX) {
                 true if age > TOMBSTONE_LIFETIME => files::remove_file(&path),
                 false if is_local_operation(name) => self.claim_local_operation(name).map(drop),
@@ -142,7 +146,7 @@ impl Volumes {
             }
         };
         let errors = match self.operation_entries() {
-            Ok(names) => names.iter().filter_map(|name| remove(name).err()).collect(),
+            Ok(names) => names.iter().filter_map(|name| remove_leftover(name).err()).collect(),
             Err(error) => vec![error],
         };
         for error in errors {
@@ -211,17 +215,17 @@ impl VolumeOperation {
         }
     }
 
-    /// Ends the operation. If it has ended before, that first `end` is completed instead. Returns the names under which source
+    /// Ends the operation. If it has ended before, that first `end_mode` is completed instead. Returns the names under which source
     /// volumes were kept.
     ///
     /// # Errors
     /// A file cannot be changed; the call can be repeated.
-    pub fn end(&self, end: OperationEnd) -> Result<Vec<String>> {
-        let end = self.read_tombstone()?.unwrap_or(end);
-        let tombstone_result = self.write_tombstone(end);
-        self.clean_up(end)?;
+    pub fn end(&self, end_mode: OperationEnd) -> Result<Vec<String>> {
+        let end_mode = self.read_tombstone()?.unwrap_or(end_mode);
+        let tombstone_result = self.write_tombstone(end_mode);
+        self.clean_up(end_mode)?;
         // Retry a failed tombstone write: if the disk was full, the cleanup may have freed space.
-        tombstone_result.or_else(|_| self.write_tombstone(end))?;
+        tombstone_result.or_else(|_| self.write_tombstone(end_mode))?;
         self.volumes.reserve_space();
         let suffix = self.moved_name("");
         Ok(list_names(&self.volumes.directory())?.into_iter().filter(|name| name.ends_with(&suffix)).collect())
@@ -229,8 +233,8 @@ impl VolumeOperation {
 
     fn read_tombstone(&self) -> Result<Option<OperationEnd>> {
         let value = read_marker(&self.volumes.operations_directory().join(format!("{}{TOMBSTONE_SUFFIX}", self.id)))?;
-        let parse = |value: String| OperationEnd::ALL.into_iter().find(|end| end.as_str() == value);
-        Ok(value.map(|value| parse(value).unwrap_or(OperationEnd::Release)))
+        let parse_end_mode = |value: String| OperationEnd::ALL.into_iter().find(|end_mode| end_mode.as_str() == value);
+        Ok(value.map(|value| parse_end_mode(value).unwrap_or(OperationEnd::Release)))
     }
 
     fn write_tombstone(&self, end: OperationEnd) -> Result<()> {
@@ -240,7 +244,7 @@ impl VolumeOperation {
         self.volumes.write_marker(&directory, &format!("{}{TOMBSTONE_SUFFIX}", self.id), end.as_str())
     }
 
-    fn clean_up(&self, end: OperationEnd) -> Result<()> {
+    fn clean_up(&self, end_mode: OperationEnd) -> Result<()> {
         // Empty the run directory first, because it may contain a key.
         for name in list_names(&self.run_directory())? {
             let path = self.run_directory().join(name);
@@ -249,10 +253,10 @@ impl VolumeOperation {
         self.remove_scratch()?;
         let volumes = self.volumes.directory();
         let lock = self.volumes.with_reserve(|| self.volumes.lock())?;
-        let end = if self.is_half_installed()? { OperationEnd::Discard } else { end };
+        let end_mode = if self.is_half_installed()? { OperationEnd::Discard } else { end_mode };
         for name in list_names(&volumes)? {
             let has_marker = |marker| self.has_marker(&volumes.join(&name), marker);
-            match end {
+            match end_mode {
                 OperationEnd::DeleteSource if has_marker(LOCKED)? => self.delete_source(&name)?,
                 OperationEnd::KeepSource if has_marker(LOCKED)? => self.keep_source(&name)?,
                 OperationEnd::Discard if has_marker(INSTALLED)? => self.staging(&name)?.uninstall()?,
@@ -286,8 +290,9 @@ impl VolumeOperation {
 
     pub(super) fn empty_trash(&self) -> Result<()> {
         let volumes = self.volumes.directory();
-        let mut trash = list_all_names(&volumes)?.into_iter().filter(|name| name.starts_with(&self.trash_prefix()));
-        trash.try_for_each(|name| remove_volume_directory(&volumes.join(name)))
+        let mut trash_entries =
+            list_all_names(&volumes)?.into_iter().filter(|name| name.starts_with(&self.trash_prefix()));
+        trash_entries.try_for_each(|name| remove_volume_directory(&volumes.join(name)))
     }
 
     fn remove_staging_volumes(&self) -> Result<()> {
@@ -299,8 +304,8 @@ impl VolumeOperation {
     pub(super) fn move_to_trash(&self, name: &str) -> Result<()> {
         self.volumes.check_no_mounts(name, "remove")?;
         let volumes = self.volumes.directory();
-        let trash = volumes.join(self.trash_prefix() + names::short_id(&names::random_id()));
-        self.volumes.rename_directory(&volumes.join(name), &trash, RenameFlags::empty())?;
+        let trash_path = volumes.join(self.trash_prefix() + names::short_id(&names::random_id()));
+        self.volumes.rename_directory(&volumes.join(name), &trash_path, RenameFlags::empty())?;
         self.volumes.runtime.journal().record_volume_event("destroy", name);
         Ok(())
     }

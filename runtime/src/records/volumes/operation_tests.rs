@@ -172,7 +172,7 @@ fn locked_installed_and_pinned_volumes_cannot_be_removed_or_replaced() {
 }
 
 #[test]
-fn late_volume_operation_steps_change_nothing_after_unlock() {
+fn volume_operation_cannot_change_a_volume_after_the_volume_is_unlocked() {
     let node = Node::new().with_old_volume().with_complete_copy();
     node.operation.lock("data").unwrap();
     node.volumes.unlock("data").unwrap();
@@ -184,7 +184,7 @@ fn late_volume_operation_steps_change_nothing_after_unlock() {
 }
 
 #[test]
-fn containers_of_a_moved_volume_never_start_on_a_new_one() {
+fn container_of_a_moved_volume_cannot_start_with_a_new_volume_of_the_same_name() {
     for (end, left) in [(OperationEnd::DeleteSource, &[][..]), (OperationEnd::KeepSource, &[(MOVED, "old")][..])] {
         let node = Node::new().with_old_volume();
         let task = node.create_container(true);
@@ -199,7 +199,7 @@ fn containers_of_a_moved_volume_never_start_on_a_new_one() {
 }
 
 #[test]
-fn interrupted_volume_move_with_keep_source_renames_only_once() {
+fn interrupted_volume_move_with_keep_source_renames_the_source_volume_only_once() {
     let node = Node::new().with_old_volume();
     node.operation.lock("data").unwrap();
     node.operation.keep_source("data").unwrap();
@@ -238,7 +238,7 @@ fn staging_volume_overwrite_needs_replace_and_stopped_containers() {
 }
 
 #[test]
-fn volume_install_killed_after_rename_exchange_loses_no_data() {
+fn volume_replacement_loses_no_data_if_killed_after_swapping_the_directories() {
     let [repeated, released, discarded] = [(); 3].map(|()| {
         let node = Node::new().with_old_volume().with_complete_copy();
         let (staged, target) = (node.operation.directory().join("data/volume"), node.volumes.directory().join("data"));
@@ -278,7 +278,7 @@ fn discarding_volume_operation_keeps_volume_used_by_container() {
 }
 
 #[test]
-fn volume_prune_removes_only_killed_local_operations_and_old_tombstones() {
+fn volume_prune_cleans_up_only_killed_local_operations_and_those_that_ended_long_ago() {
     let node = Node::new();
     let directory = node.volumes.operations_directory();
     let running = node.volumes.start_local_operation().unwrap();
@@ -297,7 +297,7 @@ fn volume_prune_removes_only_killed_local_operations_and_old_tombstones() {
 }
 
 #[test]
-fn volume_move_source_is_locked_and_deleted_without_free_blocks_or_inodes() {
+fn volume_move_can_lock_and_delete_the_source_volume_on_a_full_disk() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().to_owned();
     let test = std::thread::spawn(move || {
@@ -317,7 +317,7 @@ fn volume_move_source_is_locked_and_deleted_without_free_blocks_or_inodes() {
 }
 
 #[test]
-fn half_installed_volume_set_blocks_containers_and_is_finished_or_undone() {
+fn partly_replaced_volume_set_blocks_containers_until_finished_or_rolled_back() {
     for is_repeated in [true, false] {
         let node = Node::new().with_old_volume().with_complete_copy();
         let (container, set) = (node.create_container(false), ["data", "wal"].map(String::from));
@@ -347,7 +347,7 @@ fn half_installed_volume_set_blocks_containers_and_is_finished_or_undone() {
 }
 
 #[test]
-fn volume_identity_follows_the_data_even_for_volume_without_id() {
+fn volume_data_identity_stays_with_the_old_data_when_a_legacy_volume_is_replaced() {
     let node = Node::new().with_old_volume().with_complete_copy();
     let record = node.volumes.directory().join("data/volume.json");
     fs::write(record, r#"{"version": 1, "created": "2026-01-01T00:00:00.123456789Z"}"#).unwrap();

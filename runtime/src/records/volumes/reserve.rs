@@ -15,33 +15,34 @@ use crate::files;
 
 /// The disk space to set aside. XFS needs several hundred KiB free to create an inode.
 const RESERVE_BYTES: u64 = 2 << 20;
-/// A child that another thread has forked holds the deleted reserve open until its exec(2), so the inode may be freed late.
+/// A child that another thread has forked holds the deleted space reservation file open until its exec(2), so the inode may be freed late.
 const INODE_RELEASE_RETRIES: u32 = 50;
 /// The reserve is freed in steps of this size, because the process that filled the disk would consume any excess.
 const STEP_BYTES: u64 = 128 << 10;
 
 impl Volumes {
-    /// Creates or refills the reserve, unless the disk is nearly full.
+    /// Creates or refills the file that reserves disk space for volume operations, unless the disk is nearly full.
     pub fn reserve_space(&self) {
-        let fill = || -> io::Result<()> {
+        let fill_reserve = || -> io::Result<()> {
             files::make_directory(&self.operations_directory()).map_err(io::Error::other)?;
             let file = File::options().create(true).truncate(false).write(true).open(self.reserve_file())?;
-            let disk = fstatvfs(&file)?;
-            if file.metadata()?.len() < RESERVE_BYTES && disk.f_bavail.saturating_mul(disk.f_frsize) > 4 * RESERVE_BYTES
+            let fs_stats = fstatvfs(&file)?;
+            if file.metadata()?.len() < RESERVE_BYTES
+                && fs_stats.f_bavail.saturating_mul(fs_stats.f_frsize) > 4 * RESERVE_BYTES
             {
                 fallocate(&file, FallocateFlags::empty(), 0, RESERVE_BYTES)?;
             }
             Ok(())
         };
-        if let Err(error) = fill() {
+        if let Err(error) = fill_reserve() {
             tracing::debug!(%error, "cannot reserve disk space for volume operations");
         }
     }
 
-    /// Repeats `write` with more of the reserve freed, for as long as it fails for lack of space.
+    /// Retries `write` for as long as it fails for lack of space, freeing more of the reserved disk space each time.
     pub(super) fn with_reserve<T>(&self, write: impl Fn() -> Result<T>) -> Result<T> {
         let mut retries_left = 0_u32;
-        let mut free_space = || {
+        let mut release_reserved_space = || {
             if self.shrink_reserve().is_ok() {
                 retries_left = INODE_RELEASE_RETRIES;
             } else if retries_left > 0 {
@@ -53,7 +54,8 @@ impl Volumes {
         loop {
             match write() {
                 Err(Error::File { source, .. })
-                    if matches!(source.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) && free_space() => {}
+                    if matches!(source.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded)
+                        && release_reserved_space() => {}
                 result => return result,
             }
         }

@@ -30,8 +30,8 @@ impl VolumeOperation {
     }
 
     pub(super) fn remove_scratch(&self) -> Result<()> {
-        let marker = self.directory().join(CONTAINER);
-        let Some(id) = read_marker(&marker)? else { return Ok(()) };
+        let marker_path = self.directory().join(CONTAINER);
+        let Some(id) = read_marker(&marker_path)? else { return Ok(()) };
         self.volumes.runtime.remove_scratch_container(&id)?;
         let lock = self.volumes.lock()?;
         for name in list_names(&self.volumes.directory())? {
@@ -42,7 +42,7 @@ impl VolumeOperation {
         }
         drop(lock);
         self.empty_trash()?;
-        files::remove_file(&marker)
+        files::remove_file(&marker_path)
     }
 
     fn scratch_prefix(&self) -> String {

@@ -30,7 +30,7 @@ use crate::records::volume_options::VolumeMountSource;
 
 const COMPLETE: &str = "complete";
 
-/// An operation's copy of one volume.
+/// A hidden copy of a volume, which an operation fills and then renames into place.
 #[derive(Debug)]
 pub struct StagingVolume<'a> {
     operation: &'a VolumeOperation,
@@ -54,14 +54,17 @@ impl VolumeOperation {
     ///
     /// # Errors
     /// As [`StagingVolume::install`].
-    pub fn install_all(&self, names: &[String], replace: bool) -> Result<Vec<Option<String>>> {
+    pub fn install_all(&self, names: &[String], replace_existing: bool) -> Result<Vec<Option<String>>> {
         self.check_not_ended()?;
         let staging_volumes = names.iter().map(|name| self.staging(name)).collect::<Result<Vec<_>>>()?;
         if let [only_volume] = &staging_volumes[..] {
-            return Ok(vec![only_volume.install(replace)?]);
+            return Ok(vec![only_volume.install(replace_existing)?]);
         }
-        staging_volumes.iter().try_for_each(|staging| staging.lock_for_install(replace))?;
-        let previous_names = staging_volumes.iter().map(|staging| staging.install(replace)).collect::<Result<_>>()?;
+        staging_volumes.iter().try_for_each(|staging_volume| staging_volume.lock_for_install(replace_existing))?;
+        let previous_names = staging_volumes
+            .iter()
+            .map(|staging_volume| staging_volume.install(replace_existing))
+            .collect::<Result<_>>()?;
         for directory in staging_volumes.iter().map(StagingVolume::target) {
             if self.has_marker(&directory, LOCKED)? {
                 files::remove_file(&directory.join(LOCKED))?;
@@ -78,7 +81,7 @@ impl StagingVolume<'_> {
         self.staged().join("_data")
     }
 
-    /// A path for the caller's state about the files, which is removed with them.
+    /// A path where the caller can keep its own state about the staged files. It is removed with them.
     pub fn state(&self) -> PathBuf {
         self.directory.join("state")
     }
@@ -118,7 +121,7 @@ impl StagingVolume<'_> {
                 .and_then(|()| Ok(nix::unistd::syncfs(File::open(&data)?)?))
                 .map_err(Error::file_error("label", &data))?;
         }
-        // A displaced volume must be reachable after a power cut.
+        // Sync the parent directories, so that a volume that this staging volume replaces can still be found after a power cut.
         for parent in [self.volumes.directory(), self.volumes.operations_directory(), self.operation.directory()] {
             sync_directory(&parent)?;
         }
@@ -144,14 +147,14 @@ impl StagingVolume<'_> {
     /// Fails if [`Self::install`] would refuse the existing volume even after its tasks have stopped.
     ///
     /// # Errors
-    /// [`Error::VolumeConflict`] if the existing volume has files and `replace` is false, is a mount, or has a running container that is
+    /// [`Error::VolumeConflict`] if the existing volume has files and `replace_existing` is false, is a mount, or has a running container that is
     /// not a task; [`Error::VolumeBusy`] if another operation holds it.
-    pub fn check_installable(&self, replace: bool) -> Result<()> {
+    pub fn check_installable(&self, replace_existing: bool) -> Result<()> {
         self.volumes.repair_users(self.name)?;
-        self.check_target(replace)
+        self.check_target(replace_existing)
     }
 
-    fn check_target(&self, replace: bool) -> Result<()> {
+    fn check_target(&self, replace_existing: bool) -> Result<()> {
         let (name, has_files) = (self.name, || has_files(&self.target()));
         if self.volumes.load(name)?.is_none() {
             return match has_files()? {
@@ -163,7 +166,7 @@ impl StagingVolume<'_> {
             };
         }
         self.operation.check_renamable(name, &self.replaced_name())?;
-        if !replace && has_files()? {
+        if !replace_existing && has_files()? {
             return Err(Error::VolumeConflict(format!(
                 "volume {name} already exists and has files: remove it, or pass --replace to keep them as {name}.replaced-ID"
             )));
@@ -177,7 +180,7 @@ impl StagingVolume<'_> {
     /// # Errors
     /// As [`Self::check_installable`]; [`Error::VolumeBusy`] if the staging volume is not complete, or while a task is running on the
     /// existing volume.
-    pub fn install(&self, replace: bool) -> Result<Option<String>> {
+    pub fn install(&self, replace_existing: bool) -> Result<Option<String>> {
         self.volumes.repair_users(self.name)?;
         let _lock = self.volumes.lock()?;
         self.operation.check_not_ended()?;
@@ -185,7 +188,7 @@ impl StagingVolume<'_> {
             // The previous call may have been killed before its sync.
             sync_directory(&self.volumes.directory())?;
         } else {
-            self.rename_into_place(replace)?;
+            self.rename_into_place(replace_existing)?;
         }
         self.keep_displaced_volume()?;
         let replaced_name = self.replaced_name();
@@ -193,12 +196,12 @@ impl StagingVolume<'_> {
     }
 
     /// Marks the staging volume as locked, so that it is locked from the moment it is installed. Does nothing if it is installed already.
-    fn lock_for_install(&self, replace: bool) -> Result<()> {
+    fn lock_for_install(&self, replace_existing: bool) -> Result<()> {
         if self.is_installed()? {
             return Ok(());
         }
         self.check_complete()?;
-        self.check_installable(replace)?;
+        self.check_installable(replace_existing)?;
         self.volumes.check_stopped(self.name, |_| true)?;
         self.volumes.write_marker(&self.staged(), LOCKED, &self.operation.id)
     }
@@ -210,9 +213,9 @@ impl StagingVolume<'_> {
         }
     }
 
-    fn rename_into_place(&self, replace: bool) -> Result<()> {
+    fn rename_into_place(&self, replace_existing: bool) -> Result<()> {
         self.check_complete()?;
-        self.check_target(replace)?;
+        self.check_target(replace_existing)?;
         if self.target().exists() {
             // Adopts the empty directory of a killed `volume create`.
             self.volumes.get_or_create_volume(self.name, &BTreeMap::new(), &BTreeMap::new(), false)?;
@@ -226,7 +229,7 @@ impl StagingVolume<'_> {
         self.volumes.emit_create_event(self.name).map(drop)
     }
 
-    /// Gives a displaced volume with files its new name. An empty one stays for [`Self::uninstall`].
+    /// Keeps the replaced volume under a new name if it has files. An empty one is left for [`Self::uninstall`].
     fn keep_displaced_volume(&self) -> Result<()> {
         if self.has_displaced_volume()? && has_files(&self.staged())? {
             let replaced_name = self.replaced_name();

@@ -45,8 +45,7 @@ impl Volumes {
 
     /// Like [`Self::users`], without crash recovery.
     pub(crate) fn read_users(&self, name: &str) -> Result<Vec<VolumeUser>> {
-        let is_volume =
-            |point: &MountPoint| matches!(&point.kind, MountType::Volume { name: other, .. } if other == name);
+        let mounts_this_volume = |mount_point: &MountPoint| matches!(&mount_point.kind, MountType::Volume { name: other, .. } if other == name);
         let mut users = Vec::new();
         for id in self.runtime.all_container_ids()?.iter() {
             let paths = self.runtime.container_paths(id);
@@ -55,10 +54,11 @@ impl Volumes {
                 Err(Error::Damaged { .. }) if !paths.run.exists() => None,
                 record => record?,
             };
-            let Some(record) = record.filter(|record| record.mounts.iter().any(is_volume)) else { continue };
+            let Some(record) = record.filter(|record| record.mounts.iter().any(mounts_this_volume)) else { continue };
             let state = self.runtime.load_container_state(id)?.unwrap_or_default();
             let is_running = state.status.is_active() && state.shim.is_some_and(ProcessId::is_alive);
-            let can_write = record.mounts.iter().any(|point| is_volume(point) && !point.read_only);
+            let can_write =
+                record.mounts.iter().any(|mount_point| mounts_this_volume(mount_point) && !mount_point.read_only);
             users.push(VolumeUser { record, state, can_write, is_active: is_running || paths.run.exists() });
         }
         Ok(users)
@@ -71,25 +71,25 @@ impl Volumes {
     pub fn exclude_writers(&self, name: &str) -> Result<VolumeGuard> {
         self.get(name)?;
         self.repair_users(name)?;
-        let gate = self.close_start_gate(name)?;
+        let start_lock = self.close_start_gate(name)?;
         self.check_stopped(name, |user| user.can_write)?;
-        Ok(gate)
+        Ok(start_lock)
     }
 
-    /// Fails if one of the `selected` containers of a volume is active.
+    /// Fails if a container that mounts the volume and matches `is_selected` is active.
     ///
     /// # Errors
     /// [`Error::VolumeBusy`] if all of those are tasks, which the managers stop; otherwise [`Error::VolumeConflict`].
-    pub fn check_stopped(&self, name: &str, selected: impl Fn(&VolumeUser) -> bool) -> Result<()> {
-        let active_users = self.read_users(name)?.into_iter().filter(|user| user.is_active && selected(user));
+    pub fn check_stopped(&self, name: &str, is_selected: impl Fn(&VolumeUser) -> bool) -> Result<()> {
+        let active_users = self.read_users(name)?.into_iter().filter(|user| user.is_active && is_selected(user));
         match active_users.map(|user| user.record).min_by_key(ContainerRecord::is_task) {
             None => Ok(()),
             Some(task) if task.is_task() => {
                 Err(busy_error(name, format!("in use by running task {}, which has to stop first", task.name)))
             }
-            Some(other) => Err(Error::VolumeConflict(format!(
+            Some(standalone_container) => Err(Error::VolumeConflict(format!(
                 "volume {name} is in use by running container {}: stop it first",
-                other.name
+                standalone_container.name
             ))),
         }
     }

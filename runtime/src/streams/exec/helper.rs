@@ -76,24 +76,24 @@ fn start_process(roots: &Roots, id: &str, socket: &mut UnixStream) -> Result<Opt
     cgroup::move_to_shim_cgroup(&roots.cgroup_parent, &[]);
     let exec_request: ExecRequest = control::read_chunked_json(socket, kind::EXEC_REQUEST)
         .map_err(|source| generic_start_error(&Error::syscall_error("receive the exec request")(source)))?;
-    let launch = Launch::load(&roots.container_paths(id)).map_err(|error| generic_start_error(&error))?;
+    let launch_config = Launch::load(&roots.container_paths(id)).map_err(|error| generic_start_error(&error))?;
     let config = ExecConfig {
-        container: &launch.container,
+        container: &launch_config.container,
         init_pid: exec_request.init.pid,
         init_start_time: exec_request.init.start_time,
-        process: build_exec_process(&launch.container.process, &exec_request.options),
-        privileged: exec_request.options.privileged || launch.container.privileged,
+        process: build_exec_process(&launch_config.container.process, &exec_request.options),
+        privileged: exec_request.options.privileged || launch_config.container.privileged,
     };
     // Block signals before spawning the process, so that its exit cannot be missed.
-    let signals = create_signalfd().map_err(|error| generic_start_error(&error))?;
+    let signal_fd = create_signalfd().map_err(|error| generic_start_error(&error))?;
     let pipe_error = |source| generic_start_error(&Error::syscall_error("pipe2")(source));
     let (mut host_stdio, stdio) = match exec_request.detached && !exec_request.options.tty {
         true => (HostStdio::default(), Stdio::Fds { stdin: None, stdout: None, stderr: None }),
         false => HostStdio::new(exec_request.options.tty, exec_request.options.stdin).map_err(pipe_error)?,
     };
     let mut child = spawn(&config, stdio).map_err(to_start_error)?;
-    if let Some(master) = child.pty_master.take() {
-        let terminal_result = host_stdio.set_terminal(master, exec_request.options.stdin);
+    if let Some(master_fd) = child.pty_master.take() {
+        let terminal_result = host_stdio.set_terminal(master_fd, exec_request.options.stdin);
         terminal_result.map_err(|source| generic_start_error(&Error::syscall_error("open the terminal")(source)))?;
     }
     let exec_id = exec_request.options.id.clone().unwrap_or_else(skep_common::names::random_id);
@@ -102,9 +102,9 @@ fn start_process(roots: &Roots, id: &str, socket: &mut UnixStream) -> Result<Opt
     events.emit(&format!("exec_create: {command}"), &[]);
     events.emit(&format!("exec_start: {command}"), &[]);
     let start_time = kernel::start_time(child.pid).unwrap_or(0);
-    let started = ExecStarted { process: ProcessId { pid: child.pid, start_time }, warnings: child.warnings };
+    let started_message = ExecStarted { process: ProcessId { pid: child.pid, start_time }, warnings: child.warnings };
     // The process keeps running even if the client has already disconnected.
-    control::send_json_frame(socket, kind::EXEC_STARTED, &started).ok();
+    control::send_json_frame(socket, kind::EXEC_STARTED, &started_message).ok();
     if exec_request.detached && !exec_request.options.tty {
         return Ok(None);
     }
@@ -112,13 +112,13 @@ fn start_process(roots: &Roots, id: &str, socket: &mut UnixStream) -> Result<Opt
         true => None,
         false => socket.try_clone().and_then(FramedSocket::new).ok(),
     };
-    let (program, hangs_up) = (child.pid, exec_request.options.hangs_up);
+    let (exec_pid, hang_up_on_disconnect) = (child.pid, exec_request.options.hangs_up);
     Ok(Some(Helper {
-        program,
+        program: exec_pid,
         events,
-        signals,
+        signals: signal_fd,
         client,
-        hangs_up,
+        hangs_up: hang_up_on_disconnect,
         terminates: false,
         ends: host_stdio,
         exit_code: None,
@@ -126,26 +126,26 @@ fn start_process(roots: &Roots, id: &str, socket: &mut UnixStream) -> Result<Opt
     }))
 }
 
-fn build_exec_process(base: &Process, options: &ExecOptions) -> Process {
-    let name_of = |variable: &String| variable.split('=').next().map(str::to_owned);
-    let mut env = base.env.clone();
+fn build_exec_process(container_process: &Process, options: &ExecOptions) -> Process {
+    let variable_name = |variable: &String| variable.split('=').next().map(str::to_owned);
+    let mut env = container_process.env.clone();
     if options.tty && !env.iter().any(|variable| variable.starts_with("TERM=")) {
         env.push("TERM=xterm".to_owned());
     }
-    env.retain(|variable| !options.env.iter().any(|other| name_of(other) == name_of(variable)));
+    env.retain(|variable| !options.env.iter().any(|other| variable_name(other) == variable_name(variable)));
     env.extend(options.env.iter().filter(|variable| variable.contains('=')).cloned());
     let user = match &options.user {
-        Some(spec) => User { spec: spec.clone(), ..base.user.clone() },
-        None => base.user.clone(),
+        Some(spec) => User { spec: spec.clone(), ..container_process.user.clone() },
+        None => container_process.user.clone(),
     };
     Process {
         args: options.args.clone(),
         env,
-        cwd: options.working_dir.clone().unwrap_or_else(|| base.cwd.clone()),
+        cwd: options.working_dir.clone().unwrap_or_else(|| container_process.cwd.clone()),
         user,
         terminal: options.tty,
         terminal_size: options.terminal_size.filter(|_| options.tty),
-        ..base.clone()
+        ..container_process.clone()
     }
 }
 
@@ -211,8 +211,8 @@ impl Helper {
     fn run_event_loop(&mut self) -> i32 {
         let mut buffer = vec![0; READ_SIZE];
         loop {
-            let Ok(ready) = self.poll_events() else { return 1 };
-            for (source, events) in ready {
+            let Ok(ready_events) = self.poll_events() else { return 1 };
+            for (source, events) in ready_events {
                 match source {
                     EventSource::Signals => self.on_signals(),
                     EventSource::Client => self.handle_client_frames(events),
@@ -245,21 +245,21 @@ impl Helper {
     }
 
     fn poll_events(&self) -> nix::Result<Vec<(EventSource, PollFlags)>> {
-        let mut watched: Vec<(EventSource, BorrowedFd<'_>, PollFlags)> =
+        let mut poll_entries: Vec<(EventSource, BorrowedFd<'_>, PollFlags)> =
             vec![(EventSource::Signals, self.signals.as_fd(), PollFlags::POLLIN)];
         if let Some(client) = &self.client {
             let mut flags = PollFlags::empty();
             flags.set(PollFlags::POLLIN, !self.ends.input_is_full());
             flags.set(PollFlags::POLLOUT, client.pending_bytes() > 0);
-            watched.push((EventSource::Client, client.as_fd(), flags));
+            poll_entries.push((EventSource::Client, client.as_fd(), flags));
         }
-        watched.extend(self.ends.pending_stdin_fd().map(|fd| (EventSource::Input, fd, PollFlags::POLLOUT)));
+        poll_entries.extend(self.ends.pending_stdin_fd().map(|fd| (EventSource::Input, fd, PollFlags::POLLOUT)));
         if !self.client_is_slow() {
             let output_poll_entry =
                 |stream| Some((EventSource::Output(stream), self.ends.output_fd(stream)?, PollFlags::POLLIN));
-            watched.extend(OUTPUTS.into_iter().filter_map(output_poll_entry));
+            poll_entries.extend(OUTPUTS.into_iter().filter_map(output_poll_entry));
         }
-        let mut fds: Vec<PollFd<'_>> = watched.iter().map(|(_, fd, flags)| PollFd::new(*fd, *flags)).collect();
+        let mut fds: Vec<PollFd<'_>> = poll_entries.iter().map(|(_, fd, flags)| PollFd::new(*fd, *flags)).collect();
         // After the process has exited, only check for remaining output, without blocking.
         let timeout = match self.exit_code.is_some() && !self.client_is_slow() {
             true => PollTimeout::ZERO,
@@ -270,7 +270,12 @@ impl Helper {
             Err(errno) => return Err(errno),
         }
         let events = fds.iter().map(|fd| fd.revents().unwrap_or(PollFlags::empty()));
-        Ok(watched.iter().map(|(source, ..)| *source).zip(events).filter(|(_, events)| !events.is_empty()).collect())
+        Ok(poll_entries
+            .iter()
+            .map(|(source, ..)| *source)
+            .zip(events)
+            .filter(|(_, events)| !events.is_empty())
+            .collect())
     }
 
     fn client_is_slow(&self) -> bool {
@@ -303,8 +308,8 @@ impl Helper {
             return;
         }
         let mut is_detaching = false;
-        for (frame, payload) in client.read_frames() {
-            match frame {
+        for (frame_kind, payload) in client.read_frames() {
+            match frame_kind {
                 kind::STDIN if payload.is_empty() => self.ends.close_stdin_after_flush(),
                 kind::STDIN => self.ends.write_stdin(&payload),
                 kind::WINDOW => {
@@ -327,12 +332,12 @@ impl Helper {
     /// Reads once from a stream and returns the byte count; `None` if no data is available.
     fn forward_one_output_read(&mut self, stream: LogStream, buffer: &mut [u8]) -> Option<usize> {
         let count = self.ends.read_output(stream, buffer)?;
-        let frame = match stream {
+        let frame_kind = match stream {
             LogStream::Stdout => kind::STDOUT,
             LogStream::Stderr => kind::STDERR,
         };
         if let Some(client) = &mut self.client {
-            client.send(frame, &buffer[..count]);
+            client.send(frame_kind, &buffer[..count]);
         }
         Some(count)
     }
@@ -346,9 +351,9 @@ impl Helper {
             return false;
         }
         let bytes_read = self.forward_one_output_read(stream, buffer);
-        let remaining = &mut self.drain_remaining[stream as usize];
-        *remaining = bytes_read.map_or(0, |count| remaining.saturating_sub(count));
-        *remaining == 0
+        let remaining_bytes = &mut self.drain_remaining[stream as usize];
+        *remaining_bytes = bytes_read.map_or(0, |count| remaining_bytes.saturating_sub(count));
+        *remaining_bytes == 0
     }
 
     /// Sends the exit code, and waits until the client has read everything or has disconnected.

@@ -29,7 +29,7 @@ pub struct ExecOptions {
     pub args: Vec<String>,
     /// Additional environment variables: `NAME=value`.
     pub env: Vec<String>,
-    /// `user[:group]`; `None` for the container's.
+    /// The `user[:group]` to run as; `None` uses the container's user.
     pub user: Option<String>,
     /// Working directory; `None` for the container's.
     pub working_dir: Option<String>,
@@ -57,9 +57,9 @@ impl Runtime {
     /// [`Error::NotRunning`] or [`Error::Paused`] if the container is stopped or paused. [`Error::Exec`], with Docker's message and exit
     /// code, if the command cannot be executed.
     pub fn exec(&self, name_or_id: &str, options: &ExecOptions) -> Result<Session> {
-        let (id, socket, started) = self.start_exec_process(name_or_id, options.clone(), false)?;
-        let session = Session::for_exec(id, started.process, socket)?;
-        Ok(session.with_settings(options.tty, options.stdin, started.warnings))
+        let (id, socket, started_exec) = self.start_exec_process(name_or_id, options.clone(), false)?;
+        let session = Session::for_exec(id, started_exec.process, socket)?;
+        Ok(session.with_settings(options.tty, options.stdin, started_exec.warnings))
     }
 
     /// Runs a detached program in a container, with no input and its output discarded.
@@ -85,11 +85,11 @@ impl Runtime {
         &self,
         name_or_id: &str,
         mut options: ExecOptions,
-        detached: bool,
+        is_detached: bool,
     ) -> Result<(String, UnixStream, ExecStarted)> {
         let (record, state) = self.record(name_or_id)?;
         Operation::Exec.check_allowed_in_status(state.status, &record.id)?;
-        let init = state.init.ok_or_else(|| Error::NotRunning(record.id.clone()))?;
+        let init_process = state.init.ok_or_else(|| Error::NotRunning(record.id.clone()))?;
         for name in &record.config.secret_env {
             if !options.env.iter().any(|variable| variable.split('=').next() == Some(name.as_str())) {
                 let value = self.query_shim(&record.id, &control::Request::SecretVariable { name: name.clone() })?;
@@ -97,15 +97,19 @@ impl Runtime {
             }
         }
         let mut socket = self.spawn_exec_helper(&record.id)?;
-        let exec_request = ExecRequest { init, options, detached };
+        let exec_request = ExecRequest { init: init_process, options, detached: is_detached };
         let mut bytes = Vec::new();
         control::push_chunked_json(&mut bytes, kind::EXEC_REQUEST, &exec_request);
         let to_error = Error::syscall_error("communicate with the exec helper");
         let response = socket.write_all(&bytes).and_then(|()| control::read_frame(&mut socket)).map_err(to_error)?;
         let failure = match response {
             Some((kind::EXEC_STARTED, text)) => {
-                let started = serde_json::from_slice(&text).map_err(io::Error::from);
-                return Ok((record.id, socket, started.map_err(Error::syscall_error("read from the exec helper"))?));
+                let started_exec = serde_json::from_slice(&text).map_err(io::Error::from);
+                return Ok((
+                    record.id,
+                    socket,
+                    started_exec.map_err(Error::syscall_error("read from the exec helper"))?,
+                ));
             }
             Some((kind::EXEC_FAILED, text)) => {
                 serde_json::from_slice(&text).unwrap_or_else(|error| ExecStartError::Other(error.to_string()))

@@ -12,17 +12,17 @@ use crate::kernel::process::{ProcessId, signal_if_alive};
 const GRACE: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Sends SIGHUP, SIGTERM and SIGKILL to the session of `leader` and its descendants, until none is left.
-pub(super) fn terminate_session(leader: i32) {
-    let mut members = BTreeMap::new();
+/// Sends SIGHUP, SIGTERM and SIGKILL to the session of `leader_pid` and its descendants, until none is left.
+pub(super) fn terminate_session(leader_pid: i32) {
+    let mut session_processes = BTreeMap::new();
     for signal in [libc::SIGHUP, libc::SIGTERM, libc::SIGKILL] {
-        let (started, mut must_send_signal) = (Instant::now(), true);
-        while must_send_signal || started.elapsed() < GRACE {
-            refresh_members(leader, &mut members);
-            if members.is_empty() {
+        let (started_at, mut must_send_signal) = (Instant::now(), true);
+        while must_send_signal || started_at.elapsed() < GRACE {
+            refresh_members(leader_pid, &mut session_processes);
+            if session_processes.is_empty() {
                 return;
             }
-            for member in members.values().filter(|_| must_send_signal || signal == libc::SIGKILL) {
+            for member in session_processes.values().filter(|_| must_send_signal || signal == libc::SIGKILL) {
                 if let Err(error) = signal_if_alive(*member, signal) {
                     tracing::warn!(%error, pid = member.pid, "cannot signal a process of the exec");
                 }
@@ -34,8 +34,8 @@ pub(super) fn terminate_session(leader: i32) {
 }
 
 /// Updates the set of processes to terminate. A descendant in another session, as under `su`, stays in the set after its parent has exited.
-fn refresh_members(leader: i32, members: &mut BTreeMap<i32, ProcessId>) {
-    members.retain(|_, member| member.is_alive());
+fn refresh_members(leader_pid: i32, session_processes: &mut BTreeMap<i32, ProcessId>) {
+    session_processes.retain(|_, member| member.is_alive());
     let entries = std::fs::read_dir("/proc").into_iter().flatten().flatten();
     let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
     let mut processes: Vec<_> = pids.filter_map(|pid| Some((pid, ProcessStat::of(pid)?))).collect();
@@ -43,9 +43,9 @@ fn refresh_members(leader: i32, members: &mut BTreeMap<i32, ProcessId>) {
     processes.sort_by_key(|(_, stat)| stat.start_ticks);
     for (pid, stat) in processes {
         let process = ProcessId { pid, start_time: stat.start_ticks };
-        let is_in_session = getsid(Some(Pid::from_raw(pid))) == Ok(Pid::from_raw(leader));
-        if (is_in_session || members.contains_key(&stat.parent)) && process.is_alive() {
-            members.insert(pid, process);
+        let is_in_session = getsid(Some(Pid::from_raw(pid))) == Ok(Pid::from_raw(leader_pid));
+        if (is_in_session || session_processes.contains_key(&stat.parent)) && process.is_alive() {
+            session_processes.insert(pid, process);
         }
     }
 }

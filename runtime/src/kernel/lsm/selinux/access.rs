@@ -10,7 +10,7 @@ use super::{SELINUXFS, file_label};
 /// Set in a decision if the subject's domain is permissive.
 const PERMISSIVE_DOMAIN: u32 = 1;
 
-/// The policy's answer for one subject, object and class.
+/// The SELinux policy's access decision for one subject, object and class.
 pub(super) struct Decision {
     class: &'static str,
     allowed: u32,
@@ -28,14 +28,15 @@ impl Decision {
         let mut response = [0; 128];
         let length = file.read(&mut response).ok()?;
         let response = String::from_utf8_lossy(&response[..length]);
-        let field = |index| u32::from_str_radix(response.split_whitespace().nth(index)?, 16).ok();
-        Some(Self { class, allowed: field(0)?, flags: field(5)? })
+        let parse_hex_field = |index| u32::from_str_radix(response.split_whitespace().nth(index)?, 16).ok();
+        Some(Self { class, allowed: parse_hex_field(0)?, flags: parse_hex_field(5)? })
     }
 
     /// Whether the policy allows these permissions. A permission that it does not define counts as allowed.
     pub(super) fn allows(&self, permissions: &[&str]) -> bool {
-        let bit = |name| 1_u32.checked_shl(read_number(&format!("class/{}/perms/{name}", self.class))?.checked_sub(1)?);
-        permissions.iter().filter_map(bit).all(|bit| self.allowed & bit != 0)
+        let permission_bit =
+            |name| 1_u32.checked_shl(read_number(&format!("class/{}/perms/{name}", self.class))?.checked_sub(1)?);
+        permissions.iter().filter_map(permission_bit).all(|permission_bit| self.allowed & permission_bit != 0)
     }
 }
 
@@ -43,7 +44,7 @@ fn read_number(name: &str) -> Option<u32> {
     fs::read_to_string(Path::new(SELINUXFS).join(name)).ok()?.trim().parse().ok()
 }
 
-/// What the policy lets a process do with a file.
+/// The access that the SELinux policy grants a process to a file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct FileAccess {
     pub(crate) label: String,
@@ -55,21 +56,21 @@ pub(crate) struct FileAccess {
 
 impl FileAccess {
     /// Checks access to `path` itself, not to the files below it. `None` if the path is missing or the policy cannot be queried.
-    pub(crate) fn query(process: &str, path: &Path) -> Option<Self> {
+    pub(crate) fn query(process_label: &str, path: &Path) -> Option<Self> {
         let (class, read_permissions): (_, &[&str]) = match fs::metadata(path).ok()?.file_type() {
-            kind if kind.is_dir() => ("dir", &["read", "open", "search"]),
+            file_type if file_type.is_dir() => ("dir", &["read", "open", "search"]),
             // Connecting needs `write`, also on a read-only mount.
-            kind if kind.is_socket() => ("sock_file", &["write"]),
-            kind if kind.is_fifo() => ("fifo_file", &["read", "open"]),
-            kind if kind.is_char_device() => ("chr_file", &["read", "open"]),
-            kind if kind.is_block_device() => ("blk_file", &["read", "open"]),
+            file_type if file_type.is_socket() => ("sock_file", &["write"]),
+            file_type if file_type.is_fifo() => ("fifo_file", &["read", "open"]),
+            file_type if file_type.is_char_device() => ("chr_file", &["read", "open"]),
+            file_type if file_type.is_block_device() => ("blk_file", &["read", "open"]),
             _ => ("file", &["read", "open"]),
         };
         let label = file_label(path)?;
-        let mut decisions = vec![(Decision::query(process, &label, class)?, read_permissions)];
+        let mut decisions = vec![(Decision::query(process_label, &label, class)?, read_permissions)];
         if class == "dir" {
             // A directory's files usually have the directory's label, and Red Hat's policy lets containers list more than they can read.
-            decisions.push((Decision::query(process, &label, "file")?, &["read", "open"]));
+            decisions.push((Decision::query(process_label, &label, "file")?, &["read", "open"]));
         }
         Some(Self {
             label,
