@@ -29,20 +29,20 @@ pub struct Draft {
 }
 
 impl Draft {
-    /// Starts an image with the layers of `base`, or with no layers.
+    /// Starts an image with the layers of `base_image`, or with no layers.
     ///
     /// # Errors
     /// If there is no such image, or the store cannot be written.
-    pub fn new(store: &ImageStore, base: Option<&ImageId>) -> Result<Draft, LoadError> {
+    pub fn new(store: &ImageStore, base_image: Option<&ImageId>) -> Result<Draft, LoadError> {
         store.remove_stale_work_dirs()?;
         let work_dir = store.create_work_dir()?;
         let mut gc_roots = GcRoots::default();
-        gc_roots.images.extend(base.copied());
+        gc_roots.images.extend(base_image.copied());
         store.protect_from_gc(&work_dir, &gc_roots)?;
         let mut diff_ids = Vec::new();
-        if let Some(base) = base {
+        if let Some(base_image) = base_image {
             // Look the base up only after protecting it, so that garbage collection cannot remove it afterwards.
-            diff_ids.extend(store.image(base)?.layers.iter().map(|layer| layer.diff_id));
+            diff_ids.extend(store.image(base_image)?.layers.iter().map(|layer| layer.diff_id));
         }
         gc_roots.layers.extend(&diff_ids);
         store.protect_from_gc(&work_dir, &gc_roots)?;
@@ -59,14 +59,14 @@ impl Draft {
         let [blob_path, directory] = ["blob", "layer"].map(|name| self.work.path().join(format!("{name}-{number}")));
         let mut layer_stream =
             LayerStream::new(archive, Some(&blob_path), None, Arc::default())?.with_eager_writeback();
-        let staged = stage(&mut layer_stream, &directory)
+        let staged_layer = stage(&mut layer_stream, &directory)
             .map_err(|error| LoadError::from_stage_error(&format!("{}", number + 1), error))?;
-        self.gc_roots.layers.insert(staged.diff_id);
-        self.gc_roots.blobs.insert(staged.blob);
+        self.gc_roots.layers.insert(staged_layer.diff_id);
+        self.gc_roots.blobs.insert(staged_layer.blob);
         self.store.protect_from_gc(&self.work, &self.gc_roots)?;
-        staged.install_if_missing(&self.store)?;
-        self.diff_ids.push(staged.diff_id);
-        Ok(staged.diff_id)
+        staged_layer.install_if_missing(&self.store)?;
+        self.diff_ids.push(staged_layer.diff_id);
+        Ok(staged_layer.diff_id)
     }
 
     /// Stores the image under the given names, moving any that belong to another image.

@@ -33,7 +33,7 @@ pub enum ConfigError {
     RootFileSystem {
         /// The document's digest.
         digest: Digest,
-        /// The unknown type.
+        /// The unknown value of `rootfs.type`.
         kind: String,
     },
 }
@@ -109,20 +109,20 @@ pub(crate) struct ConfigDocument {
 
 impl ConfigDocument {
     pub(crate) fn parse(digest: &Digest, bytes: &[u8]) -> Result<ConfigDocument, ConfigError> {
-        let wire: WireDocument =
+        let raw_config: WireDocument =
             serde_json::from_slice(bytes).map_err(|source| ConfigError::Malformed { digest: *digest, source })?;
-        if !wire.rootfs.kind.is_empty() && wire.rootfs.kind != "layers" {
-            return Err(ConfigError::RootFileSystem { digest: *digest, kind: wire.rootfs.kind });
+        if !raw_config.rootfs.kind.is_empty() && raw_config.rootfs.kind != "layers" {
+            return Err(ConfigError::RootFileSystem { digest: *digest, kind: raw_config.rootfs.kind });
         }
         Ok(ConfigDocument {
-            architecture: wire.architecture,
-            os: wire.os,
-            variant: wire.variant.filter(|variant| !variant.is_empty()),
-            created: wire.created.and_then(|created| created.parse().ok()),
-            author: wire.author.filter(|author| !author.is_empty()),
-            config: wire.config.into_config(),
-            history: wire.history,
-            diff_ids: wire.rootfs.diff_ids,
+            architecture: raw_config.architecture,
+            os: raw_config.os,
+            variant: raw_config.variant.filter(|variant| !variant.is_empty()),
+            created: raw_config.created.and_then(|created_text| created_text.parse().ok()),
+            author: raw_config.author.filter(|author| !author.is_empty()),
+            config: raw_config.config.into_config(),
+            history: raw_config.history,
+            diff_ids: raw_config.rootfs.diff_ids,
         })
     }
 

@@ -144,13 +144,15 @@ impl FromStr for Digest {
         if algorithm.is_empty() || !algorithm.bytes().all(|b| b.is_ascii_alphanumeric() || b"+._-".contains(&b)) {
             return Err(format_error());
         }
-        let Some(supported) = Algorithm::ALL.into_iter().find(|supported| supported.name() == algorithm) else {
+        let Some(supported_algorithm) =
+            Algorithm::ALL.into_iter().find(|supported_algorithm| supported_algorithm.name() == algorithm)
+        else {
             return Err(DigestError::Algorithm { algorithm: algorithm.into() });
         };
-        let expected = 2 * supported.length_in_bytes();
-        if hex.len() != expected {
-            let (text, digits, algorithm) = (text.into(), hex.len(), supported.name());
-            return Err(DigestError::Length { text, digits, algorithm, expected });
+        let expected_digits = 2 * supported_algorithm.length_in_bytes();
+        if hex.len() != expected_digits {
+            let (text, digit_count, algorithm) = (text.into(), hex.len(), supported_algorithm.name());
+            return Err(DigestError::Length { text, digits: digit_count, algorithm, expected: expected_digits });
         }
         Digest::from_hex(hex).ok_or_else(format_error)
     }

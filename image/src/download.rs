@@ -28,7 +28,7 @@ pub async fn download<T: Send + 'static>(
     let consumer_task =
         run_blocking_or_unwind(move || consume(&mut ChunkReader { receiver, piece: Bytes::new(), is_over: false }));
     let mut throughput = Throughput::default();
-    let producer = async {
+    let download_future = async {
         loop {
             let chunk = transport.next_body_chunk(&mut response, &mut throughput).await;
             let is_last = !matches!(chunk, Ok(Some(_)));
@@ -42,8 +42,8 @@ pub async fn download<T: Send + 'static>(
             }
         }
     };
-    let (failure, consumed) = futures::future::join(producer, consumer_task).await;
-    failure.map_or(Ok(consumed), Err)
+    let (failure, consumer_result) = futures::future::join(download_future, consumer_task).await;
+    failure.map_or(Ok(consumer_result), Err)
 }
 
 fn transport_for_url(text: &str, settings: &RegistrySettings) -> Result<(Transport, Url), RegistryError> {

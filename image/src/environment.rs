@@ -36,9 +36,9 @@ pub struct Environment {
 }
 
 impl Environment {
-    /// Reads each environment variable through `variable`.
-    pub fn new(variable: impl Fn(&str) -> Option<OsString>, user_id: u32) -> Environment {
-        let path_from_env = |name: &str| variable(name).filter(|value| !value.is_empty()).map(PathBuf::from);
+    /// Reads each environment variable through `read_env_var`.
+    pub fn new(read_env_var: impl Fn(&str) -> Option<OsString>, user_id: u32) -> Environment {
+        let path_from_env = |name: &str| read_env_var(name).filter(|value| !value.is_empty()).map(PathBuf::from);
         Environment {
             home: path_from_env("HOME"),
             docker_config: path_from_env("DOCKER_CONFIG"),
@@ -48,7 +48,7 @@ impl Environment {
             registries_file: path_from_env("CONTAINERS_REGISTRIES_CONF"),
             policy_file: path_from_env("CONTAINERS_POLICY_JSON"),
             certificate_bundle: path_from_env("SSL_CERT_FILE"),
-            program_directories: variable("PATH").map(|value| absolute_path_entries(&value)).unwrap_or_default(),
+            program_directories: read_env_var("PATH").map(|value| absolute_path_entries(&value)).unwrap_or_default(),
             user_id,
         }
     }

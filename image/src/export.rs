@@ -59,9 +59,9 @@ impl ExportManifest {
     /// Loads the manifest of an image, or generates one.
     pub(crate) fn for_image(store: &ImageStore, image: &Image) -> Result<ExportManifest, StoreError> {
         if let Some(digest) = image.manifest
-            && let Some(original) = ExportManifest::load_original_manifest(store, &image.id, digest)?
+            && let Some(original_manifest) = ExportManifest::load_original_manifest(store, &image.id, digest)?
         {
-            return Ok(original);
+            return Ok(original_manifest);
         }
         ExportManifest::from_stored_layers(store, image)
     }

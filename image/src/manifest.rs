@@ -47,7 +47,7 @@ pub enum ManifestError {
     Ambiguous {
         /// The document's digest.
         digest: Digest,
-        /// A description of the contradiction.
+        /// Describes which of the manifest's fields contradict each other.
         reason: String,
     },
     /// The manifest uses Docker's schema 1.
@@ -82,7 +82,7 @@ pub enum ManifestError {
         digest: Digest,
         /// The blob's digest.
         blob: Digest,
-        /// The first size listed.
+        /// The first size that the manifest lists for the blob.
         first: u64,
         /// The conflicting size.
         second: u64,
@@ -147,15 +147,15 @@ struct ManifestProbe {
 impl Manifest {
     pub(crate) fn parse(digest: &Digest, bytes: &[u8]) -> Result<Manifest, ManifestError> {
         let digest = *digest;
-        let probe: ManifestProbe = parse_json(digest, bytes)?;
-        if probe.fs_layers.is_some() || probe.schema_version == Some(1) {
+        let manifest_probe: ManifestProbe = parse_json(digest, bytes)?;
+        if manifest_probe.fs_layers.is_some() || manifest_probe.schema_version == Some(1) {
             return Err(ManifestError::Schema1 { digest });
         }
         let ambiguous_error = |reason: &str| ManifestError::Ambiguous { digest, reason: reason.into() };
-        let media_type = probe.media_type.unwrap_or_default();
+        let media_type = manifest_probe.media_type.unwrap_or_default();
         let declares_index = media_type.contains("image.index") || media_type.contains("manifest.list");
         let declares_image = media_type.contains("image.manifest") || media_type.contains("distribution.manifest.v2");
-        match (probe.manifests, probe.config, probe.layers) {
+        match (manifest_probe.manifests, manifest_probe.config, manifest_probe.layers) {
             (Some(_), _, Some(_)) => Err(ambiguous_error("it has both layers and manifests")),
             (Some(_), Some(_), None) => Err(ambiguous_error("it has both a configuration and manifests")),
             (Some(_), None, None) if declares_image => {
@@ -249,12 +249,12 @@ impl ImageManifest {
             .into_iter()
             .map(|layer| Descriptor::new(digest, layer))
             .collect::<Result<Vec<_>, _>>()?;
-        let mut sizes = BTreeMap::from([(config.digest, config.size)]);
+        let mut size_by_digest = BTreeMap::from([(config.digest, config.size)]);
         for layer in &layers {
-            let first = *sizes.entry(layer.digest).or_insert(layer.size);
-            if first != layer.size {
-                let (blob, second) = (layer.digest, layer.size);
-                return Err(ManifestError::SizeConflict { digest, blob, first, second });
+            let first_size = *size_by_digest.entry(layer.digest).or_insert(layer.size);
+            if first_size != layer.size {
+                let (blob, second_size) = (layer.digest, layer.size);
+                return Err(ManifestError::SizeConflict { digest, blob, first: first_size, second: second_size });
             }
         }
         Ok(ImageManifest { config, layers })
@@ -262,13 +262,14 @@ impl ImageManifest {
 
     /// The content's media type, if this manifest describes an artifact that is not an image, such as a signature or a Helm chart.
     pub(crate) fn non_image_media_type(&self) -> Option<&str> {
-        let is_image_config = |kind: &&str| [IMAGE_CONFIG_MEDIA_TYPE, IMAGE_DOCKER_CONFIG_MEDIA_TYPE].contains(kind);
-        let config = Some(self.config.media_type.as_str()).filter(|kind| !is_image_config(kind));
+        let is_image_config =
+            |media_type: &&str| [IMAGE_CONFIG_MEDIA_TYPE, IMAGE_DOCKER_CONFIG_MEDIA_TYPE].contains(media_type);
+        let config_media_type = Some(self.config.media_type.as_str()).filter(|media_type| !is_image_config(media_type));
         // An image layer never has a JSON media type.
-        config
+        config_media_type
             .into_iter()
             .chain(self.layers.iter().map(|layer| layer.media_type.as_str()))
-            .find(|kind| kind.ends_with("+json"))
+            .find(|media_type| media_type.ends_with("+json"))
     }
 }
 

@@ -26,7 +26,7 @@ fn manifest_references_blob(
     store: &ImageStore,
     manifest: &Digest,
     blob: &Digest,
-    depth: usize,
+    remaining_depth: usize,
 ) -> Result<bool, StoreError> {
     if manifest == blob {
         return Ok(true);
@@ -36,9 +36,9 @@ fn manifest_references_blob(
         Ok(Manifest::Image(image)) => {
             Ok(image.config.digest == *blob || image.layers.iter().any(|layer| layer.digest == *blob))
         }
-        Ok(Manifest::Index(entries)) if depth > 1 => {
+        Ok(Manifest::Index(entries)) if remaining_depth > 1 => {
             for entry in &entries {
-                if manifest_references_blob(store, &entry.digest, blob, depth - 1)? {
+                if manifest_references_blob(store, &entry.digest, blob, remaining_depth - 1)? {
                     return Ok(true);
                 }
             }
@@ -83,14 +83,14 @@ pub struct OwnImage {
 /// # Errors
 /// If the list of images cannot be read.
 pub fn list_local_only_images(store: &ImageStore) -> Result<Vec<OwnImage>, StoreError> {
-    let to_own_image = |(tag, image): (Reference, Image)| {
+    let to_local_image = |(tag, image): (Reference, Image)| {
         // Without all layer archives the image cannot be served to peers.
-        let computed_digest = || Some(ExportManifest::for_image(store, &image).ok()?.digest);
-        let digest = repo_digest_for(&image, &tag).or_else(computed_digest)?;
+        let compute_digest = || Some(ExportManifest::for_image(store, &image).ok()?.digest);
+        let digest = repo_digest_for(&image, &tag).or_else(compute_digest)?;
         let platforms = image_platforms(store, &image, &digest).ok()?;
         Some(OwnImage { id: image.id, tag, digest, platforms })
     };
-    Ok(store.local_only_tags()?.into_iter().filter_map(to_own_image).collect())
+    Ok(store.local_only_tags()?.into_iter().filter_map(to_local_image).collect())
 }
 
 /// The image's repo digest in the tag's repository.
@@ -124,15 +124,15 @@ pub fn pin_image_to_digest(store: &ImageStore, id: &ImageId, name: &Reference) -
     gc_roots.blobs.insert(export_manifest.digest);
     store.protect_from_gc(&work_dir, &gc_roots)?;
     store.put_blob_if_missing(&work_dir, &export_manifest.digest, &export_manifest.bytes, true)?;
-    let layers = export_manifest.layers.iter().map(|layer| layer.digest);
-    let pinned = tag.with_digest_only(export_manifest.digest);
+    let layer_digests = export_manifest.layers.iter().map(|layer| layer.digest);
+    let pinned_reference = tag.with_digest_only(export_manifest.digest);
     let record = ImageRecord {
         manifest: Some(export_manifest.digest),
-        blobs: layers.chain([export_manifest.digest, id.0]).collect(),
+        blobs: layer_digests.chain([export_manifest.digest, id.0]).collect(),
         layers: image.layers.iter().map(|layer| layer.diff_id).collect(),
-        pinned: [pinned.clone()].into(),
+        pinned: [pinned_reference.clone()].into(),
         ..ImageRecord::default()
     };
-    store.commit_image(&id, record, &[pinned])?;
+    store.commit_image(&id, record, &[pinned_reference])?;
     Ok(tag.with_digest(export_manifest.digest))
 }

@@ -60,42 +60,45 @@ impl Platform {
         if offered.os != self.os || skep_common::to_go_architecture(&offered.architecture) != self.architecture {
             return None;
         }
-        let baseline = match self.architecture.as_str() {
+        let baseline_level = match self.architecture.as_str() {
             "amd64" => 1,
             "arm64" => 8,
             "arm" => 7,
             _ => 0,
         };
-        let supported_level = variant_number(self.variant.as_deref()).unwrap_or(baseline);
-        let offered = variant_number(offered.variant.as_deref()).unwrap_or(baseline.min(supported_level));
+        let supported_level = variant_number(self.variant.as_deref()).unwrap_or(baseline_level);
+        let offered = variant_number(offered.variant.as_deref()).unwrap_or(baseline_level.min(supported_level));
         (offered <= supported_level).then_some(offered)
     }
 
-    /// Whether an image built for `offered` runs here. An image that declares no architecture is accepted.
+    /// Whether an image built for `image_platform` runs on this platform. An image that declares no architecture is accepted.
     #[must_use]
-    pub fn can_run_image_for(&self, offered: &Platform) -> bool {
-        offered.architecture.is_empty() || self.compatibility_score(offered).is_some()
+    pub fn can_run_image_for(&self, image_platform: &Platform) -> bool {
+        image_platform.architecture.is_empty() || self.compatibility_score(image_platform).is_some()
     }
 
     /// The index of the best offered platform; the first wins a tie.
-    pub(crate) fn choose_best_match<'a>(&self, offered: impl Iterator<Item = Option<&'a Platform>>) -> Option<usize> {
-        let mut best: Option<(usize, u32)> = None;
+    pub(crate) fn choose_best_match<'a>(
+        &self,
+        available_platforms: impl Iterator<Item = Option<&'a Platform>>,
+    ) -> Option<usize> {
+        let mut best_match: Option<(usize, u32)> = None;
         let mut without_platform = Vec::new();
         let mut count = 0;
-        for (position, platform) in offered.enumerate() {
+        for (position, platform) in available_platforms.enumerate() {
             count += 1;
             let Some(platform) = platform else {
                 without_platform.push(position);
                 continue;
             };
             if let Some(score) = self.compatibility_score(platform)
-                && best.is_none_or(|(_, best)| score > best)
+                && best_match.is_none_or(|(_, best_match)| score > best_match)
             {
-                best = Some((position, score));
+                best_match = Some((position, score));
             }
         }
         // If an index has a single entry without a platform, choose that entry.
-        best.map(|(position, _)| position).or((count == 1).then(|| without_platform.first().copied()).flatten())
+        best_match.map(|(position, _)| position).or((count == 1).then(|| without_platform.first().copied()).flatten())
     }
 }
 

@@ -114,14 +114,14 @@ impl Reference {
     /// The name in its short form: `nginx`, `localhost:5000/x`.
     #[must_use]
     pub fn familiar_name(&self) -> String {
-        let short = match self.path.strip_prefix(OFFICIAL_PREFIX) {
+        let short_name = match self.path.strip_prefix(OFFICIAL_PREFIX) {
             Some(rest) if !rest.contains('/') => rest,
             _ => &self.path,
         };
         // `docker.io/a.b/c` has no short form: `a.b/c` would name the registry a.b.
-        let (domain, path) = split_domain(short);
-        let unambiguous = domain == self.domain && path == self.path && !looks_like_id(short);
-        if unambiguous { short.to_owned() } else { self.name() }
+        let (domain, path) = split_domain(short_name);
+        let is_unambiguous = domain == self.domain && path == self.path && !looks_like_id(short_name);
+        if is_unambiguous { short_name.to_owned() } else { self.name() }
     }
 
     /// The reference in its short form, with tag and digest: `nginx:latest`.

@@ -53,7 +53,7 @@ pub enum RegistriesError {
         /// The path of the configuration file.
         path: PathBuf,
     },
-    /// An entry is invalid.
+    /// An entry in `registries.conf` is invalid.
     #[error("the registries configuration {path} has a bad entry: {reason}")]
     BadEntry {
         /// The path of the configuration file.
@@ -66,7 +66,7 @@ pub enum RegistriesError {
     Blocked {
         /// The prefix of the `registries.conf` entry that blocks the registry.
         prefix: String,
-        /// The file that contains the entry.
+        /// The configuration file that blocks the registry.
         path: PathBuf,
         /// The requested image.
         reference: String,
@@ -196,12 +196,12 @@ impl Registries {
         let user_directory = user.map(|user| user.join("registries.conf.d"));
         match (&environment.registries_file, user_file) {
             (Some(path), _) => registries.load_conf_file(path)?,
-            // A user's own file replaces all of the system's.
+            // A user's own `registries.conf` replaces all of the system's registry configuration files.
             (None, Some(file)) => registries.load_conf_file(&file)?,
             (None, None) => registries = Registries::load(Path::new(SYSTEM_FILE), Path::new(SYSTEM_DIRECTORY))?,
         }
         if let (None, Some(directory)) = (&environment.registries_file, user_directory) {
-            // A service may have a HOME that it cannot enter.
+            // When skep runs as a system service, it may lack permission to enter its `HOME` directory.
             if directory.exists() {
                 registries.load_conf_directory(&directory)?;
             }
@@ -228,9 +228,9 @@ impl Registries {
     }
 
     fn load_conf_directory(&mut self, directory: &Path) -> Result<(), RegistriesError> {
-        let listed = fs::read_dir(directory).and_then(|entries| entries.map(|entry| Ok(entry?.path())).collect());
+        let dir_entries = fs::read_dir(directory).and_then(|entries| entries.map(|entry| Ok(entry?.path())).collect());
         let mut files: Vec<PathBuf> =
-            listed.map_err(|source| RegistriesError::Read { path: directory.into(), source })?;
+            dir_entries.map_err(|source| RegistriesError::Read { path: directory.into(), source })?;
         files.retain(|path| path.extension().is_some_and(|extension| extension == "conf"));
         files.sort();
         files.iter().try_for_each(|path| ignore_missing_file(self.load_conf_file(path)))
@@ -242,7 +242,7 @@ impl Registries {
         self.docker.to_registries_conf(|prefix| self.entries.contains_key(prefix))
     }
 
-    /// Adds the entries of one file's text.
+    /// Parses the text of one `registries.conf` file and adds its registry entries.
     ///
     /// # Errors
     /// If the text is not a valid `registries.conf`.
@@ -268,13 +268,13 @@ impl Registries {
     #[must_use]
     pub(crate) fn login_endpoints(&self, registry: &str) -> Vec<Endpoint> {
         let is_on_registry = |address: &str| address.split('/').next() == Some(registry);
-        let insecure = self.entries.values().any(|entry| {
+        let is_insecure = self.entries.values().any(|entry| {
             let mirrors = entry.mirrors.iter().map(|mirror| (&mirror.location, mirror.insecure));
             mirrors
                 .chain([(&entry.location, entry.insecure)])
-                .any(|(address, insecure)| insecure && is_on_registry(address))
+                .any(|(address, is_insecure)| is_insecure && is_on_registry(address))
         });
-        endpoints_for_location(registry, insecure || self.docker.is_insecure(registry), false)
+        endpoints_for_location(registry, is_insecure || self.docker.is_insecure(registry), false)
     }
 
     /// The endpoints to try for an image, in order: mirrors, then the registry itself.
@@ -283,11 +283,11 @@ impl Registries {
     /// If the registry is blocked.
     pub fn endpoints(&self, reference: &Reference) -> Result<Vec<Endpoint>, RegistriesError> {
         let name = reference.name();
-        let matching = self.entries.iter().filter_map(|(prefix, entry)| {
+        let matching_entries = self.entries.iter().filter_map(|(prefix, entry)| {
             let prefix_length = matched_prefix_length(prefix, reference)?;
             Some((prefix.trim_start_matches('*').len(), prefix_length, prefix, entry))
         });
-        let Some((_, prefix_length, prefix, entry)) = matching.max_by_key(|(length, ..)| *length) else {
+        let Some((_, prefix_length, prefix, entry)) = matching_entries.max_by_key(|(length, ..)| *length) else {
             let mut endpoints = self.docker.mirror_endpoints_for(reference);
             endpoints.extend(endpoints_for_location(&name, self.docker.is_insecure(reference.domain()), false));
             return Ok(endpoints);
@@ -316,9 +316,9 @@ impl Registries {
 }
 
 impl Entry {
-    fn from_wire(path: &Path, wire: WireEntry) -> Result<(String, Entry), RegistriesError> {
+    fn from_wire(path: &Path, raw_entry: WireEntry) -> Result<(String, Entry), RegistriesError> {
         let entry_error = |reason: String| RegistriesError::BadEntry { path: path.into(), reason };
-        let normalize = |text: &str, field: &str| {
+        let normalize_location = |text: &str, field: &str| {
             let text = text.trim_end_matches('/');
             if text.contains("://") {
                 return Err(entry_error(format!(
@@ -330,10 +330,10 @@ impl Entry {
             }
             Ok(text.to_owned())
         };
-        let location = wire.location.as_deref().filter(|text| !text.is_empty());
-        let location = location.map(|text| normalize(text, "location")).transpose()?;
-        let prefix = match (wire.prefix.filter(|prefix| !prefix.is_empty()), &location) {
-            (Some(prefix), _) => normalize(&prefix, "prefix")?,
+        let location = raw_entry.location.as_deref().filter(|text| !text.is_empty());
+        let location = location.map(|text| normalize_location(text, "location")).transpose()?;
+        let prefix = match (raw_entry.prefix.filter(|prefix| !prefix.is_empty()), &location) {
+            (Some(prefix), _) => normalize_location(&prefix, "prefix")?,
             (None, Some(location)) => location.clone(),
             (None, None) => return Err(entry_error("it has neither a prefix nor a location".into())),
         };
@@ -343,21 +343,23 @@ impl Entry {
         }
         let location = location.unwrap_or_else(|| if is_wildcard { String::new() } else { prefix.clone() });
         let mut mirrors = Vec::new();
-        for mirror in wire.mirror {
+        for mirror in raw_entry.mirror {
             let pull_mode = mirror.pull_from_mirror.as_deref().unwrap_or("all");
             let (by_digest, by_tag) = match pull_mode {
-                "all" | "" => (true, !wire.mirror_by_digest_only),
+                "all" | "" => (true, !raw_entry.mirror_by_digest_only),
                 "digest-only" => (true, false),
                 "tag-only" => (false, true),
-                other => {
-                    return Err(entry_error(format!("pull-from-mirror {other:?} is not all, digest-only or tag-only")));
+                unknown_mode => {
+                    return Err(entry_error(format!(
+                        "pull-from-mirror {unknown_mode:?} is not all, digest-only or tag-only"
+                    )));
                 }
             };
-            let location = normalize(&mirror.location, "mirror location")?;
+            let location = normalize_location(&mirror.location, "mirror location")?;
             mirrors.push(Mirror { location, insecure: mirror.insecure, by_digest, by_tag });
         }
-        let (insecure, blocked) = (wire.insecure, wire.blocked);
-        Ok((prefix, Entry { file: path.into(), location, insecure, blocked, mirrors }))
+        let (is_insecure, is_blocked) = (raw_entry.insecure, raw_entry.blocked);
+        Ok((prefix, Entry { file: path.into(), location, insecure: is_insecure, blocked: is_blocked, mirrors }))
     }
 }
 
@@ -367,20 +369,21 @@ fn matched_prefix_length(prefix: &str, reference: &Reference) -> Option<usize> {
         let host = reference.domain().split(':').next()?;
         return (host.len() > suffix.len() && host.ends_with(suffix)).then_some(host.len());
     }
-    let canonical = reference.canonical();
-    let rest = canonical.strip_prefix(prefix)?;
+    let canonical_name = reference.canonical();
+    let after_prefix = canonical_name.strip_prefix(prefix)?;
     let prefix_has_path = prefix.len() > reference.domain().len();
-    let ends_at_boundary =
-        rest.is_empty() || rest.starts_with('/') || (prefix_has_path && rest.starts_with([':', '@']));
+    let ends_at_boundary = after_prefix.is_empty()
+        || after_prefix.starts_with('/')
+        || (prefix_has_path && after_prefix.starts_with([':', '@']));
     ends_at_boundary.then_some(prefix.len())
 }
 
 /// The endpoints of one location. An insecure one is tried with unverified TLS first, so that passwords are encrypted
 /// if possible.
-fn endpoints_for_location(location: &str, insecure: bool, is_mirror: bool) -> Vec<Endpoint> {
+fn endpoints_for_location(location: &str, is_insecure: bool, is_mirror: bool) -> Vec<Endpoint> {
     let (registry, repository) = location.split_once('/').unwrap_or((location, ""));
     let host = if registry == DEFAULT_DOMAIN { DOCKER_HUB } else { registry };
-    let schemes: &[Scheme] = if insecure { &[Scheme::HttpsUnverified, Scheme::Http] } else { &[Scheme::Https] };
+    let schemes: &[Scheme] = if is_insecure { &[Scheme::HttpsUnverified, Scheme::Http] } else { &[Scheme::Https] };
     let to_endpoint = |scheme: &Scheme| Endpoint {
         host: host.into(),
         registry: registry.into(),

@@ -92,25 +92,26 @@ pub fn save(store: &ImageStore, images: &[SavedImage], output: impl Write) -> Re
 pub fn save_without_layers(
     store: &ImageStore,
     images: &[SavedImage],
-    omitted: &[Digest],
+    omitted_diff_ids: &[Digest],
     output: impl Write,
 ) -> Result<(), SaveError> {
     let work_dir = store.create_work_dir()?;
-    let blobs = images.iter().flat_map(|saved| store.layer_archives(&saved.image)).collect();
+    let blobs = images.iter().flat_map(|saved_image| store.layer_archives(&saved_image.image)).collect();
     store.protect_from_gc(&work_dir, &GcRoots { blobs, ..GcRoots::default() })?;
-    let mut contents: BTreeMap<crate::ImageId, (ExportManifest, Vec<Reference>)> = BTreeMap::new();
+    let mut exports_by_image: BTreeMap<crate::ImageId, (ExportManifest, Vec<Reference>)> = BTreeMap::new();
     let mut omitted_blobs = BTreeSet::new();
     for SavedImage { image, names, .. } in images {
         let export_manifest = ExportManifest::for_image(store, image)?;
         let layers = image.layers.iter().zip(&export_manifest.layers);
-        omitted_blobs.extend(layers.filter(|(layer, _)| omitted.contains(&layer.diff_id)).map(|(_, blob)| blob.digest));
-        let (_, references) = contents.entry(image.id).or_insert((export_manifest, Vec::new()));
+        omitted_blobs
+            .extend(layers.filter(|(layer, _)| omitted_diff_ids.contains(&layer.diff_id)).map(|(_, blob)| blob.digest));
+        let (_, references) = exports_by_image.entry(image.id).or_insert((export_manifest, Vec::new()));
         references.extend(names.iter().cloned());
         references.sort();
         references.dedup();
     }
     let mut blobs: BTreeMap<Digest, Option<&[u8]>> = BTreeMap::new();
-    for (export_manifest, _) in contents.values() {
+    for (export_manifest, _) in exports_by_image.values() {
         blobs.insert(export_manifest.digest, Some(&export_manifest.bytes));
         blobs.extend(export_manifest.layers.iter().chain([&export_manifest.config]).map(|blob| (blob.digest, None)));
     }
@@ -126,16 +127,20 @@ pub fn save_without_layers(
             None => archive.write_blob(store, &digest, &name)?,
         }
     }
-    let manifests: Vec<Value> =
-        contents.values().flat_map(|(export_manifest, names)| oci_index_entries(export_manifest, names)).collect();
+    let manifests: Vec<Value> = exports_by_image
+        .values()
+        .flat_map(|(export_manifest, names)| oci_index_entries(export_manifest, names))
+        .collect();
     let index = json!({
         "schemaVersion": 2,
         "mediaType": "application/vnd.oci.image.index.v1+json",
         "manifests": manifests,
     });
     archive.write_document("index.json", index.to_string().as_bytes())?;
-    let entries: Value =
-        contents.values().map(|(export_manifest, names)| docker_manifest_entry(export_manifest, names)).collect();
+    let entries: Value = exports_by_image
+        .values()
+        .map(|(export_manifest, names)| docker_manifest_entry(export_manifest, names))
+        .collect();
     archive.write_document("manifest.json", entries.to_string().as_bytes())?;
     archive.write_document("oci-layout", br#"{"imageLayoutVersion":"1.0.0"}"#)?;
     archive.finish()
@@ -218,17 +223,17 @@ impl<W: Write> TarWriter<W> {
         self.tar_header(name, EntryType::Regular, 0o644, size)?;
         let mut hasher = Hasher::with_algorithm_of(digest);
         let mut buffer = vec![0; BUFFER_BYTES];
-        let mut remaining = size;
-        while remaining > 0 {
-            let chunk_size = buffer.len().min(usize::try_from(remaining).unwrap_or(usize::MAX));
+        let mut remaining_bytes = size;
+        while remaining_bytes > 0 {
+            let chunk_size = buffer.len().min(usize::try_from(remaining_bytes).unwrap_or(usize::MAX));
             file.read_exact(&mut buffer[..chunk_size]).during("read", &path)?;
             hasher.update(&buffer[..chunk_size]);
             self.write_bytes(&buffer[..chunk_size])?;
-            remaining -= chunk_size as u64;
+            remaining_bytes -= chunk_size as u64;
         }
-        let actual = hasher.finish();
-        if actual != *digest {
-            return Err(StoreError::DamagedBlob { expected: *digest, actual }.into());
+        let actual_digest = hasher.finish();
+        if actual_digest != *digest {
+            return Err(StoreError::DamagedBlob { expected: *digest, actual: actual_digest }.into());
         }
         self.tar_padding(size)
     }

@@ -15,8 +15,8 @@ const DOCKER_HUB_SEARCH: &str = "index.docker.io";
 pub async fn search(term: &str, limit: u32, options: &PullOptions) -> Result<Vec<SearchResult>, PullError> {
     let (registry, query) = split_search_term(term);
     // The repository is a placeholder: only the registry's endpoints are needed.
-    let placeholder = format!("{registry}/library/any").parse().map_err(PullError::Name)?;
-    let mut endpoints = options.registries.endpoints(&placeholder).map_err(PullError::Registries)?;
+    let placeholder_reference = format!("{registry}/library/any").parse().map_err(PullError::Name)?;
+    let mut endpoints = options.registries.endpoints(&placeholder_reference).map_err(PullError::Registries)?;
     endpoints.retain(|endpoint| !endpoint.is_mirror);
     for Endpoint { host, repository, .. } in &mut endpoints {
         repository.clear();
@@ -24,13 +24,20 @@ pub async fn search(term: &str, limit: u32, options: &PullOptions) -> Result<Vec
             *host = DOCKER_HUB_SEARCH.to_owned();
         }
     }
-    options.repository_client_at(&placeholder, endpoints).await?.search(query, limit).await.map_err(PullError::Registry)
+    options
+        .repository_client_at(&placeholder_reference, endpoints)
+        .await?
+        .search(query, limit)
+        .await
+        .map_err(PullError::Registry)
 }
 
 /// Splits a search term into registry and query, by Docker's rule for registry prefixes.
 fn split_search_term(term: &str) -> (&str, &str) {
     let (registry, query) = match term.split_once('/') {
-        Some((first, rest)) if first.contains(['.', ':']) || first == "localhost" => (first, rest),
+        Some((first_segment, rest)) if first_segment.contains(['.', ':']) || first_segment == "localhost" => {
+            (first_segment, rest)
+        }
         _ => (DEFAULT_DOMAIN, term),
     };
     (registry, query.strip_prefix("library/").filter(|_| registry == DEFAULT_DOMAIN).unwrap_or(query))

@@ -22,7 +22,7 @@ use crate::digest::{Digest, Hasher};
 use crate::store::{ImageStore, IoContext, LayerRecord, StoreError};
 use crate::unpack::{ChunkReader, Decoded, UnpackError, chunk_channel, decompress_into_channel, unpack};
 
-/// An [`LayerStream::with_eager_writeback`] copy starts writeback every this many bytes.
+/// With [`LayerStream::with_eager_writeback`], writeback of the layer's blob file starts each time this many bytes have been written.
 const WRITEBACK_BYTES: u64 = 8 << 20;
 
 /// Why a stream could not be staged as a layer.
@@ -62,31 +62,32 @@ pub(crate) struct LayerStream<R> {
 }
 
 impl<R: Read> LayerStream<R> {
-    /// `expected` is the stream's digest, if known. `consumed` reports the number of bytes read to other threads.
+    /// `expected_digest` is the stream's digest, if known. `bytes_read` reports the number of bytes read to other threads.
     pub(crate) fn new(
         source: R,
-        copy: Option<&Path>,
-        expected: Option<&Digest>,
-        consumed: Arc<AtomicU64>,
+        blob_copy: Option<&Path>,
+        expected_digest: Option<&Digest>,
+        bytes_read: Arc<AtomicU64>,
     ) -> Result<LayerStream<R>, StoreError> {
-        let copy = match copy {
+        let blob_copy = match blob_copy {
             Some(path) => Some((File::create(path).during("create", path)?, path.to_owned())),
             None => None,
         };
-        let hasher = expected.map_or_else(Hasher::new, Hasher::with_algorithm_of);
+        let hasher = expected_digest.map_or_else(Hasher::new, Hasher::with_algorithm_of);
         Ok(LayerStream {
             source,
-            copy,
-            expected: expected.copied(),
+            copy: blob_copy,
+            expected: expected_digest.copied(),
             hasher,
             received: 0,
             written_back: None,
-            consumed,
+            consumed: bytes_read,
             failure: None,
         })
     }
 
-    /// Starts writeback of the copy while the rest is hashed and unpacked. For callers that sync at the end.
+    /// Starts writing the layer's blob file to disk while the rest of the stream is hashed and unpacked. This is for callers that sync at
+    /// the end.
     pub(crate) fn with_eager_writeback(self) -> Self {
         Self { written_back: Some(0), ..self }
     }
@@ -143,16 +144,16 @@ pub(crate) fn stage(layer_stream: &mut LayerStream<impl Read>, directory: &Path)
     // An earlier attempt with a damaged blob may have left a partial tree.
     skep_common::files::remove_tree(directory).map_err(|error| error.source).during("remove", directory)?;
     fs::create_dir_all(&root).during("create directory", &root)?;
-    let (decoded, unpacked) = std::thread::scope(|scope| {
+    let (decompress_outcome, unpack_outcome) = std::thread::scope(|scope| {
         let (sender, reader) = chunk_channel();
         let root = &root;
         let unpack_thread = std::thread::Builder::new().spawn_scoped(scope, move || unpack_chunks(reader, root));
         let unpack_thread = unpack_thread.during("start a thread for", root)?;
         // An uncompressed archive's diff id is the stream's digest, if that is sha256.
-        let uses_other_algorithm = layer_stream.expected.is_some_and(|expected| !expected.is_sha256());
-        let decoded = decompress_into_channel(&mut *layer_stream, &sender, uses_other_algorithm);
+        let uses_other_algorithm = layer_stream.expected.is_some_and(|expected_digest| !expected_digest.is_sha256());
+        let decompress_outcome = decompress_into_channel(&mut *layer_stream, &sender, uses_other_algorithm);
         drop(sender);
-        Ok::<_, StoreError>((decoded, unpack_thread.join()))
+        Ok::<_, StoreError>((decompress_outcome, unpack_thread.join()))
     })?;
     // Trailing bytes after the compressed data still count towards the digest.
     let drain_result = io::copy(layer_stream, &mut io::sink());
@@ -161,18 +162,18 @@ pub(crate) fn stage(layer_stream: &mut LayerStream<impl Read>, directory: &Path)
     }
     drain_result.map_err(StageError::Read)?;
     let blob_digest = layer_stream.hasher.clone().finish();
-    if let Some(expected) = layer_stream.expected.filter(|expected| *expected != blob_digest) {
-        return Err(StageError::WrongDigest { expected, actual: blob_digest });
+    if let Some(expected_digest) = layer_stream.expected.filter(|expected_digest| *expected_digest != blob_digest) {
+        return Err(StageError::WrongDigest { expected: expected_digest, actual: blob_digest });
     }
-    let decoded = decoded.map_err(StageError::Unpack)?;
-    let size = unpacked.map_err(|_| StageError::Interrupted)?.map_err(StageError::Unpack)?;
-    let diff_id = match decoded {
+    let decompress_outcome = decompress_outcome.map_err(StageError::Unpack)?;
+    let size = unpack_outcome.map_err(|_| StageError::Interrupted)?.map_err(StageError::Unpack)?;
+    let diff_id = match decompress_outcome {
         Decoded::Complete(diff_id) => diff_id,
         Decoded::Plain => blob_digest,
         Decoded::Abandoned => return Err(StageError::Interrupted),
     };
-    let copy = layer_stream.copy.as_ref().map(|(_, path)| path.clone());
-    Ok(StagedLayer { blob: blob_digest, diff_id, size, directory: directory.to_owned(), copy })
+    let copy_path = layer_stream.copy.as_ref().map(|(_, path)| path.clone());
+    Ok(StagedLayer { blob: blob_digest, diff_id, size, directory: directory.to_owned(), copy: copy_path })
 }
 
 /// Unpacks the decompressed chunks into `root`. The reader is dropped when unpacking ends, so that the sending thread notices.
@@ -183,8 +184,8 @@ fn unpack_chunks(reader: ChunkReader, root: &Path) -> Result<u64, UnpackError> {
 impl StagedLayer {
     /// Moves blob and layer into the store. The caller holds the layer's lock.
     pub(crate) fn install_in_store(&self, store: &ImageStore) -> Result<(), StoreError> {
-        if let Some(copy) = &self.copy {
-            store.move_file_into_blobs(&self.blob, copy, false)?;
+        if let Some(copy_path) = &self.copy {
+            store.move_file_into_blobs(&self.blob, copy_path, false)?;
         }
         let record = LayerRecord {
             version: 1,
@@ -205,8 +206,8 @@ impl StagedLayer {
             return self.install_in_store(store);
         }
         match &self.copy {
-            Some(copy) if !store.has_layer_archive(&self.diff_id) => {
-                store.replace_layer_archive(&self.diff_id, self.blob, copy)
+            Some(copy_path) if !store.has_layer_archive(&self.diff_id) => {
+                store.replace_layer_archive(&self.diff_id, self.blob, copy_path)
             }
             _ => Ok(()),
         }

@@ -61,11 +61,11 @@ impl Entry {
     /// # Errors
     /// The user or group ID is out of range, or is `u32::MAX`, which means "no change" to chown(2).
     pub fn owner(&self) -> Result<(u32, u32), ArchiveError> {
-        let validate = |id: i128| match u32::try_from(id) {
-            Ok(valid) if valid != u32::MAX => Ok(valid),
+        let validate_id = |id: i128| match u32::try_from(id) {
+            Ok(valid_id) if valid_id != u32::MAX => Ok(valid_id),
             _ => Err(self.refuse(format!("its owner {id} is out of range"))),
         };
-        Ok((validate(self.uid)?, validate(self.gid)?))
+        Ok((validate_id(self.uid)?, validate_id(self.gid)?))
     }
 
     /// The device number for mknod(2).

@@ -67,7 +67,7 @@ enum Dialect {
 /// How an archive may end. The marker is two blocks of zeros.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum EndMarker {
-    /// The marker must be complete, and only zeros may follow it.
+    /// The end-of-archive marker must be complete, and only zeros may follow it.
     Required,
     /// The input may end after any entry, but data after a single zero block is an error.
     Optional,

@@ -86,7 +86,7 @@ fn parse_pax_time(text: &[u8]) -> Option<(i64, u32)> {
     if text.contains('e') {
         return parse_pax_time(format!("{:.9}", text.parse::<f64>().ok()?).as_bytes());
     }
-    let (negative, text) = text.strip_prefix('-').map_or((false, text), |rest| (true, rest));
+    let (is_negative, text) = text.strip_prefix('-').map_or((false, text), |rest| (true, rest));
     let (seconds, fraction) = text.split_once('.').unwrap_or((text, ""));
     if !fraction.bytes().all(|byte| byte.is_ascii_digit()) {
         return None;
@@ -94,7 +94,7 @@ fn parse_pax_time(text: &[u8]) -> Option<(i64, u32)> {
     let seconds = i128::from(parse_ascii_number(seconds.as_bytes())?);
     let digits: String = fraction.chars().chain("000000000".chars()).take(9).collect();
     let nanoseconds: u32 = digits.parse().ok()?;
-    let (seconds, nanoseconds) = match (negative, nanoseconds) {
+    let (seconds, nanoseconds) = match (is_negative, nanoseconds) {
         (false, _) => (seconds, nanoseconds),
         (true, 0) => (-seconds, 0),
         (true, _) => (-seconds - 1, 1_000_000_000 - nanoseconds),

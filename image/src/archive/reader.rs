@@ -49,12 +49,12 @@ impl<R: BufRead> Archive<R> {
     /// # Errors
     /// See [`ArchiveError`].
     pub fn next_entry(&mut self) -> Result<Option<Entry>, ArchiveError> {
-        let (mut extensions, mut budget) = (Extensions::default(), ENTRY_EXTENSIONS_BYTES_MAX);
+        let (mut extensions, mut extension_budget) = (Extensions::default(), ENTRY_EXTENSIONS_BYTES_MAX);
         loop {
             self.skip_entry()?;
             let Some(header) = self.read_header()? else {
-                let is_complete = extensions == Extensions::default();
-                return if is_complete { Ok(None) } else { Err(Malformed("it ends after an extension header")) };
+                let has_no_extensions = extensions == Extensions::default();
+                return if has_no_extensions { Ok(None) } else { Err(Malformed("it ends after an extension header")) };
             };
             let size = parse_number(&header.as_old().size)?;
             let slot = match (header.as_old().linkflag[0], self.options.dialect) {
@@ -62,9 +62,9 @@ impl<R: BufRead> Archive<R> {
                 (b'K', _) => &mut extensions.link,
                 (b'x', _) | (b'X', Dialect::GnuTar) => &mut extensions.pax,
                 (b'g', Dialect::GnuTar) => {
-                    let records = self.read_extension_header(size, self.global_budget)?;
+                    let pax_records = self.read_extension_header(size, self.global_budget)?;
                     self.global_budget = self.global_budget.saturating_sub(size.max(BLOCK as u64));
-                    self.global = parse_pax(std::mem::take(&mut self.global), &records)?;
+                    self.global = parse_pax(std::mem::take(&mut self.global), &pax_records)?;
                     continue;
                 }
                 (b'g', Dialect::Go) | (b'V', Dialect::GnuTar) => {
@@ -73,8 +73,8 @@ impl<R: BufRead> Archive<R> {
                 }
                 _ => return self.build_entry(&header, size, extensions).map(Some),
             };
-            let content = self.read_extension_header(size, budget.min(self.options.extension_bytes_max))?;
-            budget -= size;
+            let content = self.read_extension_header(size, extension_budget.min(self.options.extension_bytes_max))?;
+            extension_budget -= size;
             if slot.replace(content).is_some() {
                 return Err(Malformed("two extension headers of one kind describe one entry"));
             }
@@ -90,17 +90,17 @@ impl<R: BufRead> Archive<R> {
         length: u64,
         mut sink: impl FnMut(&[u8]) -> Result<(), E>,
     ) -> Result<(), E> {
-        let mut remaining = length.min(self.data_left);
-        while remaining > 0 {
-            let available = match self.reader.fill_buf() {
+        let mut remaining_bytes = length.min(self.data_left);
+        while remaining_bytes > 0 {
+            let buffered_data = match self.reader.fill_buf() {
                 Ok([]) => return Err(Truncated("it ends in the middle of an entry").into()),
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
                 result => result.map_err(ArchiveError::Read)?,
             };
-            let chunk_len = available.len().min(usize::try_from(remaining).unwrap_or(usize::MAX));
-            sink(&available[..chunk_len])?;
+            let chunk_len = buffered_data.len().min(usize::try_from(remaining_bytes).unwrap_or(usize::MAX));
+            sink(&buffered_data[..chunk_len])?;
             self.reader.consume(chunk_len);
-            remaining -= chunk_len as u64;
+            remaining_bytes -= chunk_len as u64;
             self.data_left -= chunk_len as u64;
         }
         Ok(())
@@ -123,12 +123,12 @@ impl<R: BufRead> Archive<R> {
     pub(crate) fn read_trailing_padding(mut self, bytes_max: u64) -> Result<(), ArchiveError> {
         let mut bytes_read = 0;
         loop {
-            let available = self.reader.fill_buf().map_err(ArchiveError::Read)?.len();
-            if available == 0 {
+            let buffered_len = self.reader.fill_buf().map_err(ArchiveError::Read)?.len();
+            if buffered_len == 0 {
                 return Ok(());
             }
-            self.reader.consume(available);
-            bytes_read += available as u64;
+            self.reader.consume(buffered_len);
+            bytes_read += buffered_len as u64;
             if bytes_read > bytes_max {
                 return Err(Malformed("too much data follows the end-of-archive marker"));
             }
@@ -153,16 +153,16 @@ impl<R: BufRead> Archive<R> {
 
     /// Fills `buffer`, unless the input ends first. Returns the number of bytes read.
     fn read_input(&mut self, buffer: &mut [u8]) -> Result<usize, ArchiveError> {
-        let mut filled = 0;
-        while filled < buffer.len() {
-            match self.reader.read(&mut buffer[filled..]) {
+        let mut filled_len = 0;
+        while filled_len < buffer.len() {
+            match self.reader.read(&mut buffer[filled_len..]) {
                 Ok(0) => break,
-                Ok(count) => filled += count,
+                Ok(count) => filled_len += count,
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(error) => return Err(ArchiveError::Read(error)),
             }
         }
-        Ok(filled)
+        Ok(filled_len)
     }
 
     /// Reads a block; `None` at the end of the input, if the options allow that.
@@ -199,13 +199,15 @@ impl<R: BufRead> Archive<R> {
             return self.read_end_marker().map(|()| None);
         }
         let header = Header::from_byte_slice(&block).clone();
-        let sum = |signed: bool| -> i64 {
-            let value = |byte: &u8| if signed { i64::from(byte.cast_signed()) } else { i64::from(*byte) };
-            block[..148].iter().chain(&block[156..]).map(value).sum::<i64>() + 8 * 32
+        let compute_checksum = |is_signed: bool| -> i64 {
+            let byte_value = |byte: &u8| if is_signed { i64::from(byte.cast_signed()) } else { i64::from(*byte) };
+            block[..148].iter().chain(&block[156..]).map(byte_value).sum::<i64>() + 8 * 32
         };
-        // Some old writers summed signed bytes.
+        // Some old tar writers computed the header checksum over signed bytes.
         match header.cksum().map(i64::from) {
-            Ok(declared_checksum) if declared_checksum == sum(false) || declared_checksum == sum(true) => {
+            Ok(declared_checksum)
+                if declared_checksum == compute_checksum(false) || declared_checksum == compute_checksum(true) =>
+            {
                 Ok(Some(header))
             }
             _ => Err(Malformed("a header's checksum is wrong, so it is damaged or not a tar archive")),
@@ -251,12 +253,12 @@ impl<R: BufRead> Archive<R> {
         if size > self.options.file_bytes_max {
             return Err(Limit(format!("entry {:?} has {size} bytes", display_name(&path))));
         }
-        let id = |pax: Option<i128>, field: &[u8]| pax.map_or_else(|| parse_number(field), Ok);
+        let resolve_id = |pax: Option<i128>, field: &[u8]| pax.map_or_else(|| parse_number(field), Ok);
         Ok(Entry {
             kind,
             mode: (parse_number::<u64>(&fields.mode)? & 0o7777) as u32,
-            uid: id(pax.uid, &fields.uid)?,
-            gid: id(pax.gid, &fields.gid)?,
+            uid: resolve_id(pax.uid, &fields.uid)?,
+            gid: resolve_id(pax.gid, &fields.gid)?,
             mtime: match pax.mtime {
                 Some(time) => time,
                 // The `tar` crate writes a time before 1970 as an unsigned 64-bit number.
@@ -279,36 +281,36 @@ impl<R: BufRead> Archive<R> {
         header: &Header,
         stored_size: u64,
     ) -> Result<(u64, Vec<(u64, u64)>), ArchiveError> {
-        let gnu = header.as_gnu().ok_or(Malformed("a sparse file has no GNU header"))?;
-        let size = parse_number(&gnu.realsize)?;
-        let mut runs = Vec::new();
-        add_gnu_sparse_runs(&mut runs, &gnu.sparse)?;
-        let mut extended = gnu.is_extended();
-        while extended {
+        let gnu_header = header.as_gnu().ok_or(Malformed("a sparse file has no GNU header"))?;
+        let size = parse_number(&gnu_header.realsize)?;
+        let mut data_runs = Vec::new();
+        add_gnu_sparse_runs(&mut data_runs, &gnu_header.sparse)?;
+        let mut has_extension = gnu_header.is_extended();
+        while has_extension {
             let block = self.read_tar_block()?.ok_or(Truncated("it ends in the middle of a header"))?;
             let mut extension = GnuExtSparseHeader::new();
             extension.as_mut_bytes().copy_from_slice(&block);
-            add_gnu_sparse_runs(&mut runs, extension.sparse())?;
-            extended = extension.is_extended();
-            if runs.len() > self.options.sparse_runs_max {
+            add_gnu_sparse_runs(&mut data_runs, extension.sparse())?;
+            has_extension = extension.is_extended();
+            if data_runs.len() > self.options.sparse_runs_max {
                 return Err(sparse::too_many_runs_error());
             }
         }
-        sparse::validate_runs(&runs, size, stored_size)?;
+        sparse::validate_runs(&data_runs, size, stored_size)?;
         self.set_entry_data_size(stored_size)?;
-        Ok((size, runs))
+        Ok((size, data_runs))
     }
 
     /// Reads the map of a PAX sparse file; the entry's remaining data is the content of its runs.
-    fn read_pax_sparse_runs(&mut self, sparse: &Sparse, stored_size: u64) -> Result<Runs, ArchiveError> {
+    fn read_pax_sparse_runs(&mut self, sparse_info: &Sparse, stored_size: u64) -> Result<Runs, ArchiveError> {
         self.set_entry_data_size(stored_size)?;
-        let runs = if sparse.has_map_in_data()? {
+        let data_runs = if sparse_info.has_map_in_data()? {
             self.read_sparse_map()?
         } else {
-            sparse.runs_from_pax_records(self.options.sparse_runs_max)?
+            sparse_info.runs_from_pax_records(self.options.sparse_runs_max)?
         };
-        sparse::validate_runs(&runs, sparse.size_with_holes(stored_size), self.data_left)?;
-        Ok(runs)
+        sparse::validate_runs(&data_runs, sparse_info.size_with_holes(stored_size), self.data_left)?;
+        Ok(data_runs)
     }
 
     fn read_sparse_map(&mut self) -> Result<Runs, ArchiveError> {
@@ -318,8 +320,8 @@ impl<R: BufRead> Archive<R> {
             if self.read_data(&mut block)? < BLOCK {
                 return Err(Malformed("a sparse file's map is truncated"));
             }
-            if let Some(runs) = reader.parse_map_block(&block, self.options.sparse_runs_max)? {
-                return Ok(runs);
+            if let Some(data_runs) = reader.parse_map_block(&block, self.options.sparse_runs_max)? {
+                return Ok(data_runs);
             }
         }
     }
@@ -328,9 +330,9 @@ impl<R: BufRead> Archive<R> {
 /// Parses a header field: octal, or signed base 256 if the top bit is set. A blank field is zero.
 fn parse_number<T: TryFrom<i128>>(field: &[u8]) -> Result<T, ArchiveError> {
     let value = match (field, until_nul(field).trim_ascii()) {
-        ([first @ 0x80..=0xff, rest @ ..], _) => {
-            let top = i128::from((first << 1).cast_signed() >> 1);
-            Some(rest.iter().fold(top, |value, byte| value << 8 | i128::from(*byte)))
+        ([first_byte @ 0x80..=0xff, rest @ ..], _) => {
+            let high_bits = i128::from((first_byte << 1).cast_signed() >> 1);
+            Some(rest.iter().fold(high_bits, |value, byte| value << 8 | i128::from(*byte)))
         }
         // Readers disagree about digits after a leading NUL.
         (_, []) => field.iter().all(|byte| matches!(byte, 0 | b' ')).then_some(0),
@@ -346,10 +348,10 @@ fn until_nul(bytes: &[u8]) -> &[u8] {
 }
 
 /// The long name from GNU or PAX headers. If both give one, tar readers disagree on which wins.
-fn merge_long_names(gnu: Option<Vec<u8>>, pax: Option<Vec<u8>>) -> Result<Option<Vec<u8>>, ArchiveError> {
-    match (gnu.map(|name| until_nul(&name).to_vec()), pax) {
-        (Some(gnu), Some(pax)) if gnu != pax => Err(Malformed("an entry is given two names")),
-        (gnu, pax) => Ok(gnu.or(pax)),
+fn merge_long_names(gnu_name: Option<Vec<u8>>, pax_name: Option<Vec<u8>>) -> Result<Option<Vec<u8>>, ArchiveError> {
+    match (gnu_name.map(|name| until_nul(&name).to_vec()), pax_name) {
+        (Some(gnu_name), Some(pax_name)) if gnu_name != pax_name => Err(Malformed("an entry is given two names")),
+        (gnu_name, pax_name) => Ok(gnu_name.or(pax_name)),
     }
 }
 
@@ -371,9 +373,9 @@ fn entry_kind(header: &Header, path: &[u8], dialect: Dialect) -> (Kind, bool) {
     }
 }
 
-fn add_gnu_sparse_runs(runs: &mut Vec<(u64, u64)>, headers: &[GnuSparseHeader]) -> Result<(), ArchiveError> {
+fn add_gnu_sparse_runs(data_runs: &mut Vec<(u64, u64)>, headers: &[GnuSparseHeader]) -> Result<(), ArchiveError> {
     for header in headers.iter().filter(|header| !header.is_empty()) {
-        runs.push((parse_number(&header.offset)?, parse_number(&header.numbytes)?));
+        data_runs.push((parse_number(&header.offset)?, parse_number(&header.numbytes)?));
     }
     Ok(())
 }

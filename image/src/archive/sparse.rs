@@ -33,7 +33,7 @@ impl Sparse {
             b"name" => self.name = Some(value.to_vec()),
             b"size" | b"realsize" => {
                 let size = parse_number(value)?;
-                if self.size.replace(size).is_some_and(|previous| previous != size) {
+                if self.size.replace(size).is_some_and(|previous_size| previous_size != size) {
                     return Err(Malformed("a sparse file is given two sizes"));
                 }
             }
@@ -48,7 +48,7 @@ impl Sparse {
         Ok(())
     }
 
-    /// Whether the map is at the beginning of the data, and not among the records.
+    /// Whether the sparse map is at the start of the entry's data, and not among the PAX records.
     pub(super) fn has_map_in_data(&self) -> Result<bool, ArchiveError> {
         match self.version {
             [None, None] | [Some(0), Some(0 | 1)] => Ok(false),
@@ -57,19 +57,19 @@ impl Sparse {
         }
     }
 
-    /// The size with holes; `stored` where none is given.
-    pub(super) fn size_with_holes(&self, stored: u64) -> u64 {
-        self.size.unwrap_or(stored)
+    /// The sparse file's size including holes; `stored_size` if the PAX records specify none.
+    pub(super) fn size_with_holes(&self, stored_size: u64) -> u64 {
+        self.size.unwrap_or(stored_size)
     }
 
     /// The sparse map stored in the PAX records.
     pub(super) fn runs_from_pax_records(&self, runs_max: usize) -> Result<Runs, ArchiveError> {
-        let runs = runs_from_numbers(&self.map, runs_max)?;
+        let data_runs = runs_from_numbers(&self.map, runs_max)?;
         match self.parts {
-            Some(declared_count) if declared_count != runs.len() as u64 => {
+            Some(declared_count) if declared_count != data_runs.len() as u64 => {
                 Err(Malformed("a sparse file's map does not have its declared length"))
             }
-            _ => Ok(runs),
+            _ => Ok(data_runs),
         }
     }
 }
@@ -100,7 +100,7 @@ impl MapReader {
                 return runs_from_numbers(&self.numbers[1..], runs_max).map(Some);
             }
         }
-        // No number is as long as a block.
+        // No valid number in a sparse map has as many digits as a tar block has bytes.
         match self.digits.len() < block.len() {
             true => Ok(None),
             false => Err(Malformed("a sparse file's map is not numeric")),
@@ -123,14 +123,18 @@ fn runs_from_numbers(numbers: &[u64], runs_max: usize) -> Result<Runs, ArchiveEr
     Ok(pairs.iter().map(|[offset, length]| (*offset, *length)).collect())
 }
 
-/// Rejects runs that overlap, extend past the file's end, or do not add up to `stored`.
-pub(super) fn validate_runs(runs: &Runs, size: u64, stored: u64) -> Result<(), ArchiveError> {
+/// Rejects runs that overlap, extend past the file's end, or do not add up to `stored_size`.
+pub(super) fn validate_runs(data_runs: &Runs, size: u64, stored_size: u64) -> Result<(), ArchiveError> {
     let mut previous_end = 0_u64;
-    let mut total = 0_u64;
-    for (offset, length) in runs {
+    let mut total_length = 0_u64;
+    for (offset, length) in data_runs {
         let run_end = offset.checked_add(*length).filter(|run_end| *offset >= previous_end && *run_end <= size);
         previous_end = run_end.ok_or(Malformed("a sparse file's extents are out of order or out of range"))?;
-        total += length;
+        total_length += length;
     }
-    if total == stored { Ok(()) } else { Err(Malformed("a sparse file's extents do not add up to its stored size")) }
+    if total_length == stored_size {
+        Ok(())
+    } else {
+        Err(Malformed("a sparse file's extents do not add up to its stored size"))
+    }
 }

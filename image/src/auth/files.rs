@@ -99,9 +99,9 @@ impl CredentialFiles {
         let mut helper_error = None;
         for path in &self.paths {
             let Some(file) = read_auth_file(path)? else { continue };
-            let helper = file.credential_helper_for(registry, &self.program_directories);
-            let from_helper = helper
-                .map_or(Ok(None), |helper| helper.get_credentials(&docker_server_key(registry)))
+            let credential_helper = file.credential_helper_for(registry, &self.program_directories);
+            let from_helper = credential_helper
+                .map_or(Ok(None), |credential_helper| credential_helper.get_credentials(&docker_server_key(registry)))
                 .unwrap_or_else(|error| {
                     helper_error.get_or_insert_with(|| chain_of(&error));
                     None
@@ -133,31 +133,32 @@ impl CredentialFiles {
         if helper_registries.is_empty() {
             return Ok(None);
         }
-        let mut merged = BTreeMap::new();
+        let mut merged_auths = BTreeMap::new();
         // Iterate in reverse, so that the first file wins.
         for (key, entry) in files.iter().rev().flat_map(AuthFile::non_empty_entries) {
             let Ok(credentials) = entry.decode_credentials(key) else { continue };
             if let Some(registry) = url_key_registry(key) {
-                merged.entry(registry).or_insert_with(|| credentials.clone());
+                merged_auths.entry(registry).or_insert_with(|| credentials.clone());
             }
-            merged.insert(normalize_registry_key(key), credentials);
+            merged_auths.insert(normalize_registry_key(key), credentials);
         }
         for registry in &helper_registries {
-            let lookup = self.find(registry, "")?;
-            if let Some(helper_error) = lookup.trouble {
+            let credential_lookup = self.find(registry, "")?;
+            if let Some(helper_error) = credential_lookup.trouble {
                 tracing::warn!(
                     registry,
                     trouble = helper_error,
                     "the credential helper failed: continuing without credentials"
                 );
             }
-            merged.extend(lookup.credentials.map(|credentials| (registry.as_str(), credentials)));
+            merged_auths.extend(credential_lookup.credentials.map(|credentials| (registry.as_str(), credentials)));
         }
         let entry = |credentials: &Credentials| match &credentials.identity_token {
             Some(token) => json!({ "auth": credentials.to_basic_auth(), "identitytoken": token }),
             None => json!({ "auth": credentials.to_basic_auth() }),
         };
-        let entries: BTreeMap<&str, _> = merged.iter().map(|(key, credentials)| (*key, entry(credentials))).collect();
+        let entries: BTreeMap<&str, _> =
+            merged_auths.iter().map(|(key, credentials)| (*key, entry(credentials))).collect();
         Ok(Some(
             json!({ "auths": entries, "credHelpers": unqueried_credential_helpers(&files, &helper_registries) })
                 .to_string(),
@@ -165,20 +166,23 @@ impl CredentialFiles {
     }
 }
 
-/// The per-registry credential helpers that the files name, except those for the registries in `queried`.
-fn unqueried_credential_helpers<'a>(files: &'a [AuthFile], queried: &[&String]) -> BTreeMap<&'a str, &'a str> {
-    let mut unqueried: BTreeMap<&str, &str> = BTreeMap::new();
+/// The per-registry credential helpers that the files name, except those for the registries in `queried_registries`.
+fn unqueried_credential_helpers<'a>(
+    files: &'a [AuthFile],
+    queried_registries: &[&String],
+) -> BTreeMap<&'a str, &'a str> {
+    let mut unqueried_helpers: BTreeMap<&str, &str> = BTreeMap::new();
     // Iterate in reverse, so that the first file wins.
     for file in files.iter().rev() {
         for (entry_key, _) in file.non_empty_entries() {
-            unqueried.retain(|key, _| normalize_registry_key(key) != normalize_registry_key(entry_key));
+            unqueried_helpers.retain(|key, _| normalize_registry_key(key) != normalize_registry_key(entry_key));
         }
-        unqueried.extend(file.helpers.iter().flatten().map(|(key, name)| (key.as_str(), name.as_str())));
+        unqueried_helpers.extend(file.helpers.iter().flatten().map(|(key, name)| (key.as_str(), name.as_str())));
     }
-    unqueried.retain(|key, name| {
-        !name.is_empty() && queried.iter().all(|registry| registry.as_str() != normalize_registry_key(key))
+    unqueried_helpers.retain(|key, name| {
+        !name.is_empty() && queried_registries.iter().all(|registry| registry.as_str() != normalize_registry_key(key))
     });
-    unqueried
+    unqueried_helpers
 }
 
 /// Parses a credentials file, if it exists.
@@ -226,7 +230,7 @@ impl AuthFile {
     pub(super) fn credential_helper_for<'a>(
         &'a self,
         registry: &str,
-        directories: &'a [PathBuf],
+        search_dirs: &'a [PathBuf],
     ) -> Option<CredentialHelper<'a>> {
         let per_registry = self
             .helpers
@@ -235,7 +239,7 @@ impl AuthFile {
             .find(|(key, _)| normalize_registry_key(key) == registry)
             .map(|(_, name)| name);
         let name = per_registry.or(self.store.as_ref()).filter(|name| !name.is_empty())?;
-        Some(CredentialHelper { name, directories })
+        Some(CredentialHelper { name, directories: search_dirs })
     }
 
     fn non_empty_entries(&self) -> impl Iterator<Item = (&String, &AuthEntry)> {
@@ -248,10 +252,10 @@ impl AuthFile {
             let key = normalize_registry_key(key);
             name.strip_prefix(key).filter(|rest| rest.is_empty() || rest.starts_with('/')).map(|_| key.len())
         };
-        let rank = |key: &str| match_length(key).or_else(|| (url_key_registry(key) == Some(registry)).then_some(0));
-        let matching_entries = self.non_empty_entries().filter_map(|(key, entry)| Some((rank(key)?, entry)));
-        let best = matching_entries.max_by_key(|(length, _)| *length);
-        best.map(|(_, entry)| entry.decode_credentials(registry)).transpose()
+        let rank_key = |key: &str| match_length(key).or_else(|| (url_key_registry(key) == Some(registry)).then_some(0));
+        let matching_entries = self.non_empty_entries().filter_map(|(key, entry)| Some((rank_key(key)?, entry)));
+        let best_entry = matching_entries.max_by_key(|(length, _)| *length);
+        best_entry.map(|(_, entry)| entry.decode_credentials(registry)).transpose()
     }
 }
 

@@ -72,15 +72,15 @@ impl CredentialHelper<'_> {
     }
 
     /// Runs a helper action and returns its output; `None` if it has no credentials.
-    fn run_action(&self, verb: &'static str, input: &[u8]) -> Result<Option<String>, AuthError> {
-        let result = self.find_executable().and_then(|program| run_helper(&program, verb, input));
-        let (status, output) = result.map_err(|error| self.helper_error(verb, error))?;
+    fn run_action(&self, action: &'static str, input: &[u8]) -> Result<Option<String>, AuthError> {
+        let result = self.find_executable().and_then(|program| run_helper(&program, action, input));
+        let (status, output) = result.map_err(|error| self.helper_error(action, error))?;
         if status.success() {
             return Ok(Some(output));
         }
         match output.trim() {
             NOT_FOUND_MESSAGE => Ok(None),
-            message => Err(self.helper_error(verb, io::Error::other(format!("{status}: {message}")))),
+            message => Err(self.helper_error(action, io::Error::other(format!("{status}: {message}")))),
         }
     }
 
@@ -104,18 +104,18 @@ impl CredentialHelper<'_> {
         format!("docker-credential-{}", self.name)
     }
 
-    fn helper_error(&self, verb: &'static str, source: io::Error) -> AuthError {
-        AuthError::Helper { program: self.executable_name(), verb, source }
+    fn helper_error(&self, action: &'static str, source: io::Error) -> AuthError {
+        AuthError::Helper { program: self.executable_name(), verb: action, source }
     }
 }
 
 /// Runs a helper to completion and returns its output.
-fn run_helper(program: &Path, verb: &str, request: &[u8]) -> io::Result<(ExitStatus, String)> {
+fn run_helper(program: &Path, action: &str, request: &[u8]) -> io::Result<(ExitStatus, String)> {
     let create_memfd = |name: &str| memfd_create(name, MemfdFlags::CLOEXEC).map(File::from);
     let (mut input, mut output) = (create_memfd("question")?, create_memfd("answer")?);
     input.write_all(request)?;
     input.rewind()?;
-    let mut child = Command::new(program).arg(verb).stdin(input).stdout(output.try_clone()?).spawn()?;
+    let mut child = Command::new(program).arg(action).stdin(input).stdout(output.try_clone()?).spawn()?;
     let status = wait_or_kill(&mut child, HELPER_TIMEOUT)?;
     let status =
         status.ok_or_else(|| io::Error::other(format!("no answer after {} seconds", HELPER_TIMEOUT.as_secs())))?;

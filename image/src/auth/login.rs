@@ -65,10 +65,10 @@ pub struct LogoutOutcome {
     pub removed: bool,
 }
 
-/// Checks a user and a password with a registry (docker.io if none is named). Returns the registry, as docker names it.
+/// Checks a user name and password with a registry (docker.io if none is named). Returns Docker's name for the registry.
 ///
 /// # Errors
-/// If the registry refuses them or cannot be reached.
+/// The registry rejects the credentials or cannot be reached.
 pub async fn check_login(
     server: Option<&str>,
     username: &str,
@@ -89,8 +89,10 @@ pub async fn check_login(
 /// # Errors
 /// If the registry name is invalid, or a file cannot be read or parsed.
 pub fn stored_login(server: Option<&str>, files: &CredentialFiles) -> Result<Option<Credentials>, AuthError> {
-    let stored = files.find(&parse_registry_name(server)?, "")?.credentials;
-    Ok(stored.filter(|stored| !stored.username.is_empty() && !stored.password.is_empty()))
+    let stored_credentials = files.find(&parse_registry_name(server)?, "")?.credentials;
+    Ok(stored_credentials.filter(|stored_credentials| {
+        !stored_credentials.username.is_empty() && !stored_credentials.password.is_empty()
+    }))
 }
 
 /// Verifies a user name and password with a registry (default docker.io) and stores them.
@@ -107,60 +109,63 @@ pub async fn login(
     let server = check_login(server, username, password, options).await?;
     let path = options.file.clone().ok_or(AuthError::NoHome)?;
     let (name, credentials) = (server.clone(), Credentials::basic(username, password));
-    let directories = options.program_directories.clone();
-    let file = run_blocking_or_unwind(move || store_credentials(path, &directories, &name, &credentials)).await?;
+    let helper_dirs = options.program_directories.clone();
+    let file = run_blocking_or_unwind(move || store_credentials(path, &helper_dirs, &name, &credentials)).await?;
     Ok(LoginOutcome { server, file })
 }
 
 /// Stores credentials with the configured helper, or else in the file, whose path is then returned.
 fn store_credentials(
     path: PathBuf,
-    directories: &[PathBuf],
+    helper_dirs: &[PathBuf],
     server: &str,
     credentials: &Credentials,
 ) -> Result<Option<PathBuf>, AuthError> {
     let config = files::read_auth_file(&path)?.unwrap_or_default();
-    let helper = config.credential_helper_for(normalize_registry_key(server), directories);
+    let credential_helper = config.credential_helper_for(normalize_registry_key(server), helper_dirs);
     // Docker leaves an empty entry when a helper stores the credentials.
     let mut entry = Map::new();
-    match &helper {
-        Some(helper) => helper.store_credentials(server, &credentials.username, &credentials.password)?,
+    match &credential_helper {
+        Some(credential_helper) => {
+            credential_helper.store_credentials(server, &credentials.username, &credentials.password)?
+        }
         None => _ = entry.insert("auth".to_owned(), Value::String(credentials.to_basic_auth())),
     }
     edit_config_file(&path, |config| {
         edit_auths_section(config, |auths| auths.insert(server.to_owned(), Value::Object(entry)));
         true
     })?;
-    Ok(helper.is_none().then_some(path))
+    Ok(credential_helper.is_none().then_some(path))
 }
 
 /// Removes a registry's credentials (default docker.io) from a Docker-style config file and from its credential helper,
-/// which is searched for in `directories`.
+/// which is searched for in `helper_dirs`.
 ///
 /// # Errors
 /// If the file cannot be read or written, or the credential helper fails.
-pub fn logout(server: Option<&str>, path: &Path, directories: &[PathBuf]) -> Result<LogoutOutcome, AuthError> {
+pub fn logout(server: Option<&str>, path: &Path, helper_dirs: &[PathBuf]) -> Result<LogoutOutcome, AuthError> {
     let registry = parse_registry_name(server)?;
     let names = [registry.as_str(), server.map_or(registry.as_str(), normalize_registry_key)];
-    let matches = |key: &str| names.contains(&normalize_registry_key(key)) || url_key_registry(key) == Some(&registry);
+    let matches_registry =
+        |key: &str| names.contains(&normalize_registry_key(key)) || url_key_registry(key) == Some(&registry);
     let server = docker_server_key(&registry);
-    let mut removed = false;
+    let mut was_removed = false;
     if let Some(config) = files::read_auth_file(path)? {
         edit_config_file(path, |config| {
             let has_entry = edit_auths_section(config, |auths| {
                 let original_count = auths.len();
-                auths.retain(|key, _| !matches(key));
+                auths.retain(|key, _| !matches_registry(key));
                 auths.len() < original_count
             });
-            removed = has_entry;
+            was_removed = has_entry;
             has_entry
         })?;
         // Call the helper last, so that the file's credentials are removed even if the helper fails.
-        if let Some(helper) = config.credential_helper_for(&registry, directories) {
-            removed |= helper.erase_credentials(&server)?;
+        if let Some(helper) = config.credential_helper_for(&registry, helper_dirs) {
+            was_removed |= helper.erase_credentials(&server)?;
         }
     }
-    Ok(LogoutOutcome { server, removed })
+    Ok(LogoutOutcome { server, removed: was_removed })
 }
 
 fn parse_registry_name(server: Option<&str>) -> Result<String, AuthError> {
@@ -176,19 +181,19 @@ fn parse_registry_name(server: Option<&str>) -> Result<String, AuthError> {
 }
 
 /// Edits the `auths` section and preserves the rest of the file.
-fn edit_auths_section<T>(config: &mut Map<String, Value>, change: impl FnOnce(&mut Map<String, Value>) -> T) -> T {
+fn edit_auths_section<T>(config: &mut Map<String, Value>, edit: impl FnOnce(&mut Map<String, Value>) -> T) -> T {
     let entry = config.entry("auths").or_insert(Value::Null);
     let mut auths = match entry.take() {
         Value::Object(auths) => auths,
         _ => Map::new(),
     };
-    let result = change(&mut auths);
+    let result = edit(&mut auths);
     *entry = Value::Object(auths);
     result
 }
 
-/// Edits the file under a lock on its directory; `change` returns whether to write.
-fn edit_config_file(path: &Path, change: impl FnOnce(&mut Map<String, Value>) -> bool) -> Result<(), AuthError> {
+/// Edits the file under a lock on its directory; `edit` returns whether to write.
+fn edit_config_file(path: &Path, edit: impl FnOnce(&mut Map<String, Value>) -> bool) -> Result<(), AuthError> {
     let write_error = |source: io::Error| AuthError::Write { path: path.into(), source };
     // Preserve a symlink and replace its target.
     let target = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
@@ -205,7 +210,7 @@ fn edit_config_file(path: &Path, change: impl FnOnce(&mut Map<String, Value>) ->
         Err(error) if error.kind() == io::ErrorKind::NotFound => Map::new(),
         Err(source) => return Err(AuthError::Read { path: path.into(), source }),
     };
-    if !change(&mut config) {
+    if !edit(&mut config) {
         return Ok(());
     }
     let mut json = serde_json::to_vec_pretty(&config).map_err(|error| write_error(error.into()))?;

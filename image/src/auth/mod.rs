@@ -67,7 +67,7 @@ pub enum AuthError {
     Helper {
         /// The credential helper.
         program: String,
-        /// The requested action.
+        /// The action that the credential helper was asked to perform: `get`, `store` or `erase`.
         verb: &'static str,
         /// Why the helper failed.
         #[source]
@@ -84,7 +84,7 @@ pub enum AuthError {
     /// The registry name is invalid.
     #[error("{server:?} is not the name of a registry")]
     BadServer {
-        /// The supplied name.
+        /// The registry name as the user wrote it.
         server: String,
     },
     /// There is no home directory to keep credentials in.
@@ -180,8 +180,8 @@ impl Credentials {
     }
 
     /// Decodes the `auth` field of a credentials file.
-    fn from_basic_auth(encoded: &str) -> Option<Credentials> {
-        let bytes = base64_any_padding(&base64::alphabet::STANDARD).decode(encoded.trim()).ok()?;
+    fn from_basic_auth(encoded_auth: &str) -> Option<Credentials> {
+        let bytes = base64_any_padding(&base64::alphabet::STANDARD).decode(encoded_auth.trim()).ok()?;
         let text = String::from_utf8(bytes).ok()?;
         let (username, password) = text.split_once(':')?;
         Some(Credentials::basic(username, password.trim_end_matches('\0')))

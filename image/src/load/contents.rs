@@ -35,8 +35,10 @@ pub(super) fn digest_from_name(name: &str) -> Option<Digest> {
 
 /// Rejects a file whose digest differs from the one in its name. A link can put any file in a blob's place.
 fn verify_named_digest(name: &str, compute_digest: impl FnOnce(&Digest) -> Digest) -> Result<(), LoadError> {
-    match digest_from_name(name).map(|claimed| (claimed, compute_digest(&claimed))) {
-        Some((claimed, actual)) if claimed != actual => Err(LoadError::WrongDigest { name: name.to_owned(), actual }),
+    match digest_from_name(name).map(|claimed_digest| (claimed_digest, compute_digest(&claimed_digest))) {
+        Some((claimed_digest, actual_digest)) if claimed_digest != actual_digest => {
+            Err(LoadError::WrongDigest { name: name.to_owned(), actual: actual_digest })
+        }
         _ => Ok(()),
     }
 }
@@ -124,8 +126,8 @@ impl ArchiveReader<'_> {
     }
 
     /// Finds a stored layer by blob digest, which for an uncompressed layer equals its diff ID.
-    fn find_stored_layer(&mut self, blob: Digest) -> Result<Option<Layer>, LoadError> {
-        let diff_id = self.layers_by_blob.get(&blob).copied().unwrap_or(blob);
+    fn find_stored_layer(&mut self, blob_digest: Digest) -> Result<Option<Layer>, LoadError> {
+        let diff_id = self.layers_by_blob.get(&blob_digest).copied().unwrap_or(blob_digest);
         // Protect the layer before checking it, so that garbage collection cannot remove it after the check.
         if !self.gc_roots.layers.contains(&diff_id) && self.store.has_layer(&diff_id)? {
             self.gc_roots.layers.insert(diff_id);
@@ -134,28 +136,30 @@ impl ArchiveReader<'_> {
         // A stored layer that has lost its archive is repaired by loading it again.
         let is_complete = self.store.has_layer(&diff_id)? && self.store.has_layer_archive(&diff_id);
         let is_reusable = is_complete && self.gc_roots.layers.contains(&diff_id);
-        Ok(is_reusable.then_some(Layer { diff_id, blob, staged: None }))
+        Ok(is_reusable.then_some(Layer { diff_id, blob: blob_digest, staged: None }))
     }
 
     fn load_layer(
         &mut self,
         data: impl Read,
         file: &ListedFile,
-        claimed: Option<Digest>,
+        claimed_digest: Option<Digest>,
     ) -> Result<ArchiveEntry, LoadError> {
         self.staged += 1;
         let number = self.staged;
         let [blob_path, directory] = ["blob", "layer"].map(|name| self.work.path().join(format!("{name}-{number}")));
-        let progress_id = claimed.unwrap_or_else(|| layer_id_for_progress(&file.name));
-        let report = |current| self.progress.layer(&progress_id, LayerEvent::Loading { current, total: file.size });
-        let data = ProgressReader { data, read: 0, reported: 0, report };
+        let progress_id = claimed_digest.unwrap_or_else(|| layer_id_for_progress(&file.name));
+        let report_progress = |bytes_read| {
+            self.progress.layer(&progress_id, LayerEvent::Loading { current: bytes_read, total: file.size })
+        };
+        let data = ProgressReader { data, read: 0, reported: 0, report: report_progress };
         let mut layer_stream =
-            LayerStream::new(data, Some(&blob_path), claimed.as_ref(), Arc::default())?.with_eager_writeback();
+            LayerStream::new(data, Some(&blob_path), claimed_digest.as_ref(), Arc::default())?.with_eager_writeback();
         match stage(&mut layer_stream, &directory) {
-            Ok(staged) => {
+            Ok(staged_layer) => {
                 self.progress.layer(&progress_id, LayerEvent::Loading { current: file.size, total: file.size });
-                let StagedLayer { diff_id, blob, .. } = staged;
-                Ok(ArchiveEntry::Layer(Layer { diff_id, blob, staged: Some(Arc::new(staged)) }))
+                let StagedLayer { diff_id, blob, .. } = staged_layer;
+                Ok(ArchiveEntry::Layer(Layer { diff_id, blob, staged: Some(Arc::new(staged_layer)) }))
             }
             Err(error @ (StageError::Read(_) | StageError::Store(_))) => {
                 Err(LoadError::from_stage_error(&file.name, error))
@@ -187,23 +191,23 @@ impl ArchiveContents {
     }
 
     pub(super) fn load_document(&mut self, name: &str) -> Result<Vec<u8>, LoadError> {
-        let resolved = self.resolve_links(name);
-        let bytes = match self.files.get(&resolved) {
+        let resolved_name = self.resolve_links(name);
+        let bytes = match self.files.get(&resolved_name) {
             Some(ArchiveEntry::Document(bytes)) => bytes.clone(),
-            _ => return Err(self.take_file_error(resolved)),
+            _ => return Err(self.take_file_error(resolved_name)),
         };
         // Count the document each time it is loaded, because a small archive can reference one large document from each of thousands of
         // images.
         self.account_for_memory(bytes.len())?;
-        verify_named_digest(name, |claimed| claimed.digest_with_same_algorithm(&bytes))?;
+        verify_named_digest(name, |claimed_digest| claimed_digest.digest_with_same_algorithm(&bytes))?;
         Ok(bytes)
     }
 
     pub(super) fn load_layer(&mut self, name: &str) -> Result<Layer, LoadError> {
-        let resolved = self.resolve_links(name);
-        let layer = match self.files.get(&resolved) {
+        let resolved_name = self.resolve_links(name);
+        let layer = match self.files.get(&resolved_name) {
             Some(ArchiveEntry::Layer(layer)) => layer.clone(),
-            _ => return Err(self.take_file_error(resolved)),
+            _ => return Err(self.take_file_error(resolved_name)),
         };
         verify_named_digest(name, |_| layer.blob)?;
         Ok(layer)
@@ -254,7 +258,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn archive_document_counts_against_memory_limit_on_every_load() {
+    fn image_load_counts_each_read_of_a_config_file_against_the_memory_limit() {
         let mut contents = ArchiveContents::default();
         contents.files.insert("config".to_owned(), ArchiveEntry::Document(vec![0; 1 << 20]));
         let loads = (0..1000).take_while(|_| contents.load_document("config").is_ok()).count();

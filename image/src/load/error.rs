@@ -53,7 +53,7 @@ pub enum LoadError {
         /// The available platforms.
         offered: String,
     },
-    /// Manifest and configuration contradict each other.
+    /// The image's manifest and its config list different numbers of layers.
     #[error(
         "an image in the archive is inconsistent: its manifest lists {layers} layers and its configuration \
              {diff_ids}"
@@ -67,7 +67,7 @@ pub enum LoadError {
     /// A manifest cannot be used.
     #[error(transparent)]
     Manifest(ManifestError),
-    /// A configuration cannot be used.
+    /// An image config in the archive is invalid or unsupported.
     #[error(transparent)]
     Config(ConfigError),
     /// A layer's archive was rejected or could not be written.
@@ -97,7 +97,7 @@ pub enum LoadError {
         /// The actual diff ID.
         actual: Digest,
     },
-    /// A thread ended unexpectedly.
+    /// The thread that unpacks a layer ended unexpectedly.
     #[error("unpacking layer {name} was interrupted")]
     Interrupted {
         /// The layer's digest, or its name in the archive.

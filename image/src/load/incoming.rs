@@ -38,11 +38,11 @@ impl IncomingImage {
         let work_dir = store.create_work_dir()?;
         let gc_roots = GcRoots { layers: diff_ids.iter().copied().collect(), ..GcRoots::default() };
         store.protect_from_gc(&work_dir, &gc_roots)?;
-        let mut missing = BTreeSet::new();
+        let mut missing_layers = BTreeSet::new();
         for diff_id in &gc_roots.layers {
             // Without its archive, a layer cannot be served to other nodes.
             if !store.has_layer(diff_id)? || !store.has_layer_archive(diff_id) {
-                missing.insert(*diff_id);
+                missing_layers.insert(*diff_id);
             }
         }
         Ok(IncomingImage {
@@ -50,7 +50,7 @@ impl IncomingImage {
             work: work_dir,
             held: gc_roots,
             diff_ids: diff_ids.to_vec(),
-            missing,
+            missing: missing_layers,
             staged: Vec::new(),
         })
     }
@@ -73,12 +73,12 @@ impl IncomingImage {
         let [blob_copy_path, directory] =
             ["blob", "layer"].map(|kind| self.work.path().join(format!("{kind}-{}", diff_id.hex())));
         let mut stream = LayerStream::new(archive, Some(&blob_copy_path), None, Arc::default())?.with_eager_writeback();
-        let staged = stage(&mut stream, &directory).map_err(|error| LoadError::from_stage_error(&name, error))?;
-        if staged.diff_id != *diff_id {
-            return Err(LoadError::WrongDiffId { name, expected: *diff_id, actual: staged.diff_id });
+        let staged_layer = stage(&mut stream, &directory).map_err(|error| LoadError::from_stage_error(&name, error))?;
+        if staged_layer.diff_id != *diff_id {
+            return Err(LoadError::WrongDiffId { name, expected: *diff_id, actual: staged_layer.diff_id });
         }
         self.missing.remove(diff_id);
-        self.staged.push(staged);
+        self.staged.push(staged_layer);
         Ok(())
     }
 
@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn incoming_image_needs_only_missing_layers_even_during_prune() {
+    fn image_transfer_needs_only_the_missing_layers_despite_a_concurrent_prune() {
         let (_directory, store) = store();
         let prune = || store.prune(true, &|_| Vec::new()).unwrap();
         receive(&store, &["base"]);
@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn partial_image_archive_lacks_only_omitted_layers() {
+    fn image_save_leaves_out_only_the_layers_that_the_caller_excludes() {
         let (_directory, store) = store();
         let images = SavedImage::find(&store, &receive(&store, &["a", "b"]).to_string()).unwrap();
         let mut output = Vec::new();

@@ -98,13 +98,13 @@ pub fn load(
     let mut reader =
         ArchiveReader { store, work: &work_dir, progress, gc_roots: GcRoots::default(), layers_by_blob, staged: 0 };
     let (archive, _) = decompress(archive).map_err(LoadError::Archive)?;
-    let contents = reader.read_archive(BufReader::with_capacity(BUFFER_BYTES, archive))?;
+    let archive_contents = reader.read_archive(BufReader::with_capacity(BUFFER_BYTES, archive))?;
     let gc_roots = reader.gc_roots;
-    let mut candidates = ImageFinder { contents, platform }.find_images()?;
+    let mut archive_images = ImageFinder { contents: archive_contents, platform }.find_images()?;
     if let Some(filter) = names {
-        candidates.iter_mut().for_each(|image| image.names.retain(|name| filter.contains(name)));
+        archive_images.iter_mut().for_each(|image| image.names.retain(|name| filter.contains(name)));
     }
-    candidates.into_iter().map(|candidate| install_image(store, &work_dir, &gc_roots, candidate)).collect()
+    archive_images.into_iter().map(|candidate| install_image(store, &work_dir, &gc_roots, candidate)).collect()
 }
 
 /// Moves an image's layers and blobs into the store, then tags the image.
@@ -115,15 +115,16 @@ fn install_image(
     image: ArchiveImage,
 ) -> Result<Loaded, LoadError> {
     let id = image.id;
-    let manifests = image.manifests.iter().map(|(digest, _)| *digest);
-    let blobs: BTreeSet<Digest> = image.layers.iter().map(|layer| layer.blob).chain(manifests).chain([id.0]).collect();
+    let manifest_digests = image.manifests.iter().map(|(digest, _)| *digest);
+    let blob_digests: BTreeSet<Digest> =
+        image.layers.iter().map(|layer| layer.blob).chain(manifest_digests).chain([id.0]).collect();
     let mut gc_roots = gc_roots.clone();
     gc_roots.images.insert(id);
-    gc_roots.blobs.extend(&blobs);
+    gc_roots.blobs.extend(&blob_digests);
     gc_roots.layers.extend(&image.document.diff_ids);
     store.protect_from_gc(work, &gc_roots)?;
-    for staged in image.layers.iter().filter_map(|layer| layer.staged.as_ref()) {
-        staged.install_if_missing(store)?;
+    for staged_layer in image.layers.iter().filter_map(|layer| layer.staged.as_ref()) {
+        staged_layer.install_if_missing(store)?;
     }
     for (digest, bytes) in &image.manifests {
         store.put_blob_if_missing(work, digest, bytes, false)?;
@@ -131,11 +132,16 @@ fn install_image(
     store.put_blob_if_missing(work, &id.0, &image.config, true)?;
     let mut moved_names = Vec::new();
     for name in &image.names {
-        moved_names
-            .extend(store.lookup_image_id(name)?.filter(|other| *other != id).map(|other| (name.clone(), other)));
+        moved_names.extend(
+            store
+                .lookup_image_id(name)?
+                .filter(|previous_id| *previous_id != id)
+                .map(|previous_id| (name.clone(), previous_id)),
+        );
     }
     let manifest = image.manifests.last().map(|(digest, _)| *digest);
-    let record = ImageRecord { manifest, blobs, layers: image.document.diff_ids, ..ImageRecord::default() };
+    let record =
+        ImageRecord { manifest, blobs: blob_digests, layers: image.document.diff_ids, ..ImageRecord::default() };
     store.commit_image(&id, record, &image.names)?;
     Ok(Loaded { id, names: image.names, taken: moved_names })
 }
@@ -160,14 +166,16 @@ impl ImageFinder<'_> {
                          import')";
             return Err(LoadError::NoImage { reason });
         };
-        let Some(requested) = self.platform else { return Ok(images) };
+        let Some(requested_platform) = self.platform else { return Ok(images) };
         let available_platforms: BTreeSet<String> =
             images.iter().map(|image| image.document.platform().to_string()).collect();
-        let images: Vec<ArchiveImage> =
-            images.into_iter().filter(|image| requested.can_run_image_for(&image.document.platform())).collect();
+        let images: Vec<ArchiveImage> = images
+            .into_iter()
+            .filter(|image| requested_platform.can_run_image_for(&image.document.platform()))
+            .collect();
         match images.is_empty() {
             false => Ok(images),
-            true => Err(no_platform_error(requested, available_platforms)),
+            true => Err(no_platform_error(requested_platform, available_platforms)),
         }
     }
 
@@ -177,14 +185,14 @@ impl ImageFinder<'_> {
         let Manifest::Index(entries) = index else {
             return Err(LoadError::NoImage { reason: "its index.json is not an image index" });
         };
-        let selected = self.select_manifests(&entries);
-        if selected.is_empty() {
+        let selected_manifests = self.select_manifests(&entries);
+        if selected_manifests.is_empty() {
             return Err(match entries.is_empty() {
                 true => LoadError::NoImage { reason: "its index.json lists no manifests" },
                 false => self.no_platform_error(entries.iter()),
             });
         }
-        selected.into_iter().map(|(digest, names)| self.resolve_manifest(digest, names)).collect()
+        selected_manifests.into_iter().map(|(digest, names)| self.resolve_manifest(digest, names)).collect()
     }
 
     /// Selects one manifest per name from the top-level index.
@@ -193,40 +201,44 @@ impl ImageFinder<'_> {
         for entry in entries {
             by_name.entry(image_name_from_annotations(entry)).or_default().push(entry);
         }
-        let mut selected: BTreeMap<Digest, Vec<Reference>> = BTreeMap::new();
-        for (name, candidates) in by_name {
+        let mut names_by_manifest: BTreeMap<Digest, Vec<Reference>> = BTreeMap::new();
+        for (name, candidate_entries) in by_name {
             match name {
                 Some(name) => {
                     let chosen_digest =
-                        self.choose_index_entry(&candidates).map(|position| candidates[position].digest);
-                    chosen_digest.into_iter().for_each(|digest| selected.entry(digest).or_default().push(name.clone()));
+                        self.choose_index_entry(&candidate_entries).map(|position| candidate_entries[position].digest);
+                    chosen_digest
+                        .into_iter()
+                        .for_each(|digest| names_by_manifest.entry(digest).or_default().push(name.clone()));
                 }
-                None => candidates.iter().filter(|entry| is_image_entry(entry)).for_each(|entry| {
-                    selected.entry(entry.digest).or_default();
+                None => candidate_entries.iter().filter(|entry| is_image_entry(entry)).for_each(|entry| {
+                    names_by_manifest.entry(entry.digest).or_default();
                 }),
             }
         }
-        selected
+        names_by_manifest
     }
 
-    /// The best entry present in the archive. Falls back to any entry if none matches this host.
+    /// Picks the image index entry whose platform fits best, among those present in the archive. Falls back to any entry if none matches
+    /// this host.
     fn choose_index_entry(&self, entries: &[&Descriptor]) -> Option<usize> {
         let is_present = |entry: &&Descriptor| self.contents.has_file(&blob_name(&entry.digest));
         let present_indexes: Vec<usize> =
             (0..entries.len()).filter(|position| is_present(&entries[*position])).collect();
         let available_platforms = || present_indexes.iter().map(|position| entries[*position].platform.as_ref());
-        let best = match self.platform {
+        let best_match = match self.platform {
             Some(platform) => platform.choose_best_match(available_platforms()),
             None => Platform::host()
                 .choose_best_match(available_platforms())
                 .or_else(|| present_indexes.iter().position(|position| is_image_entry(entries[*position]))),
         };
-        best.map(|position| present_indexes[position])
+        best_match.map(|position| present_indexes[position])
     }
 
     fn no_platform_error<'a>(&self, entries: impl Iterator<Item = &'a Descriptor>) -> LoadError {
-        let offered = entries.filter_map(|entry| entry.platform.as_ref()).map(Platform::to_string).collect();
-        no_platform_error(&self.platform.cloned().unwrap_or_else(Platform::host), offered)
+        let available_platforms =
+            entries.filter_map(|entry| entry.platform.as_ref()).map(Platform::to_string).collect();
+        no_platform_error(&self.platform.cloned().unwrap_or_else(Platform::host), available_platforms)
     }
 
     /// Follows a digest through any nested indexes to an image.
@@ -235,9 +247,9 @@ impl ImageFinder<'_> {
         let mut manifests = Vec::new();
         for _ in 0..INDEX_DEPTH_MAX {
             let bytes = self.contents.load_document(&blob_name(&next_digest))?;
-            let parsed = Manifest::parse(&next_digest, &bytes).map_err(LoadError::Manifest)?;
+            let parsed_manifest = Manifest::parse(&next_digest, &bytes).map_err(LoadError::Manifest)?;
             manifests.push((next_digest, bytes));
-            match parsed {
+            match parsed_manifest {
                 Manifest::Index(entries) => {
                     let entries: Vec<&Descriptor> = entries.iter().collect();
                     let Some(position) = self.choose_index_entry(&entries) else {
@@ -281,20 +293,20 @@ impl ImageFinder<'_> {
         let bytes = self.contents.load_document(config)?;
         // Prefer the digest that the manifest uses, so that the image keeps the ID it had when it was saved.
         let id = ImageId(digest_from_name(config).unwrap_or_else(|| Digest::of(&bytes)));
-        let document = ConfigDocument::parse(&id.0, &bytes).map_err(LoadError::Config)?;
-        if layers.len() != document.diff_ids.len() {
-            return Err(LoadError::LayerCount { layers: layers.len(), diff_ids: document.diff_ids.len() });
+        let config_document = ConfigDocument::parse(&id.0, &bytes).map_err(LoadError::Config)?;
+        if layers.len() != config_document.diff_ids.len() {
+            return Err(LoadError::LayerCount { layers: layers.len(), diff_ids: config_document.diff_ids.len() });
         }
         let mut loaded_layers = Vec::with_capacity(layers.len());
-        for (name, expected) in layers.iter().zip(&document.diff_ids) {
+        for (name, expected_diff_id) in layers.iter().zip(&config_document.diff_ids) {
             let layer = self.contents.load_layer(name)?;
-            if layer.diff_id != *expected {
-                let (name, expected, actual) = (name.clone(), *expected, layer.diff_id);
-                return Err(LoadError::WrongDiffId { name, expected, actual });
+            if layer.diff_id != *expected_diff_id {
+                let (name, expected_diff_id, actual_diff_id) = (name.clone(), *expected_diff_id, layer.diff_id);
+                return Err(LoadError::WrongDiffId { name, expected: expected_diff_id, actual: actual_diff_id });
             }
             loaded_layers.push(layer);
         }
-        Ok(ArchiveImage { id, names, manifests, config: bytes, document, layers: loaded_layers })
+        Ok(ArchiveImage { id, names, manifests, config: bytes, document: config_document, layers: loaded_layers })
     }
 }
 
@@ -310,9 +322,9 @@ fn is_image_entry(entry: &Descriptor) -> bool {
     entry.platform.as_ref().is_none_or(|platform| platform.os != "unknown")
 }
 
-fn no_platform_error(requested: &Platform, offered: BTreeSet<String>) -> LoadError {
-    let offered = offered.into_iter().collect::<Vec<_>>().join(", ");
-    LoadError::NoPlatform { platform: requested.to_string(), offered }
+fn no_platform_error(requested_platform: &Platform, available_platforms: BTreeSet<String>) -> LoadError {
+    let available_platforms = available_platforms.into_iter().collect::<Vec<_>>().join(", ");
+    LoadError::NoPlatform { platform: requested_platform.to_string(), offered: available_platforms }
 }
 
 #[cfg(test)]

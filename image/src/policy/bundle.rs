@@ -13,7 +13,7 @@ use super::signature::Signature;
 const STATEMENT_TYPE: &str = "application/vnd.in-toto+json";
 /// The DSSE prefix of the signed data, followed by the statement's length and the statement.
 const DSSE_PREAMBLE: &[u8] = b"DSSEv1 28 application/vnd.in-toto+json ";
-/// The required statement and predicate types. Others describe an image's provenance or contents.
+/// The in-toto statement type and predicate type of a cosign signature. Other types describe an image's provenance or contents.
 const EXPECTED_STATEMENT_TYPES: [&str; 2] = ["https://in-toto.io/Statement/v1", "https://sigstore.dev/cosign/sign/v1"];
 
 #[derive(Deserialize)]
@@ -86,7 +86,9 @@ pub(super) fn statement_digests(payload: &[u8]) -> Option<Result<Vec<String>, St
             let digests = subject.into_iter().flat_map(|subject| subject.digest);
             Ok(digests.map(|(algorithm, hex)| format!("{algorithm}:{hex}")).collect())
         }
-        Ok(other) => Err(format!("its signature is a {:?}, not a cosign image signature", other.predicate_type)),
+        Ok(other_statement) => {
+            Err(format!("its signature is a {:?}, not a cosign image signature", other_statement.predicate_type))
+        }
         Err(error) => Err(format!("its signature cannot be understood: {error}")),
     })
 }

@@ -35,7 +35,7 @@ pub enum PolicyError {
         /// The parse error.
         reason: String,
     },
-    /// A key cannot be used.
+    /// A public key that the signature policy names cannot be used.
     #[error("the public key in {path} cannot be used: {reason}")]
     Key {
         /// The key's file, or the policy file for an inline key.

@@ -9,9 +9,9 @@ use crate::reference::Reference;
 #[derive(Debug, Clone, Deserialize)]
 #[serde(tag = "type", rename_all = "camelCase", rename_all_fields = "camelCase", deny_unknown_fields)]
 pub(super) enum SignedIdentity {
-    /// Exactly the image's reference.
+    /// The signature must name exactly the image's reference.
     MatchExact {},
-    /// The image's reference or, if it is pulled by digest, any reference in its repository.
+    /// The signature must name the image's reference or, if the image is pulled by digest, any reference in its repository.
     MatchRepoDigestOrExact {},
     /// Any reference in the image's repository.
     MatchRepository {},
@@ -32,15 +32,19 @@ pub(super) enum SignedIdentity {
 }
 
 impl SignedIdentity {
-    /// Whether an image may be signed as `signed`.
-    pub(super) fn accepts_signed_name(&self, image: &Reference, signed: &str) -> bool {
-        let Ok(reference) = signed.parse::<Reference>() else { return false };
+    /// Whether a signature that contains `signed_name` is accepted for this image.
+    pub(super) fn accepts_signed_name(&self, image: &Reference, signed_name: &str) -> bool {
+        let Ok(reference) = signed_name.parse::<Reference>() else { return false };
         // A signature that names only a repository covers no tag, not even `latest`.
-        let has_tag_or_digest = Reference::repository(signed).is_none();
-        let matches_exactly = |expected: &Reference| has_tag_or_digest && *expected == reference;
-        let is_same_repository = |expected: &Reference| expected.name() == reference.name();
-        let matches_repo_digest_or_exact = |expected: &Reference| {
-            if expected.digest().is_some() { is_same_repository(expected) } else { matches_exactly(expected) }
+        let has_tag_or_digest = Reference::repository(signed_name).is_none();
+        let matches_exactly = |expected_reference: &Reference| has_tag_or_digest && *expected_reference == reference;
+        let is_same_repository = |expected_reference: &Reference| expected_reference.name() == reference.name();
+        let matches_repo_digest_or_exact = |expected_reference: &Reference| {
+            if expected_reference.digest().is_some() {
+                is_same_repository(expected_reference)
+            } else {
+                matches_exactly(expected_reference)
+            }
         };
         match self {
             SignedIdentity::MatchExact {} => matches_exactly(image),
@@ -49,7 +53,7 @@ impl SignedIdentity {
             SignedIdentity::ExactReference { docker_reference } => matches_exactly(docker_reference),
             SignedIdentity::ExactRepository { docker_repository } => is_same_repository(docker_repository),
             SignedIdentity::RemapIdentity { prefix, signed_prefix } => remap_prefix(image, prefix, signed_prefix)
-                .is_some_and(|expected| matches_repo_digest_or_exact(&expected)),
+                .is_some_and(|expected_reference| matches_repo_digest_or_exact(&expected_reference)),
         }
     }
 }

@@ -17,19 +17,19 @@ impl PublicKey {
     /// Parses the first public key in `pem`; the error describes the problem.
     pub(super) fn from_pem(pem: &[u8]) -> Result<PublicKey, &'static str> {
         let der = SubjectPublicKeyInfoDer::from_pem_slice(pem).map_err(|_| "it is not in PEM, as PUBLIC KEY")?;
-        let (_, info) = SubjectPublicKeyInfo::from_der(&der).map_err(|_| "it is malformed")?;
+        let (_, key_info) = SubjectPublicKeyInfo::from_der(&der).map_err(|_| "it is malformed")?;
         let key_for = |algorithm: &'static dyn VerificationAlgorithm| {
-            UnparsedPublicKey::new(algorithm, info.subject_public_key.data.to_vec())
+            UnparsedPublicKey::new(algorithm, key_info.subject_public_key.data.to_vec())
         };
-        let kind = &info.algorithm.algorithm;
-        if *kind == OID_SIG_ED25519 {
+        let algorithm_oid = &key_info.algorithm.algorithm;
+        if *algorithm_oid == OID_SIG_ED25519 {
             return Ok(PublicKey(vec![key_for(&signature::ED25519)]));
         }
-        if *kind == OID_PKCS1_RSAENCRYPTION {
+        if *algorithm_oid == OID_PKCS1_RSAENCRYPTION {
             return Ok(PublicKey(vec![key_for(&signature::RSA_PKCS1_2048_8192_SHA256)]));
         }
-        let curve = info.algorithm.parameters.as_ref().and_then(|parameters| parameters.as_oid().ok());
-        match curve.filter(|_| *kind == OID_KEY_TYPE_EC_PUBLIC_KEY) {
+        let curve = key_info.algorithm.parameters.as_ref().and_then(|parameters| parameters.as_oid().ok());
+        match curve.filter(|_| *algorithm_oid == OID_KEY_TYPE_EC_PUBLIC_KEY) {
             Some(curve) if curve == OID_EC_P256 => Ok(PublicKey(vec![key_for(&signature::ECDSA_P256_SHA256_ASN1)])),
             // For a long time cosign used SHA-256 with every key type.
             Some(curve) if curve == OID_NIST_EC_P384 => Ok(PublicKey(vec![

@@ -47,8 +47,8 @@ impl PolicyFiles {
     /// The host's and the user's policy files; the user's take precedence.
     #[must_use]
     pub fn for_environment(environment: &Environment) -> PolicyFiles {
-        let system = SYSTEM_DIRECTORIES.map(PathBuf::from);
-        let directories = environment.containers_config_directory().into_iter().chain(system).collect();
+        let system_directories = SYSTEM_DIRECTORIES.map(PathBuf::from);
+        let directories = environment.containers_config_directory().into_iter().chain(system_directories).collect();
         PolicyFiles { policy: environment.policy_file.clone(), directories }
     }
 

@@ -104,9 +104,9 @@ impl Policy {
 
     /// The requirements that apply to an image, and their location in the file.
     fn requirements_for_image(&self, image: &Reference) -> (String, &[Requirement]) {
-        let docker = self.transports.as_ref().and_then(|transports| transports.0.get("docker"));
+        let docker_scopes = self.transports.as_ref().and_then(|transports| transports.0.get("docker"));
         for scope in policy_scopes_for_image(&image.name(), &image.tag_and_digest_suffix()) {
-            if let Some(requirements) = docker.and_then(|docker| docker.0.get(&scope)) {
+            if let Some(requirements) = docker_scopes.and_then(|docker_scopes| docker_scopes.0.get(&scope)) {
                 return (format!("transports.docker.{scope:?}"), &requirements.0);
             }
         }
@@ -126,11 +126,11 @@ impl TryFrom<Vec<Requirement>> for Requirements {
 }
 
 impl SigstoreRequirement {
-    fn load_public_keys(&self, policy: &Path) -> Result<Vec<PublicKey>, PolicyError> {
+    fn load_public_keys(&self, policy_path: &Path) -> Result<Vec<PublicKey>, PolicyError> {
         let parse_key = |path: &Path, pem: &[u8]| {
             PublicKey::from_pem(pem).map_err(|reason| PolicyError::Key { path: path.into(), reason: reason.to_owned() })
         };
-        let mut keys = self.keys.iter().map(|pem| parse_key(policy, pem)).collect::<Result<Vec<_>, _>>()?;
+        let mut keys = self.keys.iter().map(|pem| parse_key(policy_path, pem)).collect::<Result<Vec<_>, _>>()?;
         for path in &self.key_files {
             let pem = fs::read(path).map_err(|source| PolicyError::Read { path: path.clone(), source })?;
             keys.push(parse_key(path, &pem)?);
@@ -142,33 +142,34 @@ impl SigstoreRequirement {
 impl TryFrom<WireSigned> for SigstoreRequirement {
     type Error = String;
 
-    fn try_from(wire: WireSigned) -> Result<SigstoreRequirement, String> {
+    fn try_from(raw_requirement: WireSigned) -> Result<SigstoreRequirement, String> {
         let key_sources = [
-            wire.key_path.is_some(),
-            !wire.key_paths.is_empty(),
-            wire.key_data.is_some(),
-            !wire.key_datas.is_empty(),
-            wire.fulcio.is_some(),
-            wire.pki.is_some(),
+            raw_requirement.key_path.is_some(),
+            !raw_requirement.key_paths.is_empty(),
+            raw_requirement.key_data.is_some(),
+            !raw_requirement.key_datas.is_empty(),
+            raw_requirement.fulcio.is_some(),
+            raw_requirement.pki.is_some(),
         ];
         if key_sources.into_iter().filter(|is_set| *is_set).count() != 1 {
             return Err("sigstoreSigned must have exactly one of keyPath, keyPaths, keyData, keyDatas, fulcio and pki"
                 .to_owned());
         }
-        let unsupported = [
-            ("fulcio", wire.fulcio),
-            ("pki", wire.pki),
-            ("rekorPublicKeyPath", wire.rekor_public_key_path),
-            ("rekorPublicKeyPaths", wire.rekor_public_key_paths),
-            ("rekorPublicKeyData", wire.rekor_public_key_data),
-            ("rekorPublicKeyDatas", wire.rekor_public_key_datas),
+        let unsupported_fields = [
+            ("fulcio", raw_requirement.fulcio),
+            ("pki", raw_requirement.pki),
+            ("rekorPublicKeyPath", raw_requirement.rekor_public_key_path),
+            ("rekorPublicKeyPaths", raw_requirement.rekor_public_key_paths),
+            ("rekorPublicKeyData", raw_requirement.rekor_public_key_data),
+            ("rekorPublicKeyDatas", raw_requirement.rekor_public_key_datas),
         ];
-        let decoded = wire.key_data.into_iter().chain(wire.key_datas).map(|text| STANDARD.decode(text));
+        let decoded_keys =
+            raw_requirement.key_data.into_iter().chain(raw_requirement.key_datas).map(|text| STANDARD.decode(text));
         Ok(SigstoreRequirement {
-            key_files: wire.key_path.into_iter().chain(wire.key_paths).collect(),
-            keys: decoded.collect::<Result<_, _>>().map_err(|error| format!("a key is not in base64: {error}"))?,
-            identity: wire.signed_identity,
-            unsupported: unsupported.into_iter().find_map(|(name, value)| value.map(|_| name.to_owned())),
+            key_files: raw_requirement.key_path.into_iter().chain(raw_requirement.key_paths).collect(),
+            keys: decoded_keys.collect::<Result<_, _>>().map_err(|error| format!("a key is not in base64: {error}"))?,
+            identity: raw_requirement.signed_identity,
+            unsupported: unsupported_fields.into_iter().find_map(|(name, value)| value.map(|_| name.to_owned())),
         })
     }
 }

@@ -41,7 +41,7 @@ pub(crate) struct Demands {
 #[derive(Debug)]
 pub(super) struct Signer {
     pub(super) keys: Vec<PublicKey>,
-    /// The required identity. By default, the image's own name if the signature has one.
+    /// The image name that the signature must contain. By default, the image's own name, if the signature has a name at all.
     pub(super) identity: Option<SignedIdentity>,
 }
 
@@ -88,16 +88,20 @@ impl Demands {
     /// that of an index listing it.
     pub(crate) fn check_image_signed(&self, digests: &[Digest], signatures: &[Signature]) -> Result<(), PolicyError> {
         for signer in &self.signers {
-            let mut reasons = BTreeSet::new();
+            let mut rejection_reasons = BTreeSet::new();
             let is_signed = signatures.iter().any(|signature| {
                 let rejection = signer.check_image_signed(&self.image, digests, signature).err();
                 let is_accepted = rejection.is_none();
-                reasons.extend(rejection);
+                rejection_reasons.extend(rejection);
                 is_accepted
             });
             if !is_signed {
-                let reasons: Vec<String> = reasons.into_iter().collect();
-                let reason = if reasons.is_empty() { "it has no signature".to_owned() } else { reasons.join(", ") };
+                let rejection_reasons: Vec<String> = rejection_reasons.into_iter().collect();
+                let reason = if rejection_reasons.is_empty() {
+                    "it has no signature".to_owned()
+                } else {
+                    rejection_reasons.join(", ")
+                };
                 let (reference, path, section) =
                     (self.image.familiar_reference(), self.path.clone(), self.section.clone());
                 return Err(PolicyError::Unsigned { reference, path, place: section, reason });
@@ -142,8 +146,10 @@ impl SignedClaims {
         if let Some(subject_digests) = bundle::statement_digests(payload) {
             return Ok(SignedClaims { digests: subject_digests?, name: None });
         }
-        if let Some(matching) = digests.iter().find(|digest| digest.digest_with_same_algorithm(payload) == **digest) {
-            return Ok(SignedClaims { digests: vec![matching.to_string()], name: None });
+        if let Some(matching_digest) =
+            digests.iter().find(|digest| digest.digest_with_same_algorithm(payload) == **digest)
+        {
+            return Ok(SignedClaims { digests: vec![matching_digest.to_string()], name: None });
         }
         let payload = serde_json::from_slice::<Payload>(payload);
         let Critical { kind, image, identity } =

@@ -35,7 +35,7 @@ pub enum PullError {
     /// The manifest cannot be used.
     #[error(transparent)]
     Manifest(ManifestError),
-    /// The configuration cannot be used.
+    /// The image's config is invalid or unsupported.
     #[error(transparent)]
     Config(ConfigError),
     /// The image store cannot be read or written.
@@ -57,7 +57,7 @@ pub enum PullError {
         /// The image reference as the user wrote it.
         reference: String,
     },
-    /// Manifest and configuration contradict each other.
+    /// The image's manifest and its config list different numbers of layers.
     #[error("the manifest of {reference} lists {layers} layers and its configuration {diff_ids}")]
     LayerCount {
         /// The image reference as the user wrote it.

@@ -115,10 +115,12 @@ impl LayerTask<'_> {
 
     async fn fetch_from_peer(&self, peer: &PeerSource) -> Result<(), PullError> {
         let (sender, receiver) = mpsc::channel(QUEUED_CHUNKS_MAX);
-        let total = self.blob.size;
-        self.report_progress(LayerEvent::Downloading { current: 0, total });
-        let download = async {
-            let on_progress = |current| self.report_progress(LayerEvent::Downloading { current, total });
+        let total_bytes = self.blob.size;
+        self.report_progress(LayerEvent::Downloading { current: 0, total: total_bytes });
+        let download_future = async {
+            let on_progress = |current_bytes| {
+                self.report_progress(LayerEvent::Downloading { current: current_bytes, total: total_bytes })
+            };
             let host = peer.stream_blob(self.blob, sender, on_progress).await.map_err(PullError::Registry)?;
             self.report_progress(LayerEvent::DownloadComplete);
             Ok(host)
@@ -126,7 +128,7 @@ impl LayerTask<'_> {
         self.unpack_and_install(
             DownloadReader { receiver, piece: Bytes::new() },
             Some(self.staging_blob_path()),
-            download,
+            download_future,
         )
         .await
     }
@@ -139,11 +141,13 @@ impl LayerTask<'_> {
     async fn fetch_from_registry(&self) -> Result<(), PullError> {
         self.sources.registry_was_needed.store(true, Ordering::Relaxed);
         let (sender, receiver) = mpsc::channel(QUEUED_CHUNKS_MAX);
-        let total = self.blob.size;
-        self.report_progress(LayerEvent::Downloading { current: 0, total });
-        let download = async {
+        let total_bytes = self.blob.size;
+        self.report_progress(LayerEvent::Downloading { current: 0, total: total_bytes });
+        let download_future = async {
             let on_event = |event| match event {
-                BlobEvent::Received(current) => self.report_progress(LayerEvent::Downloading { current, total }),
+                BlobEvent::Received(current_bytes) => {
+                    self.report_progress(LayerEvent::Downloading { current: current_bytes, total: total_bytes })
+                }
                 BlobEvent::Retrying(delay) => self.report_progress(LayerEvent::Retrying { seconds: delay.as_secs() }),
             };
             let stream_result = self.sources.repository.stream_blob(self.blob, sender, on_event).await;
@@ -155,7 +159,7 @@ impl LayerTask<'_> {
         self.unpack_and_install(
             DownloadReader { receiver, piece: Bytes::new() },
             Some(self.staging_blob_path()),
-            download,
+            download_future,
         )
         .await
     }
@@ -164,29 +168,31 @@ impl LayerTask<'_> {
     async fn unpack_and_install(
         &self,
         source: impl Read + Send + 'static,
-        copy: Option<PathBuf>,
+        blob_copy_path: Option<PathBuf>,
         download: impl Future<Output = Result<String, PullError>>,
     ) -> Result<(), PullError> {
         let consumed_bytes = Arc::new(AtomicU64::new(0));
-        let mut incoming =
-            LayerStream::new(source, copy.as_deref(), Some(&self.blob.digest), Arc::clone(&consumed_bytes))?;
+        let mut layer_stream =
+            LayerStream::new(source, blob_copy_path.as_deref(), Some(&self.blob.digest), Arc::clone(&consumed_bytes))?;
         let directory = self.work.path().join(format!("layer-{}", self.number));
-        let (expected, store) = (self.diff_id, self.store.clone());
+        let (expected_diff_id, store) = (self.diff_id, self.store.clone());
         // The thread holds a reference to the work directory, so that dropping this future does not remove the directory while it is in
         // use.
         let work_dir = Arc::clone(&self.work);
         let unpack_task = run_blocking(move || {
-            let staged = stage(&mut incoming, &directory);
-            let result = staged.and_then(|staged| match staged.diff_id {
-                actual if actual != expected => Err(StageError::WrongDiffId { expected, actual }),
-                _ => Ok(staged.install_in_store(&store)?),
+            let staged_layer = stage(&mut layer_stream, &directory);
+            let result = staged_layer.and_then(|staged_layer| match staged_layer.diff_id {
+                actual_diff_id if actual_diff_id != expected_diff_id => {
+                    Err(StageError::WrongDiffId { expected: expected_diff_id, actual: actual_diff_id })
+                }
+                _ => Ok(staged_layer.install_in_store(&store)?),
             });
             drop(work_dir);
             result
         });
-        let total = self.blob.size;
-        let unpack_with_progress = with_progress(unpack_task, &consumed_bytes, |current| {
-            self.report_progress(LayerEvent::Extracting { current, total })
+        let total_bytes = self.blob.size;
+        let unpack_with_progress = with_progress(unpack_task, &consumed_bytes, |current_bytes| {
+            self.report_progress(LayerEvent::Extracting { current: current_bytes, total: total_bytes })
         });
         let (download_result, unpack_result) = futures::future::join(download, unpack_with_progress).await;
         let host = download_result?;

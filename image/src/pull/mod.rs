@@ -81,8 +81,8 @@ struct Sources {
 }
 
 impl Sources {
-    fn new(neighbours: PeerSources, repository: Repository) -> Self {
-        Self { neighbours, repository, registry_was_needed: AtomicBool::new(false) }
+    fn new(peers: PeerSources, repository: Repository) -> Self {
+        Self { neighbours: peers, repository, registry_was_needed: AtomicBool::new(false) }
     }
 
     /// Whether all layers can be fetched again from peers.
@@ -117,15 +117,15 @@ pub async fn pull(
     options: &PullOptions,
     progress: &dyn Progress,
 ) -> Result<Pulled, PullError> {
-    let requirements = options.policy.required_signatures(reference).map_err(PullError::Policy)?;
+    let signature_requirements = options.policy.required_signatures(reference).map_err(PullError::Policy)?;
     let repository = options.repository_client(reference).await?;
-    let sources = Sources::new(PeerSources::from_options(options), repository);
+    let pull_sources = Sources::new(PeerSources::from_options(options), repository);
     let on_disk = store.clone();
     run_blocking_or_unwind(move || on_disk.remove_stale_work_dirs()).await?;
-    let mut metadata = fetch_image_metadata(store, &sources, reference, options).await?;
-    sources.repository.take_user_notices().iter().for_each(|note| progress.message(note));
-    if let Some(requirements) = &requirements {
-        verify::verify_signatures(requirements, &metadata.manifests, reference, options).await?;
+    let mut metadata = fetch_image_metadata(store, &pull_sources, reference, options).await?;
+    pull_sources.repository.take_user_notices().iter().for_each(|note| progress.message(note));
+    if let Some(signature_requirements) = &signature_requirements {
+        verify::verify_signatures(signature_requirements, &metadata.manifests, reference, options).await?;
     }
     let digest = metadata.manifests.first().map_or(metadata.image.config.digest, |(digest, _)| *digest);
     let id = ImageId(metadata.image.config.digest);
@@ -133,7 +133,7 @@ pub async fn pull(
     if metadata.is_stored_in(store) && is_image_fully_stored(store, &names, &id, &metadata)? {
         // Nothing is written, so nothing needs protection from garbage collection.
         metadata.layers().for_each(|(_, blob, _)| progress.layer(&blob.digest, LayerEvent::AlreadyExists));
-        if !sources.served_by_peers() {
+        if !pull_sources.served_by_peers() {
             run_blocking_or_unwind(move || on_disk.make_image_durable(&id)).await?;
         }
         return Ok(Pulled { id, digest, up_to_date: true });
@@ -146,10 +146,10 @@ pub async fn pull(
     let work_dir = Arc::new(work_dir);
     let was_complete = is_image_fully_stored(store, &names, &id, &metadata)?;
     store_manifests_and_config(store, &work_dir, &mut metadata).await?;
-    layers(store, &work_dir, &sources, &metadata, options, progress).await?;
-    let (store, are_near) = (store.clone(), sources.served_by_peers());
+    layers(store, &work_dir, &pull_sources, &metadata, options, progress).await?;
+    let (store, are_near) = (store.clone(), pull_sources.served_by_peers());
     run_blocking_or_unwind(move || {
-        let committed = match (was_complete, are_near) {
+        let commit_result = match (was_complete, are_near) {
             (true, true) => Ok(()),
             (true, false) => store.make_image_durable(&id),
             (false, true) => store.commit_image_without_sync(&id, record, &names),
@@ -157,7 +157,7 @@ pub async fn pull(
         };
         // Drop the work directory only after the commit, because it protects the unreferenced blobs and layers from garbage collection.
         drop(work_dir);
-        committed
+        commit_result
     })
     .await?;
     Ok(Pulled { id, digest, up_to_date: was_complete })
@@ -200,9 +200,9 @@ pub async fn resolve_digest(reference: &Reference, options: &PullOptions) -> Res
     let (media_type, platforms) = match Manifest::parse(&digest, &bytes).map_err(PullError::Manifest)? {
         Manifest::Index(entries) => (detect_manifest_media_type(&bytes, None), index_entry_platforms(entries)),
         Manifest::Image(image) => {
-            let (_, document) = fetch_config(None, &sources, &image.config).await?;
-            let has_platform = !document.os.is_empty() && !document.architecture.is_empty();
-            let ConfigDocument { os, architecture, variant, .. } = document;
+            let (_, config_document) = fetch_config(None, &sources, &image.config).await?;
+            let has_platform = !config_document.os.is_empty() && !config_document.architecture.is_empty();
+            let ConfigDocument { os, architecture, variant, .. } = config_document;
             let platforms = if has_platform { vec![Platform { os, architecture, variant }] } else { Vec::new() };
             (detect_manifest_media_type(&bytes, Some(&image.config)), platforms)
         }
@@ -271,12 +271,12 @@ async fn fetch_config(
     let bytes = match local_or_peer {
         Some(bytes) => bytes,
         None => {
-            let fetched = sources.repository.fetch_small_blob(blob, "configuration", CONFIG_BYTES_MAX).await;
-            fetched.map_err(PullError::Registry)?
+            let fetch_result = sources.repository.fetch_small_blob(blob, "configuration", CONFIG_BYTES_MAX).await;
+            fetch_result.map_err(PullError::Registry)?
         }
     };
-    let document = ConfigDocument::parse(&blob.digest, &bytes).map_err(PullError::Config)?;
-    Ok((bytes, document))
+    let config_document = ConfigDocument::parse(&blob.digest, &bytes).map_err(PullError::Config)?;
+    Ok((bytes, config_document))
 }
 
 /// Resolves the reference through any indexes, and fetches the image's manifest and config.
@@ -286,36 +286,47 @@ async fn fetch_image_metadata(
     reference: &Reference,
     options: &PullOptions,
 ) -> Result<ImageMetadata, PullError> {
-    let mut next = None;
+    let mut next_digest = None;
     // Check a previously pulled tag with HEAD first: it has usually not changed.
     if reference.digest().is_none() && store.lookup_image_id(reference)?.is_some() {
-        next =
+        next_digest =
             sources.repository.head_manifest_digest(manifest_target(reference)).await.map_err(PullError::Registry)?;
     }
     let mut manifests: Vec<(Digest, Vec<u8>)> = Vec::new();
-    let mut listed_for = None;
+    let mut index_platform = None;
     for _ in 0..INDEX_DEPTH_MAX {
-        let target = next.as_ref().map_or_else(|| manifest_target(reference), Target::Digest);
+        let target = next_digest.as_ref().map_or_else(|| manifest_target(reference), Target::Digest);
         let (digest, bytes) = fetch_manifest(store, sources, target).await?;
-        let parsed = Manifest::parse(&digest, &bytes).map_err(PullError::Manifest)?;
+        let parsed_manifest = Manifest::parse(&digest, &bytes).map_err(PullError::Manifest)?;
         manifests.push((digest, bytes));
-        match parsed {
+        match parsed_manifest {
             Manifest::Index(entries) => {
                 let entry = choose_platform_entry(reference, &digest, &entries, &options.platform)?;
-                next = Some(entry.digest);
-                listed_for = entry.platform.clone().or(listed_for);
+                next_digest = Some(entry.digest);
+                index_platform = entry.platform.clone().or(index_platform);
             }
             Manifest::Image(image) => {
-                if let Some(kind) = image.non_image_media_type() {
-                    return Err(not_an_image_error(&digest, format!("it holds {kind}")));
+                if let Some(media_type) = image.non_image_media_type() {
+                    return Err(not_an_image_error(&digest, format!("it holds {media_type}")));
                 }
-                let (config, document) = fetch_config(Some(store), sources, &image.config).await?;
-                let (layers, diff_ids) = (image.layers.len(), document.diff_ids.len());
-                if layers != diff_ids {
-                    return Err(PullError::LayerCount { reference: reference.familiar_reference(), layers, diff_ids });
+                let (config, config_document) = fetch_config(Some(store), sources, &image.config).await?;
+                let (layer_count, diff_id_count) = (image.layers.len(), config_document.diff_ids.len());
+                if layer_count != diff_id_count {
+                    return Err(PullError::LayerCount {
+                        reference: reference.familiar_reference(),
+                        layers: layer_count,
+                        diff_ids: diff_id_count,
+                    });
                 }
-                let listed_for = listed_for.filter(|listed| !listed.can_run_image_for(&document.platform()));
-                return Ok(ImageMetadata { manifests, image, config, document, listed_for });
+                let index_platform =
+                    index_platform.filter(|listed| !listed.can_run_image_for(&config_document.platform()));
+                return Ok(ImageMetadata {
+                    manifests,
+                    image,
+                    config,
+                    document: config_document,
+                    listed_for: index_platform,
+                });
             }
         }
     }
@@ -341,11 +352,17 @@ fn choose_platform_entry<'a>(
         return Err(not_an_image_error(index, "none of its entries has a platform".to_owned()));
     }
     const SHOWN_MAX: usize = 12;
-    let offered: BTreeSet<String> =
+    let available_platforms: BTreeSet<String> =
         entries.iter().filter_map(|entry| entry.platform.as_ref()).map(Platform::to_string).take(SHOWN_MAX).collect();
-    let offered: Vec<String> = offered.into_iter().filter(|name| !name.starts_with("unknown")).collect();
-    let offered = if offered.is_empty() { "none".to_owned() } else { offered.join(", ") };
-    Err(PullError::NoPlatform { reference: reference.familiar_reference(), platform: platform.to_string(), offered })
+    let available_platforms: Vec<String> =
+        available_platforms.into_iter().filter(|name| !name.starts_with("unknown")).collect();
+    let available_platforms =
+        if available_platforms.is_empty() { "none".to_owned() } else { available_platforms.join(", ") };
+    Err(PullError::NoPlatform {
+        reference: reference.familiar_reference(),
+        platform: platform.to_string(),
+        offered: available_platforms,
+    })
 }
 
 fn is_image_fully_stored(
@@ -372,7 +389,7 @@ fn is_image_fully_stored(
 /// Fetches and unpacks the missing layers, several at once.
 async fn layers(
     store: &ImageStore,
-    work: &Arc<WorkDir>,
+    work_dir: &Arc<WorkDir>,
     sources: &Sources,
     metadata: &ImageMetadata,
     options: &PullOptions,
@@ -380,20 +397,20 @@ async fn layers(
 ) -> Result<(), PullError> {
     let download_slots = Semaphore::new(options.parallel_layers.max(1));
     let mut tasks = FuturesUnordered::new();
-    for (number, blob, diff_id) in metadata.layers() {
+    for (layer_index, blob, diff_id) in metadata.layers() {
         if store.has_layer(diff_id)? {
             progress.layer(&blob.digest, LayerEvent::AlreadyExists);
             continue;
         }
         progress.layer(&blob.digest, LayerEvent::Pulling);
-        let (work, download_slots) = (Arc::clone(work), &download_slots);
-        let task = LayerTask { store, work, sources, progress, blob, diff_id: *diff_id, number };
+        let (work_dir, download_slots) = (Arc::clone(work_dir), &download_slots);
+        let task = LayerTask { store, work: work_dir, sources, progress, blob, diff_id: *diff_id, number: layer_index };
         tasks.push(task.pull_layer(download_slots));
     }
     while let Some(result) = tasks.next().await {
         if result.is_err() {
             drop(tasks);
-            wait_for_unpack_threads(work).await;
+            wait_for_unpack_threads(work_dir).await;
             return result;
         }
     }
@@ -416,11 +433,11 @@ async fn wait_for_unpack_threads(work: &Arc<WorkDir>) {
 impl ImageMetadata {
     /// The distinct layers, each with its position, blob and diff ID.
     fn layers(&self) -> impl Iterator<Item = (usize, &Descriptor, &Digest)> {
-        let mut seen = BTreeSet::new();
+        let mut seen_layers = BTreeSet::new();
         let indexed_layers = self.image.layers.iter().zip(&self.document.diff_ids).enumerate();
         indexed_layers
-            .filter(move |(_, (_, diff_id))| seen.insert(**diff_id))
-            .map(|(number, (blob, id))| (number, blob, id))
+            .filter(move |(_, (_, diff_id))| seen_layers.insert(**diff_id))
+            .map(|(layer_index, (blob, id))| (layer_index, blob, id))
     }
 
     /// Whether the store has the image's manifests and configuration.
@@ -431,9 +448,9 @@ impl ImageMetadata {
     }
 
     fn blob_digests(&self) -> BTreeSet<Digest> {
-        let manifests = self.manifests.iter().map(|(digest, _)| *digest);
-        let layers = self.image.layers.iter().map(|layer| layer.digest);
-        manifests.chain(layers).chain([self.image.config.digest]).collect()
+        let manifest_digests = self.manifests.iter().map(|(digest, _)| *digest);
+        let layer_digests = self.image.layers.iter().map(|layer| layer.digest);
+        manifest_digests.chain(layer_digests).chain([self.image.config.digest]).collect()
     }
 
     fn gc_roots(&self) -> GcRoots {

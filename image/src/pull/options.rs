@@ -81,24 +81,26 @@ impl PullOptions {
         endpoints: Vec<Endpoint>,
     ) -> Result<Repository, PullError> {
         let mut endpoint_credentials: Vec<(Endpoint, Option<Credentials>)> = Vec::with_capacity(endpoints.len());
-        let mut hint = None;
+        let mut credentials_hint = None;
         for endpoint in &endpoints {
-            // Endpoints that differ only by scheme share credentials, so the helper is not queried twice.
-            let is_same = |other: &Endpoint| Endpoint { scheme: endpoint.scheme, ..other.clone() } == *endpoint;
-            if let Some((_, credentials)) = endpoint_credentials.iter().find(|(other, _)| is_same(other)) {
+            // Registry endpoints that differ only by URL scheme share credentials, so the credential helper is not queried twice.
+            let differs_only_in_scheme =
+                |other: &Endpoint| Endpoint { scheme: endpoint.scheme, ..other.clone() } == *endpoint;
+            if let Some((_, credentials)) = endpoint_credentials.iter().find(|(other, _)| differs_only_in_scheme(other))
+            {
                 let credentials = credentials.clone();
                 endpoint_credentials.push((endpoint.clone(), credentials));
                 continue;
             }
             let is_image_registry = endpoint.registry == reference.domain();
-            let explicit =
+            let explicit_credentials =
                 self.credentials.as_ref().or(self.registry_credentials.as_ref().filter(|_| is_image_registry));
-            let credentials = match explicit.filter(|_| !endpoint.is_mirror) {
-                Some(explicit) => Some(explicit.clone()),
+            let credentials = match explicit_credentials.filter(|_| !endpoint.is_mirror) {
+                Some(explicit_credentials) => Some(explicit_credentials.clone()),
                 None => {
-                    let stored = self.stored_credentials_for_endpoint(endpoint).await?;
-                    hint = stored.trouble.filter(|_| !endpoint.is_mirror);
-                    stored.credentials
+                    let stored_credentials = self.stored_credentials_for_endpoint(endpoint).await?;
+                    credentials_hint = stored_credentials.trouble.filter(|_| !endpoint.is_mirror);
+                    stored_credentials.credentials
                 }
             };
             endpoint_credentials.push((endpoint.clone(), credentials));
@@ -109,7 +111,8 @@ impl PullOptions {
                 .find(|(candidate, _)| candidate == endpoint)
                 .and_then(|(_, credentials)| credentials.clone())
         };
-        Repository::new(reference, endpoints, credentials, hint, &self.settings).map_err(PullError::Registry)
+        Repository::new(reference, endpoints, credentials, credentials_hint, &self.settings)
+            .map_err(PullError::Registry)
     }
 
     /// The stored credentials for an image's actual source registry, to pass to another node as
@@ -125,7 +128,7 @@ impl PullOptions {
                 let registry = endpoint.registry.clone();
                 Err(PullError::Credentials(AuthError::Withheld { registry, reason }))
             }
-            stored => Ok(stored.credentials),
+            stored_lookup => Ok(stored_lookup.credentials),
         }
     }
 

@@ -19,7 +19,7 @@ use crate::digest::Digest;
 use crate::manifest::Descriptor;
 use crate::registry::RegistryError;
 
-/// The host name in errors about a peer. They appear only in the log.
+/// The placeholder host name in errors about a peer node. These errors appear only in the log.
 const PEER_LABEL: &str = "a neighbour";
 /// Time allowed for a blob in addition to its transfer time: the peer may still be downloading it.
 const BASE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -46,10 +46,8 @@ pub(super) struct PeerSource {
 
 impl PeerSources {
     pub(super) fn from_options(options: &PullOptions) -> PeerSources {
-        let to_source = |neighbour: &Arc<dyn Neighbour>| PeerSource {
-            neighbour: Arc::clone(neighbour),
-            failed: AtomicBool::new(false),
-        };
+        let to_source =
+            |peer: &Arc<dyn Neighbour>| PeerSource { neighbour: Arc::clone(peer), failed: AtomicBool::new(false) };
         PeerSources(options.neighbours.iter().map(to_source).collect())
     }
 
@@ -95,12 +93,12 @@ impl PeerSource {
             }
         }
         match digest.digest_with_same_algorithm(&bytes) {
-            actual if actual == *digest => Ok(bytes),
-            actual => Err(RegistryError::WrongDigest {
+            actual_digest if actual_digest == *digest => Ok(bytes),
+            actual_digest => Err(RegistryError::WrongDigest {
                 host: PEER_LABEL.into(),
                 what: document_kind,
                 expected: *digest,
-                actual,
+                actual: actual_digest,
             }),
         }
     }
@@ -123,20 +121,25 @@ impl PeerSource {
         sender: mpsc::Sender<Bytes>,
         progress: impl Fn(u64),
     ) -> Result<String, RegistryError> {
-        let (mut chunks, mut received) = (self.neighbour.blob(&blob.digest), 0);
+        let (mut chunks, mut received_bytes) = (self.neighbour.blob(&blob.digest), 0);
         while let Some(chunk) = chunks.next().await {
             let chunk = chunk.map_err(transfer_error)?;
-            received += chunk.len() as u64;
-            if received > blob.size {
+            received_bytes += chunk.len() as u64;
+            if received_bytes > blob.size {
                 break;
             }
-            progress(received);
+            progress(received_bytes);
             // Skip empty chunks, which the reader would mistake for the end of the stream.
-            if !chunk.is_empty() && sender.send(chunk).await.is_err() || received == blob.size {
+            if !chunk.is_empty() && sender.send(chunk).await.is_err() || received_bytes == blob.size {
                 return Ok(PEER_LABEL.to_owned());
             }
         }
-        Err(RegistryError::WrongSize { host: PEER_LABEL.into(), digest: blob.digest, expected: blob.size, received })
+        Err(RegistryError::WrongSize {
+            host: PEER_LABEL.into(),
+            digest: blob.digest,
+            expected: blob.size,
+            received: received_bytes,
+        })
     }
 }
 

@@ -93,24 +93,24 @@ impl LayerEvent {
     }
 }
 
-/// Awaits `work`, and meanwhile calls `report` periodically when the counter `transferred` has changed.
+/// Awaits `work`, and meanwhile calls `report_progress` periodically when the counter `transferred_bytes` has changed.
 pub(crate) async fn with_progress<T>(
     work: impl Future<Output = T>,
-    transferred: &AtomicU64,
-    report: impl Fn(u64),
+    transferred_bytes: &AtomicU64,
+    report_progress: impl Fn(u64),
 ) -> T {
     tokio::pin!(work);
-    let mut ticks = interval(PROGRESS_PERIOD);
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut ticker = interval(PROGRESS_PERIOD);
+    ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut last_reported = 0;
     loop {
         // Both arms are cancel-safe: `work` is pinned outside the loop, and the other arm is a ticker.
         tokio::select! {
             result = &mut work => return result,
-            _ = ticks.tick() => {
-                let current = transferred.load(Ordering::Relaxed);
-                if current != std::mem::replace(&mut last_reported, current) {
-                    report(current);
+            _ = ticker.tick() => {
+                let current_bytes = transferred_bytes.load(Ordering::Relaxed);
+                if current_bytes != std::mem::replace(&mut last_reported, current_bytes) {
+                    report_progress(current_bytes);
                 }
             }
         }

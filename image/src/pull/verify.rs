@@ -19,7 +19,7 @@ const BUNDLE_MEDIA_TYPE: &str = "application/vnd.dev.sigstore.bundle.v0.3+json";
 /// their empty config.
 const BUNDLE_ARTIFACT_TYPES: [&str; 2] = [BUNDLE_MEDIA_TYPE, "application/vnd.oci.empty.v1+json"];
 const PAYLOAD_BYTES_MAX: u64 = 64 << 10;
-/// Limit of bundles examined, since an image may have many referrers.
+/// Maximum number of sigstore signature bundles examined, since an image may have many referrers.
 const BUNDLES_MAX: usize = 50;
 
 /// The entries of an index or an artifact.
@@ -46,13 +46,13 @@ pub(super) async fn verify_signatures(
     reference: &Reference,
     options: &PullOptions,
 ) -> Result<(), PullError> {
-    let attachments = AttachmentConfig::load(&options.policy.directories).map_err(PullError::Policy)?;
+    let attachment_config = AttachmentConfig::load(&options.policy.directories).map_err(PullError::Policy)?;
     let mut endpoints = options.registries.endpoints(reference).map_err(PullError::Registries)?;
     let location_of = |endpoint: &Endpoint| format!("{}/{}", endpoint.registry, endpoint.repository);
     // The upstream registry comes last, after its mirrors.
     let last_location = endpoints.last().map(location_of).unwrap_or_default();
     let suffix = requirements.image().tag_and_digest_suffix();
-    endpoints.retain(|endpoint| attachments.uses_sigstore_attachments(&location_of(endpoint), &suffix));
+    endpoints.retain(|endpoint| attachment_config.uses_sigstore_attachments(&location_of(endpoint), &suffix));
     if endpoints.is_empty() {
         let reference = requirements.image().familiar_reference();
         return Err(PullError::Policy(PolicyError::NotLookedFor { reference, place: last_location }));
@@ -76,7 +76,7 @@ pub(super) async fn verify_signatures(
 async fn fetch_tag_signatures(repository: &Repository, digest: &Digest) -> Result<Vec<Signature>, PullError> {
     let tag = format!("{}-{}.sig", digest.algorithm(), digest.hex());
     let (signature_manifest, bytes) = match repository.fetch_verified_manifest(Target::Tag(&tag)).await {
-        Ok(fetched) => fetched,
+        Ok(fetched_manifest) => fetched_manifest,
         Err(RegistryError::ManifestUnknown { .. } | RegistryError::NameUnknown { .. }) => return Ok(Vec::new()),
         Err(error) => return Err(PullError::Registry(error)),
     };
@@ -105,7 +105,7 @@ async fn fetch_bundle_signatures(
         |entry: &Entry| entry.artifact_type.as_deref().is_some_and(|kind| BUNDLE_ARTIFACT_TYPES.contains(&kind));
     let mut referrers = fetch_artifact_listing(repository, Target::Referrers(digest)).await?.manifests;
     if !referrers.iter().any(is_bundle) {
-        // Without the registry's referrers API, the signer maintains the list under a tag.
+        // If the registry has no referrers API, the signing tool maintains the list of referrers under a tag derived from the digest.
         let tag = format!("{}-{}", digest.algorithm(), digest.hex());
         referrers = fetch_artifact_listing(repository, Target::Tag(&tag)).await?.manifests;
     }
@@ -113,11 +113,13 @@ async fn fetch_bundle_signatures(
     // Share the manifest: it may be large and have many signatures.
     let manifest: Arc<[u8]> = manifest.into();
     for entry in referrers.into_iter().filter(is_bundle).take(BUNDLES_MAX) {
-        let bundle = fetch_artifact_listing(repository, Target::Digest(&entry.digest)).await?.layers.into_iter().next();
+        let bundle_layer =
+            fetch_artifact_listing(repository, Target::Digest(&entry.digest)).await?.layers.into_iter().next();
         // A larger bundle is an attestation rather than a plain signature, and other media types are not bundles.
-        let is_usable = |layer: &Entry| layer.media_type == BUNDLE_MEDIA_TYPE && layer.size <= PAYLOAD_BYTES_MAX;
-        let Some(bundle) = bundle.filter(is_usable) else { continue };
-        let blob = Descriptor::for_local_blob(&bundle.media_type, bundle.digest, bundle.size);
+        let is_signature_bundle =
+            |layer: &Entry| layer.media_type == BUNDLE_MEDIA_TYPE && layer.size <= PAYLOAD_BYTES_MAX;
+        let Some(bundle_layer) = bundle_layer.filter(is_signature_bundle) else { continue };
+        let blob = Descriptor::for_local_blob(&bundle_layer.media_type, bundle_layer.digest, bundle_layer.size);
         let bytes =
             repository.fetch_small_blob(&blob, "signature", PAYLOAD_BYTES_MAX).await.map_err(PullError::Registry)?;
         signatures.extend(Signature::from_bundle(&bytes, &manifest));

@@ -34,23 +34,23 @@ pub(super) fn compress_for_push(store: &ImageStore, id: &ImageId) -> Result<Expo
 
 fn compress_layer(store: &ImageStore, work_dir: &WorkDir, diff_id: &Digest) -> Result<(), PushError> {
     let (source, target) = (store.blob_path(diff_id), work_dir.path().join(diff_id.hex()));
-    let mut uncompressed = File::open(&source).during("open", &source)?;
+    let mut uncompressed_file = File::open(&source).during("open", &source)?;
     let file = File::create(&target).during("create", &target)?;
     let output = BufWriter::with_capacity(BUFFER_BYTES, HashingWriter { file, hasher: Hasher::new() });
     let mut encoder = GzEncoder::new(output, Compression::default());
     let mut hasher = Hasher::new();
     let mut buffer = vec![0; BUFFER_BYTES];
     loop {
-        let count = uncompressed.read(&mut buffer).during("read", &source)?;
+        let count = uncompressed_file.read(&mut buffer).during("read", &source)?;
         if count == 0 {
             break;
         }
         hasher.update(&buffer[..count]);
         encoder.write_all(&buffer[..count]).map_err(PushError::Compress)?;
     }
-    let actual = hasher.finish();
-    if actual != *diff_id {
-        return Err(StoreError::DamagedBlob { expected: *diff_id, actual }.into());
+    let actual_digest = hasher.finish();
+    if actual_digest != *diff_id {
+        return Err(StoreError::DamagedBlob { expected: *diff_id, actual: actual_digest }.into());
     }
     let output = encoder.finish().map_err(PushError::Compress)?;
     let output = output.into_inner().map_err(|error| PushError::Compress(error.into_error()))?;

@@ -92,16 +92,16 @@ pub async fn push(
         }
         result => result?,
     };
-    let push = Push { store, receiver, options, progress };
+    let image_push = Push { store, receiver, options, progress };
     // Collect first: a future that holds the closure would not be `Send`.
-    let upload_futures: Vec<_> = uploads.iter().map(|upload| push.push_blob(upload)).collect();
+    let upload_futures: Vec<_> = uploads.iter().map(|upload| image_push.push_blob(upload)).collect();
     stream::iter(upload_futures).buffer_unordered(options.parallel_layers.max(1)).try_collect::<()>().await?;
     let tag = reference.tag().unwrap_or("latest");
-    push.receiver.put_manifest(tag, &image.media_type, &image.digest, &image.bytes).await?;
-    let pushed = Pushed { id, digest: image.digest, size: image.bytes.len() as u64 };
+    image_push.receiver.put_manifest(tag, &image.media_type, &image.digest, &image.bytes).await?;
+    let pushed_image = Pushed { id, digest: image.digest, size: image.bytes.len() as u64 };
     let (store, name) = (store.clone(), reference.with_digest_only(image.digest));
     run_blocking_or_unwind(move || record_repo_digest(&store, &work_dir, id, image, name)).await?;
-    Ok(pushed)
+    Ok(pushed_image)
 }
 
 /// Finds the image and keeps it from being removed.
@@ -135,47 +135,49 @@ fn plan_uploads(
         if uploads.iter().any(|upload| upload.blob.digest == blob.digest) {
             continue;
         }
-        let mut sources = Vec::new();
-        for other in store.repositories_with_blob(&blob.digest)? {
-            let path = mount_source_path(options, reference, &other).filter(|path| !sources.contains(path));
-            sources.extend(path);
+        let mut mount_sources = Vec::new();
+        for other_repository in store.repositories_with_blob(&blob.digest)? {
+            let path =
+                mount_source_path(options, reference, &other_repository).filter(|path| !mount_sources.contains(path));
+            mount_sources.extend(path);
         }
-        sources.truncate(SOURCES_MAX);
-        uploads.push(BlobUpload { blob: blob.clone(), display_digest, sources });
+        mount_sources.truncate(SOURCES_MAX);
+        uploads.push(BlobUpload { blob: blob.clone(), display_digest, sources: mount_sources });
     }
     Ok(uploads)
 }
 
 /// Another repository's path in the target registry; `None` if it is in a different registry.
-fn mount_source_path(options: &PullOptions, reference: &Reference, other: &Reference) -> Option<String> {
+fn mount_source_path(options: &PullOptions, reference: &Reference, other_repository: &Reference) -> Option<String> {
     let upstream =
         |name: &Reference| options.registries.endpoints(name).ok()?.into_iter().find(|upstream| !upstream.is_mirror);
-    let (target, source) = (upstream(reference)?, upstream(other)?);
-    (target.host == source.host && target.repository != source.repository).then_some(source.repository)
+    let (target_endpoint, source_endpoint) = (upstream(reference)?, upstream(other_repository)?);
+    (target_endpoint.host == source_endpoint.host && target_endpoint.repository != source_endpoint.repository)
+        .then_some(source_endpoint.repository)
 }
 
 impl Push<'_> {
     async fn push_blob(&self, upload: &BlobUpload) -> Result<(), PushError> {
-        let report = |event| {
+        let report_event = |event| {
             if let Some(display_digest) = &upload.display_digest {
                 self.progress.layer(display_digest, event);
             }
         };
         if self.receiver.has_blob(&upload.blob.digest).await? {
-            report(LayerEvent::LayerExists);
+            report_event(LayerEvent::LayerExists);
             return Ok(());
         }
         let mut upload_url = None;
-        for from in &upload.sources {
-            match self.receiver.start_upload(Some((&upload.blob.digest, from))).await {
+        for source_repository in &upload.sources {
+            match self.receiver.start_upload(Some((&upload.blob.digest, source_repository))).await {
                 Ok(Upload::Mounted) => {
-                    report(LayerEvent::Mounted { from: from.clone() });
+                    report_event(LayerEvent::Mounted { from: source_repository.clone() });
                     return Ok(());
                 }
                 // The registry did not mount the blob, and started a normal upload instead.
                 Ok(Upload::At(location)) => upload_url = Some(location),
                 Err(error) => {
-                    tracing::debug!(%error, blob = %upload.blob.digest, %from, "cannot mount the blob: uploading it instead")
+                    tracing::debug!(%error, blob = %upload.blob.digest, from = %source_repository, "cannot mount the blob: uploading it instead")
                 }
             }
         }
@@ -188,18 +190,18 @@ impl Push<'_> {
                 None => self.receiver.start_upload(None).await?,
             };
             let Upload::At(location) = location else { return Ok(()) };
-            match self.upload_with_progress(upload, location, &report).await {
+            match self.upload_with_progress(upload, location, &report_event).await {
                 Ok(()) => break,
                 Err(error) if error.is_retryable() && attempt < timeouts.attempts => {
                     let delay = timeouts.backoff_delay(attempt);
                     tracing::debug!(%error, blob = %upload.blob.digest, wait = ?delay, "retrying the blob upload");
-                    report(LayerEvent::Retrying { seconds: delay.as_secs() });
+                    report_event(LayerEvent::Retrying { seconds: delay.as_secs() });
                     sleep(delay).await;
                 }
                 Err(error) => return Err(error.into()),
             }
         }
-        report(LayerEvent::Pushed);
+        report_event(LayerEvent::Pushed);
         Ok(())
     }
 
@@ -207,12 +209,15 @@ impl Push<'_> {
         &self,
         upload: &BlobUpload,
         upload_url: ScopedUrl,
-        report: &impl Fn(LayerEvent),
+        report_event: &impl Fn(LayerEvent),
     ) -> Result<(), RegistryError> {
-        let (sent_bytes, total) = (Arc::new(AtomicU64::new(0)), upload.blob.size);
+        let (sent_bytes, total_bytes) = (Arc::new(AtomicU64::new(0)), upload.blob.size);
         let file = self.store.blob_path(&upload.blob.digest);
         let upload_future = self.receiver.upload_blob(upload_url, &upload.blob, &file, &sent_bytes);
-        with_progress(upload_future, &sent_bytes, |current| report(LayerEvent::Pushing { current, total })).await
+        with_progress(upload_future, &sent_bytes, |current| {
+            report_event(LayerEvent::Pushing { current, total: total_bytes })
+        })
+        .await
     }
 }
 

@@ -38,23 +38,27 @@ impl DockerSettings {
     fn parse(settings: Map<String, Value>) -> Result<Self, String> {
         let daemon_json: DaemonJsonRegistries = serde_json::from_value(settings.into())
             .map_err(|error| format!("registry-mirrors and insecure-registries must be lists of strings: {error}"))?;
-        let mut parsed = Self::default();
+        let mut docker_settings = Self::default();
         for text in daemon_json.registry_mirrors.unwrap_or_default() {
-            let is_plain = |url: &Url| url.username().is_empty() && url.query().is_none() && url.fragment().is_none();
-            let url = Url::parse(&text).ok().filter(|url| matches!(url.scheme(), "http" | "https") && is_plain(url));
-            parsed.mirrors.push(url.ok_or_else(|| format!("mirror {text:?} is not a URL like https://HOST[:PORT]"))?);
+            let is_plain_url =
+                |url: &Url| url.username().is_empty() && url.query().is_none() && url.fragment().is_none();
+            let url =
+                Url::parse(&text).ok().filter(|url| matches!(url.scheme(), "http" | "https") && is_plain_url(url));
+            docker_settings
+                .mirrors
+                .push(url.ok_or_else(|| format!("mirror {text:?} is not a URL like https://HOST[:PORT]"))?);
         }
         for text in daemon_json.insecure_registries.unwrap_or_default() {
             let host = text.trim_start_matches("http://").trim_start_matches("https://").trim_end_matches('/');
             match host.parse() {
-                Ok(subnet) => parsed.insecure_subnets.push(subnet),
+                Ok(subnet) => docker_settings.insecure_subnets.push(subnet),
                 Err(_) if host.is_empty() || host.contains(['/', ' ']) => {
                     return Err(format!("insecure registry {text:?} is neither HOST[:PORT] nor a subnet"));
                 }
-                Err(_) => parsed.insecure_hosts.push(host.to_owned()),
+                Err(_) => docker_settings.insecure_hosts.push(host.to_owned()),
             }
         }
-        Ok(parsed)
+        Ok(docker_settings)
     }
 
     /// Whether `HOST[:PORT]` may be used without verified TLS. Loopback addresses always may. Resolves the name if subnets are listed.
@@ -63,15 +67,15 @@ impl DockerSettings {
             Some(rest) => rest.split(']').next().unwrap_or_default(),
             None => registry.split(':').next().unwrap_or_default(),
         };
-        let is_listed = |address: &IpAddr| self.insecure_subnets.iter().any(|subnet| subnet.contains(address));
-        if host == "localhost" || self.insecure_hosts.iter().any(|listed| listed == registry) {
+        let in_insecure_subnet = |address: &IpAddr| self.insecure_subnets.iter().any(|subnet| subnet.contains(address));
+        if host == "localhost" || self.insecure_hosts.iter().any(|insecure_host| insecure_host == registry) {
             return true;
         }
         match host.parse::<IpAddr>() {
-            Ok(address) => address.is_loopback() || is_listed(&address),
+            Ok(address) => address.is_loopback() || in_insecure_subnet(&address),
             Err(_) if self.insecure_subnets.is_empty() || host == DEFAULT_DOMAIN => false,
             // A name that does not resolve is treated as secure. Connecting to it fails later.
-            Err(_) => resolve_blocking(host).is_ok_and(|addresses| addresses.iter().any(is_listed)),
+            Err(_) => resolve_blocking(host).is_ok_and(|addresses| addresses.iter().any(in_insecure_subnet)),
         }
     }
 
@@ -104,9 +108,9 @@ impl DockerSettings {
         if !self.mirrors.is_empty() && !is_configured(DEFAULT_DOMAIN) {
             lines.push(format!("[[registry]]\n{}\n", format_location(DEFAULT_DOMAIN)));
             for url in self.mirrors.iter().filter(|url| url.path() == "/") {
-                let insecure = self.scheme_for_mirror(url) != Scheme::Https;
+                let is_insecure = self.scheme_for_mirror(url) != Scheme::Https;
                 lines.push(format!(
-                    "[[registry.mirror]]\n{}\ninsecure = {insecure}\n",
+                    "[[registry.mirror]]\n{}\ninsecure = {is_insecure}\n",
                     format_location(url.authority())
                 ));
             }

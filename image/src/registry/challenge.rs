@@ -18,9 +18,9 @@ pub(super) fn parse_challenge_headers<'a>(headers: impl Iterator<Item = &'a str>
 
 fn parse_header(text: &str) -> Vec<Challenge> {
     let mut challenges: Vec<(String, BTreeMap<String, String>)> = Vec::new();
-    let mut unparsed = text.trim_start_matches([' ', ',', '\t']);
-    while !unparsed.is_empty() {
-        let (token, remainder) = split_token(unparsed);
+    let mut remaining_text = text.trim_start_matches([' ', ',', '\t']);
+    while !remaining_text.is_empty() {
+        let (token, remainder) = split_token(remaining_text);
         if token.is_empty() {
             break;
         }
@@ -29,12 +29,12 @@ fn parse_header(text: &str) -> Vec<Challenge> {
             if let Some((_, parameters)) = challenges.last_mut() {
                 parameters.entry(token.to_ascii_lowercase()).or_insert(value);
             }
-            unparsed = remainder;
+            remaining_text = remainder;
         } else {
             challenges.push((token.to_ascii_lowercase(), BTreeMap::new()));
-            unparsed = remainder;
+            remaining_text = remainder;
         }
-        unparsed = unparsed.trim_start_matches([' ', ',', '\t']);
+        remaining_text = remaining_text.trim_start_matches([' ', ',', '\t']);
     }
     challenges.into_iter().filter_map(|(scheme, parameters)| build_challenge(&scheme, parameters)).collect()
 }
@@ -52,21 +52,21 @@ fn build_challenge(scheme: &str, mut parameters: BTreeMap<String, String>) -> Op
 }
 
 fn split_token(text: &str) -> (&str, &str) {
-    let is_token = |c: char| c.is_ascii_alphanumeric() || "!#$%&'*+-.^_`|~/".contains(c);
-    text.split_at(text.find(|c| !is_token(c)).unwrap_or(text.len()))
+    let is_token_char = |c: char| c.is_ascii_alphanumeric() || "!#$%&'*+-.^_`|~/".contains(c);
+    text.split_at(text.find(|c| !is_token_char(c)).unwrap_or(text.len()))
 }
 
 fn split_parameter_value(text: &str) -> (String, &str) {
-    let Some(quoted) = text.strip_prefix('"') else {
-        let end = text.find([',', ' ', '\t']).unwrap_or(text.len());
-        return (text[..end].to_owned(), &text[end..]);
+    let Some(quoted_text) = text.strip_prefix('"') else {
+        let value_end = text.find([',', ' ', '\t']).unwrap_or(text.len());
+        return (text[..value_end].to_owned(), &text[value_end..]);
     };
     let mut value = String::new();
-    let mut characters = quoted.char_indices();
+    let mut characters = quoted_text.char_indices();
     while let Some((position, character)) = characters.next() {
         match character {
-            '"' => return (value, &quoted[position + 1..]),
-            '\\' => value.extend(characters.next().map(|(_, escaped)| escaped)),
+            '"' => return (value, &quoted_text[position + 1..]),
+            '\\' => value.extend(characters.next().map(|(_, escaped_char)| escaped_char)),
             other => value.push(other),
         }
     }

@@ -17,13 +17,13 @@ pub enum RegistryError {
     /// The connection was refused.
     #[error("cannot reach registry {host}: connection refused (is it running?)")]
     Refused {
-        /// Host name and port.
+        /// The registry's host name and port.
         host: String,
     },
     /// The registry is unreachable.
     #[error("cannot reach registry {host}: {reason}")]
     Unreachable {
-        /// Host name and port.
+        /// The registry's host name and port.
         host: String,
         /// The chain of causes, down to the system call.
         reason: String,
@@ -34,7 +34,7 @@ pub enum RegistryError {
          or mark it insecure in registries.conf"
     )]
     Certificate {
-        /// Host name and port.
+        /// The registry's host name and port.
         host: String,
         /// Why the certificate is not trusted.
         reason: String,
@@ -42,13 +42,13 @@ pub enum RegistryError {
     /// The registry does not speak TLS.
     #[error("registry {host} does not speak https: mark it insecure in registries.conf to use plain http")]
     NotTls {
-        /// Host name and port.
+        /// The registry's host name and port.
         host: String,
     },
     /// The registry did not respond in time.
     #[error("registry {host} did not answer: {waiting} took longer than {seconds} s")]
     Timeout {
-        /// Host name and port.
+        /// The registry's host name and port.
         host: String,
         /// The step that timed out.
         waiting: &'static str,
@@ -58,7 +58,7 @@ pub enum RegistryError {
     /// The connection broke.
     #[error("the connection to registry {host} broke: {reason}")]
     Broken {
-        /// Host name and port.
+        /// The registry's host name and port.
         host: String,
         /// Why the connection broke.
         reason: String,
@@ -66,7 +66,7 @@ pub enum RegistryError {
     /// The registry returned an error that has no dedicated variant.
     #[error("registry {host} answered {status}{detail} to {request}")]
     Status {
-        /// Host name and port.
+        /// The registry's host name and port.
         host: String,
         /// A description of the request that failed.
         request: String,
@@ -80,7 +80,7 @@ pub enum RegistryError {
         "registry {host} refuses more requests for now (toomanyrequests{detail}): try again in {seconds} s, or log in"
     )]
     TooManyRequests {
-        /// Host name and port.
+        /// The registry's host name and port.
         host: String,
         /// The registry's message, with a leading separator.
         detail: String,
@@ -98,7 +98,7 @@ pub enum RegistryError {
     /// There is no such repository.
     #[error("repository {name} not found: {detail}")]
     NameUnknown {
-        /// The name as the user wrote it.
+        /// The repository name as the user wrote it.
         name: String,
         /// The registry's message.
         detail: String,
@@ -106,7 +106,7 @@ pub enum RegistryError {
     /// The repository may not be read.
     #[error("pull access denied for {name}, repository does not exist or may require 'skep login': {detail}")]
     Denied {
-        /// The name as the user wrote it.
+        /// The repository name as the user wrote it.
         name: String,
         /// The registry's message.
         detail: String,
@@ -114,7 +114,7 @@ pub enum RegistryError {
     /// The repository may not be written.
     #[error("push access denied for {name}, repository does not exist or may require 'skep login': {detail}")]
     PushDenied {
-        /// The name as the user wrote it.
+        /// The repository name as the user wrote it.
         name: String,
         /// The registry's message.
         detail: String,
@@ -122,7 +122,7 @@ pub enum RegistryError {
     /// User and password are wrong.
     #[error("{host}: unauthorized: {detail}")]
     Unauthorized {
-        /// Host name and port.
+        /// The registry's host name and port.
         host: String,
         /// The registry's message.
         detail: String,
@@ -130,7 +130,7 @@ pub enum RegistryError {
     /// The registry redirects to a forbidden location.
     #[error("registry {host} redirects to {location}, which is refused: {reason}")]
     Redirect {
-        /// Host name and port.
+        /// The registry's host name and port.
         host: String,
         /// The redirect target.
         location: String,
@@ -140,7 +140,7 @@ pub enum RegistryError {
     /// The registry requires an unsupported or unsafe authentication method.
     #[error("cannot log in to registry {host}: {reason}")]
     Challenge {
-        /// Host name and port.
+        /// The registry's host name and port.
         host: String,
         /// A description of the problem.
         reason: String,
@@ -148,9 +148,9 @@ pub enum RegistryError {
     /// The response exceeds the size limit for this kind of document.
     #[error("registry {host} sent a {what} of more than {bytes_max} bytes, which is refused")]
     TooLarge {
-        /// Host name and port.
+        /// The registry's host name and port.
         host: String,
-        /// The kind of document.
+        /// The kind of registry document that is too large, such as a manifest.
         what: &'static str,
         /// The limit, in bytes.
         bytes_max: u64,
@@ -158,9 +158,9 @@ pub enum RegistryError {
     /// The content does not match the requested digest.
     #[error("registry {host} sent a wrong {what}: expected digest {expected}, received {actual}")]
     WrongDigest {
-        /// Host name and port.
+        /// The registry's host name and port.
         host: String,
-        /// The kind of document.
+        /// The kind of content whose digest is wrong, such as a manifest.
         what: &'static str,
         /// The requested digest.
         expected: Digest,
@@ -170,7 +170,7 @@ pub enum RegistryError {
     /// The blob's size does not match the manifest.
     #[error("registry {host} sent blob {digest} with a wrong size: expected {expected} bytes, received {received}")]
     WrongSize {
-        /// Host name and port.
+        /// The registry's host name and port.
         host: String,
         /// The blob's digest.
         digest: Digest,
@@ -182,7 +182,7 @@ pub enum RegistryError {
     /// The blob was truncated on repeated attempts.
     #[error("registry {host} sent blob {digest} truncated: expected {expected} bytes, received {received}")]
     Truncated {
-        /// Host name and port.
+        /// The registry's host name and port.
         host: String,
         /// The blob's digest.
         digest: Digest,
@@ -194,7 +194,7 @@ pub enum RegistryError {
     /// The HTTP client could not be created.
     #[error("cannot prepare the connection to registry {host}: {reason}")]
     Client {
-        /// Host name and port.
+        /// The registry's host name and port.
         host: String,
         /// Why the HTTP client could not be created.
         reason: String,
@@ -315,17 +315,17 @@ impl RegistryError {
         let host = host.to_owned();
         let mut reason = String::new();
         let mut cause: Option<&(dyn StdError + 'static)> = Some(error);
-        while let Some(current) = cause {
-            if let Some(io) = current.downcast_ref::<io::Error>()
-                && io.kind() == io::ErrorKind::ConnectionRefused
+        while let Some(current_error) = cause {
+            if let Some(io_error) = current_error.downcast_ref::<io::Error>()
+                && io_error.kind() == io::ErrorKind::ConnectionRefused
             {
                 return RegistryError::Refused { host };
             }
-            if let Some(tls) = find_tls_error(current) {
+            if let Some(tls) = find_tls_error(current_error) {
                 return RegistryError::from_tls_error(host, tls);
             }
-            reason = current.to_string();
-            cause = current.source();
+            reason = current_error.to_string();
+            cause = current_error.source();
         }
         if error.is_connect() {
             RegistryError::Unreachable { host, reason }
@@ -349,12 +349,12 @@ pub(super) fn is_retryable_status(status: u16) -> bool {
 
 /// Finds a wrapped rustls error. An error inside an `io::Error` is not in its `source()` chain.
 fn find_tls_error<'a>(error: &'a (dyn StdError + 'static)) -> Option<&'a rustls::Error> {
-    let mut current = error;
+    let mut current_error = error;
     loop {
-        if let Some(tls) = current.downcast_ref::<rustls::Error>() {
+        if let Some(tls) = current_error.downcast_ref::<rustls::Error>() {
             return Some(tls);
         }
-        current = current.downcast_ref::<io::Error>()?.get_ref()?;
+        current_error = current_error.downcast_ref::<io::Error>()?.get_ref()?;
     }
 }
 

@@ -43,9 +43,10 @@ impl<'a> Failover<'a> {
         let (transports, health) = (&self.repository.transports, self.endpoint_health());
         while let Some(index) = self.remaining.pop() {
             let endpoint = &transports[index].endpoint;
-            let responds_by_other_scheme = transports.iter().zip(health.iter()).any(|(other, health)| {
-                (other.endpoint.host == endpoint.host && other.endpoint.repository == endpoint.repository)
-                    && other.endpoint.scheme != endpoint.scheme
+            let responds_by_other_scheme = transports.iter().zip(health.iter()).any(|(other_transport, health)| {
+                (other_transport.endpoint.host == endpoint.host
+                    && other_transport.endpoint.repository == endpoint.repository)
+                    && other_transport.endpoint.scheme != endpoint.scheme
                     && matches!(health, Health::Working | Health::Refusing)
             });
             if !responds_by_other_scheme {
@@ -68,9 +69,9 @@ impl<'a> Failover<'a> {
         match result {
             Ok(value) => {
                 let failures = self.failures_by_host();
-                for (_, note) in failures.iter().filter(|(index, _)| self.is_mirror_on_other_host(*index)) {
-                    tracing::info!("{note}");
-                    self.repository.add_user_notice(note.clone());
+                for (_, failure_message) in failures.iter().filter(|(index, _)| self.is_mirror_on_other_host(*index)) {
+                    tracing::info!("{failure_message}");
+                    self.repository.add_user_notice(failure_message.clone());
                 }
                 Some(value)
             }
@@ -82,25 +83,28 @@ impl<'a> Failover<'a> {
     }
 
     fn is_mirror_on_other_host(&self, index: usize) -> bool {
-        let [endpoint, current] = [index, self.current].map(|index| &self.repository.transports[index].endpoint);
-        endpoint.is_mirror && endpoint.host != current.host
+        let [endpoint, current_endpoint] =
+            [index, self.current].map(|index| &self.repository.transports[index].endpoint);
+        endpoint.is_mirror && endpoint.host != current_endpoint.host
     }
 
     /// For each host, the index and description of its most informative error.
     fn failures_by_host(&self) -> Vec<(usize, String)> {
         let endpoint_at = |index: usize| &self.repository.transports[index].endpoint;
         let is_most_informative = |(index, error): &(&usize, &RegistryError)| {
-            let same_host_errors =
-                self.errors.iter().filter(|(other, _)| endpoint_at(**other).host == endpoint_at(**index).host);
-            same_host_errors.into_iter().all(|(other, other_error)| {
-                (other_error.informativeness_rank(), other) <= (error.informativeness_rank(), *index)
+            let same_host_errors = self
+                .errors
+                .iter()
+                .filter(|(other_index, _)| endpoint_at(**other_index).host == endpoint_at(**index).host);
+            same_host_errors.into_iter().all(|(other_index, other_error)| {
+                (other_error.informativeness_rank(), other_index) <= (error.informativeness_rank(), *index)
             })
         };
-        let describe = |(index, error): (&usize, &RegistryError)| {
-            let kind = if endpoint_at(*index).is_mirror { "mirror" } else { "registry" };
-            (*index, format!("{kind} {}: {error}", endpoint_at(*index).host))
+        let describe_failure = |(index, error): (&usize, &RegistryError)| {
+            let endpoint_kind = if endpoint_at(*index).is_mirror { "mirror" } else { "registry" };
+            (*index, format!("{endpoint_kind} {}: {error}", endpoint_at(*index).host))
         };
-        self.errors.iter().filter(is_most_informative).map(describe).collect()
+        self.errors.iter().filter(is_most_informative).map(describe_failure).collect()
     }
 
     /// The most informative error. If several hosts were tried, it lists each with its reason.

@@ -72,16 +72,22 @@ impl Repository {
         reference: &Reference,
         endpoints: Vec<Endpoint>,
         credentials: impl Fn(&Endpoint) -> Option<Credentials>,
-        hint: Option<String>,
+        credentials_hint: Option<String>,
         settings: &RegistrySettings,
     ) -> Result<Repository, RegistryError> {
         let new_transport = |endpoint: Endpoint| {
             let credentials = credentials(&endpoint);
             Transport::new(endpoint, credentials, settings)
         };
-        let health = Mutex::new(vec![Health::Untried; endpoints.len()]);
+        let endpoint_health = Mutex::new(vec![Health::Untried; endpoints.len()]);
         let transports = endpoints.into_iter().map(new_transport).collect::<Result<_, _>>()?;
-        Ok(Repository { reference: reference.clone(), transports, health, hint, notes: Mutex::default() })
+        Ok(Repository {
+            reference: reference.clone(),
+            transports,
+            health: endpoint_health,
+            hint: credentials_hint,
+            notes: Mutex::default(),
+        })
     }
 
     /// Resolves a tag to its digest without fetching the manifest; `None` if the registry does not report it, as some
@@ -135,17 +141,22 @@ impl Repository {
             let (detail, request) = (" with a page that is not a manifest".to_owned(), format!("GET /v2/{path}"));
             return Err(RegistryError::Status { host: transport.host(), request, status: 200, detail });
         }
-        let expected = match target {
+        let expected_digest = match target {
             Target::Digest(digest) => Some(*digest),
             Target::Tag(_) | Target::Referrers(_) => header_digest,
         };
-        let actual =
-            expected.map_or_else(|| Digest::of(&bytes), |expected: Digest| expected.digest_with_same_algorithm(&bytes));
-        match expected {
-            Some(expected) if expected != actual => {
-                Err(RegistryError::WrongDigest { host: transport.host(), what: "manifest", expected, actual })
-            }
-            _ => Ok((actual, bytes)),
+        let actual_digest = expected_digest.map_or_else(
+            || Digest::of(&bytes),
+            |expected_digest: Digest| expected_digest.digest_with_same_algorithm(&bytes),
+        );
+        match expected_digest {
+            Some(expected_digest) if expected_digest != actual_digest => Err(RegistryError::WrongDigest {
+                host: transport.host(),
+                what: "manifest",
+                expected: expected_digest,
+                actual: actual_digest,
+            }),
+            _ => Ok((actual_digest, bytes)),
         }
     }
 
@@ -182,12 +193,22 @@ impl Repository {
         }
         let bytes = transport.read_body(response, document_kind, bytes_max as usize).await?;
         if bytes.len() as u64 != blob.size {
-            let (expected, received) = (blob.size, bytes.len() as u64);
-            return Err(RegistryError::WrongSize { host, digest: blob.digest, expected, received });
+            let (expected_size, received_size) = (blob.size, bytes.len() as u64);
+            return Err(RegistryError::WrongSize {
+                host,
+                digest: blob.digest,
+                expected: expected_size,
+                received: received_size,
+            });
         }
-        let actual = blob.digest.digest_with_same_algorithm(&bytes);
-        if actual != blob.digest {
-            return Err(RegistryError::WrongDigest { host, what: document_kind, expected: blob.digest, actual });
+        let actual_digest = blob.digest.digest_with_same_algorithm(&bytes);
+        if actual_digest != blob.digest {
+            return Err(RegistryError::WrongDigest {
+                host,
+                what: document_kind,
+                expected: blob.digest,
+                actual: actual_digest,
+            });
         }
         Ok(bytes)
     }
@@ -203,8 +224,8 @@ impl Repository {
         sender: mpsc::Sender<Bytes>,
         mut progress: impl FnMut(BlobEvent),
     ) -> Result<String, RegistryError> {
-        let mut received = 0;
-        let mut sink = BlobSink { sender: &sender, received: &mut received, progress: &mut progress };
+        let mut received_bytes = 0;
+        let mut sink = BlobSink { sender: &sender, received: &mut received_bytes, progress: &mut progress };
         let mut failover = Failover::new(self);
         while let Some(transport) = failover.next_endpoint() {
             if failover.record_endpoint_result(self.stream_blob_from(transport, blob, &mut sink).await).is_some() {
@@ -220,7 +241,7 @@ impl Repository {
         blob: &Descriptor,
         sink: &mut BlobSink<'_, F>,
     ) -> Result<(), RegistryError> {
-        let (mut attempt, mut stalled_attempts, mut last) = (0, 0, None);
+        let (mut attempt, mut stalled_attempts, mut last_error) = (0, 0, None);
         loop {
             let received_before = *sink.received;
             let Err(error) = self.download_blob_range(transport, blob, sink).await else { return Ok(()) };
@@ -235,14 +256,14 @@ impl Repository {
             let is_unreachable = !has_progressed && transport.should_skip_endpoint(&error);
             let should_give_up = is_unreachable || !error.is_retryable();
             tracing::debug!(%error, blob = %blob.digest, received = *sink.received, "blob download failed");
-            let error = more_specific_error(last.take(), error);
+            let error = more_specific_error(last_error.take(), error);
             if should_give_up || stalled_attempts >= transport.timeouts.attempts || attempt >= BLOB_ATTEMPTS_MAX {
                 return Err(error);
             }
-            last = Some(error);
-            let delay = transport.timeouts.backoff_delay(stalled_attempts);
-            (sink.progress)(BlobEvent::Retrying(delay));
-            sleep(delay).await;
+            last_error = Some(error);
+            let retry_delay = transport.timeouts.backoff_delay(stalled_attempts);
+            (sink.progress)(BlobEvent::Retrying(retry_delay));
+            sleep(retry_delay).await;
         }
     }
 
@@ -267,41 +288,41 @@ impl Repository {
                 return Err(self.map_error_response(transport, error_response, None));
             }
         };
-        let start = content_range_start(&response);
-        let wrong_size_error = |received| RegistryError::WrongSize {
+        let range_start = content_range_start(&response);
+        let wrong_size_error = |received_bytes| RegistryError::WrongSize {
             host: transport.host(),
             digest: blob.digest,
             expected: blob.size,
-            received,
+            received: received_bytes,
         };
-        if start > offset {
+        if range_start > offset {
             let (host, reason) = (transport.host(), "it sent a different byte range than requested".into());
             return Err(RegistryError::Broken { host, reason });
         }
         if let Some(length) = response.content_length()
-            && start.saturating_add(length) != blob.size
+            && range_start.saturating_add(length) != blob.size
         {
-            return Err(wrong_size_error(start.saturating_add(length)));
+            return Err(wrong_size_error(range_start.saturating_add(length)));
         }
         // A server without range support restarts at offset 0: skip the bytes already received.
-        let mut bytes_to_skip = offset - start;
+        let mut bytes_to_skip = offset - range_start;
         let mut throughput = Throughput::default();
         while let Some(mut chunk) = transport.next_body_chunk(&mut response, &mut throughput).await? {
-            let skipped = bytes_to_skip.min(chunk.len() as u64);
-            bytes_to_skip -= skipped;
-            let chunk = chunk.split_off(usize::try_from(skipped).unwrap_or(usize::MAX));
+            let skipped_bytes = bytes_to_skip.min(chunk.len() as u64);
+            bytes_to_skip -= skipped_bytes;
+            let chunk = chunk.split_off(usize::try_from(skipped_bytes).unwrap_or(usize::MAX));
             if chunk.is_empty() {
                 continue;
             }
-            let total = *sink.received + chunk.len() as u64;
-            if total > blob.size {
-                return Err(wrong_size_error(total));
+            let total_received = *sink.received + chunk.len() as u64;
+            if total_received > blob.size {
+                return Err(wrong_size_error(total_received));
             }
             if sink.sender.send(chunk).await.is_err() {
                 return Ok(());
             }
-            *sink.received = total;
-            (sink.progress)(BlobEvent::Received(total));
+            *sink.received = total_received;
+            (sink.progress)(BlobEvent::Received(total_received));
         }
         if *sink.received < blob.size {
             let (host, digest) = (transport.host(), blob.digest);
@@ -354,7 +375,7 @@ impl Repository {
         }
     }
 
-    /// Returns and clears the notes recorded since the last call.
+    /// Returns and clears the messages for the user about failures that the client has recovered from since the last call.
     pub(crate) fn take_user_notices(&self) -> Vec<String> {
         std::mem::take(&mut self.notes.lock().unwrap_or_else(PoisonError::into_inner))
     }
@@ -379,8 +400,8 @@ impl Repository {
         error_response: ErrorResponse,
         target: Option<Target<'_>>,
     ) -> RegistryError {
-        let detail = |default: &str| {
-            if error_response.detail.is_empty() { default.to_owned() } else { error_response.detail.clone() }
+        let detail = |default_detail: &str| {
+            if error_response.detail.is_empty() { default_detail.to_owned() } else { error_response.detail.clone() }
         };
         match (error_response.status, target) {
             (401, _) => self.access_denied_error(detail("unauthorized: authentication required")),
@@ -428,9 +449,9 @@ pub(crate) async fn check_login(
             Ok(RequestOutcome::Refused(error_response)) => transport.status_error(error_response),
             Err(error) => error,
         };
-        let responded = error.is_registry_response();
+        let has_responded = error.is_registry_response();
         last_error = Some(more_specific_error(last_error, error));
-        if responded {
+        if has_responded {
             break;
         }
     }
@@ -449,7 +470,7 @@ fn more_specific_error(previous_error: Option<RegistryError>, error: RegistryErr
 
 fn accept_headers() -> HeaderMap {
     HeaderMap::from_iter(
-        HeaderValue::from_str(&ACCEPTED_MEDIA_TYPES.join(", ")).ok().map(|accepted| (ACCEPT, accepted)),
+        HeaderValue::from_str(&ACCEPTED_MEDIA_TYPES.join(", ")).ok().map(|media_types| (ACCEPT, media_types)),
     )
 }
 
@@ -472,6 +493,7 @@ fn content_range_start(response: &Response) -> u64 {
         return 0;
     }
     let range = response.headers().get(CONTENT_RANGE).and_then(|value| value.to_str().ok());
-    let start = range.and_then(|range| range.trim().strip_prefix("bytes ")?.split('-').next()?.trim().parse().ok());
-    start.unwrap_or(u64::MAX)
+    let start_offset =
+        range.and_then(|range| range.trim().strip_prefix("bytes ")?.split('-').next()?.trim().parse().ok());
+    start_offset.unwrap_or(u64::MAX)
 }

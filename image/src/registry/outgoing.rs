@@ -14,7 +14,7 @@ use tokio::io::{AsyncReadExt, AsyncSeekExt};
 
 const READ_CHUNK_BYTES: u64 = 256 << 10;
 
-/// A body that can be sent again.
+/// An HTTP request body that can be sent again when the request is retried.
 #[derive(Debug, Clone)]
 pub(super) struct RequestBody {
     content: Content,
@@ -33,10 +33,15 @@ impl RequestBody {
         RequestBody { content: Content::Memory(bytes.into()), sent: Arc::default() }
     }
 
-    /// A body that sends `length` bytes of a file from offset `start`. The `sent` counter begins at `start`, so it tracks how much of the
+    /// A body that sends `length` bytes of a file from offset `start_offset`. The `bytes_sent` counter begins at `start_offset`, so it tracks how much of the
     /// whole file has been sent.
-    pub(super) fn from_file_range(path: PathBuf, start: u64, length: u64, sent: Arc<AtomicU64>) -> RequestBody {
-        RequestBody { content: Content::File { path, start, length }, sent }
+    pub(super) fn from_file_range(
+        path: PathBuf,
+        start_offset: u64,
+        length: u64,
+        bytes_sent: Arc<AtomicU64>,
+    ) -> RequestBody {
+        RequestBody { content: Content::File { path, start: start_offset, length }, sent: bytes_sent }
     }
 
     pub(super) fn bytes_sent(&self) -> u64 {
@@ -46,12 +51,12 @@ impl RequestBody {
     pub(super) fn attach_to_request(&self, request: RequestBuilder) -> RequestBuilder {
         match &self.content {
             Content::Memory(bytes) => request.body(bytes.clone()),
-            Content::File { path, start, length } => {
-                self.sent.store(*start, Ordering::Relaxed);
+            Content::File { path, start: start_offset, length } => {
+                self.sent.store(*start_offset, Ordering::Relaxed);
                 let reader = FileRangeReader {
                     path: path.clone(),
                     file: None,
-                    at: *start,
+                    at: *start_offset,
                     remaining: *length,
                     sent: Arc::clone(&self.sent),
                 };

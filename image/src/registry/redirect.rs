@@ -5,27 +5,27 @@ use skep_http::{host_as_ip_address, is_cloud_metadata, is_internal_address};
 
 /// A redirect must not point to this host or to a cloud metadata service. It may go from https to http only for content
 /// that `is_verified` by its digest: registries keep blobs in object stores without TLS.
-pub(super) fn check_redirect(from: &Url, to: &Url, is_verified: bool) -> Result<(), &'static str> {
-    match (from.scheme(), to.scheme()) {
+pub(super) fn check_redirect(source_url: &Url, target_url: &Url, is_verified: bool) -> Result<(), &'static str> {
+    match (source_url.scheme(), target_url.scheme()) {
         ("https", "http") if !is_verified => return Err("it downgrades https to http"),
         (_, "http" | "https") => {}
         _ => return Err("it is not an http or https URL"),
     }
-    check_target_url(from, to)
+    check_target_url(source_url, target_url)
 }
 
-/// Checks that `from` may refer the client to `to`, by a redirect or as its token server.
-pub(super) fn check_target_url(from: &Url, to: &Url) -> Result<(), &'static str> {
-    if !to.username().is_empty() || to.password().is_some() {
+/// Checks that `source_url` may refer the client to `target_url`, by a redirect or as its token server.
+pub(super) fn check_target_url(source_url: &Url, target_url: &Url) -> Result<(), &'static str> {
+    if !target_url.username().is_empty() || target_url.password().is_some() {
         return Err("it contains credentials");
     }
-    if to.host_str() == from.host_str() {
+    if target_url.host_str() == source_url.host_str() {
         return Ok(());
     }
-    if host_as_ip_address(to).is_some_and(is_cloud_metadata) {
+    if host_as_ip_address(target_url).is_some_and(is_cloud_metadata) {
         return Err("it is a cloud metadata address");
     }
-    if has_internal_host(to) && !has_internal_host(from) {
+    if has_internal_host(target_url) && !has_internal_host(source_url) {
         return Err("it is an address of this machine");
     }
     Ok(())

@@ -14,7 +14,7 @@ const RESULTS_BYTES_MAX: usize = 4 << 20;
 pub struct SearchResult {
     /// The repository's name within the registry.
     pub name: String,
-    /// The owner's description.
+    /// The repository's description, written by its owner.
     pub description: Option<String>,
     /// The number of stars.
     pub star_count: i64,

@@ -146,9 +146,9 @@ impl Transport {
     }
 
     /// Requests push scope, and pull scope for the repositories that blobs are mounted from.
-    pub(super) fn use_push_scopes(&mut self, readable: &[String]) {
+    pub(super) fn use_push_scopes(&mut self, mount_sources: &[String]) {
         self.scopes = vec![format!("repository:{}:pull,push", self.endpoint.repository)];
-        self.scopes.extend(readable.iter().map(|repository| format!("repository:{repository}:pull")));
+        self.scopes.extend(mount_sources.iter().map(|repository| format!("repository:{repository}:pull")));
     }
 
     pub(super) fn host(&self) -> String {
@@ -201,7 +201,7 @@ impl Transport {
         loop {
             attempt += 1;
             let result = self.send_authenticated(&method, &scoped_url, headers, body).await;
-            let (error, delay) = match result {
+            let (error, retry_delay) = match result {
                 Ok(RequestOutcome::Refused(error_response)) if is_retryable_status(error_response.status) => {
                     (self.status_error(error_response), None)
                 }
@@ -213,15 +213,15 @@ impl Transport {
                 Ok(outcome) => return Ok(outcome),
             };
             let max_attempts = self.max_attempts_for_error(&error);
-            let delay = delay.unwrap_or_else(|| self.timeouts.backoff_delay(attempt));
-            if delay > self.timeouts.retry_after_max {
-                return Err(self.rate_limit_error(error, delay));
+            let retry_delay = retry_delay.unwrap_or_else(|| self.timeouts.backoff_delay(attempt));
+            if retry_delay > self.timeouts.retry_after_max {
+                return Err(self.rate_limit_error(error, retry_delay));
             }
             if attempt >= max_attempts {
                 return Err(error);
             }
-            tracing::debug!(registry = %self.endpoint.host, %error, wait = ?delay, "retrying request");
-            sleep(delay).await;
+            tracing::debug!(registry = %self.endpoint.host, %error, wait = ?retry_delay, "retrying request");
+            sleep(retry_delay).await;
         }
     }
 
@@ -292,10 +292,10 @@ impl Transport {
         }
     }
 
-    fn rate_limit_error(&self, error: RegistryError, wait: Duration) -> RegistryError {
+    fn rate_limit_error(&self, error: RegistryError, retry_after: Duration) -> RegistryError {
         match error {
             RegistryError::Status { host, detail, .. } => {
-                RegistryError::TooManyRequests { host, detail, seconds: wait.as_secs() }
+                RegistryError::TooManyRequests { host, detail, seconds: retry_after.as_secs() }
             }
             other => other,
         }
@@ -313,7 +313,7 @@ impl Transport {
         }
     }
 
-    /// Makes one attempt, authenticating if challenged.
+    /// Makes one attempt at a request, and authenticates if the registry responds with a challenge.
     async fn send_authenticated(
         &self,
         method: &Method,
@@ -368,13 +368,14 @@ impl Transport {
         let mut scoped_url = scoped_url.clone();
         let (mut method, mut body) = (method.clone(), body);
         // The last two segments of the path, such as `blobs/sha256:…`.
-        let (name, kind) = {
+        let (name, resource_kind) = {
             let mut segments = scoped_url.url.path().rsplit('/');
             (segments.next().unwrap_or_default().to_owned(), segments.next().unwrap_or_default().to_owned())
         };
-        let is_content = matches!(method, Method::GET | Method::HEAD) && matches!(&*kind, "blobs" | "manifests");
-        let is_verified = is_content && name.parse::<Digest>().is_ok();
-        let timeout_label = if is_content { CONTENT } else { "the answer" };
+        let is_content_download =
+            matches!(method, Method::GET | Method::HEAD) && matches!(&*resource_kind, "blobs" | "manifests");
+        let is_digest_verified = is_content_download && name.parse::<Digest>().is_ok();
+        let timeout_label = if is_content_download { CONTENT } else { "the answer" };
         for _ in 0..=REDIRECTS_MAX {
             let request = self.http_client_for(&scoped_url).request(method.clone(), scoped_url.url.clone());
             let mut request = request.headers(headers.clone());
@@ -388,7 +389,7 @@ impl Transport {
             if !matches!(response.status().as_u16(), 301 | 302 | 303 | 307 | 308) {
                 return Ok(response);
             }
-            let next_url = self.redirect_target(&response, is_verified)?;
+            let next_url = self.redirect_target(&response, is_digest_verified)?;
             if response.status() == 303 && method != Method::HEAD {
                 (method, body) = (Method::GET, None);
             }
@@ -404,25 +405,25 @@ impl Transport {
     async fn send_with_timeout(
         &self,
         request: reqwest::RequestBuilder,
-        waiting: &'static str,
+        request_phase: &'static str,
         body: Option<&RequestBody>,
     ) -> Result<Response, RegistryError> {
         // The HTTP client's timeout covers only connecting.
-        let mut limit = self.timeouts.stall.max(self.timeouts.connect);
+        let mut time_limit = self.timeouts.stall.max(self.timeouts.connect);
         if body.is_some() {
-            limit = limit.saturating_mul(UPLOAD_TIMEOUT_FACTOR);
+            time_limit = time_limit.saturating_mul(UPLOAD_TIMEOUT_FACTOR);
         }
         let mut pending_response = std::pin::pin!(request.send());
-        let content_timeout = limit.max(self.timeouts.stall.saturating_mul(CONTENT_TIMEOUT_FACTOR));
-        let mut hang_detector = std::pin::pin!(self.detect_hung_endpoint(limit));
-        if waiting == CONTENT {
-            limit = content_timeout;
+        let content_timeout = time_limit.max(self.timeouts.stall.saturating_mul(CONTENT_TIMEOUT_FACTOR));
+        let mut hang_detector = std::pin::pin!(self.detect_hung_endpoint(time_limit));
+        if request_phase == CONTENT {
+            time_limit = content_timeout;
         }
         loop {
             let bytes_sent_before = body.map(RequestBody::bytes_sent);
             let result = tokio::select! {
-                result = timeout(limit, &mut pending_response) => result,
-                error = &mut hang_detector, if waiting == CONTENT => return Err(error),
+                result = timeout(time_limit, &mut pending_response) => result,
+                error = &mut hang_detector, if request_phase == CONTENT => return Err(error),
             };
             return match result {
                 Ok(Ok(response)) => Ok(response),
@@ -430,7 +431,7 @@ impl Transport {
                 Ok(Err(error)) => Err(RegistryError::from_http_client_error(&self.endpoint.host, &error)),
                 // The upload is still making progress.
                 Err(_) if bytes_sent_before != body.map(RequestBody::bytes_sent) => continue,
-                Err(_) => Err(self.timeout_error(waiting, limit)),
+                Err(_) => Err(self.timeout_error(request_phase, time_limit)),
             };
         }
     }
@@ -446,8 +447,8 @@ impl Transport {
         std::future::pending().await
     }
 
-    fn timeout_error(&self, waiting: &'static str, limit: Duration) -> RegistryError {
-        RegistryError::Timeout { host: self.host(), waiting, seconds: limit.as_secs_f64() }
+    fn timeout_error(&self, request_phase: &'static str, time_limit: Duration) -> RegistryError {
+        RegistryError::Timeout { host: self.host(), waiting: request_phase, seconds: time_limit.as_secs_f64() }
     }
 
     /// The next chunk of a body; `None` at its end. A body below the minimum rate times out like a stalled one.
@@ -499,8 +500,8 @@ impl Transport {
         let status = response.status();
         let request = format!("{method} {}", url.path());
         let body = self.read_body(response, "error", ERROR_BYTES_MAX).await.unwrap_or_default();
-        let parsed = serde_json::from_slice::<ErrorDocument>(&body).ok();
-        let (code, detail) = match parsed.and_then(|errors| errors.errors.into_iter().next()) {
+        let error_document = serde_json::from_slice::<ErrorDocument>(&body).ok();
+        let (code, detail) = match error_document.and_then(|errors| errors.errors.into_iter().next()) {
             Some(entry) => {
                 let code = entry.code.to_lowercase().replace('_', " ");
                 let message = entry.message.filter(|message| !message.is_empty()).unwrap_or_else(|| code.clone());
@@ -518,16 +519,16 @@ impl Transport {
 impl Clients {
     fn new(tls: ClientConfig, proxies: &Proxies, settings: &ClientSettings) -> Result<Clients, reqwest::Error> {
         let client_for_scope = |address_scope| build_client(tls.clone(), proxies.clone(), address_scope, settings);
-        let (unrestricted, local, outside) = (
+        let (unrestricted_client, local_client, external_client) = (
             client_for_scope(AddressScope::Anywhere)?,
             client_for_scope(AddressScope::Machine)?,
             client_for_scope(AddressScope::Outside)?,
         );
-        Ok(Clients { unrestricted, local, outside })
+        Ok(Clients { unrestricted: unrestricted_client, local: local_client, outside: external_client })
     }
 }
 
-/// Why one attempt did not succeed.
+/// Why one attempt at a registry request failed.
 enum AttemptError {
     Error(RegistryError),
     Busy { seconds: u64, refusal: ErrorResponse },
@@ -540,6 +541,6 @@ impl From<RegistryError> for AttemptError {
 }
 
 fn sanitize_error_detail(text: &str) -> String {
-    let printable = text.chars().filter(|character| !character.is_control());
-    printable.take(DETAIL_CHARACTERS_MAX).collect()
+    let printable_chars = text.chars().filter(|character| !character.is_control());
+    printable_chars.take(DETAIL_CHARACTERS_MAX).collect()
 }

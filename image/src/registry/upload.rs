@@ -44,10 +44,10 @@ struct Tags {
 }
 
 impl Repository {
-    /// Configures the repository for pushing, without mirrors. Blobs may be mounted from the `readable` repositories.
-    pub(crate) fn configure_for_push(mut self, readable: &[String]) -> Repository {
+    /// Configures the repository for pushing, without mirrors. Blobs may be mounted from the repositories in `mount_sources`.
+    pub(crate) fn configure_for_push(mut self, mount_sources: &[String]) -> Repository {
         self.transports.retain(|transport| !transport.endpoint.is_mirror);
-        self.transports.iter_mut().for_each(|transport| transport.use_push_scopes(readable));
+        self.transports.iter_mut().for_each(|transport| transport.use_push_scopes(mount_sources));
         self
     }
 
@@ -65,11 +65,11 @@ impl Repository {
         let (mut all_tags, mut received_bytes) = (Vec::new(), 0);
         let mut path = None;
         for _ in 0..TAG_PAGES_MAX {
-            let page_path = |transport: &Transport| {
+            let build_page_path = |transport: &Transport| {
                 path.clone().unwrap_or_else(|| format!("{}/tags/list", transport.endpoint.repository))
             };
             let (transport, response) = self
-                .request_with_failover(Method::GET, page_path, &HeaderMap::new(), Some(Target::Tag("latest")))
+                .request_with_failover(Method::GET, build_page_path, &HeaderMap::new(), Some(Target::Tag("latest")))
                 .await?;
             let next_page = response.headers().get(LINK).and_then(|value| parse_next_page_link(value.to_str().ok()?));
             let description = "list of tags";
@@ -125,46 +125,51 @@ impl PushTarget<'_> {
         }
     }
 
-    /// Uploads a file to the URL of a started upload; `sent` tracks the bytes sent.
+    /// Uploads a file to the URL of a started upload; `bytes_sent` tracks the bytes sent.
     pub(crate) async fn upload_blob(
         &self,
-        at: ScopedUrl,
+        upload_url: ScopedUrl,
         blob: &Descriptor,
         file: &Path,
-        sent: &Arc<AtomicU64>,
+        bytes_sent: &Arc<AtomicU64>,
     ) -> Result<(), RegistryError> {
-        let body = RequestBody::from_file_range(file.to_owned(), 0, blob.size, Arc::clone(sent));
+        let body = RequestBody::from_file_range(file.to_owned(), 0, blob.size, Arc::clone(bytes_sent));
         let headers = HeaderMap::from_iter([octet_stream_header()]);
         match self
             .transport
-            .request_without_retries(Method::PUT, &completion_url(&at, &blob.digest), &headers, Some(&body))
+            .request_without_retries(Method::PUT, &completion_url(&upload_url, &blob.digest), &headers, Some(&body))
             .await?
         {
             RequestOutcome::Good(_) => Ok(()),
             RequestOutcome::Refused(error_response)
                 if error_response.status == 413 && blob.size > UPLOAD_CHUNK_BYTES =>
             {
-                self.upload_chunked(blob, file, sent).await
+                self.upload_chunked(blob, file, bytes_sent).await
             }
             RequestOutcome::Refused(error_response) => Err(self.map_push_error(error_response)),
         }
     }
 
-    async fn upload_chunked(&self, blob: &Descriptor, file: &Path, sent: &Arc<AtomicU64>) -> Result<(), RegistryError> {
+    async fn upload_chunked(
+        &self,
+        blob: &Descriptor,
+        file: &Path,
+        bytes_sent: &Arc<AtomicU64>,
+    ) -> Result<(), RegistryError> {
         let Upload::At(mut upload_url) = self.start_upload(None).await? else { return Ok(()) };
-        let mut start = 0;
-        while start < blob.size {
-            let length = UPLOAD_CHUNK_BYTES.min(blob.size - start);
-            let body = RequestBody::from_file_range(file.to_owned(), start, length, Arc::clone(sent));
+        let mut chunk_offset = 0;
+        while chunk_offset < blob.size {
+            let length = UPLOAD_CHUNK_BYTES.min(blob.size - chunk_offset);
+            let body = RequestBody::from_file_range(file.to_owned(), chunk_offset, length, Arc::clone(bytes_sent));
             let mut headers = HeaderMap::from_iter([octet_stream_header()]);
-            if let Ok(range) = HeaderValue::from_str(&format!("{start}-{}", start + length - 1)) {
+            if let Ok(range) = HeaderValue::from_str(&format!("{chunk_offset}-{}", chunk_offset + length - 1)) {
                 headers.insert(CONTENT_RANGE, range);
             }
             match self.transport.request_without_retries(Method::PATCH, &upload_url, &headers, Some(&body)).await? {
                 RequestOutcome::Good(response) => upload_url = self.transport.location_header_url(&response)?,
                 RequestOutcome::Refused(error_response) => return Err(self.map_push_error(error_response)),
             }
-            start += length;
+            chunk_offset += length;
         }
         let headers = HeaderMap::from_iter([(CONTENT_LENGTH, HeaderValue::from_static("0"))]);
         match self
@@ -195,9 +200,9 @@ impl PushTarget<'_> {
         };
         let header_digest = response.headers().get(DIGEST_HEADER).and_then(|value| value.to_str().ok()?.parse().ok());
         match header_digest {
-            Some(actual) if actual != *digest => {
+            Some(actual_digest) if actual_digest != *digest => {
                 let (host, description) = (self.transport.host(), "manifest");
-                Err(RegistryError::WrongDigest { host, what: description, expected: *digest, actual })
+                Err(RegistryError::WrongDigest { host, what: description, expected: *digest, actual: actual_digest })
             }
             _ => Ok(()),
         }
@@ -216,8 +221,8 @@ fn octet_stream_header() -> (reqwest::header::HeaderName, HeaderValue) {
 }
 
 /// The upload URL with the `digest` parameter that completes the upload.
-fn completion_url(at: &ScopedUrl, digest: &Digest) -> ScopedUrl {
-    let mut scoped_url = at.clone();
+fn completion_url(upload_url: &ScopedUrl, digest: &Digest) -> ScopedUrl {
+    let mut scoped_url = upload_url.clone();
     scoped_url.url.query_pairs_mut().append_pair("digest", &digest.to_string());
     scoped_url
 }

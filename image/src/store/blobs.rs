@@ -46,7 +46,7 @@ impl ImageStore {
         work_dir: &WorkDir,
         digest: &Digest,
         bytes: &[u8],
-        durable: bool,
+        is_durable: bool,
     ) -> Result<(), StoreError> {
         if self.has_blob(digest, bytes.len() as u64) {
             return Ok(());
@@ -54,14 +54,19 @@ impl ImageStore {
         verify_digest(digest, bytes)?;
         let temp_path = work_dir.path().join(format!("small-{}", digest.hex()));
         fs::write(&temp_path, bytes).during("write", &temp_path)?;
-        self.move_file_into_blobs(digest, &temp_path, durable)
+        self.move_file_into_blobs(digest, &temp_path, is_durable)
     }
 
-    /// Renames a verified file into the blob store. Without `durable` it can be lost on power failure; it is verified
+    /// Renames a verified file into the blob store. Without `is_durable` it can be lost on power failure; it is verified
     /// on each use and fetched again if damaged.
-    pub(crate) fn move_file_into_blobs(&self, digest: &Digest, file: &Path, durable: bool) -> Result<(), StoreError> {
+    pub(crate) fn move_file_into_blobs(
+        &self,
+        digest: &Digest,
+        file: &Path,
+        is_durable: bool,
+    ) -> Result<(), StoreError> {
         let path = self.blob_path(digest);
-        if durable {
+        if is_durable {
             File::open(file).and_then(|file| file.sync_all()).during("sync", file)?;
         }
         fs::rename(file, &path).during("create", &path)
@@ -78,6 +83,10 @@ impl ImageStore {
 }
 
 fn verify_digest(digest: &Digest, bytes: &[u8]) -> Result<(), StoreError> {
-    let actual = digest.digest_with_same_algorithm(bytes);
-    if actual == *digest { Ok(()) } else { Err(StoreError::DamagedBlob { expected: *digest, actual }) }
+    let actual_digest = digest.digest_with_same_algorithm(bytes);
+    if actual_digest == *digest {
+        Ok(())
+    } else {
+        Err(StoreError::DamagedBlob { expected: *digest, actual: actual_digest })
+    }
 }

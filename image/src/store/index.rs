@@ -28,7 +28,7 @@ pub(crate) struct ImageRecord {
     /// The manifest for this platform, if the image came from a registry.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) manifest: Option<Digest>,
-    /// Indexes, manifest, configuration and compressed layers.
+    /// The digests of the image's blobs: indexes, manifest, configuration and compressed layers.
     #[serde(default)]
     pub(crate) blobs: BTreeSet<Digest>,
     /// The unpacked layers by diff id, bottom first.
@@ -63,8 +63,8 @@ pub(crate) enum Lookup {
 }
 
 impl Index {
-    /// Records an image under these names, taking them from other images. If it came with several manifests, all are
-    /// retained.
+    /// Records an image under these names, and removes the names from other images. If the same image arrives with different manifests, all
+    /// of them are retained.
     pub(crate) fn insert_image(&mut self, id: &ImageId, record: ImageRecord, names: &[Reference]) {
         let entry = self.images.entry(*id).or_default();
         entry.blobs.extend(record.blobs);
@@ -94,22 +94,22 @@ impl Index {
         let matches_prefix = |id: &&ImageId| {
             algorithm.is_none_or(|algorithm| algorithm == id.0.algorithm()) && id.0.hex().starts_with(hex)
         };
-        let matches: Vec<ImageId> = self.images.keys().filter(matches_prefix).copied().collect();
-        match matches.as_slice() {
+        let matching_ids: Vec<ImageId> = self.images.keys().filter(matches_prefix).copied().collect();
+        match matching_ids.as_slice() {
             [] => Lookup::Nothing,
             [id] => Lookup::ById(*id),
-            ambiguous => Lookup::Ambiguous(ambiguous.len()),
+            ambiguous_ids => Lookup::Ambiguous(ambiguous_ids.len()),
         }
     }
 
     /// The stored name that matches a reference; a digest takes precedence over the tag.
     pub(crate) fn find_reference(&self, reference: &Reference) -> Option<(Reference, ImageId)> {
-        let stored = match reference.digest() {
+        let stored_reference = match reference.digest() {
             Some(digest) => reference.with_digest_only(*digest),
             None => reference.clone(),
         };
-        let id = *self.references.get(&stored)?;
-        Some((stored, id))
+        let id = *self.references.get(&stored_reference)?;
+        Some((stored_reference, id))
     }
 
     /// Whether a registry has had the image in this tag's repository. Locally pinned digests do not count.

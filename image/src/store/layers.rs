@@ -109,21 +109,21 @@ impl ImageStore {
         Ok(FileLock::exclusive(&self.locks_directory().join(diff_id.hex()))?)
     }
 
-    /// Moves an unpacked layer into the store. `staged` holds the finished `diff` directory; the caller holds the
+    /// Moves an unpacked layer into the store. `staging_dir` holds the finished `diff` directory; the caller holds the
     /// layer's lock.
-    pub(crate) fn install_layer(&self, staged: &Path, mut record: LayerRecord) -> Result<(), StoreError> {
+    pub(crate) fn install_layer(&self, staging_dir: &Path, mut record: LayerRecord) -> Result<(), StoreError> {
         let _lock = self.lock_exclusive()?;
-        let target = self.layers_directory().join(record.diff_id.hex());
+        let layer_dir = self.layers_directory().join(record.diff_id.hex());
         record.link = self.allocate_short_link(&record.diff_id)?;
         record.boot = boot_id();
-        let path = staged.join(RECORD);
+        let path = staging_dir.join(RECORD);
         store(&path, &record, Durability::Volatile)?;
-        if target.exists() {
+        if layer_dir.exists() {
             // An existing target directory was left by a power failure or disk damage. It is not mounted, because no image could be loaded
             // with it.
-            super::lease::remove_tree(&target)?;
+            super::lease::remove_tree(&layer_dir)?;
         }
-        fs::rename(staged, &target).during("create", &target)
+        fs::rename(staging_dir, &layer_dir).during("create", &layer_dir)
     }
 
     /// Replaces a layer's archive with a repacked one. The next removal deletes the old blob, unless an image's
@@ -147,8 +147,8 @@ impl ImageStore {
     /// Creates the layer's symlink under a short name that no other layer uses.
     fn allocate_short_link(&self, diff_id: &Digest) -> Result<String, StoreError> {
         let hex = diff_id.hex();
-        for digits in LINK_DIGITS_MIN..=hex.len() {
-            let name = &hex[..digits];
+        for digit_count in LINK_DIGITS_MIN..=hex.len() {
+            let name = &hex[..digit_count];
             let link = self.links_directory().join(name);
             match fs::read_link(&link) {
                 Ok(target) if target == link_target(diff_id) => return Ok(name.into()),

@@ -50,13 +50,13 @@ impl WorkDir {
         Ok(work_dir)
     }
 
-    /// Replaces the set protected from garbage collection. The caller holds the store's lock.
-    pub(crate) fn set_gc_roots(&self, holds: &GcRoots) -> Result<(), StoreError> {
+    /// Replaces the content that this work directory protects from garbage collection. The caller holds the store's lock.
+    pub(crate) fn set_gc_roots(&self, gc_roots: &GcRoots) -> Result<(), StoreError> {
         let path = self.path.join(HOLDS);
-        Ok(store(&path, holds, Durability::Volatile)?)
+        Ok(store(&path, gc_roots, Durability::Volatile)?)
     }
 
-    /// The directory, for unfinished files.
+    /// The path of the work directory, which holds unfinished files.
     pub(crate) fn path(&self) -> &Path {
         &self.path
     }
@@ -77,9 +77,9 @@ pub struct Lease {
     pub(crate) _lock: FileLock,
 }
 
-/// Returns everything that running processes protect, and the directories left by dead ones.
+/// Returns the content that running processes protect from garbage collection, and the work directories left by dead processes.
 pub(crate) fn scan_work_dirs(parent: &Path) -> Result<(GcRoots, Vec<PathBuf>), StoreError> {
-    let (mut protected, mut stale_dirs) = (GcRoots::default(), Vec::new());
+    let (mut protected_content, mut stale_dirs) = (GcRoots::default(), Vec::new());
     for entry in fs::read_dir(parent).during("list", parent)? {
         let path = entry.during("list", parent)?.path();
         let lock_path = path.join(LOCK);
@@ -89,11 +89,11 @@ pub(crate) fn scan_work_dirs(parent: &Path) -> Result<(GcRoots, Vec<PathBuf>), S
         }
         let Ok(json) = fs::read(path.join(HOLDS)) else { continue };
         let Ok(gc_roots) = serde_json::from_slice::<GcRoots>(&json) else { continue };
-        protected.images.extend(gc_roots.images);
-        protected.blobs.extend(gc_roots.blobs);
-        protected.layers.extend(gc_roots.layers);
+        protected_content.images.extend(gc_roots.images);
+        protected_content.blobs.extend(gc_roots.blobs);
+        protected_content.layers.extend(gc_roots.layers);
     }
-    Ok((protected, stale_dirs))
+    Ok((protected_content, stale_dirs))
 }
 
 /// Removes a directory recursively; it is not an error if another process already did.

@@ -154,11 +154,11 @@ impl ImageStore {
     ///
     /// # Errors
     /// If there is no such image, or the new name has a digest.
-    pub fn tag(&self, name_or_id: &str, new: &Reference) -> Result<(), StoreError> {
+    pub fn tag(&self, name_or_id: &str, new_tag: &Reference) -> Result<(), StoreError> {
         let _lock = self.lock_for_index_write()?;
         let mut index = self.read_index()?;
         let id = self.find_image_id(&index, name_or_id)?.0;
-        index.references.insert(new.without_digest(), id);
+        index.references.insert(new_tag.without_digest(), id);
         self.write_index(&index)
     }
 
@@ -315,9 +315,9 @@ impl ImageStore {
 
     /// Replaces the set that a work directory protects from garbage collection. Listed content that existed before the
     /// call is safe after it.
-    pub(crate) fn protect_from_gc(&self, work: &WorkDir, holds: &GcRoots) -> Result<(), StoreError> {
+    pub(crate) fn protect_from_gc(&self, work_dir: &WorkDir, gc_roots: &GcRoots) -> Result<(), StoreError> {
         let _lock = self.lock_shared()?;
-        work.set_gc_roots(holds)
+        work_dir.set_gc_roots(gc_roots)
     }
 
     /// Reads all images and names, including unsynced ones.

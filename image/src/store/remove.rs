@@ -26,7 +26,7 @@ struct Garbage {
     layers: Vec<Digest>,
 }
 
-/// One removal under the store's lock.
+/// The state of one image removal, which runs under the store's lock.
 struct Removal<'a> {
     index: Index,
     protected: BTreeSet<ImageId>,
@@ -39,7 +39,7 @@ struct Removal<'a> {
 impl ImageStore {
     /// Removes an image name, and the image too if that was its last name. Given an ID, removes the image itself.
     ///
-    /// `in_use` returns the containers that use an image. It is called while the store is locked, so it must not call the store.
+    /// `containers_using` returns the containers that use an image. It is called while the store is locked, so it must not call the store.
     ///
     /// # Errors
     /// If there is no such image, or it is in use in a way that `force` does not override.
@@ -47,9 +47,9 @@ impl ImageStore {
         &self,
         name_or_id: &str,
         force: bool,
-        in_use: &dyn Fn(&ImageId) -> Vec<ImageUser>,
+        containers_using: &dyn Fn(&ImageId) -> Vec<ImageUser>,
     ) -> Result<Vec<Removed>, StoreError> {
-        self.remove_and_collect_garbage(force, in_use, |store, removal| {
+        self.remove_and_collect_garbage(force, containers_using, |store, removal| {
             let (id, reference) = store.find_image_id(&removal.index, name_or_id)?;
             match reference {
                 Some(reference) => removal.remove_reference(&id, &reference),
@@ -58,12 +58,16 @@ impl ImageStore {
         })
     }
 
-    /// Removes all images that no container uses: those without a tag, or with `all` every one.
+    /// Removes all images that no container uses: those without a tag, or with `include_tagged` every one.
     ///
     /// # Errors
     /// If the store cannot be read or written. Images in use are left alone, which is no error.
-    pub fn prune(&self, all: bool, in_use: &dyn Fn(&ImageId) -> Vec<ImageUser>) -> Result<Vec<Removed>, StoreError> {
-        self.prune_matching_images(all, &|_| true, in_use)
+    pub fn prune(
+        &self,
+        include_tagged: bool,
+        containers_using: &dyn Fn(&ImageId) -> Vec<ImageUser>,
+    ) -> Result<Vec<Removed>, StoreError> {
+        self.prune_matching_images(include_tagged, &|_| true, containers_using)
     }
 
     /// Like [`ImageStore::prune`], but only for the images that `is_selected` accepts.
@@ -72,16 +76,16 @@ impl ImageStore {
     /// The same errors as [`ImageStore::prune`].
     pub fn prune_matching_images(
         &self,
-        all: bool,
+        include_tagged: bool,
         is_selected: &dyn Fn(&ImageId) -> bool,
-        in_use: &dyn Fn(&ImageId) -> Vec<ImageUser>,
+        containers_using: &dyn Fn(&ImageId) -> Vec<ImageUser>,
     ) -> Result<Vec<Removed>, StoreError> {
-        self.remove_and_collect_garbage(true, in_use, |_, removal| {
+        self.remove_and_collect_garbage(true, containers_using, |_, removal| {
             let ids: Vec<ImageId> = removal.index.images.keys().copied().collect();
             for id in ids {
                 let names = removal.index.references_of_image(&id);
-                let tagged = names.iter().any(|name| name.digest().is_none());
-                if (tagged && !all) || !is_selected(&id) {
+                let is_tagged = names.iter().any(|name| name.digest().is_none());
+                if (is_tagged && !include_tagged) || !is_selected(&id) {
                     continue;
                 }
                 match removal.deletion_conflict(&id) {
@@ -112,9 +116,9 @@ impl ImageStore {
         &self,
         image: &Image,
         last_used: Timestamp,
-        in_use: &dyn Fn(&ImageId) -> Vec<ImageUser>,
+        containers_using: &dyn Fn(&ImageId) -> Vec<ImageUser>,
     ) -> Result<Vec<Removed>, StoreError> {
-        let removed = self.remove_and_collect_garbage(false, in_use, |store, removal| {
+        let removed_items = self.remove_and_collect_garbage(false, containers_using, |store, removal| {
             let names = removal.index.references_of_image(&image.id);
             let is_unchanged = names.iter().eq(image.references.iter().chain(&image.repo_digests))
                 && store.last_used_at(&image.id) == Some(last_used);
@@ -128,33 +132,39 @@ impl ImageStore {
         if let Err(error) = self.sync_file_system() {
             tracing::warn!(%error, "cannot sync the image store after a removal");
         }
-        Ok(removed)
+        Ok(removed_items)
     }
 
     fn remove_and_collect_garbage(
         &self,
         force: bool,
-        in_use: &dyn Fn(&ImageId) -> Vec<ImageUser>,
-        decide: impl FnOnce(&ImageStore, &mut Removal<'_>) -> Result<(), StoreError>,
+        containers_using: &dyn Fn(&ImageId) -> Vec<ImageUser>,
+        select_removals: impl FnOnce(&ImageStore, &mut Removal<'_>) -> Result<(), StoreError>,
     ) -> Result<Vec<Removed>, StoreError> {
         let lock = self.lock_for_index_write()?;
-        let (protected, stale_work_dirs) = lease::scan_work_dirs(&self.work_directory())?;
+        let (gc_roots, stale_work_dirs) = lease::scan_work_dirs(&self.work_directory())?;
         let index = self.read_index()?;
         let is_leased = |id: &ImageId| matches!(FileLock::attempt_existing(&self.lease_path(id)), Ok(None));
-        let protected_images = protected.images.clone();
-        let mut removal =
-            Removal { index, protected: protected_images, is_leased: &is_leased, in_use, force, done: Vec::new() };
-        decide(self, &mut removal)?;
+        let protected_images = gc_roots.images.clone();
+        let mut removal = Removal {
+            index,
+            protected: protected_images,
+            is_leased: &is_leased,
+            in_use: containers_using,
+            force,
+            done: Vec::new(),
+        };
+        select_removals(self, &mut removal)?;
         self.write_index(&removal.index)?;
-        let garbage = self.collect_garbage(&removal.index, &protected, stale_work_dirs)?;
+        let garbage = self.collect_garbage(&removal.index, &gc_roots, stale_work_dirs)?;
         drop(lock);
         garbage.delete();
         // Reserve space for the next removal now, because on a full disk that may have been impossible before this one.
         if let Ok(metadata) = fs::metadata(self.index_path()) {
             reserve(&self.index_path(), usize::try_from(metadata.len()).unwrap_or_default());
         }
-        let layers = garbage.layers.iter().map(|layer| Removed::Deleted(layer.to_string()));
-        Ok(removal.done.into_iter().chain(layers).collect())
+        let deleted_layers = garbage.layers.iter().map(|layer| Removed::Deleted(layer.to_string()));
+        Ok(removal.done.into_iter().chain(deleted_layers).collect())
     }
 
     /// Removes the work directories of dead processes. Cheap if there are none.
@@ -170,17 +180,17 @@ impl ImageStore {
     fn collect_garbage(
         &self,
         index: &Index,
-        protected: &GcRoots,
+        gc_roots: &GcRoots,
         stale_work_dirs: Vec<PathBuf>,
     ) -> Result<Garbage, StoreError> {
         let mut garbage = Garbage { trees: stale_work_dirs, layers: Vec::new() };
         let needed_layers: BTreeSet<Digest> =
-            index.images.values().flat_map(|record| &record.layers).chain(&protected.layers).copied().collect();
+            index.images.values().flat_map(|record| &record.layers).chain(&gc_roots.layers).copied().collect();
         let needed_blobs: BTreeSet<Digest> = index
             .images
             .iter()
             .flat_map(|(id, record)| record.blobs.iter().chain([&id.0]))
-            .chain(&protected.blobs)
+            .chain(&gc_roots.blobs)
             .copied()
             .chain(needed_layers.iter().filter_map(|layer| self.layer_blob_digest(layer)))
             .collect();
@@ -200,17 +210,17 @@ impl ImageStore {
         Ok(garbage)
     }
 
-    fn collect_unused_layers(&self, needed: &BTreeSet<Digest>, garbage: &mut Garbage) -> Result<(), StoreError> {
+    fn collect_unused_layers(&self, needed_layers: &BTreeSet<Digest>, garbage: &mut Garbage) -> Result<(), StoreError> {
         let links_dir = self.links_directory();
         for entry in fs::read_dir(&links_dir).during("list", &links_dir)? {
             let path = entry.during("list", &links_dir)?.path();
             let layer = fs::read_link(&path).ok().and_then(|target| diff_id_from_link_target(&target));
-            if !layer.is_some_and(|layer| needed.contains(&layer)) {
+            if !layer.is_some_and(|layer| needed_layers.contains(&layer)) {
                 fs::remove_file(&path).during("remove", &path)?;
             }
         }
         for (path, digest) in list_digest_named_entries(&self.layers_directory())? {
-            if needed.contains(&digest) {
+            if needed_layers.contains(&digest) {
                 continue;
             }
             // Move the layer to an unowned work directory first, so that killing this process leaves collectable garbage rather than half a
@@ -245,13 +255,13 @@ impl Removal<'_> {
             return Err(StoreError::ReferenceInUse { reference, container, image: id.short() });
         }
         self.untag(reference);
-        let same_repository = |name: &&Reference| name.name() == reference.name();
-        let remaining = self.index.references_of_image(id);
-        let tag_remains = remaining.iter().filter(same_repository).any(|name| name.digest().is_none());
+        let is_same_repository = |name: &&Reference| name.name() == reference.name();
+        let remaining_references = self.index.references_of_image(id);
+        let tag_remains = remaining_references.iter().filter(is_same_repository).any(|name| name.digest().is_none());
         if reference.digest().is_none() && !tag_remains {
-            remaining.iter().filter(same_repository).for_each(|name| self.untag(name));
+            remaining_references.iter().filter(is_same_repository).for_each(|name| self.untag(name));
         }
-        // As in Docker, a conflict at this point leaves the image untagged.
+        // As in Docker, if a conflict prevents deleting the image now, it stays in the store without tags.
         if self.index.references_of_image(id).is_empty() && self.deletion_conflict(id).is_none() {
             self.delete(id);
         }
@@ -278,15 +288,15 @@ impl Removal<'_> {
 
     /// The strongest conflict that prevents deleting an image.
     fn deletion_conflict(&self, id: &ImageId) -> Option<StoreError> {
-        let users = (self.in_use)(id);
+        let using_containers = (self.in_use)(id);
         let image = id.short();
-        if let Some(user) = users.iter().find(|user| user.running) {
+        if let Some(user) = using_containers.iter().find(|user| user.running) {
             return Some(StoreError::UsedByRunning { image, container: short_container_id(&user.container) });
         }
         if self.protected.contains(id) || (self.is_leased)(id) {
             return Some(StoreError::Pinned { image });
         }
-        let user = users.first()?;
+        let user = using_containers.first()?;
         Some(StoreError::UsedByStopped { image, container: short_container_id(&user.container) })
     }
 
@@ -303,9 +313,9 @@ impl Removal<'_> {
 
 impl Garbage {
     fn delete(&self) {
-        for tree in &self.trees {
-            if let Err(error) = lease::remove_tree(tree) {
-                tracing::warn!(path = %tree.display(), %error, "cannot delete directory; the next removal will retry");
+        for directory in &self.trees {
+            if let Err(error) = lease::remove_tree(directory) {
+                tracing::warn!(path = %directory.display(), %error, "cannot delete directory; the next removal will retry");
             }
         }
     }

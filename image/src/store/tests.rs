@@ -217,7 +217,7 @@ fn overlay_lowerdirs_are_short_symlinks_with_the_top_layer_first() {
 }
 
 #[test]
-fn short_layer_link_is_lengthened_on_collision() {
+fn image_store_lengthens_a_layer_symlink_name_on_collision() {
     let fixture = fixture();
     let diff_id = Digest::of(b"mine");
     let colliding_link = fixture.store.links_directory().join(&diff_id.hex()[..12]);
@@ -404,7 +404,7 @@ fn concurrent_image_store_writers_lose_no_images() {
 }
 
 #[test]
-fn source_blob_is_retained_until_its_layer_is_removed() {
+fn image_store_retains_a_blob_until_the_layer_unpacked_from_it_is_removed() {
     let fixture = fixture();
     // The image reuses an existing layer, so it lists a different blob with the same content.
     fixture.image(&["a"], &["x"]);
@@ -419,7 +419,7 @@ fn source_blob_is_retained_until_its_layer_is_removed() {
 }
 
 #[test]
-fn a_conditional_removal_spares_an_image_that_was_tagged_or_used_meanwhile() {
+fn image_remove_if_unchanged_skips_an_image_tagged_or_used_since_it_was_read() {
     let fixture = fixture();
     let (store, id) = (&fixture.store, fixture.image(&["a"], &["x"]));
     let observe = || (store.image(&id).unwrap(), store.last_used_at(&id).unwrap());

@@ -37,11 +37,11 @@ impl FileStamp {
     }
 }
 
-/// The contents of `fresh.json`.
+/// The contents of `fresh.json`, the index of images that have not been synced to disk yet.
 #[derive(Debug, Serialize, Deserialize)]
 struct UnsyncedIndex {
     boot: String,
-    /// The stamp of the index.json that this file is valid with.
+    /// The inode and mtime of `index.json`. This unsynced index is valid only while they are unchanged.
     beside: Option<FileStamp>,
     index: Index,
 }
@@ -50,9 +50,10 @@ impl ImageStore {
     /// The current version of the image list; `None` if there is none or it cannot be determined.
     #[must_use]
     pub fn index_version(&self) -> Option<IndexVersion> {
-        let (durable, unsynced) =
+        let (durable_stamp, unsynced_stamp) =
             (FileStamp::from_path(&self.index_path()), FileStamp::from_path(&self.unsynced_index_path()));
-        (durable.is_some() || unsynced.is_some()).then_some(IndexVersion { durable, fresh: unsynced })
+        (durable_stamp.is_some() || unsynced_stamp.is_some())
+            .then_some(IndexVersion { durable: durable_stamp, fresh: unsynced_stamp })
     }
 
     /// Makes all images durable. Blocks until the disk has synced.
@@ -77,7 +78,7 @@ impl ImageStore {
     pub fn make_image_durable(&self, id: &ImageId) -> Result<(), StoreError> {
         let is_unsynced = {
             let _lock = self.lock_shared()?;
-            self.read_unsynced_index()?.is_some_and(|unsynced| unsynced.images.contains_key(id))
+            self.read_unsynced_index()?.is_some_and(|unsynced_index| unsynced_index.images.contains_key(id))
         };
         if is_unsynced { self.make_durable() } else { Ok(()) }
     }
@@ -89,20 +90,22 @@ impl ImageStore {
         record: ImageRecord,
         names: &[Reference],
     ) -> Result<(), StoreError> {
-        let boot = boot_id();
-        if boot.is_empty() {
+        let current_boot_id = boot_id();
+        if current_boot_id.is_empty() {
             // Without a boot id, `fresh.json` would never be valid.
             return self.commit_image(id, record, names);
         }
         let _lock = self.lock_exclusive()?;
-        let existing = self.read_index()?.images.remove(id);
+        let existing_record = self.read_index()?.images.remove(id);
         let mut index = self.read_unsynced_index()?.unwrap_or_default();
-        index.images.extend(existing.map(|existing| (*id, existing)));
+        index.images.extend(existing_record.map(|existing_record| (*id, existing_record)));
         index.insert_image(id, record, names);
         self.record_use(id);
-        let unsynced = UnsyncedIndex { boot, beside: FileStamp::from_path(&self.index_path()), index };
-        store(&self.unsynced_index_path(), &unsynced, Durability::Volatile)?;
-        // Reserve space, or removal would fail on a full disk: it rewrites index.json with all these entries.
+        let unsynced_index =
+            UnsyncedIndex { boot: current_boot_id, beside: FileStamp::from_path(&self.index_path()), index };
+        store(&self.unsynced_index_path(), &unsynced_index, Durability::Volatile)?;
+        // Reserve disk space, because removing an image rewrites `index.json` with all these entries and would otherwise fail on a full
+        // disk.
         let full_index_json = serde_json::to_vec_pretty(&self.read_index()?).unwrap_or_default();
         reserve(&self.index_path(), full_index_json.len());
         Ok(())
@@ -117,13 +120,13 @@ impl ImageStore {
             Err(error) => return Err(error).during("read", &path),
         };
         // After a power cut, the file may contain garbage.
-        let unsynced = serde_json::from_slice::<UnsyncedIndex>(&bytes).ok();
-        let is_valid = |unsynced: &UnsyncedIndex| {
-            !unsynced.boot.is_empty()
-                && unsynced.boot == boot_id()
-                && unsynced.beside == FileStamp::from_path(&self.index_path())
+        let unsynced_index = serde_json::from_slice::<UnsyncedIndex>(&bytes).ok();
+        let is_valid = |unsynced_index: &UnsyncedIndex| {
+            !unsynced_index.boot.is_empty()
+                && unsynced_index.boot == boot_id()
+                && unsynced_index.beside == FileStamp::from_path(&self.index_path())
         };
-        Ok(unsynced.filter(is_valid).map(|unsynced| unsynced.index))
+        Ok(unsynced_index.filter(is_valid).map(|unsynced_index| unsynced_index.index))
     }
 
     pub(super) fn unsynced_index_path(&self) -> PathBuf {

@@ -78,16 +78,16 @@ pub(crate) fn decompress_into_channel(
     sender: &ChunkSender,
     always_hash: bool,
 ) -> Result<Decoded, UnpackError> {
-    let (mut decoder, is_plain) = decompress(source)?;
-    let mut hasher = (always_hash || !is_plain).then(Hasher::new);
+    let (mut decoder, is_uncompressed) = decompress(source)?;
+    let mut hasher = (always_hash || !is_uncompressed).then(Hasher::new);
     loop {
         let mut chunk = sender.empty.try_recv().unwrap_or_default();
         chunk.resize(CHUNK_BYTES, 0);
-        let mut filled = 0;
-        while filled < CHUNK_BYTES {
-            match decoder.read(&mut chunk[filled..]) {
+        let mut filled_len = 0;
+        while filled_len < CHUNK_BYTES {
+            match decoder.read(&mut chunk[filled_len..]) {
                 Ok(0) => break,
-                Ok(count) => filled += count,
+                Ok(count) => filled_len += count,
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(error) => {
                     let error_copy = io::Error::new(error.kind(), error.to_string());
@@ -96,10 +96,10 @@ pub(crate) fn decompress_into_channel(
                 }
             }
         }
-        if filled == 0 {
+        if filled_len == 0 {
             return Ok(hasher.map_or(Decoded::Plain, |hasher| Decoded::Complete(hasher.finish())));
         }
-        chunk.truncate(filled);
+        chunk.truncate(filled_len);
         if let Some(hasher) = &mut hasher {
             hasher.update(&chunk);
         }
@@ -112,11 +112,11 @@ pub(crate) fn decompress_into_channel(
 impl BufRead for ChunkReader {
     fn fill_buf(&mut self) -> io::Result<&[u8]> {
         if self.position == self.piece.len() {
-            let next = match self.full.recv() {
-                Ok(next) => next?,
+            let next_chunk = match self.full.recv() {
+                Ok(next_chunk) => next_chunk?,
                 Err(_) => Vec::new(),
             };
-            let consumed_chunk = std::mem::replace(&mut self.piece, next);
+            let consumed_chunk = std::mem::replace(&mut self.piece, next_chunk);
             self.position = 0;
             if consumed_chunk.capacity() > 0 {
                 let _ = self.empty.send(consumed_chunk);
@@ -132,9 +132,9 @@ impl BufRead for ChunkReader {
 
 impl Read for ChunkReader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let available = self.fill_buf()?;
-        let count = available.len().min(buffer.len());
-        buffer[..count].copy_from_slice(&available[..count]);
+        let buffered_bytes = self.fill_buf()?;
+        let count = buffered_bytes.len().min(buffer.len());
+        buffer[..count].copy_from_slice(&buffered_bytes[..count]);
         self.consume(count);
         Ok(count)
     }

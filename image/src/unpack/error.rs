@@ -15,7 +15,7 @@ pub enum UnpackError {
     Escape {
         /// The entry's name in the archive.
         entry: String,
-        /// How the entry escapes.
+        /// How the archive entry would escape the layer's root directory.
         reason: String,
     },
     /// An entry is of a kind or shape that is refused.
@@ -29,7 +29,7 @@ pub enum UnpackError {
     /// The archive does not follow the format.
     #[error("the archive is malformed: {reason}")]
     Malformed {
-        /// How the format is violated.
+        /// How the archive violates the tar format.
         reason: String,
     },
     /// The archive is larger than any image needs.

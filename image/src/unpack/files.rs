@@ -21,7 +21,7 @@ pub(crate) struct ArchiveFiles<R> {
 pub(crate) struct ListedFile {
     /// The path from the archive's root, without `.` and `..`.
     pub(crate) name: String,
-    /// The target, if it is a link.
+    /// The link target, if the archive entry is a link.
     pub(crate) target: Option<String>,
     /// The file's size in bytes.
     pub(crate) size: u64,
@@ -43,7 +43,7 @@ impl<R: BufRead> ArchiveFiles<R> {
             let entry_error =
                 |reason: &str| UnpackError::Refused { entry: display_name(&entry.path), reason: reason.into() };
             let name = normalize_path(&entry.path).map_err(entry_error)?;
-            let target = match entry.kind {
+            let link_target = match entry.kind {
                 Kind::Directory => continue,
                 Kind::Unknown(flag) => return Err(entry.unknown_type_error(flag).into()),
                 Kind::File if entry.sparse.is_some() => return Err(entry_error("it is sparse")),
@@ -58,7 +58,7 @@ impl<R: BufRead> ArchiveFiles<R> {
                     return Err(entry_error("it is not a regular file"));
                 }
             };
-            return Ok(Some(ListedFile { name, target, size: entry.size }));
+            return Ok(Some(ListedFile { name, target: link_target, size: entry.size }));
         }
         Ok(None)
     }
@@ -76,7 +76,9 @@ impl<R: BufRead> Read for ArchiveFiles<R> {
 /// Whether these first bytes of a file start a tar archive, compressed or not. One header is enough.
 pub(crate) fn is_archive(initial_bytes: &[u8]) -> bool {
     match super::decompress(initial_bytes) {
-        Ok((_, is_plain)) => !is_plain || Archive::new(initial_bytes, Options::IMAGE).read_header().is_ok(),
+        Ok((_, is_uncompressed)) => {
+            !is_uncompressed || Archive::new(initial_bytes, Options::IMAGE).read_header().is_ok()
+        }
         Err(_) => true,
     }
 }

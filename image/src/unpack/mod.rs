@@ -12,7 +12,7 @@
 //!   `trusted.overlay.opaque` (`user.overlay.opaque` for an ordinary user); attributes of that family in the archive are
 //!   dropped.
 //!
-//! Called by pull, with a directory that stays private until it is complete.
+//! Image pulls call this module with a target directory that stays private until unpacking is complete.
 
 mod decompress;
 mod error;

@@ -101,11 +101,11 @@ pub(super) fn path_components(name: &[u8]) -> Result<Vec<&[u8]>, &'static str> {
         return Err("its name is too long");
     }
     let mut components = Vec::new();
-    for step in name.split(|byte| *byte == b'/') {
-        match step {
+    for component in name.split(|byte| *byte == b'/') {
+        match component {
             b"" | b"." => {}
             b".." => drop(components.pop().ok_or("its name leads above the root")?),
-            step => components.push(step),
+            component => components.push(component),
         }
     }
     if components.len() > DEPTH_MAX {
@@ -122,7 +122,7 @@ fn rejected_entry_error(name: &[u8], reason: impl Into<String>) -> UnpackError {
     UnpackError::Refused { entry: display_name(name), reason: reason.into() }
 }
 
-/// The reason, if the error counts as an attempt to escape.
+/// Returns the reason if a path resolution error counts as an attempt to escape the layer's root.
 fn escape_reason(error: &ResolveError) -> Option<&'static str> {
     match error {
         ResolveError::Escape => Some("a symbolic link in its path leads above the root"),
@@ -135,8 +135,8 @@ fn escape_reason(error: &ResolveError) -> Option<&'static str> {
 fn walk_error(name: &[u8], error: ResolveError) -> UnpackError {
     match (escape_reason(&error), error) {
         (Some(reason), _) => escape_error(name, reason),
-        (None, ResolveError::NotDirectory(step)) => {
-            rejected_entry_error(name, format!("its path component {step:?} is not a directory"))
+        (None, ResolveError::NotDirectory(component)) => {
+            rejected_entry_error(name, format!("its path component {component:?} is not a directory"))
         }
         (None, error) => UnpackError::Write { operation: "walk to", entry: display_name(name), source: error.into() },
     }
@@ -145,27 +145,27 @@ fn walk_error(name: &[u8], error: ResolveError) -> UnpackError {
 impl Writer {
     fn write_entry(&mut self, archive: &mut Archive<impl BufRead>, entry: &Entry) -> Result<(), UnpackError> {
         // Whiteouts and skipped entries must be valid too.
-        if let Kind::Unknown(flag) = entry.kind {
-            return Err(entry.unknown_type_error(flag).into());
+        if let Kind::Unknown(type_flag) = entry.kind {
+            return Err(entry.unknown_type_error(type_flag).into());
         }
         entry.owner()?;
         let path = path_components(&entry.path).map_err(|reason| escape_error(&entry.path, reason))?;
-        let Some((name, parents)) = path.split_last() else {
+        let Some((name, parent_components)) = path.split_last() else {
             return self.write_root_attributes(entry);
         };
         if name.starts_with(WHITEOUT_PREFIX) {
-            return self.write_whiteout(entry, parents, name);
+            return self.write_whiteout(entry, parent_components, name);
         }
-        let is_link_source = *parents == [AUFS_LINKS] && entry.kind == Kind::File;
-        if !is_link_source && parents.iter().any(|step| step.starts_with(AUFS_PREFIX)) {
+        let is_link_source = *parent_components == [AUFS_LINKS] && entry.kind == Kind::File;
+        if !is_link_source && parent_components.iter().any(|component| component.starts_with(AUFS_PREFIX)) {
             return Ok(());
         }
         match entry.kind {
-            Kind::Directory => self.write_directory(entry, parents, name),
-            Kind::File => self.write_file(archive, entry, parents, name),
-            Kind::HardLink => self.write_hard_link(entry, parents, name),
-            Kind::Symlink => self.write_symlink(entry, parents, name),
-            _ => self.write_special_file(entry, parents, name),
+            Kind::Directory => self.write_directory(entry, parent_components, name),
+            Kind::File => self.write_file(archive, entry, parent_components, name),
+            Kind::HardLink => self.write_hard_link(entry, parent_components, name),
+            Kind::Symlink => self.write_symlink(entry, parent_components, name),
+            _ => self.write_special_file(entry, parent_components, name),
         }
     }
 
@@ -178,45 +178,49 @@ impl Writer {
         self.defer_directory_mtime(Vec::new(), entry)
     }
 
-    fn walk_to_parent_directory(&mut self, entry: &Entry, parents: &[&[u8]]) -> Result<BorrowedFd<'_>, UnpackError> {
+    fn walk_to_parent_directory(
+        &mut self,
+        entry: &Entry,
+        parent_components: &[&[u8]],
+    ) -> Result<BorrowedFd<'_>, UnpackError> {
         self.tree
-            .open_directory(&parents.join(&b'/'), true)
+            .open_directory(&parent_components.join(&b'/'), true)
             .map(AsFd::as_fd)
             .map_err(|error| walk_error(&entry.path, error))
     }
 
-    fn write_whiteout(&mut self, entry: &Entry, parents: &[&[u8]], name: &[u8]) -> Result<(), UnpackError> {
-        let opaque = self.opaque;
+    fn write_whiteout(&mut self, entry: &Entry, parent_components: &[&[u8]], name: &[u8]) -> Result<(), UnpackError> {
+        let opaque_xattr = self.opaque;
         if name == OPAQUE_MARKER {
-            let parent = self.walk_to_parent_directory(entry, parents)?;
-            return mark_directory_opaque(parent, entry, opaque);
+            let parent = self.walk_to_parent_directory(entry, parent_components)?;
+            return mark_directory_opaque(parent, entry, opaque_xattr);
         }
-        let hidden = &name[WHITEOUT_PREFIX.len()..];
-        if hidden.starts_with(WHITEOUT_PREFIX) {
+        let hidden_name = &name[WHITEOUT_PREFIX.len()..];
+        if hidden_name.starts_with(WHITEOUT_PREFIX) {
             // Ignore aufs metadata entries.
             return Ok(());
         }
-        if hidden.is_empty() || hidden == b"." || hidden == b".." {
+        if hidden_name.is_empty() || hidden_name == b"." || hidden_name == b".." {
             return Err(escape_error(&entry.path, "it is a whiteout for an empty name, '.' or '..'"));
         }
-        let parent = self.walk_to_parent_directory(entry, parents)?;
-        match fs::mknodat(parent, hidden, FileType::CharacterDevice, Mode::empty(), 0) {
+        let parent = self.walk_to_parent_directory(entry, parent_components)?;
+        match fs::mknodat(parent, hidden_name, FileType::CharacterDevice, Mode::empty(), 0) {
             Ok(()) => Ok(()),
             // This layer already has an entry of that name, which hides the lower layer's without a whiteout. A directory must be marked
             // opaque, because overlayfs would otherwise merge the two.
-            Err(Errno::EXIST) => match open_directory(parent, hidden) {
-                Ok(directory) => mark_directory_opaque(directory.as_fd(), entry, opaque),
+            Err(Errno::EXIST) => match open_directory(parent, hidden_name) {
+                Ok(directory) => mark_directory_opaque(directory.as_fd(), entry, opaque_xattr),
                 Err(_) => Ok(()),
             },
             Err(errno) => Err(self.write_or_disk_full_error("create the whiteout of", entry, errno)),
         }
     }
 
-    fn write_directory(&mut self, entry: &Entry, parents: &[&[u8]], name: &[u8]) -> Result<(), UnpackError> {
-        let parent = self.walk_to_parent_directory(entry, parents)?;
+    fn write_directory(&mut self, entry: &Entry, parent_components: &[&[u8]], name: &[u8]) -> Result<(), UnpackError> {
+        let parent = self.walk_to_parent_directory(entry, parent_components)?;
         let directory = match create_or_open_directory(parent, name) {
-            Ok((directory, opaque)) => {
-                if opaque {
+            Ok((directory, is_opaque)) => {
+                if is_opaque {
                     mark_directory_opaque(directory.as_fd(), entry, self.opaque)?;
                 }
                 directory
@@ -242,20 +246,20 @@ impl Writer {
         &mut self,
         archive: &mut Archive<impl BufRead>,
         entry: &Entry,
-        parents: &[&[u8]],
+        parent_components: &[&[u8]],
         name: &[u8],
     ) -> Result<(), UnpackError> {
-        let parent = self.walk_to_parent_directory(entry, parents)?;
+        let parent = self.walk_to_parent_directory(entry, parent_components)?;
         let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-        let create = || fs::openat(parent, name, flags, Mode::from_raw_mode(0o600));
-        let file = match create_or_replace(parent, name, create) {
+        let create_file = || fs::openat(parent, name, flags, Mode::from_raw_mode(0o600));
+        let file = match create_or_replace(parent, name, create_file) {
             Ok(file) => file,
             Err(errno) => return Err(self.write_or_disk_full_error("create", entry, errno)),
         };
         match &entry.sparse {
             None => self.copy_file_data(archive, entry, &file, entry.size)?,
-            Some(runs) => {
-                for (offset, length) in runs {
+            Some(data_extents) => {
+                for (offset, length) in data_extents {
                     let seek_result = fs::seek(&file, fs::SeekFrom::Start(*offset));
                     seek_result.map_err(|errno| self.write_or_disk_full_error("write", entry, errno))?;
                     self.copy_file_data(archive, entry, &file, *length)?;
@@ -292,9 +296,9 @@ impl Writer {
     }
 
     fn check_free_disk_space(&self, entry: &Entry) -> Result<(), UnpackError> {
-        let Some((available, total)) = self.disk_space() else { return Ok(()) };
-        if available < (total / RESERVE_PART).min(RESERVE_BYTES_MAX) {
-            return Err(UnpackError::DiskFull { entry: display_name(&entry.path), available });
+        let Some((available_bytes, total_bytes)) = self.disk_space() else { return Ok(()) };
+        if available_bytes < (total_bytes / RESERVE_PART).min(RESERVE_BYTES_MAX) {
+            return Err(UnpackError::DiskFull { entry: display_name(&entry.path), available: available_bytes });
         }
         Ok(())
     }
@@ -308,13 +312,13 @@ impl Writer {
 
     fn write_or_disk_full_error(&self, operation: &'static str, entry: &Entry, errno: Errno) -> UnpackError {
         if matches!(errno, Errno::NOSPC | Errno::DQUOT) {
-            let available = self.disk_space().map_or(0, |(available, _)| available);
-            return UnpackError::DiskFull { entry: display_name(&entry.path), available };
+            let available_bytes = self.disk_space().map_or(0, |(available_bytes, _)| available_bytes);
+            return UnpackError::DiskFull { entry: display_name(&entry.path), available: available_bytes };
         }
         write_error(operation, entry, errno)
     }
 
-    fn write_hard_link(&mut self, entry: &Entry, parents: &[&[u8]], name: &[u8]) -> Result<(), UnpackError> {
+    fn write_hard_link(&mut self, entry: &Entry, parent_components: &[&[u8]], name: &[u8]) -> Result<(), UnpackError> {
         let describe_target = || format!("its hard link target {:?}", display_name(&entry.link));
         let path = path_components(&entry.link)
             .map_err(|_| escape_error(&entry.path, describe_target() + " is above the root"))?;
@@ -334,7 +338,7 @@ impl Writer {
         };
         let link_error = |source| UnpackError::Write { operation: "link", entry: display_name(&entry.path), source };
         let target_parent = target_parent.map_err(link_error)?;
-        let parent = self.walk_to_parent_directory(entry, parents)?;
+        let parent = self.walk_to_parent_directory(entry, parent_components)?;
         let file_id = |directory: BorrowedFd<'_>, name: &[u8]| {
             let status = fs::statat(directory, name, AtFlags::SYMLINK_NOFOLLOW).ok()?;
             Some((status.st_dev, status.st_ino, status.st_mode))
@@ -346,38 +350,45 @@ impl Writer {
         if file_id(parent, name) == Some(target_id) {
             return Ok(());
         }
-        let link = || fs::linkat(&target_parent, *target_name, parent, name, AtFlags::empty());
-        create_or_replace(parent, name, link).map_err(|errno| self.write_or_disk_full_error("link", entry, errno))
+        let create_link = || fs::linkat(&target_parent, *target_name, parent, name, AtFlags::empty());
+        create_or_replace(parent, name, create_link)
+            .map_err(|errno| self.write_or_disk_full_error("link", entry, errno))
     }
 
-    fn write_symlink(&mut self, entry: &Entry, parents: &[&[u8]], name: &[u8]) -> Result<(), UnpackError> {
-        let changes = metadata_changes(entry, self.owners)?;
+    fn write_symlink(&mut self, entry: &Entry, parent_components: &[&[u8]], name: &[u8]) -> Result<(), UnpackError> {
+        let metadata = metadata_changes(entry, self.owners)?;
         if entry.link.contains(&0) || entry.link.is_empty() || entry.link.len() > PATH_BYTES_MAX {
             return Err(rejected_entry_error(&entry.path, "its target is empty, too long, or contains a zero byte"));
         }
-        let parent = self.walk_to_parent_directory(entry, parents)?;
-        let created = create_or_replace(parent, name, || fs::symlinkat(entry.link.as_slice(), parent, name))
-            .and_then(|()| changes.apply(Target::PrivateEntry(parent, name)).map_err(|error| error.errno));
-        created.map_err(|errno| self.write_or_disk_full_error("create", entry, errno))
+        let parent = self.walk_to_parent_directory(entry, parent_components)?;
+        let create_result = create_or_replace(parent, name, || fs::symlinkat(entry.link.as_slice(), parent, name))
+            .and_then(|()| metadata.apply(Target::PrivateEntry(parent, name)).map_err(|error| error.errno));
+        create_result.map_err(|errno| self.write_or_disk_full_error("create", entry, errno))
     }
 
-    fn write_special_file(&mut self, entry: &Entry, parents: &[&[u8]], name: &[u8]) -> Result<(), UnpackError> {
-        let changes = metadata_changes(entry, self.owners)?;
-        let parent = self.walk_to_parent_directory(entry, parents)?;
-        let kind = match entry.kind {
+    fn write_special_file(
+        &mut self,
+        entry: &Entry,
+        parent_components: &[&[u8]],
+        name: &[u8],
+    ) -> Result<(), UnpackError> {
+        let metadata = metadata_changes(entry, self.owners)?;
+        let parent = self.walk_to_parent_directory(entry, parent_components)?;
+        let file_type = match entry.kind {
             Kind::CharacterDevice => FileType::CharacterDevice,
             Kind::BlockDevice => FileType::BlockDevice,
             _ => FileType::Fifo,
         };
         let device = fs::makedev(entry.device.0.unwrap_or(0), entry.device.1.unwrap_or(0));
-        let created = create_or_replace(parent, name, || fs::mknodat(parent, name, kind, Mode::empty(), device));
-        if created == Err(Errno::PERM) && kind != FileType::Fifo {
+        let create_result =
+            create_or_replace(parent, name, || fs::mknodat(parent, name, file_type, Mode::empty(), device));
+        if create_result == Err(Errno::PERM) && file_type != FileType::Fifo {
             // Device nodes cannot be created in a user namespace, and images that contain them do not need them.
             tracing::debug!(entry = %display_name(&entry.path), "skipping device node: not permitted");
             return Ok(());
         }
-        created
-            .and_then(|()| changes.apply(Target::PrivateEntry(parent, name)).map_err(|error| error.errno))
+        create_result
+            .and_then(|()| metadata.apply(Target::PrivateEntry(parent, name)).map_err(|error| error.errno))
             .map_err(|errno| self.write_or_disk_full_error("create", entry, errno))
     }
 
@@ -445,39 +456,39 @@ fn open_directory(parent: BorrowedFd<'_>, name: &[u8]) -> Result<OwnedFd, Errno>
 /// Creates or opens a directory. Also returns whether it replaces a whiteout, in which case it must be opaque.
 fn create_or_open_directory(parent: BorrowedFd<'_>, name: &[u8]) -> Result<(OwnedFd, bool), Errno> {
     let mkdir = || fs::mkdirat(parent, name, Mode::from_raw_mode(0o700));
-    let mut opaque = false;
+    let mut is_opaque = false;
     match mkdir() {
         Ok(()) => {}
         Err(Errno::EXIST) => match open_directory(parent, name) {
             Ok(directory) => return Ok((directory, false)),
             Err(_) => {
-                opaque = is_whiteout(parent, name);
+                is_opaque = is_whiteout(parent, name);
                 remove_entry_recursively(parent, name)?;
                 mkdir()?;
             }
         },
         Err(errno) => return Err(errno),
     }
-    Ok((open_directory(parent, name)?, opaque))
+    Ok((open_directory(parent, name)?, is_opaque))
 }
 
-fn mark_directory_opaque(directory: BorrowedFd<'_>, entry: &Entry, attribute: &str) -> Result<(), UnpackError> {
-    fs::fsetxattr(directory, attribute, b"y", XattrFlags::empty())
+fn mark_directory_opaque(directory: BorrowedFd<'_>, entry: &Entry, xattr_name: &str) -> Result<(), UnpackError> {
+    fs::fsetxattr(directory, xattr_name, b"y", XattrFlags::empty())
         .map_err(|errno| write_error("mark as opaque the directory of", entry, errno))
 }
 
 /// An entry's owner, mode and times. A directory gets its times later.
 fn metadata_changes(entry: &Entry, owners: Owners) -> Result<Changes<'static>, UnpackError> {
-    let times = if entry.kind == Kind::Directory { Changes::default() } else { time_changes(entry.mtime) };
+    let timestamp_changes = if entry.kind == Kind::Directory { Changes::default() } else { time_changes(entry.mtime) };
     let owner = matches!(owners, Owners::Named).then_some(entry.owner()?);
-    Ok(Changes { owner, mode: (entry.kind != Kind::Symlink).then_some(entry.mode), ..times })
+    Ok(Changes { owner, mode: (entry.kind != Kind::Symlink).then_some(entry.mode), ..timestamp_changes })
 }
 
 /// Sets the metadata of an open file or directory, including its extended attributes.
 fn apply_metadata(file: BorrowedFd<'_>, entry: &Entry, owners: Owners) -> Result<(), UnpackError> {
-    let allowed = entry.xattrs.iter().filter(|(name, _)| is_allowed_xattr(name));
+    let allowed_xattrs = entry.xattrs.iter().filter(|(name, _)| is_allowed_xattr(name));
     let changes = Changes {
-        xattrs: allowed.map(|(name, value)| (name.as_slice(), Some(value.as_slice()))).collect(),
+        xattrs: allowed_xattrs.map(|(name, value)| (name.as_slice(), Some(value.as_slice()))).collect(),
         // Not every file system supports every xattr, and images work without them.
         ignored_xattr_errors: &[Errno::OPNOTSUPP, Errno::PERM],
         ..metadata_changes(entry, owners)?
@@ -501,7 +512,7 @@ fn is_allowed_xattr(name: &[u8]) -> bool {
     is_listed && !name.starts_with(b"user.overlay.") && !name.contains(&0)
 }
 
-/// Sets both times, clamped to the range that file systems can store.
+/// Sets the access and modification times, clamped to the range that file systems can store.
 pub(super) fn time_changes((seconds, nanoseconds): (i64, u32)) -> Changes<'static> {
     const SECONDS_MAX: i64 = 1 << 40;
     let time = Some((seconds.clamp(-SECONDS_MAX, SECONDS_MAX), nanoseconds));

@@ -131,7 +131,7 @@ fn loading_image_again_restores_missing_layer_blobs() {
 }
 
 #[test]
-fn load_moves_tags_from_previous_image() {
+fn image_load_moves_existing_tags_to_the_loaded_image() {
     let store = store();
     let first = read(&store, &old_archive("arm64")).unwrap();
     let second = read(&store, &old_archive("amd64")).unwrap();
@@ -145,7 +145,7 @@ fn load_moves_tags_from_previous_image() {
 }
 
 #[test]
-fn load_applies_only_allowed_tags() {
+fn image_load_applies_only_the_tags_that_the_caller_allows() {
     let store = store();
     let allowed: [Reference; 1] = ["team/app:1".parse().unwrap()];
     let loaded = load(&store.store, old_archive("amd64").as_slice(), None, Some(&allowed), &NoProgress).unwrap();

@@ -88,7 +88,7 @@ async fn pull_follows_https_to_http_redirect_only_for_content_with_digest() {
 }
 
 #[tokio::test]
-async fn pull_waits_beyond_stall_timeout_for_registry_cache_headers() {
+async fn pull_waits_longer_than_the_stall_timeout_for_headers_from_a_slow_mirror() {
     let upstream = with_image(Registry::start().await);
     let cache = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let mut options = behind(&[cache.local_addr().unwrap()]);
@@ -128,7 +128,7 @@ async fn pull_fetches_auth_challenge_when_registry_hides_private_repository() {
 }
 
 #[tokio::test]
-async fn registry_token_servers_may_redirect_rename_scope_and_lack_oauth() {
+async fn pull_works_with_a_token_server_that_redirects_uses_another_scope_or_lacks_oauth() {
     let registry = with_image(Registry::start().await);
     let realm = format!("Bearer realm=\"http://{}/old\",scope=\"repository:hub/app:pull\"", registry.address);
     let user = Credentials { identity_token: Some("refresh".into()), ..Credentials::basic("u", "p") };

@@ -17,7 +17,7 @@ const TOKEN_BYTES_MAX: usize = 1 << 20;
 #[derive(Default)]
 pub(super) struct Session {
     pub(super) header: Option<HeaderValue>,
-    /// Incremented each time the header is replaced.
+    /// Incremented each time the `Authorization` header is replaced.
     pub(super) generation: u64,
     /// Whether `/v2/` was asked for a challenge.
     pub(super) has_pinged: bool,
@@ -45,10 +45,11 @@ impl Transport {
         let mut challenges = parse_challenges(response);
         if challenges.is_empty() && session.header.is_none() && !std::mem::replace(&mut session.has_pinged, true) {
             // Some registries hide private repositories from anonymous clients, and send their challenge only in the response to `/v2/`.
-            let base = ScopedUrl { url: self.api_url("")?, reach: AddressScope::Anywhere };
+            let base_url = ScopedUrl { url: self.api_url("")?, reach: AddressScope::Anywhere };
             let ping_response =
-                self.send_following_redirects(&Method::GET, &base, &HeaderMap::new(), None, None).await.ok();
-            let ping_response = ping_response.filter(|ping_response| ping_response.url().origin() == base.url.origin());
+                self.send_following_redirects(&Method::GET, &base_url, &HeaderMap::new(), None, None).await.ok();
+            let ping_response =
+                ping_response.filter(|ping_response| ping_response.url().origin() == base_url.url.origin());
             challenges = ping_response.as_ref().map(parse_challenges).unwrap_or_default();
         }
         let bearer_challenge = challenges.iter().find(|challenge| matches!(challenge, Challenge::Bearer { .. }));
@@ -95,7 +96,7 @@ impl Transport {
         let mut scopes: Vec<&str> = self.scopes.iter().map(String::as_str).collect();
         let resource = |scope: &str| scope.rsplit_once(':').map(|(resource, _actions)| resource.to_owned());
         for scope in scope.unwrap_or_default().split_whitespace() {
-            if scopes.iter().all(|existing| resource(existing) != resource(scope)) {
+            if scopes.iter().all(|existing_scope| resource(existing_scope) != resource(scope)) {
                 scopes.push(scope);
             }
         }
@@ -127,9 +128,9 @@ impl Transport {
     ) -> Result<Response, RegistryError> {
         let fields = [("grant_type", "refresh_token"), ("client_id", "skep"), ("refresh_token", token)];
         let scope = Some(("scope", scope)).filter(|_| !scope.is_empty());
-        let mut form = server.url.clone();
-        form.query_pairs_mut().clear().extend_pairs(fields.into_iter().chain(service).chain(scope));
-        let body = RequestBody::bytes(form.query().unwrap_or_default().to_owned());
+        let mut form_url = server.url.clone();
+        form_url.query_pairs_mut().clear().extend_pairs(fields.into_iter().chain(service).chain(scope));
+        let body = RequestBody::bytes(form_url.query().unwrap_or_default().to_owned());
         let mut scoped_url = server.clone();
         for _ in 0..=super::REDIRECTS_MAX {
             let request = self.http_client_for(&scoped_url).post(scoped_url.url.clone());
@@ -172,8 +173,8 @@ impl Transport {
 }
 
 fn parse_challenges(response: &Response) -> Vec<Challenge> {
-    let values = response.headers().get_all(WWW_AUTHENTICATE).iter().filter(|_| response.status() == 401);
-    challenge::parse_challenge_headers(values.filter_map(|value| value.to_str().ok()))
+    let challenge_headers = response.headers().get_all(WWW_AUTHENTICATE).iter().filter(|_| response.status() == 401);
+    challenge::parse_challenge_headers(challenge_headers.filter_map(|value| value.to_str().ok()))
 }
 
 pub(super) fn bearer_header(token: &str) -> Option<HeaderValue> {
