@@ -38,7 +38,7 @@ fn generate_schema_tables(
     let root_message =
         current_pool.get_message_by_name("skep.v1.StoreTransaction").ok_or("there is no StoreTransaction")?;
     let mut message_queue = vec![root_message];
-    let mut indexes = BTreeMap::from([(message_queue[0].full_name().to_owned(), 0)]);
+    let mut index_by_message = BTreeMap::from([(message_queue[0].full_name().to_owned(), 0)]);
     let mut text =
         format!("pub(crate) const LEVEL: u32 = {};\nstatic MESSAGES: &[Message] = &[\n", earlier_pools.len());
     let mut queue_index = 0;
@@ -46,32 +46,35 @@ fn generate_schema_tables(
         queue_index += 1;
         writeln!(text, "    Message {{ name: {:?}, fields: &[", message.name())?;
         for field in message.fields() {
-            let kind = match field.kind() {
-                Kind::Message(inner) => {
-                    let index = *indexes.entry(inner.full_name().to_owned()).or_insert(message_queue.len());
+            let field_kind = match field.kind() {
+                Kind::Message(nested_message) => {
+                    let index =
+                        *index_by_message.entry(nested_message.full_name().to_owned()).or_insert(message_queue.len());
                     if index == message_queue.len() {
-                        message_queue.push(inner);
+                        message_queue.push(nested_message);
                     }
                     format!("Kind::Message({index})")
                 }
-                Kind::Enum(values) => {
-                    let first_release = |number| {
+                Kind::Enum(enum_values) => {
+                    let find_first_release = |number| {
                         let find_value =
-                            |pool: &DescriptorPool| pool.get_enum_by_name(values.full_name())?.get_value(number);
+                            |pool: &DescriptorPool| pool.get_enum_by_name(enum_values.full_name())?.get_value(number);
                         earlier_pools.iter().position(|pool| find_value(pool).is_some()).unwrap_or(earlier_pools.len())
                     };
-                    let values: Vec<_> =
-                        values.values().map(|value| (value.number(), first_release(value.number()))).collect();
-                    format!("Kind::Enum(&{values:?})")
+                    let enum_values: Vec<_> = enum_values
+                        .values()
+                        .map(|value| (value.number(), find_first_release(value.number())))
+                        .collect();
+                    format!("Kind::Enum(&{enum_values:?})")
                 }
                 _ => "Kind::Value".to_owned(),
             };
-            let first_release =
+            let find_first_release =
                 earlier_pools.iter().position(|pool| has_field(pool, &message, &field)).unwrap_or(earlier_pools.len());
             let (number, name) = (field.number(), field.name());
             writeln!(
                 text,
-                "        Field {{ number: {number}, name: {name:?}, since: {first_release}, kind: {kind} }},"
+                "        Field {{ number: {number}, name: {name:?}, since: {find_first_release}, kind: {field_kind} }},"
             )?;
         }
         writeln!(text, "    ] }},")?;

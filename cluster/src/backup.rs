@@ -60,7 +60,7 @@ fn parse_snapshot_key(bytes: &[u8]) -> Result<DiskKey, Error> {
     DiskKey::new(bytes).map_err(|_| Error::bad_argument("the snapshot's key must have 32 bytes"))
 }
 
-/// Random bytes for a new key.
+/// Generates random bytes for a new snapshot encryption key.
 pub fn new_key() -> Vec<u8> {
     DiskKey::generate().to_vec()
 }
@@ -92,11 +92,12 @@ pub(crate) fn encode_encrypted_snapshot(view: &View, key_bytes: &[u8], now_ns: i
 }
 
 /// The description and the encrypted state, after verifying the checksum.
-fn split_and_verify(file: &[u8]) -> Result<(Description, &[u8]), Error> {
-    let rest = file.strip_prefix(MAGIC).ok_or_else(|| corrupt_error("the file header is not recognized"))?;
-    let sections = rest.split_at_checked(4).and_then(|(length, rest)| {
+fn split_and_verify(file_bytes: &[u8]) -> Result<(Description, &[u8]), Error> {
+    let remaining_bytes =
+        file_bytes.strip_prefix(MAGIC).ok_or_else(|| corrupt_error("the file header is not recognized"))?;
+    let sections = remaining_bytes.split_at_checked(4).and_then(|(length, remaining_bytes)| {
         let length = u32::from_le_bytes(length.try_into().ok()?);
-        rest.split_at_checked(usize::try_from(length).ok()?)
+        remaining_bytes.split_at_checked(usize::try_from(length).ok()?)
     });
     let (description, ciphertext) = sections.ok_or_else(|| corrupt_error("the file is truncated"))?;
     let description: Description =
@@ -118,12 +119,12 @@ pub fn describe(file: &[u8], key: Option<&[u8]>) -> Result<Description, Error> {
     Ok(split_and_verify(file)?.0)
 }
 
-/// The state in the file.
+/// Decrypts a snapshot file and returns the swarm state in it.
 ///
 /// # Errors
 /// The same errors as [`describe`].
-pub(crate) fn decrypt_snapshot(file: &[u8], key_bytes: &[u8]) -> Result<View, Error> {
-    let (_, ciphertext) = split_and_verify(file)?;
+pub(crate) fn decrypt_snapshot(file_bytes: &[u8], key_bytes: &[u8]) -> Result<View, Error> {
+    let (_, ciphertext) = split_and_verify(file_bytes)?;
     let plaintext = parse_snapshot_key(key_bytes)?.decrypt(MAGIC, ciphertext);
     let plaintext = plaintext.map_err(|_| Error::bad_argument("the snapshot was encrypted with another key"))?;
     let snapshot: StoreSnapshot =

@@ -25,9 +25,9 @@ pub(crate) trait Chunked: Default + Send + 'static {
     fn more(&mut self) -> &mut bool;
 
     /// Appends the next chunk.
-    fn add(&mut self, mut next: Self) {
-        self.tasks().append(next.tasks());
-        *self.more() = *next.more();
+    fn add(&mut self, mut next_chunk: Self) {
+        self.tasks().append(next_chunk.tasks());
+        *self.more() = *next_chunk.more();
     }
 }
 
@@ -47,18 +47,18 @@ macro_rules! parted {
 
 parted! { ListTasksResponse WatchServiceResponse WatchSwarmResponse }
 
-/// One page of the tasks whose ID follows `after`, in ID order. A client that sends no ID predates pagination and gets
+/// One page of the tasks whose ID follows `cursor`, in ID order. A client that sends no ID predates pagination and gets
 /// all tasks.
 pub(crate) fn page_of_tasks<'a>(
     tasks: impl Iterator<Item = &'a Arc<model::Task>>,
-    after: Option<&str>,
+    cursor: Option<&str>,
 ) -> ListTasksResponse {
-    let is_after_cursor = |task: &&Arc<model::Task>| after.is_none_or(|after| task.id.as_str() > after);
-    let mut remaining: Vec<&Arc<model::Task>> = tasks.filter(is_after_cursor).collect();
-    remaining.sort_unstable_by_key(|task| &task.id);
-    let mut byte_budget = if after.is_some() { PART_BYTES } else { usize::MAX };
+    let is_after_cursor = |task: &&Arc<model::Task>| cursor.is_none_or(|cursor| task.id.as_str() > cursor);
+    let mut remaining_tasks: Vec<&Arc<model::Task>> = tasks.filter(is_after_cursor).collect();
+    remaining_tasks.sort_unstable_by_key(|task| &task.id);
+    let mut byte_budget = if cursor.is_some() { PART_BYTES } else { usize::MAX };
     let mut page: Vec<Task> = Vec::new();
-    for task in &remaining {
+    for task in &remaining_tasks {
         if byte_budget == 0 {
             break;
         }
@@ -66,7 +66,7 @@ pub(crate) fn page_of_tasks<'a>(
         byte_budget = byte_budget.saturating_sub(task.encoded_len());
         page.push(task);
     }
-    ListTasksResponse { more: page.len() < remaining.len(), tasks: page }
+    ListTasksResponse { more: page.len() < remaining_tasks.len(), tasks: page }
 }
 
 /// Splits each response into chunks.
@@ -78,14 +78,14 @@ pub(crate) fn split_responses<T: Chunked>(responses: ResponseStream<T>) -> Respo
 }
 
 fn into_chunks<T: Chunked>(mut chunk: T) -> Vec<T> {
-    let (mut chunks, mut budget) = (Vec::new(), PART_BYTES);
+    let (mut chunks, mut remaining_bytes) = (Vec::new(), PART_BYTES);
     for task in mem::take(chunk.tasks()) {
-        if budget == 0 {
+        if remaining_bytes == 0 {
             *chunk.more() = true;
             chunks.push(mem::take(&mut chunk));
-            budget = PART_BYTES;
+            remaining_bytes = PART_BYTES;
         }
-        budget = budget.saturating_sub(task.encoded_len());
+        remaining_bytes = remaining_bytes.saturating_sub(task.encoded_len());
         chunk.tasks().push(task);
     }
     chunks.push(chunk);

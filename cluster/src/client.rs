@@ -205,18 +205,20 @@ impl Client {
     ///
     /// # Errors
     /// [`OpenError::Refused`] if the container's node cannot open it, [`OpenError::Swarm`] if the swarm is unreachable.
-    pub async fn open_tunnel(&self, task: &str, end: TunnelEnd) -> Result<Tunnel, OpenError> {
+    pub async fn open_tunnel(&self, task: &str, tunnel_end: TunnelEnd) -> Result<Tunnel, OpenError> {
         let (sender, receiver) = mpsc::channel(tunnel::SEND_QUEUE_DEPTH);
-        let target = TunnelTarget { r#ref: task.to_owned(), end: Some(end.into()) };
+        let target = TunnelTarget { r#ref: task.to_owned(), end: Some(tunnel_end.into()) };
         // Cannot fail: the channel has free capacity.
         let _ = sender.try_send(tunnel::tunnel_message(Part::Open(target)));
         let response =
             self.control_api_client().open_tunnel(ReceiverStream::new(receiver)).await.map_err(Error::from)?;
-        let mut parts = response.into_inner();
-        match parts.message().await.map_err(Error::from)?.and_then(|first| first.part) {
-            Some(Part::Opened(opened)) => Ok(Tunnel { opened, parts: parts.boxed(), sender }),
-            Some(Part::Failed(failed)) => {
-                Err(OpenError::Refused { message: failed.message, exit_code: failed.exit_code })
+        let mut tunnel_messages = response.into_inner();
+        match tunnel_messages.message().await.map_err(Error::from)?.and_then(|first_message| first_message.part) {
+            Some(Part::Opened(open_response)) => {
+                Ok(Tunnel { opened: open_response, parts: tunnel_messages.boxed(), sender })
+            }
+            Some(Part::Failed(failure)) => {
+                Err(OpenError::Refused { message: failure.message, exit_code: failure.exit_code })
             }
             _ => Err(Error::new(ErrorKind::Unavailable, "the task's node closed the connection").into()),
         }
@@ -316,7 +318,7 @@ calls! {
     control_api_client remove_blob(RemoveBlobRequest) -> RemoveBlobResponse;
     /// Creates a new version of a secret or config, and updates the services that use it.
     control_api_client update_blob(UpdateBlobRequest) -> SetBlobVersionResponse;
-    /// Makes a retained version current again.
+    /// Makes a retained earlier version of a secret or config current again.
     control_api_client roll_back_blob(RollBackBlobRequest) -> SetBlobVersionResponse;
     /// Allocates an address on a network for a standalone container on this node.
     control_api_client create_attachment(CreateAttachmentRequest) -> CreateAttachmentResponse;
@@ -352,7 +354,7 @@ impl Client {
     /// a tag returns a result for each image with that tag. A leader of an earlier release returns none.
     ///
     /// # Errors
-    /// As [`Client::list_images`].
+    /// Same errors as [`Client::list_images`].
     pub async fn seek_image(&self, name: String) -> Result<Vec<ImagePlaces>, Error> {
         Ok(self.images_client().list(ListImagesRequest { sought: name }).await?.into_inner().found)
     }
@@ -360,7 +362,7 @@ impl Client {
     /// Advertises a local image to the other nodes, by its manifest digest.
     ///
     /// # Errors
-    /// As [`Client::list_images`].
+    /// Same errors as [`Client::list_images`].
     pub async fn offer_image(&self, digest: String) -> Result<(), Error> {
         let request = TellImagesRequest { images: vec![digest], more: true, ..TellImagesRequest::default() };
         self.images_client().tell(request).await?;

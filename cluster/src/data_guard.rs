@@ -31,7 +31,7 @@ pub struct LocalData {
 }
 
 impl LocalData {
-    /// A volume with this identity.
+    /// Describes a local volume whose data has the given identity.
     pub fn new(identity: DataIdentity, is_emptied: bool) -> Self {
         Self { identity, is_emptied }
     }
@@ -39,38 +39,41 @@ impl LocalData {
 
 /// Compares a volume with the expected data, and returns the problem that remains after applying the expectation's rule. If the rule
 /// accepts other data instead, that data may get `new_id`, so that its backups never displace those of the expected data.
-pub fn inspect(expected: &DataExpectation, local: Option<&mut LocalData>, new_id: &str) -> DataProblem {
-    let Some(local) = local else { return DataProblem::Missing };
-    let problem = find_problem(expected, local);
-    if problem == DataProblem::None || blocks(expected.rule(), problem) {
+pub fn inspect(expectation: &DataExpectation, local_data: Option<&mut LocalData>, new_id: &str) -> DataProblem {
+    let Some(local_data) = local_data else { return DataProblem::Missing };
+    let problem = find_problem(expectation, local_data);
+    if problem == DataProblem::None || blocks(expectation.rule(), problem) {
         return problem;
     }
-    if expected.rule() == DataRule::Replace {
-        local.identity = replacement_identity(new_id, expected.identity.as_ref().unwrap_or(&local.identity));
-    } else if problem != DataProblem::OtherData || local.is_emptied {
-        local.identity = DataIdentity { id: new_id.to_owned(), ..DataIdentity::default() };
+    if expectation.rule() == DataRule::Replace {
+        local_data.identity =
+            replacement_identity(new_id, expectation.identity.as_ref().unwrap_or(&local_data.identity));
+    } else if problem != DataProblem::OtherData || local_data.is_emptied {
+        local_data.identity = DataIdentity { id: new_id.to_owned(), ..DataIdentity::default() };
     }
-    local.is_emptied = false;
+    local_data.is_emptied = false;
     DataProblem::None
 }
 
-/// Runs [`inspect`], and raises the generation of intact data if the probe requests that.
-pub fn probe(request: &VolumeProbe, mut local: Option<&mut LocalData>, new_id: &str) -> DataProblem {
-    let problem = inspect(&request.expected.clone().unwrap_or_default(), local.as_deref_mut(), new_id);
-    if let Some(local) = local.filter(|_| request.raises_generation && problem == DataProblem::None) {
-        local.identity.generation = local.identity.generation.saturating_add(GENERATION_STEP);
+/// Runs [`inspect`] on a volume. If its data is intact and the request asks for it, also increases the data's generation number.
+pub fn probe(request: &VolumeProbe, mut local_data: Option<&mut LocalData>, new_id: &str) -> DataProblem {
+    let problem = inspect(&request.expected.clone().unwrap_or_default(), local_data.as_deref_mut(), new_id);
+    if let Some(local_data) = local_data.filter(|_| request.raises_generation && problem == DataProblem::None) {
+        local_data.identity.generation = local_data.identity.generation.saturating_add(GENERATION_STEP);
     }
     problem
 }
 
-fn find_problem(expectation: &DataExpectation, local: &LocalData) -> DataProblem {
-    let actual = &local.identity;
-    let expected = expectation.identity.as_ref().unwrap_or(actual);
-    if actual.id != expected.id && !replaces(actual, expected) {
+fn find_problem(expectation: &DataExpectation, local_data: &LocalData) -> DataProblem {
+    let actual_identity = &local_data.identity;
+    let expected_identity = expectation.identity.as_ref().unwrap_or(actual_identity);
+    if actual_identity.id != expected_identity.id && !replaces(actual_identity, expected_identity) {
         DataProblem::OtherData
-    } else if actual.id == expected.id && (expectation.is_superseded || actual.generation < expected.generation) {
+    } else if actual_identity.id == expected_identity.id
+        && (expectation.is_superseded || actual_identity.generation < expected_identity.generation)
+    {
         DataProblem::Outdated
-    } else if local.is_emptied {
+    } else if local_data.is_emptied {
         DataProblem::Emptied
     } else {
         DataProblem::None
@@ -91,9 +94,9 @@ pub fn blocks(rule: DataRule, problem: DataProblem) -> bool {
     }
 }
 
-/// The problem and its remedies, for users; `None` if there is no problem.
+/// A message for users that describes a volume's data problem and how to fix it; `None` if there is no problem.
 pub fn describe(problem: DataProblem, volume: &str, host: &str) -> Option<String> {
-    let (cause, outcome) = match problem {
+    let (cause, accept_effect) = match problem {
         DataProblem::None => return None,
         DataProblem::Missing => (format!("was not found on {host}"), "start empty"),
         DataProblem::Emptied => (format!("on {host} has lost its files"), "start empty"),
@@ -101,7 +104,7 @@ pub fn describe(problem: DataProblem, volume: &str, host: &str) -> Option<String
         DataProblem::Outdated => (format!("on {host} is an outdated copy"), "use it as it is"),
     };
     Some(format!(
-        "volume {volume} {cause}: use `skep volume restore`, or {} to {outcome}",
+        "volume {volume} {cause}: use `skep volume restore`, or {} to {accept_effect}",
         accept_command(volume, host)
     ))
 }
@@ -125,19 +128,19 @@ pub(crate) fn waits_for_data(task: &Task) -> bool {
 pub fn expectations(task: &Task) -> Result<BTreeMap<String, DataExpectation>, Error> {
     let labels =
         task.annotations.labels.iter().filter_map(|(key, value)| Some((key.strip_prefix(LABEL_PREFIX)?, value)));
-    let decode = |(volume, value): (&str, &String)| {
-        let expected = STANDARD.decode(value).ok().and_then(|bytes| DataExpectation::decode(bytes.as_slice()).ok());
+    let decode_expectation = |(volume, value): (&str, &String)| {
+        let expectation = STANDARD.decode(value).ok().and_then(|bytes| DataExpectation::decode(bytes.as_slice()).ok());
         let decode_error =
             || Error::bad_argument(format!("cannot read which data volume {volume} must have: upgrade this node"));
-        Ok((volume.to_owned(), expected.ok_or_else(decode_error)?))
+        Ok((volume.to_owned(), expectation.ok_or_else(decode_error)?))
     };
-    labels.map(decode).collect()
+    labels.map(decode_expectation).collect()
 }
 
-/// The inverse of [`expectations`].
+/// Stores the expected data of each volume in the task's labels, from which [`expectations`] reads it.
 pub(crate) fn attach_expectations(task: &mut Task, expectations: &BTreeMap<String, DataExpectation>) {
-    for (volume, expected) in expectations {
-        task.annotations.labels.insert([LABEL_PREFIX, volume].concat(), STANDARD.encode(expected.encode_to_vec()));
+    for (volume, expectation) in expectations {
+        task.annotations.labels.insert([LABEL_PREFIX, volume].concat(), STANDARD.encode(expectation.encode_to_vec()));
     }
 }
 
@@ -151,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn data_guard_rejects_wrong_data_unchanged_or_accepts_once_under_new_id() {
+    fn unexpected_volume_data_is_either_rejected_or_adopted_under_a_new_id() {
         for (identity, is_emptied, problem) in [
             (data("a", 5, &[]), false, DataProblem::None),
             (data("imported", 0, &["a"]), false, DataProblem::None),

@@ -50,16 +50,16 @@ pub trait Clock: Debug + Send + Sync + 'static {
 pub(crate) struct Elapsed;
 
 impl dyn Clock {
-    /// Runs `work` with a timeout, and drops it if `limit` expires.
+    /// Runs `future` with a timeout, and drops it if `time_limit` expires.
     ///
     /// # Errors
     /// If the timeout expires.
-    pub(crate) async fn timeout<W: Future>(&self, limit: Duration, work: W) -> Result<W::Output, Elapsed> {
-        let timer = self.sleep(limit);
+    pub(crate) async fn timeout<W: Future>(&self, time_limit: Duration, future: W) -> Result<W::Output, Elapsed> {
+        let timer = self.sleep(time_limit);
         // Biased: work that finished in time counts, even if it is polled only after the deadline.
         tokio::select! {
             biased;
-            output = work => Ok(output),
+            output = future => Ok(output),
             () = timer => Err(Elapsed),
         }
     }
@@ -109,7 +109,7 @@ pub(crate) fn spawn_with_result_channel<T: Send + 'static>(
 pub struct AgentEnv {
     /// The time source.
     pub clock: Arc<dyn Clock>,
-    /// Random numbers.
+    /// The random number generator.
     pub chance: Arc<dyn Chance>,
     /// The threads for blocking work.
     pub threads: Arc<dyn Threads>,
@@ -177,13 +177,14 @@ impl Clock for SystemClock {
     fn sleep_until(&self, time: SystemTime) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             // Recheck the wall clock periodically, because the monotonic clock stops during suspend and ignores changes to the wall clock.
-            while let Ok(remaining) =
-                time.duration_since(SystemTime::now()).map(|remaining| remaining.min(WALL_CLOCK_POLL_INTERVAL))
+            while let Ok(sleep_duration) = time
+                .duration_since(SystemTime::now())
+                .map(|sleep_duration| sleep_duration.min(WALL_CLOCK_POLL_INTERVAL))
             {
-                if remaining.is_zero() {
+                if sleep_duration.is_zero() {
                     return;
                 }
-                tokio::time::sleep(remaining).await;
+                tokio::time::sleep(sleep_duration).await;
             }
         })
     }
@@ -286,16 +287,19 @@ mod by_hand {
         }
 
         /// Sets the wall clock without advancing the monotonic one.
-        pub(crate) fn set_wall_clock(&self, wall: SystemTime) {
-            self.time.send_modify(|time| time.wall = wall);
+        pub(crate) fn set_wall_clock(&self, wall_time: SystemTime) {
+            self.time.send_modify(|time| time.wall = wall_time);
         }
 
-        fn wait_until(&self, reached: impl FnMut(&ManualTime) -> bool + Send + 'static) -> BoxFuture<'static, ()> {
+        fn wait_until(
+            &self,
+            is_time_reached: impl FnMut(&ManualTime) -> bool + Send + 'static,
+        ) -> BoxFuture<'static, ()> {
             let mut receiver = self.time.subscribe();
             let clock = self.time.clone();
             Box::pin(async move {
                 // Cannot fail: `clock` keeps the sender alive.
-                let _ = receiver.wait_for(reached).await;
+                let _ = receiver.wait_for(is_time_reached).await;
                 drop(clock);
             })
         }

@@ -58,7 +58,7 @@ impl ExecutorError {
 pub struct NodeNetwork {
     /// This node's ID.
     pub node_id: NodeId,
-    /// Address to which the other nodes send VXLAN to us.
+    /// The address to which other nodes send VXLAN packets for this node.
     pub data_path_addr: String,
     /// The node's network tables.
     pub tables: NetworkTables,
@@ -79,7 +79,7 @@ pub struct NetworkConfigResult {
     pub missing: BTreeMap<NetworkId, String>,
     /// Why a retry is needed: a network is missing, or could not be changed.
     pub trouble: Option<String>,
-    /// The number of items that had to be created, changed or removed.
+    /// The number of network objects that had to be created, changed or removed.
     pub changes: usize,
 }
 
@@ -128,15 +128,15 @@ pub struct Usage {
 }
 
 impl Usage {
-    /// Returns the resource usage since `before`, with the current memory usage.
-    pub(crate) fn usage_since(&self, before: &Self) -> Self {
+    /// Returns the resource usage since `previous_usage`, with the current memory usage.
+    pub(crate) fn usage_since(&self, previous_usage: &Self) -> Self {
         Self {
-            cpu_ns: self.cpu_ns.saturating_sub(before.cpu_ns),
+            cpu_ns: self.cpu_ns.saturating_sub(previous_usage.cpu_ns),
             memory_bytes: self.memory_bytes,
-            received_bytes: self.received_bytes.saturating_sub(before.received_bytes),
-            sent_bytes: self.sent_bytes.saturating_sub(before.sent_bytes),
-            read_bytes: self.read_bytes.saturating_sub(before.read_bytes),
-            written_bytes: self.written_bytes.saturating_sub(before.written_bytes),
+            received_bytes: self.received_bytes.saturating_sub(previous_usage.received_bytes),
+            sent_bytes: self.sent_bytes.saturating_sub(previous_usage.sent_bytes),
+            read_bytes: self.read_bytes.saturating_sub(previous_usage.read_bytes),
+            written_bytes: self.written_bytes.saturating_sub(previous_usage.written_bytes),
         }
     }
 
@@ -161,7 +161,7 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Duplex for T {}
 /// The opened target of a tunnel in a container. Dropping it closes the stream and hangs up on a process that was
 /// started for it.
 pub struct OpenedTunnel {
-    /// The byte stream to and from the target.
+    /// The byte stream to and from the tunnel's target in the container.
     pub stream: Box<dyn Duplex>,
     /// The attached process, if any.
     pub program: Option<Arc<dyn Attended>>,
@@ -242,7 +242,7 @@ pub trait Executor: Send + Sync + 'static {
     /// Sets the peers that are asked for a task's image before a registry.
     fn meet(&self, _peers: Arc<dyn ImagePeers>) {}
 
-    /// The agent's binary; `None` if managers cannot upgrade it.
+    /// The interface for replacing the agent's binary; `None` if managers cannot upgrade it.
     fn upgrader(&self) -> Option<Arc<dyn Upgrader>> {
         None
     }
@@ -312,8 +312,9 @@ pub trait Controller: Send + Sync {
 
     /// Starts the container; returns when its process is running, healthy or not. Takes the contents of its secrets and
     /// configs in the order of [`blob_references`](crate::model::blob_references); **they are never written to disk.**
-    /// With a `lease`, it stops by itself as after [`Controller::lease`].
-    async fn start(&self, secrets: &[Arc<AssignedBlob>], lease: Option<Duration>) -> Result<(), ExecutorError>;
+    /// With a `lease_duration`, it stops by itself as after [`Controller::lease`].
+    async fn start(&self, secrets: &[Arc<AssignedBlob>], lease_duration: Option<Duration>)
+    -> Result<(), ExecutorError>;
 
     /// The cause of the error that [`Controller::prepare`] or [`Controller::start`] has just returned. `None` if it is only known that the
     /// container did not start.
@@ -327,8 +328,8 @@ pub trait Controller: Send + Sync {
         Ok(())
     }
 
-    /// Makes the running container stop after `remaining`, even without the agent, unless the lease is renewed.
-    async fn lease(&self, remaining: Duration) -> Result<(), ExecutorError>;
+    /// Makes the running container stop after `lease_duration`, even without the agent, unless the lease is renewed.
+    async fn lease(&self, lease_duration: Duration) -> Result<(), ExecutorError>;
 
     /// Updates a running container's secret and config files, given in the same order as for `start`, and sends its
     /// process the signal of each one that changed. Idempotent.

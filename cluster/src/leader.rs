@@ -15,28 +15,40 @@ use crate::store::{AllocationLock, Store};
 use crate::timing::Timing;
 use crate::volumes::VolumeReconciler;
 
-/// Runs the reconcilers until `cancel` is cancelled or one of them ends, and returns when all have stopped. The allocation lock `turn` is
+/// Runs the reconcilers until `cancel_token` is cancelled or one of them ends, and returns when all have stopped. The allocation lock `allocation_lock` is
 /// shared with the control API. `hints` is shared with the services that receive the nodes' reports.
 pub(crate) async fn run_leader(
     store: Arc<dyn Store>,
-    turn: AllocationLock,
+    allocation_lock: AllocationLock,
     hints: HintSource,
     timing: Timing,
     env: AgentEnv,
-    cancel: CancellationToken,
+    cancel_token: CancellationToken,
 ) {
     // A reconciler that ends cancels the others, which the caller must not mistake for the end of the term.
-    let cancel = cancel.child_token();
+    let cancel_token = cancel_token.child_token();
     let reconcile_timing = ReconcileTiming::default();
     let orchestrator = Orchestrator::new(timing, env.clock.now_ns());
     tokio::join!(
-        run_reconciler(orchestrator, store.clone(), env.clone(), reconcile_timing, cancel.clone()),
-        run_reconciler(Allocator::new(turn), store.clone(), env.clone(), reconcile_timing, cancel.clone()),
-        run_reconciler(Scheduler::with_hints(hints), store.clone(), env.clone(), reconcile_timing, cancel.clone()),
-        run_reconciler(Rebalancer, store.clone(), env.clone(), reconcile_timing, cancel.clone()),
-        run_reconciler(VolumeReconciler::default(), store.clone(), env.clone(), reconcile_timing, cancel.clone()),
-        run_reconciler(Reaper::default(), store.clone(), env.clone(), reconcile_timing, cancel.clone()),
-        run_reconciler(OneOffReaper, store.clone(), env.clone(), reconcile_timing, cancel.clone()),
-        run_reconciler(RootRotationReconciler, store.clone(), env.clone(), reconcile_timing, cancel.clone()),
+        run_reconciler(orchestrator, store.clone(), env.clone(), reconcile_timing, cancel_token.clone()),
+        run_reconciler(
+            Allocator::new(allocation_lock),
+            store.clone(),
+            env.clone(),
+            reconcile_timing,
+            cancel_token.clone()
+        ),
+        run_reconciler(
+            Scheduler::with_hints(hints),
+            store.clone(),
+            env.clone(),
+            reconcile_timing,
+            cancel_token.clone()
+        ),
+        run_reconciler(Rebalancer, store.clone(), env.clone(), reconcile_timing, cancel_token.clone()),
+        run_reconciler(VolumeReconciler::default(), store.clone(), env.clone(), reconcile_timing, cancel_token.clone()),
+        run_reconciler(Reaper::default(), store.clone(), env.clone(), reconcile_timing, cancel_token.clone()),
+        run_reconciler(OneOffReaper, store.clone(), env.clone(), reconcile_timing, cancel_token.clone()),
+        run_reconciler(RootRotationReconciler, store.clone(), env.clone(), reconcile_timing, cancel_token.clone()),
     );
 }

@@ -51,7 +51,7 @@ struct Wait {
     must_end: bool,
 }
 
-/// One thing that a loop waits for.
+/// Describes one operation that one of the agent's loops is waiting for.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 #[non_exhaustive]
@@ -74,24 +74,24 @@ impl std::fmt::Display for LoopReport {
 
 impl Liveness {
     /// Advances the registry's clock by `elapsed`, and sets the time after which a loop counts as stalled.
-    pub fn advance(&self, elapsed: Duration, limit: Duration) {
+    pub fn advance(&self, elapsed: Duration, stall_limit: Duration) {
         let to_millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
-        self.0.limit_ms.store(to_millis(limit), SeqCst);
+        self.0.limit_ms.store(to_millis(stall_limit), SeqCst);
         self.0.now_ms.fetch_add(to_millis(elapsed), SeqCst);
     }
 
-    /// Registers `work` as a loop until it is dropped.
-    pub fn watch<F: Future>(&self, name: &'static str, work: F) -> impl Future<Output = F::Output> + use<F> {
+    /// Registers `future` as a loop until it is dropped.
+    pub fn watch<F: Future>(&self, name: &'static str, future: F) -> impl Future<Output = F::Output> + use<F> {
         let (liveness, id) = (self.clone(), self.0.next_id.fetch_add(1, SeqCst));
-        let state = Arc::new(Loop { name, polled_ms: self.now_ms().into(), ..Loop::default() });
-        lock(&self.0.loops).insert(id, state.clone());
-        let mut work = Box::pin(CURRENT.scope((self.clone(), state.clone()), work));
-        let registration = LoopGuard { liveness, id };
+        let loop_state = Arc::new(Loop { name, polled_ms: self.now_ms().into(), ..Loop::default() });
+        lock(&self.0.loops).insert(id, loop_state.clone());
+        let mut future = Box::pin(CURRENT.scope((self.clone(), loop_state.clone()), future));
+        let loop_guard = LoopGuard { liveness, id };
         poll_fn(move |context| {
-            state.polled_ms.store(registration.liveness.now_ms(), SeqCst);
-            state.is_being_polled.store(true, SeqCst);
-            let result = work.as_mut().poll(context);
-            state.is_being_polled.store(false, SeqCst);
+            loop_state.polled_ms.store(loop_guard.liveness.now_ms(), SeqCst);
+            loop_state.is_being_polled.store(true, SeqCst);
+            let result = future.as_mut().poll(context);
+            loop_state.is_being_polled.store(false, SeqCst);
             result
         })
     }
@@ -101,7 +101,7 @@ impl Liveness {
         self.report(false)
     }
 
-    /// The waits that have lasted too long.
+    /// Returns the waits of the agent's loops that have exceeded the stall limit.
     pub fn stalls(&self) -> Vec<LoopReport> {
         self.report(true)
     }
@@ -118,12 +118,12 @@ impl Liveness {
 
     /// Records why an optional feature does not work, or with `None` that it does. Changes are logged.
     pub fn set_feature_error(&self, feature: &'static str, error: Option<String>) {
-        let previous = match error.clone() {
+        let previous_error = match error.clone() {
             Some(error) => lock(&self.0.failed_features).insert(feature.to_owned(), error),
             None => lock(&self.0.failed_features).remove(feature),
         };
         match error {
-            _ if error == previous => {}
+            _ if error == previous_error => {}
             Some(error) => tracing::warn!(feature, error, "the agent runs without an optional feature"),
             None => tracing::info!(feature, "an optional feature works again"),
         }
@@ -145,16 +145,18 @@ impl Liveness {
     fn report(&self, only_stalls: bool) -> Vec<LoopReport> {
         let (now_ms, limit_ms) = (self.now_ms(), self.0.limit_ms.load(SeqCst));
         let mut reports = Vec::new();
-        for state in lock(&self.0.loops).values() {
-            let waits = lock(&state.waits);
-            // Load in this order, so that a poll that has just started does not get the previous poll's time.
-            let (must_end, since_ms) = (state.is_being_polled.load(SeqCst), state.polled_ms.load(SeqCst));
-            let loop_wait = Wait { subject: if must_end { BLOCKED } else { IDLE }, since_ms, must_end };
-            for wait in waits.values().chain((must_end || waits.is_empty()).then_some(&loop_wait)) {
+        for loop_state in lock(&self.0.loops).values() {
+            let active_waits = lock(&loop_state.waits);
+            // Load the polling flag before the timestamp, so that a poll that has just started does not get the previous poll's time.
+            let (has_time_limit, since_ms) =
+                (loop_state.is_being_polled.load(SeqCst), loop_state.polled_ms.load(SeqCst));
+            let loop_wait =
+                Wait { subject: if has_time_limit { BLOCKED } else { IDLE }, since_ms, must_end: has_time_limit };
+            for wait in active_waits.values().chain((has_time_limit || active_waits.is_empty()).then_some(&loop_wait)) {
                 let age_ms = now_ms.saturating_sub(wait.since_ms);
                 let is_stalled = wait.must_end && age_ms > limit_ms;
                 if is_stalled || !only_stalls {
-                    let (name, waits_for) = (state.name.to_owned(), wait.subject.to_owned());
+                    let (name, waits_for) = (loop_state.name.to_owned(), wait.subject.to_owned());
                     reports.push(LoopReport { name, waits_for, seconds: age_ms / 1000, is_stalled });
                 }
             }
@@ -163,28 +165,29 @@ impl Liveness {
     }
 }
 
-/// Registers `work` as a loop in the registry of the calling loop, if there is one.
-pub(crate) fn watch<F: Future>(name: &'static str, work: F) -> impl Future<Output = F::Output> {
-    CURRENT.try_with(|(liveness, _)| liveness.clone()).unwrap_or_default().watch(name, work)
+/// Registers `future` as a loop in the registry of the calling loop, if there is one.
+pub(crate) fn watch<F: Future>(name: &'static str, future: F) -> impl Future<Output = F::Output> {
+    CURRENT.try_with(|(liveness, _)| liveness.clone()).unwrap_or_default().watch(name, future)
 }
 
 /// Marks work of the calling loop that must finish soon regardless of other hosts. If it does not, the agent is restarted.
-pub fn step<F: Future>(subject: &'static str, work: F) -> impl Future<Output = F::Output> {
-    track(subject, true, work)
+pub fn step<F: Future>(description: &'static str, future: F) -> impl Future<Output = F::Output> {
+    track(description, true, future)
 }
 
 /// Names a wait of the calling loop that may last for any time, such as for a quorum or a registry.
-pub fn waiting<F: Future>(subject: &'static str, work: F) -> impl Future<Output = F::Output> {
-    track(subject, false, work)
+pub fn waiting<F: Future>(description: &'static str, future: F) -> impl Future<Output = F::Output> {
+    track(description, false, future)
 }
 
-fn track<F: Future>(subject: &'static str, must_end: bool, work: F) -> impl Future<Output = F::Output> {
-    let guard = CURRENT.try_with(|(liveness, state)| {
+fn track<F: Future>(description: &'static str, has_time_limit: bool, future: F) -> impl Future<Output = F::Output> {
+    let wait_guard = CURRENT.try_with(|(liveness, state)| {
         let id = liveness.0.next_id.fetch_add(1, SeqCst);
-        lock(&state.waits).insert(id, Wait { subject, since_ms: liveness.now_ms(), must_end });
+        lock(&state.waits)
+            .insert(id, Wait { subject: description, since_ms: liveness.now_ms(), must_end: has_time_limit });
         WaitGuard { state: state.clone(), id }
     });
-    work.inspect(move |_| drop(guard))
+    future.inspect(move |_| drop(wait_guard))
 }
 
 struct LoopGuard {

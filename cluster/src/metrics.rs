@@ -73,19 +73,19 @@ impl AgentMetrics {
     }
 
     /// Records how long a reconciler took to decide.
-    pub(crate) fn record_reconcile_latency(&self, reconciler: &str, took: Duration) {
-        self.decisions.get_or_create(&[("brain", reconciler.to_owned())]).observe(took.as_secs_f64());
+    pub(crate) fn record_reconcile_latency(&self, reconciler: &str, elapsed: Duration) {
+        self.decisions.get_or_create(&[("brain", reconciler.to_owned())]).observe(elapsed.as_secs_f64());
     }
 
     /// Records the latency of a transaction that was committed and applied locally.
-    pub(crate) fn record_commit_latency(&self, took: Duration) {
-        self.commits.observe(took.as_secs_f64());
+    pub(crate) fn record_commit_latency(&self, elapsed: Duration) {
+        self.commits.observe(elapsed.as_secs_f64());
     }
 
-    /// Records that the node's networks were applied or checked; `drift` is the number of outside changes repaired.
-    pub(crate) fn observe_network_apply(&self, took: Duration, drift: usize) {
-        self.networks.observe(took.as_secs_f64());
-        self.drift.inc_by(drift as u64);
+    /// Records that the node's networks were applied or checked; `drift_count` is the number of outside changes repaired.
+    pub(crate) fn observe_network_apply(&self, elapsed: Duration, drift_count: usize) {
+        self.networks.observe(elapsed.as_secs_f64());
+        self.drift.inc_by(drift_count as u64);
     }
 
     /// Whether container metrics are enabled.
@@ -95,8 +95,8 @@ impl AgentMetrics {
 
     /// Sets the current container resource usage, by service.
     pub(crate) fn set_service_usage(&self, services: BTreeMap<String, ServiceUsage>) {
-        if let Some(stored) = &self.containers {
-            *stored.lock().unwrap_or_else(PoisonError::into_inner) = services;
+        if let Some(stored_usage) = &self.containers {
+            *stored_usage.lock().unwrap_or_else(PoisonError::into_inner) = services;
         }
     }
 
@@ -118,20 +118,21 @@ impl AgentMetrics {
 }
 
 fn register_service_metrics(services: &BTreeMap<String, ServiceUsage>, registry: &mut Registry) {
-    let per_service = |value: UsageGetter| services.iter().map(move |(name, usage)| (name.clone(), value(usage)));
+    let values_by_service =
+        |get_value: UsageGetter| services.iter().map(move |(name, usage)| (name.clone(), get_value(usage)));
     let containers_help = "Containers of a service that run on this node";
     register_gauges(
         registry,
         ("skep_service_containers", containers_help),
         "service",
-        per_service(|usage| usage.containers),
+        values_by_service(|usage| usage.containers),
     );
     let memory_help = "Memory that the containers of a service use on this node";
     register_gauges(
         registry,
         ("skep_service_memory_bytes", memory_help),
         "service",
-        per_service(|usage| usage.used.memory_bytes),
+        values_by_service(|usage| usage.used.memory_bytes),
     );
     let cpu_seconds = Family::<Label, Counter<f64, AtomicU64>>::default();
     for (name, usage) in services {
@@ -156,12 +157,12 @@ fn register_service_metrics(services: &BTreeMap<String, ServiceUsage>, registry:
             usage.used.written_bytes
         }),
     ];
-    for (name, help, value) in counters {
-        let family = Family::<Label, Counter>::default();
-        for (service, bytes) in per_service(value) {
-            family.get_or_create(&[("service", service)]).inc_by(bytes);
+    for (name, help, get_value) in counters {
+        let metric_family = Family::<Label, Counter>::default();
+        for (service, bytes) in values_by_service(get_value) {
+            metric_family.get_or_create(&[("service", service)]).inc_by(bytes);
         }
-        registry.register(name, help, family);
+        registry.register(name, help, metric_family);
     }
 }
 

@@ -36,7 +36,7 @@ impl NodeReports {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// All reports. A node that is down, or has sent this leader no heartbeat yet, has none.
+    /// The latest health report of each node. A node that is down, or has sent this leader no heartbeat yet, has no report.
     pub(crate) fn snapshot(&self) -> BTreeMap<NodeId, Arc<NodeReport>> {
         self.lock().clone()
     }
@@ -44,31 +44,36 @@ impl NodeReports {
     /// Stores a heartbeat's report, which arrived at `now_ns` on the leader's clock.
     pub(crate) fn record(&self, node: &NodeId, health: Option<NodeHealth>, now_ns: i64) {
         // Limited to a century, so that arithmetic on an offset cannot overflow.
-        let limit = nanoseconds(Duration::from_secs(100 * 365 * 86_400));
-        let sample = health.as_ref().map_or(0, |health| health.time_ns.saturating_sub(now_ns).clamp(-limit, limit));
+        let max_offset_ns = nanoseconds(Duration::from_secs(100 * 365 * 86_400));
+        let offset_sample_ns = health
+            .as_ref()
+            .map_or(0, |health| health.time_ns.saturating_sub(now_ns).clamp(-max_offset_ns, max_offset_ns));
         let health = health.map(bounded);
         let mut reports = self.lock();
-        // A delayed heartbeat looks like a clock that is behind, so the smaller of two offsets counts.
-        let previous = reports.get(node).filter(|report| report.health.is_some());
-        let previous = previous.map_or(sample, |report| report.last_clock_sample_ns);
-        let clock_offset_ns = std::cmp::min_by_key(previous, sample, |offset| offset.abs());
-        reports.insert(node.clone(), Arc::new(NodeReport { health, clock_offset_ns, last_clock_sample_ns: sample }));
+        // A delayed heartbeat makes the node's clock look slow, so the smaller of the last two measured clock offsets is used.
+        let previous_sample = reports.get(node).filter(|report| report.health.is_some());
+        let previous_sample = previous_sample.map_or(offset_sample_ns, |report| report.last_clock_sample_ns);
+        let clock_offset_ns = std::cmp::min_by_key(previous_sample, offset_sample_ns, |offset| offset.abs());
+        reports.insert(
+            node.clone(),
+            Arc::new(NodeReport { health, clock_offset_ns, last_clock_sample_ns: offset_sample_ns }),
+        );
     }
 
-    /// Forgets the reports of all nodes for which `keep` is false.
-    pub(crate) fn retain(&self, keep: impl Fn(&NodeId) -> bool) {
-        self.lock().retain(|id, _| keep(id));
+    /// Forgets the reports of all nodes for which `should_keep` is false.
+    pub(crate) fn retain(&self, should_keep: impl Fn(&NodeId) -> bool) {
+        self.lock().retain(|id, _| should_keep(id));
     }
 }
 
 /// One line without control characters, cut to [`TEXT_MAX`] bytes.
 pub(crate) fn bounded_text(text: &str) -> String {
     const ELLIPSIS: &str = "...";
-    let (end, suffix) = match text.len() > TEXT_MAX {
+    let (end_offset, suffix) = match text.len() > TEXT_MAX {
         true => (text.floor_char_boundary(TEXT_MAX - ELLIPSIS.len()), ELLIPSIS),
         false => (text.len(), ""),
     };
-    text[..end].replace(char::is_control, " ") + suffix
+    text[..end_offset].replace(char::is_control, " ") + suffix
 }
 
 /// Truncates a report to its size limits. The node does this before sending, and the leader does it again because it does not rely on the
@@ -83,10 +88,10 @@ pub(crate) fn bounded(mut health: NodeHealth) -> NodeHealth {
     cut(&mut health.disks, ENTRIES_MAX);
     health.tunnels_incomplete |= cut(&mut health.dead_tunnels, FAILURES_MAX);
     health.routes_incomplete |= cut(&mut health.failing_routes, FAILURES_MAX);
-    let disks = health.disks.iter_mut().flat_map(|disk| [&mut disk.path, &mut disk.error]);
+    let disk_texts = health.disks.iter_mut().flat_map(|disk| [&mut disk.path, &mut disk.error]);
     let routes = health.failing_routes.iter_mut().flat_map(|it| [&mut it.route, &mut it.service_id, &mut it.error]);
     let errors = [&mut health.network_error, &mut health.certificate_error];
-    for text in disks.chain(routes).chain(errors).chain(&mut health.dead_tunnels) {
+    for text in disk_texts.chain(routes).chain(errors).chain(&mut health.dead_tunnels) {
         *text = bounded_text(text);
     }
     for map in [&mut health.failed_features, &mut health.stalled_loops] {

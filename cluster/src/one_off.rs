@@ -16,7 +16,7 @@ pub const SINCE_LEVEL: u32 = 3;
 
 /// How long a client has to read why its task ended.
 const ENDED_GRACE_NS: i64 = 10 * SECOND_NS;
-/// How long a task may be unable to start. A live client gives up earlier.
+/// How long a one-off task may be unable to start before its job is removed. A connected client gives up earlier.
 const BLOCKED_GRACE_NS: i64 = 120 * SECOND_NS;
 const CLOCK_ERROR_NS: i64 = 5 * BLOCKED_GRACE_NS;
 

@@ -72,7 +72,7 @@ pub(crate) trait Reconciler: Send + 'static {
     /// Called when the wall clock has jumped forward since the last decision: it was set, or the host was suspended.
     fn clock_was_set(&mut self, _now_ns: i64) {}
 
-    /// A lock held from deciding until the decision is committed, if others allocate the same resources.
+    /// The lock to hold from computing changes until they are committed, if other components allocate the same resources.
     fn turn(&self) -> Option<&AllocationLock> {
         None
     }
@@ -81,7 +81,7 @@ pub(crate) trait Reconciler: Send + 'static {
 /// Timing of [`run_reconciler`].
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ReconcileTiming {
-    /// Quiet time after a commit before deciding.
+    /// How long no commit must arrive before the reconciler runs.
     pub debounce: Duration,
     /// Maximum delay between the first commit and the decision.
     pub debounce_max: Duration,
@@ -89,7 +89,7 @@ pub(crate) struct ReconcileTiming {
     pub at_once: usize,
     /// The minimum idle period after which changes bypass the debounce.
     pub pause: Duration,
-    /// Pause after a conflict.
+    /// Delay before the reconciler runs again after its transaction conflicted with another write.
     pub conflict_pause: Duration,
     /// Pause after a proposal that was rejected for another reason.
     pub retry: Duration,
@@ -135,10 +135,10 @@ async fn reconcile_loop(
     cancel: CancellationToken,
 ) {
     let AgentEnv { clock, chance: rng, measures: metrics, .. } = &env;
-    let mut watch = store.watch();
+    let mut view_rx = store.watch();
     let mut last_decision_time = (clock.instant(), clock.now_ns());
     let mut actions_max = TRANSACTION_ACTIONS_MAX;
-    let mut bypass = DebounceBypass::new(timing.at_once);
+    let mut debounce_bypass = DebounceBypass::new(timing.at_once);
     loop {
         let allocation_lock = match reconciler.turn() {
             // Stop waiting on cancellation, because an unresolved proposal can keep the allocation lock after leadership is lost.
@@ -153,32 +153,32 @@ async fn reconcile_loop(
             }
             None => None,
         };
-        watch.mark_unchanged();
-        let (view, started, now_ns) = (store.view(), clock.instant(), clock.now_ns());
-        let max_expected_elapsed = started.saturating_duration_since(last_decision_time.0) + CLOCK_JUMP_THRESHOLD;
+        view_rx.mark_unchanged();
+        let (view, start_time, now_ns) = (store.view(), clock.instant(), clock.now_ns());
+        let max_expected_elapsed = start_time.saturating_duration_since(last_decision_time.0) + CLOCK_JUMP_THRESHOLD;
         if now_ns.saturating_sub(last_decision_time.1) > nanoseconds(max_expected_elapsed) {
             tracing::warn!("the system clock jumped forward, or the host was suspended");
             reconciler.clock_was_set(now_ns);
         }
-        last_decision_time = (started, now_ns);
+        last_decision_time = (start_time, now_ns);
         let rng = rng.clone();
         let decide_task = env.run_blocking(move || (reconciler.decide(&view, now_ns, &mut || rng.id()), reconciler));
-        let Ok((decision, returned)) = decide_task.await else { return };
-        reconciler = returned;
-        let elapsed = clock.instant().saturating_duration_since(started);
+        let Ok((decision, returned_reconciler)) = decide_task.await else { return };
+        reconciler = returned_reconciler;
+        let elapsed = clock.instant().saturating_duration_since(start_time);
         metrics.record_reconcile_latency(reconciler.name(), elapsed);
         if elapsed >= timing.debounce {
             // Stop skipping the debounce when deciding takes longer than the debounce itself, as it does in a large swarm.
-            bypass.discard_remaining_bypasses();
+            debounce_bypass.discard_remaining_bypasses();
         }
         let wake_at = decision.wake_at;
         // Cancel safe: the next leader waits for proposals in flight.
-        let outcome = tokio::select! {
+        let commit_outcome = tokio::select! {
             () = cancel.cancelled() => return,
-            outcome = commit_decision(store.as_ref(), decision, actions_max, &env, timing) => outcome,
+            commit_outcome = commit_decision(store.as_ref(), decision, actions_max, &env, timing) => commit_outcome,
         };
         drop(allocation_lock);
-        match outcome {
+        match commit_outcome {
             CommitOutcome::Done => actions_max = TRANSACTION_ACTIONS_MAX,
             CommitOutcome::Smaller => {
                 // Smaller transactions conflict less often and eventually fit the size limit, so the retries terminate.
@@ -197,23 +197,23 @@ async fn reconcile_loop(
             CommitOutcome::Stop => return,
         }
         let quiet_since = clock.instant();
-        let timer = wake_at.map(|at| UNIX_EPOCH + Duration::from_nanos(at.max(0).unsigned_abs()));
+        let wake_time = wake_at.map(|at| UNIX_EPOCH + Duration::from_nanos(at.max(0).unsigned_abs()));
         // Also wait on the monotonic clock: setting the wall clock back would delay the timer, and an idle swarm has no commit to wake the
         // loop.
-        let wait = wake_at.map(|at| Duration::from_nanos(at.saturating_sub(now_ns).max(0).unsigned_abs()));
+        let wake_delay = wake_at.map(|at| Duration::from_nanos(at.saturating_sub(now_ns).max(0).unsigned_abs()));
         tokio::select! {
             () = cancel.cancelled() => return,
-            changed = liveness::waiting("a change of the store", watch.changed()) => if changed.is_err() { return },
-            () = clock.sleep_until(timer.unwrap_or(UNIX_EPOCH)), if timer.is_some() => continue,
-            () = clock.sleep(wait.unwrap_or_default()), if wait.is_some() => continue,
+            changed = liveness::waiting("a change of the store", view_rx.changed()) => if changed.is_err() { return },
+            () = clock.sleep_until(wake_time.unwrap_or(UNIX_EPOCH)), if wake_time.is_some() => continue,
+            () = clock.sleep(wake_delay.unwrap_or_default()), if wake_delay.is_some() => continue,
         }
         let has_paused = clock.instant().saturating_duration_since(quiet_since) >= timing.pause;
-        if !bypass.try_skip_debounce(&watch.borrow(), clock.instant(), has_paused) {
+        if !debounce_bypass.try_skip_debounce(&view_rx.borrow(), clock.instant(), has_paused) {
             // Cancel safe: both arms only wait.
             tokio::select! {
                 biased;
                 () = cancel.cancelled() => return,
-                () = wait_for_commit_pause(&mut watch, &mut bypass, clock.as_ref(), timing) => {}
+                () = wait_for_commit_pause(&mut view_rx, &mut debounce_bypass, clock.as_ref(), timing) => {}
             }
         }
     }
@@ -271,7 +271,7 @@ async fn submit_until_resolved(
     store: &dyn Store,
     transaction: StoreTransaction,
     clock: &dyn Clock,
-    pause: Duration,
+    retry_delay: Duration,
 ) -> Result<u64, ProposeError> {
     loop {
         match liveness::step("the outcome of a proposal", store.submit(transaction.clone())).await {
@@ -281,9 +281,9 @@ async fn submit_until_resolved(
                     "no quorum to commit the reconciler's changes; retrying"
                 )
             }
-            resolved => return resolved,
+            final_result => return final_result,
         }
-        clock.sleep(pause).await;
+        clock.sleep(retry_delay).await;
     }
 }
 
@@ -295,15 +295,15 @@ async fn commit_decision(
     timing: ReconcileTiming,
 ) -> CommitOutcome {
     for TransactionBatch { actions, units } in batch_into_transactions(decision.changes, actions_max) {
-        let count = actions.len();
+        let action_count = actions.len();
         let tasks =
             if tracing::enabled!(tracing::Level::DEBUG) { task_states_in_actions(&actions) } else { Vec::new() };
         let transaction = StoreTransaction { actions, request_id: env.chance.id(), ..StoreTransaction::default() };
         match submit_until_resolved(store, transaction, env.clock.as_ref(), timing.retry).await {
             Ok(version) => {
-                tracing::debug!(count, version, "committed");
+                tracing::debug!(count = action_count, version, "committed");
                 for (id, state) in tasks {
-                    let _task = tracing::debug_span!("task", task.id = %id).entered();
+                    let _task_span = tracing::debug_span!("task", task.id = %id).entered();
                     tracing::debug!(state = state.as_str_name(), "decided");
                 }
             }
@@ -315,7 +315,7 @@ async fn commit_decision(
             // Retrying cannot make this change acceptable, and it must not block the other changes.
             Err(error @ (ProposeError::TooLarge { .. } | ProposeError::NotYet(_))) => {
                 tracing::error!(
-                    count,
+                    count = action_count,
                     error = format_error_chain(&error),
                     "dropped a decision that cannot be committed"
                 );

@@ -19,7 +19,7 @@ pub(crate) struct StreamTasks {
 }
 
 impl StreamTasks {
-    /// Creates an empty set.
+    /// Creates an empty set of stream tasks.
     pub(crate) fn new(clock: Arc<dyn Clock>) -> Self {
         Self { running: Mutex::default(), clock }
     }

@@ -137,12 +137,12 @@ impl Timing {
         self.scale_ms(100)
     }
 
-    /// Scales a duration defined elsewhere.
+    /// Multiplies a duration by the time scale factor.
     pub(crate) fn scale_duration(self, duration: Duration) -> Duration {
         duration.mul_f64(self.factor)
     }
 
-    /// `ms` milliseconds, scaled.
+    /// A duration of `ms` milliseconds, multiplied by the time scale factor.
     pub(crate) fn scaled_millis(self, ms: u64) -> Duration {
         Duration::from_millis(self.scale_ms(ms))
     }

@@ -15,9 +15,9 @@ pub const TRACED: &str = "skep_cluster::traced";
 /// # Errors
 /// The error of `work`.
 pub async fn traced<T, E: Display>(span: Span, work: impl Future<Output = Result<T, E>>) -> Result<T, E> {
-    let outcome = work.instrument(span.clone()).await;
-    if let Err(error) = &outcome {
+    let result = work.instrument(span.clone()).await;
+    if let Err(error) = &result {
         span.record("error", tracing::field::display(error));
     }
-    outcome
+    result
 }

@@ -109,7 +109,7 @@ pub(crate) fn tunnel_message(part: Part) -> TunnelPart {
     TunnelPart { part: Some(part) }
 }
 
-/// Relays bytes until both directions have ended. Outgoing messages go to `sender`, `signalled` receives signals, and `unread` is notified
+/// Relays bytes until both directions have ended. Outgoing messages go to `sender`, `on_signal` receives signals, and `reader_closed` is notified
 /// when `io` accepts no more. After the other side is gone, its buffered data is written until `drain_timeout` completes.
 ///
 /// # Errors
@@ -118,11 +118,11 @@ pub(crate) async fn relay_bytes<F: Future<Output = ()> + Send>(
     io: impl AsyncRead + AsyncWrite + Send,
     mut parts: impl Stream<Item = Result<TunnelPart, Status>> + Unpin + Send,
     sender: mpsc::Sender<TunnelPart>,
-    signalled: impl Fn(i32) -> F + Send + Sync,
-    unread: &Notify,
+    on_signal: impl Fn(i32) -> F + Send + Sync,
+    reader_closed: &Notify,
     drain_timeout: impl Future<Output = ()> + Send,
 ) -> Result<(), Error> {
-    relay_both_ways(io, &mut parts, &sender, signalled, unread, drain_timeout).await?;
+    relay_both_ways(io, &mut parts, &sender, on_signal, reader_closed, drain_timeout).await?;
     drop(sender);
     // Closing before the other side does could cut off the last data sent.
     while parts.next().await.is_some_and(|part| part.is_ok()) {}
@@ -133,22 +133,23 @@ async fn relay_both_ways<F: Future<Output = ()> + Send>(
     io: impl AsyncRead + AsyncWrite + Send,
     parts: &mut (impl Stream<Item = Result<TunnelPart, Status>> + Unpin + Send),
     sender: &mpsc::Sender<TunnelPart>,
-    signalled: impl Fn(i32) -> F + Send + Sync,
+    on_signal: impl Fn(i32) -> F + Send + Sync,
     reader_closed: &Notify,
     drain_timeout: impl Future<Output = ()> + Send,
 ) -> Result<(), Error> {
     let (reader, writer) = tokio::io::split(io);
-    let window = Window::new();
+    let flow_window = Window::new();
     // The flow control window bounds this channel.
     let (data_sender, data_receiver) = mpsc::unbounded_channel();
-    let mut sending = pin!(maybe_done(send(reader, sender, &window)));
-    let mut writing = pin!(maybe_done(write_remote_data(writer, data_receiver, sender, &window, reader_closed)));
+    let mut send_future = pin!(maybe_done(send(reader, sender, &flow_window)));
+    let mut write_future =
+        pin!(maybe_done(write_remote_data(writer, data_receiver, sender, &flow_window, reader_closed)));
     // Cancel safe: only finished work is dropped.
-    let outcome = tokio::select! {
-        _ = join(&mut sending, &mut writing) => return Ok(()),
-        outcome = receive_messages(parts, data_sender, &window, signalled) => outcome,
+    let receive_result = tokio::select! {
+        _ = join(&mut send_future, &mut write_future) => return Ok(()),
+        receive_result = receive_messages(parts, data_sender, &flow_window, on_signal) => receive_result,
     };
-    outcome?;
+    receive_result?;
     // The other side has sent all its data, which still has to be written.
     let drain_expired = async {
         sender.closed().await;
@@ -156,7 +157,7 @@ async fn relay_both_ways<F: Future<Output = ()> + Send>(
     };
     // Cancel safe: the dropped data was for a process that does not read it and that no client waits for.
     tokio::select! {
-        () = writing => {}
+        () = write_future => {}
         () = drain_expired => {}
     }
     Ok(())
@@ -189,8 +190,8 @@ impl Window {
 async fn send(mut reader: impl AsyncRead + Unpin, sender: &mpsc::Sender<TunnelPart>, window: &Window) {
     let mut buffer = vec![0; READ_SIZE];
     while let Ok(permits) = window.credit.acquire_many(READ_SIZE as u32).await {
-        let count = match reader.read(&mut buffer).await {
-            Ok(count) => count,
+        let bytes_read = match reader.read(&mut buffer).await {
+            Ok(bytes_read) => bytes_read,
             // A failed operation is reported, unlike a broken stream, which simply ends.
             Err(error) if error.kind() == io::ErrorKind::Other => {
                 let failure = TunnelFailed { message: error.to_string(), exit_code: 1 };
@@ -201,10 +202,10 @@ async fn send(mut reader: impl AsyncRead + Unpin, sender: &mpsc::Sender<TunnelPa
             Err(_) => 0,
         };
         permits.forget();
-        window.credit.add_permits(READ_SIZE - count);
-        window.in_flight.fetch_add(count, Ordering::Relaxed);
-        let data = buffer.get(..count).unwrap_or_default().to_vec();
-        if sender.send(tunnel_message(Part::Data(data))).await.is_err() || count == 0 {
+        window.credit.add_permits(READ_SIZE - bytes_read);
+        window.in_flight.fetch_add(bytes_read, Ordering::Relaxed);
+        let data = buffer.get(..bytes_read).unwrap_or_default().to_vec();
+        if sender.send(tunnel_message(Part::Data(data))).await.is_err() || bytes_read == 0 {
             return;
         }
     }
@@ -213,13 +214,13 @@ async fn send(mut reader: impl AsyncRead + Unpin, sender: &mpsc::Sender<TunnelPa
 /// Writes received data locally, and acknowledges it to the other side.
 async fn write_remote_data(
     mut writer: impl AsyncWrite + Unpin,
-    mut queued: mpsc::UnboundedReceiver<Vec<u8>>,
+    mut data_receiver: mpsc::UnboundedReceiver<Vec<u8>>,
     sender: &mpsc::Sender<TunnelPart>,
     window: &Window,
     reader_closed: &Notify,
 ) {
     let mut is_writable = true;
-    while let Some(data) = queued.recv().await.filter(|data| !data.is_empty()) {
+    while let Some(data) = data_receiver.recv().await.filter(|data| !data.is_empty()) {
         // Once the local side stops reading, the rest is discarded.
         if is_writable && writer.write_all(&data).await.is_err() {
             is_writable = false;
@@ -236,15 +237,15 @@ async fn write_remote_data(
 /// Receives the other side's messages until its stream ends.
 async fn receive_messages<F: Future<Output = ()> + Send>(
     parts: &mut (impl Stream<Item = Result<TunnelPart, Status>> + Unpin + Send),
-    queue: mpsc::UnboundedSender<Vec<u8>>,
+    data_sender: mpsc::UnboundedSender<Vec<u8>>,
     window: &Window,
-    signalled: impl Fn(i32) -> F + Send + Sync,
+    on_signal: impl Fn(i32) -> F + Send + Sync,
 ) -> Result<(), Error> {
-    let mut ended = false;
+    let mut has_ended = false;
     loop {
-        let next = match parts.next().await {
-            Some(Ok(next)) => next.part,
-            _ if ended => return Ok(()),
+        let next_message = match parts.next().await {
+            Some(Ok(next_message)) => next_message.part,
+            _ if has_ended => return Ok(()),
             // A local transport error, not a status from the peer.
             Some(Err(status)) if std::error::Error::source(&status).is_some() => {
                 let reason = "the connection through a manager was lost: run the command again";
@@ -253,9 +254,9 @@ async fn receive_messages<F: Future<Output = ()> + Send>(
             Some(Err(status)) => return Err(Error::from(status)),
             None => return Err(Error::new(ErrorKind::Unavailable, "the other end of the connection is gone")),
         };
-        match next {
-            Some(Part::Data(data)) if !ended => {
-                ended = data.is_empty();
+        match next_message {
+            Some(Part::Data(data)) if !has_ended => {
+                has_ended = data.is_empty();
                 if window.waiting.fetch_add(data.len(), Ordering::Relaxed) + data.len() > WINDOW {
                     return Err(Error::new(
                         ErrorKind::Internal,
@@ -263,11 +264,11 @@ async fn receive_messages<F: Future<Output = ()> + Send>(
                     ));
                 }
                 // The writer reads the queue until it gets an empty chunk.
-                let _ = queue.send(data);
+                let _ = data_sender.send(data);
             }
             Some(Part::Taken(count)) => window.acknowledge_bytes(count),
-            Some(Part::Signal(number)) => signalled(number).await,
-            Some(Part::Failed(failed)) => return Err(Error::conflict(failed.message)),
+            Some(Part::Signal(number)) => on_signal(number).await,
+            Some(Part::Failed(failure)) => return Err(Error::conflict(failure.message)),
             // A message type from a newer release.
             _ => {}
         }

@@ -13,7 +13,7 @@ use crate::store::View;
 /// Task resource usage, by node.
 pub(crate) type UsageByNode = BTreeMap<NodeId, BTreeMap<TaskId, TaskUsage>>;
 
-/// Connects subscribers with the reporting nodes. Clones share it.
+/// Passes the task usage that nodes report to the subscribed clients. Clones share their state.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct UsageHub(Arc<Inner>);
 
@@ -32,11 +32,11 @@ pub(crate) struct UsageSubscription(UsageHub);
 pub(crate) fn filter_usage_by_node(
     view: &View,
     node: &NodeId,
-    reported: Vec<TaskUsage>,
+    reported_usage: Vec<TaskUsage>,
 ) -> impl Iterator<Item = (TaskId, TaskUsage)> {
     let is_on_node =
         move |usage: &TaskUsage| view.tasks().get(usage.task_id.as_str()).is_some_and(|t| t.node_id == *node);
-    reported.into_iter().filter(is_on_node).map(|usage| (TaskId::from(usage.task_id.as_str()), usage))
+    reported_usage.into_iter().filter(is_on_node).map(|usage| (TaskId::from(usage.task_id.as_str()), usage))
 }
 
 impl UsageHub {
@@ -55,8 +55,8 @@ impl UsageHub {
     }
 
     /// Stores a node's complete report of its own tasks.
-    pub(crate) fn store_node_report(&self, view: &View, node: &NodeId, reported: Vec<TaskUsage>) {
-        let node_usage = filter_usage_by_node(view, node, reported).collect();
+    pub(crate) fn store_node_report(&self, view: &View, node: &NodeId, reported_usage: Vec<TaskUsage>) {
+        let node_usage = filter_usage_by_node(view, node, reported_usage).collect();
         let mut reports = self.latest_reports();
         if *self.0.lookers.borrow() > 0 {
             reports.insert(node.clone(), node_usage);
@@ -69,7 +69,7 @@ impl UsageHub {
 }
 
 impl UsageSubscription {
-    /// The latest reports.
+    /// The latest task usage report of each node.
     pub(crate) fn latest_reports(&self) -> MutexGuard<'_, UsageByNode> {
         self.0.latest_reports()
     }
@@ -78,11 +78,11 @@ impl UsageSubscription {
 impl Drop for UsageSubscription {
     fn drop(&mut self) {
         let mut reports = self.0.latest_reports();
-        let is_last = self.0.0.lookers.send_if_modified(|count| {
+        let was_last_subscriber = self.0.0.lookers.send_if_modified(|count| {
             *count -= 1;
             *count == 0
         });
-        if is_last {
+        if was_last_subscriber {
             reports.clear();
         }
     }
@@ -96,7 +96,7 @@ mod tests {
     use crate::store::create;
 
     #[test]
-    fn usage_is_stored_only_with_subscribers_and_for_reporting_nodes_tasks() {
+    fn task_usage_is_stored_only_while_a_client_subscribes_and_only_from_the_node_of_the_task() {
         let mut view = View::default();
         let task = |id: &str, node: &str| create(Task { id: id.into(), node_id: node.into(), ..Task::default() });
         let actions = vec![task("a", "n1"), task("b", "n2")];

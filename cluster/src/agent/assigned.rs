@@ -9,7 +9,7 @@ use crate::model::{
     NetworkTables, ProxyEntries, Task, TaskId,
 };
 
-/// An incremental update does not match the current set; the session must be restarted.
+/// An incremental update does not apply to this node's current assignment set; the session must be restarted.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("assignment update is out of sequence: it applies to set {expected}, but this node has set {present}")]
 pub(crate) struct OutOfSequence {
@@ -19,10 +19,10 @@ pub(crate) struct OutOfSequence {
     pub present: String,
 }
 
-/// All that is assigned to this node.
+/// This node's copy of all its assignments from the leader.
 #[derive(Debug, Default)]
 pub(crate) struct Assigned {
-    /// Everything but endpoints, services and proxy entries, which may be numerous.
+    /// All assignments except endpoints, services and proxy entries, which may be numerous.
     set: Assignments,
     endpoints: KeyedSet<NetworkEndpoint>,
     services: KeyedSet<NetworkService>,
@@ -38,8 +38,8 @@ impl Assigned {
         let tasks = tasks.into_iter().map(|task| Assignment::Task(Arc::new(task)));
         let assignments =
             tasks.chain(tables.networks.into_iter().map(|network| Assignment::Network(Arc::new(network))));
-        let set = assignments.map(|assignment| (assignment.key(), assignment)).collect();
-        Self { set, endpoints: tables.endpoints, services: tables.services, ..Self::default() }
+        let assignment_set = assignments.map(|assignment| (assignment.key(), assignment)).collect();
+        Self { set: assignment_set, endpoints: tables.endpoints, services: tables.services, ..Self::default() }
     }
 
     /// Applies an assignment batch from the leader.
@@ -86,7 +86,7 @@ impl Assigned {
     /// The secrets and configs that the node's tasks need.
     pub(crate) fn secrets_and_configs(&self) -> impl Iterator<Item = &Arc<AssignedBlob>> {
         self.set.range(AssignmentKey::Blob(BlobId::default(), 0)..).filter_map(|(_, assignment)| match assignment {
-            Assignment::Blob(item) => Some(item),
+            Assignment::Blob(secret_or_config) => Some(secret_or_config),
             _ => None,
         })
     }

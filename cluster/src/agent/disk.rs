@@ -25,7 +25,7 @@ use crate::executor::NodeNetwork;
 use crate::model::{NetworkTables, Task};
 use crate::timing::Timing;
 
-/// Writes that keep failing for this many milliseconds (before scaling) are reported to the leader.
+/// State file writes that keep failing for this many milliseconds (before the time scale is applied) are reported to the leader.
 const WRITE_FAILURE_MS: u64 = 10_000;
 /// A write that hangs for this many milliseconds is reported too. The limit is longer because a disk is also slow while
 /// an image is unpacked.
@@ -55,7 +55,7 @@ struct Queue {
 #[derive(Debug, Default)]
 struct State {
     files: BTreeMap<PathBuf, Content>,
-    /// Writes that have failed. They are queued again when a probe succeeds.
+    /// The file writes that have failed. They are queued again when a test write to the disk succeeds.
     failed: BTreeMap<PathBuf, Content>,
     /// A queued write must not wait for the throttling delay.
     is_urgent: bool,
@@ -76,7 +76,7 @@ enum Content {
     /// A task's record. A power cut may undo this write, which is safe because the managers know the task and its container shows its
     /// status.
     Task(Vec<u8>),
-    /// Encoded only when written: the tables may be large, and change faster than the disk accepts them.
+    /// The network tables, encoded only when written: they may be large, and change faster than the disk accepts them.
     Tables(Arc<NodeNetwork>),
     /// Remove the file.
     Nothing,
@@ -85,7 +85,7 @@ enum Content {
 }
 
 impl Content {
-    /// The throttling delay after this write: otherwise large tables that keep changing would occupy a whole CPU.
+    /// How long to pause after writing this content. Without a pause, large network tables that keep changing would occupy a whole CPU.
     fn throttle_delay(&self) -> Duration {
         const PER_ENTRY: Duration = Duration::from_micros(100);
         const DELAY_MAX: Duration = Duration::from_millis(500);
@@ -119,34 +119,36 @@ impl Queue {
         if let Some(error) = error.as_ref().filter(|_| !is_probe) {
             tracing::error!(%error, "cannot write the worker's state");
         }
-        let mut state = self.lock();
-        state.is_writing = false;
+        let mut queue_state = self.lock();
+        queue_state.is_writing = false;
         match (is_probe, &error) {
             (true, None) => {
-                for (path, content) in std::mem::take(&mut state.failed) {
-                    state.files.entry(path).or_insert(content);
+                for (path, content) in std::mem::take(&mut queue_state.failed) {
+                    queue_state.files.entry(path).or_insert(content);
                 }
             }
-            (false, Some(_)) => _ = state.failed.insert(path.to_owned(), content),
+            (false, Some(_)) => _ = queue_state.failed.insert(path.to_owned(), content),
             _ => {}
         }
-        state.refusal = if is_probe && error.is_none() { None } else { state.refusal.take().or(error) };
-        if state.refusal.is_none() {
-            state.noticed = None;
+        queue_state.refusal = if is_probe && error.is_none() { None } else { queue_state.refusal.take().or(error) };
+        if queue_state.refusal.is_none() {
+            queue_state.noticed = None;
         }
     }
 
     /// Waits for `delay` and then for queued writes, and returns them. Closing the queue or an urgent write ends the delay early. Returns
     /// `None` once the queue is closed and empty.
     fn wait_for_queued_writes(&self, delay: Duration) -> Option<BTreeMap<PathBuf, Content>> {
-        let wait_result =
-            self.changed.wait_timeout_while(self.lock(), delay, |state| !state.closed && !state.is_urgent);
-        let (state, _) = wait_result.unwrap_or_else(PoisonError::into_inner);
-        let state = self.changed.wait_while(state, |state| state.files.is_empty() && !state.closed);
-        let mut state = state.unwrap_or_else(PoisonError::into_inner);
-        state.is_urgent = false;
-        let files = std::mem::take(&mut state.files);
-        state.failed.retain(|path, _| !files.contains_key(path));
+        let wait_result = self
+            .changed
+            .wait_timeout_while(self.lock(), delay, |queue_state| !queue_state.closed && !queue_state.is_urgent);
+        let (queue_state, _) = wait_result.unwrap_or_else(PoisonError::into_inner);
+        let queue_state =
+            self.changed.wait_while(queue_state, |queue_state| queue_state.files.is_empty() && !queue_state.closed);
+        let mut queue_state = queue_state.unwrap_or_else(PoisonError::into_inner);
+        queue_state.is_urgent = false;
+        let files = std::mem::take(&mut queue_state.files);
+        queue_state.failed.retain(|path, _| !files.contains_key(path));
         (!files.is_empty()).then_some(files)
     }
 }
@@ -158,34 +160,36 @@ impl WorkerStateDir {
     /// If the directory or the writing thread cannot be made.
     pub(super) fn open(root: &Path, run_dir: &Path) -> io::Result<Self> {
         std::fs::create_dir_all(root.join("tasks"))?;
-        let queue = Arc::new(Queue::default());
-        let writer_queue = queue.clone();
+        let write_queue = Arc::new(Queue::default());
+        let writer_queue = write_queue.clone();
         let writer = std::thread::Builder::new().name("worker-state".into()).spawn(move || {
-            let mut delay = Duration::ZERO;
-            while let Some(files) = writer_queue.wait_for_queued_writes(delay) {
-                delay = files.values().map(Content::throttle_delay).sum();
+            let mut throttle_delay = Duration::ZERO;
+            while let Some(files) = writer_queue.wait_for_queued_writes(throttle_delay) {
+                throttle_delay = files.values().map(Content::throttle_delay).sum();
                 for (path, content) in files {
                     writer_queue.write_state_file(&path, content);
                 }
             }
         })?;
-        Ok(Self { root: root.to_owned(), run_dir: run_dir.to_owned(), queue, writer: Some(writer) })
+        Ok(Self { root: root.to_owned(), run_dir: run_dir.to_owned(), queue: write_queue, writer: Some(writer) })
     }
 
     /// Why writes have been failing or hanging for some time. Call it regularly: time counts from the call that first
     /// sees the problem, and each call probes a failing disk again.
     pub(super) fn check_health(&self, now: Instant, timing: Timing) -> Option<String> {
-        let mut state = self.queue.lock();
-        if std::mem::take(&mut state.is_doubted) || state.refusal.is_some() {
-            state.files.insert(self.root.join("probe"), Content::Probe(self.run_dir.join("probe")));
+        let mut queue_state = self.queue.lock();
+        if std::mem::take(&mut queue_state.is_doubted) || queue_state.refusal.is_some() {
+            queue_state.files.insert(self.root.join("probe"), Content::Probe(self.run_dir.join("probe")));
             self.queue.changed.notify_all();
         }
-        let (reason, timeout_ms) = match state.refusal.clone() {
+        let (reason, timeout_ms) = match queue_state.refusal.clone() {
             Some(write_error) => (write_error, WRITE_FAILURE_MS),
-            None if state.is_writing => (format!("the disk of {} does not answer", self.root.display()), WRITE_HANG_MS),
+            None if queue_state.is_writing => {
+                (format!("the disk of {} does not answer", self.root.display()), WRITE_HANG_MS)
+            }
             None => return None,
         };
-        let noticed_at = *state.noticed.get_or_insert(now);
+        let noticed_at = *queue_state.noticed.get_or_insert(now);
         (now.saturating_duration_since(noticed_at) >= timing.scaled_millis(timeout_ms)).then_some(reason)
     }
 
@@ -202,7 +206,7 @@ impl WorkerStateDir {
         let mut tasks: Vec<Task> = Vec::new();
         for entry in std::fs::read_dir(self.root.join("tasks"))? {
             let path = entry?.path();
-            // A temporary file left by a kill during a replace.
+            // Names with a leading dot are temporary files, left when the agent was killed while replacing a file.
             if path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b".")) {
                 std::fs::remove_file(&path)?;
                 continue;
@@ -266,11 +270,12 @@ impl WorkerStateDir {
         self.queue.enqueue_write(self.task_path(id), Content::Nothing);
     }
 
-    /// Stores the network tables; `before` is their previous value.
-    pub(super) fn store_network_tables(&self, network: Arc<NodeNetwork>, before: Option<&NodeNetwork>) {
+    /// Stores the network tables; `previous_network` is their previous value.
+    pub(super) fn store_network_tables(&self, network: Arc<NodeNetwork>, previous_network: Option<&NodeNetwork>) {
         // A change of the networks is written urgently. Otherwise the next agent would not know a new overlay, and would remove it from the
         // containers that use it.
-        let networks_changed = before.is_none_or(|before| before.tables.networks != network.tables.networks);
+        let networks_changed =
+            previous_network.is_none_or(|previous_network| previous_network.tables.networks != network.tables.networks);
         self.queue.enqueue_write(self.root.join("tables"), Content::Tables(network));
         if networks_changed {
             self.queue.flush_now();
@@ -293,12 +298,14 @@ impl Drop for WorkerStateDir {
 }
 
 fn write_state_file(path: &Path, content: &Content) -> Result<(), FileError> {
-    let replace = |bytes: &[u8]| files::replace(path, bytes, 0o600, Durability::Durable);
+    let replace_file = |bytes: &[u8]| files::replace(path, bytes, 0o600, Durability::Durable);
     match content {
-        Content::Bytes(bytes) => replace(bytes),
+        Content::Bytes(bytes) => replace_file(bytes),
         Content::Task(bytes) => files::replace(path, bytes, 0o600, Durability::Whole),
-        Content::Tables(network) => replace(&WorkerState::from(network.tables.clone()).encode_to_vec()),
-        Content::Probe(other) => write_probe_files(path).and_then(|()| write_probe_files(other)),
+        Content::Tables(network) => replace_file(&WorkerState::from(network.tables.clone()).encode_to_vec()),
+        Content::Probe(second_probe_path) => {
+            write_probe_files(path).and_then(|()| write_probe_files(second_probe_path))
+        }
         Content::Nothing => match std::fs::remove_file(path) {
             Err(source) if source.kind() != io::ErrorKind::NotFound => Err(FileError::context("remove", path)(source)),
             _ => Ok(()),

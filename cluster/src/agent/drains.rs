@@ -35,10 +35,15 @@ pub(super) struct TaskDrainer {
 }
 
 impl TaskDrainer {
-    /// Creates a drainer that asks `managers`, in the current session, to confirm each drain, and gives up after `longest`. If they cannot
-    /// be asked or are unsure, the drainer waits for the fixed delay `usually`.
-    pub(super) fn new(managers: Option<Session>, usually: Duration, longest: Duration, clock: Arc<dyn Clock>) -> Self {
-        Self { managers, usually, longest, clock }
+    /// Creates a drainer that asks `managers`, in the current session, to confirm each drain, and gives up after `max_wait`. If they cannot
+    /// be asked or are unsure, the drainer waits for the fixed delay `default_wait`.
+    pub(super) fn new(
+        managers: Option<Session>,
+        default_wait: Duration,
+        max_wait: Duration,
+        clock: Arc<dyn Clock>,
+    ) -> Self {
+        Self { managers, usually: default_wait, longest: max_wait, clock }
     }
 
     /// Waits until no node sends new traffic to the task.
@@ -67,8 +72,8 @@ impl TaskDrainer {
 
     /// Waits until the container has no inbound connections, for at most `max_wait`.
     pub(super) async fn wait_for_connections_to_close(&self, controller: &dyn Controller, max_wait: Duration) {
-        let start = self.clock.instant();
-        while self.clock.instant().saturating_duration_since(start) < max_wait {
+        let started_at = self.clock.instant();
+        while self.clock.instant().saturating_duration_since(started_at) < max_wait {
             match controller.connections().await {
                 Ok(0) | Err(_) => return,
                 Ok(_) => self.clock.sleep(CONNECTION_POLL_INTERVAL).await,

@@ -1,6 +1,7 @@
 //! What the agent knows about the health of its own node: for heartbeats, `skep info` and `/health`.
 //!
-//! Other loops store their results here, so reading never waits for a disk, a lock file or another process.
+//! The agent's background loops store their results here, so reading the node's health never waits for a disk, a lock file or another
+//! process.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -12,7 +13,7 @@ use crate::model::Node;
 use crate::node_reports::{bounded, bounded_text};
 use crate::timing::Timing;
 
-/// Network changes that keep failing for this many milliseconds (before scaling) are reported.
+/// Network changes that keep failing for this many milliseconds (before the time scale is applied) are reported.
 const NETWORK_FAILURE_MS: u64 = 5000;
 /// A network change that has not ended after this many milliseconds is reported. The first change in a large swarm is slow.
 const NETWORK_HANG_MS: u64 = 120_000;
@@ -72,7 +73,7 @@ impl HealthState {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Records the expiry of the certificate in use. A new certificate ends a renewal error.
+    /// Records the expiry of the node's certificate. A new certificate clears any renewal error.
     pub(crate) fn set_certificate_expiry(&self, expires_ns: i64) {
         let mut state = self.lock();
         if std::mem::replace(&mut state.certificate_expires_ns, expires_ns) != expires_ns {
@@ -89,38 +90,38 @@ impl HealthState {
         self.lock().disk_error = error;
     }
 
-    /// Runs `change`, which applies `network`, and records how it went.
+    /// Runs `apply_change`, which applies `network`, and records how it went.
     pub(super) async fn observe_network_change(
         &self,
         clock: &dyn Clock,
         network: &NodeNetwork,
-        change: impl Future<Output = Result<NetworkConfigResult, ExecutorError>>,
+        apply_change: impl Future<Output = Result<NetworkConfigResult, ExecutorError>>,
     ) -> Result<NetworkConfigResult, ExecutorError> {
-        let started = clock.instant();
-        self.lock().network.started = Some(started);
-        let result = change.await;
+        let started_at = clock.instant();
+        self.lock().network.started = Some(started_at);
+        let result = apply_change.await;
         let (now, limit) = (clock.instant(), self.timing.scaled_millis(NETWORK_FAILURE_MS));
         let update_failure = |failure: &mut Failure, error: Option<String>| {
-            failure.since = error.is_some().then(|| failure.since.unwrap_or(started));
+            failure.since = error.is_some().then(|| failure.since.unwrap_or(started_at));
             failure.error = error.filter(|_| failure.since.is_some_and(|since| now >= since + limit));
         };
-        let state = &mut self.lock().network;
-        state.started = None;
-        update_failure(&mut state.all, result.as_ref().err().map(ToString::to_string));
-        if let Ok(applied) = &result {
-            state.has_succeeded = true;
-            update_failure(&mut state.part, applied.trouble.clone());
-            update_failure(&mut state.ingress, ingress_error(network, applied));
+        let network_state = &mut self.lock().network;
+        network_state.started = None;
+        update_failure(&mut network_state.all, result.as_ref().err().map(ToString::to_string));
+        if let Ok(config_result) = &result {
+            network_state.has_succeeded = true;
+            update_failure(&mut network_state.part, config_result.trouble.clone());
+            update_failure(&mut network_state.ingress, ingress_error(network, config_result));
         }
         result
     }
 
-    /// Why the node can change none of its networks.
+    /// The error that prevents the node from changing any of its networks, if there is one.
     fn network_error(&self, now: Instant) -> Option<String> {
-        let limit = self.timing.scaled_millis(NETWORK_HANG_MS);
+        let hang_timeout = self.timing.scaled_millis(NETWORK_HANG_MS);
         let network = &self.lock().network;
-        match network.started.is_some_and(|started| now >= started + limit) {
-            true => Some(format!("a change has not ended after {} seconds", limit.as_secs())),
+        match network.started.is_some_and(|started_at| now >= started_at + hang_timeout) {
+            true => Some(format!("a change has not ended after {} seconds", hang_timeout.as_secs())),
             false => network.all.error.clone(),
         }
     }
@@ -141,7 +142,7 @@ impl HealthState {
         }
     }
 
-    /// The report for a heartbeat.
+    /// Builds the node health report that is sent with a heartbeat.
     pub(super) fn report(&self, env: &AgentEnv) -> NodeHealth {
         let network_error = self.network_error(env.clock.instant()).unwrap_or_default();
         let (failed_features, stalled_loops) = (env.liveness().failed_features(), env.liveness().stalled_loops());
@@ -175,9 +176,9 @@ impl HealthState {
 }
 
 /// Why the ingress network is missing, if a published port or the proxy needs it.
-fn ingress_error(network: &NodeNetwork, applied: &NetworkConfigResult) -> Option<String> {
+fn ingress_error(network: &NodeNetwork, config_result: &NetworkConfigResult) -> Option<String> {
     let ingress = network.tables.networks.iter().find(|network| network.ingress)?;
-    let error = applied.missing.get(&ingress.id)?;
+    let error = config_result.missing.get(&ingress.id)?;
     let has_proxy = network.proxy.as_ref().is_some_and(|entries| !entries.is_empty());
     (has_proxy || network.tables.services.iter().any(|service| !service.ports.is_empty())).then(|| error.clone())
 }
@@ -243,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn failed_network_leaves_node_ready_but_needed_ingress_fails_health() {
+    fn network_failure_fails_node_health_only_for_an_ingress_network_with_ports() {
         let mut node = Fixture::new();
         node.network.tables.networks.push(AssignedNetwork { id: "mesh".into(), ingress: true, ..Default::default() });
         let fail = |node: &Fixture, id: &str| {

@@ -4,7 +4,7 @@
 //! **The lease starts when the last acknowledged heartbeat was sent:** no leader can have given up on the node before
 //! that. It keeps running while the agent is down, and the next agent honours it.
 //!
-//! **The shim enforces it too:** it stops the container slightly later than the agent would, in case the agent is gone.
+//! **The shim also enforces the lease:** it stops the container slightly later than the agent would, in case the agent is gone.
 //!
 //! **It expires by whichever of two clocks is first:** the monotonic clock stops while the host is suspended, and the
 //! wall clock can be set back.
@@ -17,7 +17,7 @@ use tokio::sync::watch;
 
 use crate::env::Clock;
 
-/// The maximum delay before expiry is noticed after the host resumes.
+/// The maximum delay before an expired lease is noticed after the host resumes from suspend.
 const EXPIRY_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A point in time on both the monotonic and the wall clock.
@@ -44,18 +44,19 @@ pub(super) struct Lease {
     clock: Arc<dyn Clock>,
     length: Duration,
     until: Mutex<Moment>,
-    /// The number of renewals so far.
+    /// The number of lease renewals so far.
     renewals: watch::Sender<u64>,
 }
 
 impl Lease {
     /// Resumes the previous agent's lease, given its expiry in nanoseconds since the epoch. A node that had none starts
     /// with a full lease.
-    pub(super) fn resume_from_expiry(clock: Arc<dyn Clock>, length: Duration, until_ns: Option<i64>) -> Self {
-        let remaining =
+    pub(super) fn resume_from_expiry(clock: Arc<dyn Clock>, lease_duration: Duration, until_ns: Option<i64>) -> Self {
+        let remaining_time =
             until_ns.map(|expiry| Duration::from_nanos(expiry.saturating_sub(clock.now_ns()).max(0).unsigned_abs()));
-        let expiry = Moment::now(clock.as_ref()).plus_duration(remaining.unwrap_or(length).min(length));
-        Self { clock, length, until: Mutex::new(expiry), renewals: watch::Sender::default() }
+        let expiry =
+            Moment::now(clock.as_ref()).plus_duration(remaining_time.unwrap_or(lease_duration).min(lease_duration));
+        Self { clock, length: lease_duration, until: Mutex::new(expiry), renewals: watch::Sender::default() }
     }
 
     /// The current time, to be taken just before sending a heartbeat.
@@ -63,10 +64,10 @@ impl Lease {
         Moment::now(self.clock.as_ref())
     }
 
-    /// Renews the lease after a leader answered the heartbeat sent at `sent`. Returns the new expiry, in nanoseconds
+    /// Renews the lease after a leader answered the heartbeat sent at `sent_at`. Returns the new expiry, in nanoseconds
     /// since the epoch.
-    pub(super) fn renew(&self, sent: Moment) -> i64 {
-        *self.until.lock().unwrap_or_else(PoisonError::into_inner) = sent.plus_duration(self.length);
+    pub(super) fn renew(&self, sent_at: Moment) -> i64 {
+        *self.until.lock().unwrap_or_else(PoisonError::into_inner) = sent_at.plus_duration(self.length);
         self.renewals.send_modify(|renewals| *renewals += 1);
         self.clock.now_ns().saturating_add(nanoseconds(self.time_until_expiry()))
     }
@@ -81,7 +82,7 @@ impl Lease {
         self.time_until_expiry() + self.length / 8
     }
 
-    /// The time remaining; zero once expired.
+    /// The time until the lease expires; zero once it has expired.
     pub(super) fn time_until_expiry(&self) -> Duration {
         let expiry = *self.until.lock().unwrap_or_else(PoisonError::into_inner);
         let wall_ns = expiry.wall_ns.saturating_sub(self.clock.now_ns()).max(0);
@@ -91,11 +92,11 @@ impl Lease {
     /// Waits until the lease expires.
     pub(super) async fn wait_until_expired(&self) {
         loop {
-            let remaining = self.time_until_expiry();
-            if remaining.is_zero() {
+            let remaining_time = self.time_until_expiry();
+            if remaining_time.is_zero() {
                 return;
             }
-            self.clock.sleep(remaining.min(EXPIRY_POLL_INTERVAL)).await;
+            self.clock.sleep(remaining_time.min(EXPIRY_POLL_INTERVAL)).await;
         }
     }
 

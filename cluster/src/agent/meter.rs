@@ -10,7 +10,7 @@ use crate::env::Clock;
 use crate::executor::Executor;
 use crate::model::TaskId;
 
-/// How long a report waits for the samples.
+/// How long a usage report waits for the tasks' resource usage samples.
 const SAMPLE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Tasks sampled per batch: an overloaded host reports the batches that finished in time.
 const BATCH_SIZE: usize = 100;
@@ -31,15 +31,15 @@ impl UsageSampler {
 
     /// The usage of these tasks since their previous sample. Tasks sampled for the first time are omitted.
     pub(super) async fn sample_task_usage(&mut self, tasks: &[String]) -> Vec<TaskUsage> {
-        let requested: BTreeSet<&str> = tasks.iter().map(String::as_str).collect();
-        self.last.retain(|local_tasks, _| requested.contains(local_tasks.as_str()));
+        let requested_ids: BTreeSet<&str> = tasks.iter().map(String::as_str).collect();
+        self.last.retain(|local_tasks, _| requested_ids.contains(local_tasks.as_str()));
         let local_tasks: Vec<_> = tasks.iter().filter_map(|id| self.local.get(id)).collect();
         let (mut samples, mut task_usages) = (Vec::new(), Vec::new());
         let collect_samples = async {
             for batch in local_tasks.chunks(BATCH_SIZE) {
-                let used = self.executor.usage(batch.to_vec()).await;
+                let measured_usage = self.executor.usage(batch.to_vec()).await;
                 let now = self.clock.instant();
-                samples.extend(used.into_iter().map(|(task, usage)| (task, usage, now)));
+                samples.extend(measured_usage.into_iter().map(|(task, usage)| (task, usage, now)));
             }
         };
         if self.clock.timeout(SAMPLE_TIMEOUT, collect_samples).await.is_err() {
@@ -50,10 +50,10 @@ impl UsageSampler {
                 continue;
             };
             let elapsed_ms = now.saturating_duration_since(previous_time).as_millis().max(1);
-            let used = u128::from(usage.cpu_ns.saturating_sub(cpu_ns)) * 1000 / elapsed_ms;
+            let measured_usage = u128::from(usage.cpu_ns.saturating_sub(cpu_ns)) * 1000 / elapsed_ms;
             task_usages.push(TaskUsage {
                 task_id: task.id.to_string(),
-                nano_cpus: u64::try_from(used).unwrap_or(u64::MAX),
+                nano_cpus: u64::try_from(measured_usage).unwrap_or(u64::MAX),
                 memory_bytes: usage.memory_bytes,
                 received_bytes: usage.received_bytes,
                 sent_bytes: usage.sent_bytes,

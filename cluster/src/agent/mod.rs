@@ -48,7 +48,7 @@ use worker::Worker;
 
 /// Pause between the end of load balancing to a task and its stop signal.
 pub(crate) const DRAIN_DEFAULT: Duration = Duration::from_millis(500);
-/// A session lost for this many milliseconds (before scaling) is reported to the user.
+/// A leader session that stays lost for this many milliseconds (before the time scale is applied) is reported to the user.
 const SESSION_LOSS_REPORT_MS: u64 = 15_000;
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
 const BACKOFF_MAX: Duration = Duration::from_secs(8);
@@ -62,7 +62,7 @@ pub(crate) struct ConnectError(pub String);
 #[async_trait]
 pub(crate) trait ManagerLink: Send + Sync + 'static {
     /// A channel to any manager, which forwards to the leader.
-    async fn channel(&self, lane: ConnectionKind) -> Result<Channel, ConnectError>;
+    async fn channel(&self, connection_kind: ConnectionKind) -> Result<Channel, ConnectError>;
 
     /// Reports that the last channel failed, so that the next call returns another.
     fn failed(&self);
@@ -78,8 +78,8 @@ pub(crate) trait ManagerLink: Send + Sync + 'static {
 
 #[async_trait]
 impl ManagerLink for Managers {
-    async fn channel(&self, lane: ConnectionKind) -> Result<Channel, ConnectError> {
-        Self::current_manager_channel(self, lane).await.map_err(|error: WireError| {
+    async fn channel(&self, connection_kind: ConnectionKind) -> Result<Channel, ConnectError> {
+        Self::current_manager_channel(self, connection_kind).await.map_err(|error: WireError| {
             let cause = error.source().map(|source| format!(": {source}")).unwrap_or_default();
             ConnectError(format!("{error}{cause}"))
         })
@@ -141,19 +141,19 @@ impl Agent {
         Self { config }
     }
 
-    /// Runs until `stop`. Containers keep running, and the next agent adopts them. Fails if its directory is unusable.
+    /// Runs until `stop_token`. Containers keep running, and the next agent adopts them. Fails if its directory is unusable.
     ///
     /// # Errors
     /// If the worker's directory cannot be used.
-    pub(crate) async fn run(self, stop: CancellationToken) -> io::Result<()> {
+    pub(crate) async fn run(self, stop_token: CancellationToken) -> io::Result<()> {
         let span = tracing::info_span!("agent", node.id = %self.config.node_id);
-        self.run_worker_and_session(stop).instrument(span).await
+        self.run_worker_and_session(stop_token).instrument(span).await
     }
 
-    async fn run_worker_and_session(self, stop: CancellationToken) -> io::Result<()> {
-        let mut worker = Worker::start(self.config.clone(), stop.clone())?;
+    async fn run_worker_and_session(self, stop_token: CancellationToken) -> io::Result<()> {
+        let mut worker = Worker::start(self.config.clone(), stop_token.clone())?;
         tokio::select! {
-            () = stop.cancelled() => session::announce_restart(&self.config).await,
+            () = stop_token.cancelled() => session::announce_restart(&self.config).await,
             () = crate::liveness::watch("session", self.maintain_leader_session(&mut worker)) => {}
         }
         worker.stop().await;
@@ -166,18 +166,18 @@ impl Agent {
         let mut backoff = BACKOFF_MIN;
         let mut lost_at = None;
         loop {
-            let mut registered = false;
+            let mut is_registered = false;
             let on_registered = || {
-                registered = true;
+                is_registered = true;
                 self.config.session_error.send_replace(None);
             };
             crate::liveness::waiting("a manager that answers", self.config.managers.find()).await;
             let error = session::run_leader_session(&self.config, worker, on_registered).await;
-            if registered {
+            if is_registered {
                 backoff = BACKOFF_MIN;
                 lost_at = None;
             }
-            // The threshold is longer than an election takes.
+            // The threshold for reporting a lost session is longer than a leader election takes.
             let lost_duration =
                 clock.instant().saturating_duration_since(*lost_at.get_or_insert_with(|| clock.instant()));
             if error.is_forbidden() || lost_duration >= self.config.timing.scaled_millis(SESSION_LOSS_REPORT_MS) {
@@ -191,9 +191,9 @@ impl Agent {
                 }
             }
             // Jitter, so that the agents of a lost manager do not all reconnect at once.
-            let pause = backoff.mul_f64(self.config.env.chance.within(0.5..1.0));
+            let reconnect_delay = backoff.mul_f64(self.config.env.chance.within(0.5..1.0));
             backoff = (backoff * 2).min(BACKOFF_MAX);
-            clock.sleep(pause).await;
+            clock.sleep(reconnect_delay).await;
         }
     }
 }

@@ -39,9 +39,9 @@ pub(super) struct DataPlaneStatus {
 /// Identifies a set of assignments.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct AssignmentSetId {
-    /// The session in which it arrived.
+    /// The ID of the session in which the assignment set arrived.
     pub session_id: String,
-    /// The name of the set within its session.
+    /// The name of the assignment set within its session.
     pub name: String,
 }
 
@@ -82,28 +82,28 @@ impl ResyncSchedule {
 
     /// The time from the end of an iteration to the next resync.
     fn time_until_resync(&mut self, ended_at: Instant) -> Duration {
-        let pause = self.due.get_or_insert(ended_at + RESYNC_INTERVAL).saturating_duration_since(ended_at);
-        self.is_overdue = pause.is_zero();
-        pause
+        let resync_delay = self.due.get_or_insert(ended_at + RESYNC_INTERVAL).saturating_duration_since(ended_at);
+        self.is_overdue = resync_delay.is_zero();
+        resync_delay
     }
 }
 
-/// Applies each state from `desired` until `stop`, and publishes the result in `data_plane`.
+/// Applies each state from `desired` until `stop_token`, and publishes the result in `data_plane`.
 pub(super) async fn reconcile_data_plane(
     executor: Arc<dyn Executor>,
     AgentEnv { clock, measures: metrics, .. }: AgentEnv,
     health: HealthState,
     mut desired: watch::Receiver<Option<DesiredNetwork>>,
     data_plane: watch::Sender<DataPlaneStatus>,
-    stop: CancellationToken,
+    stop_token: CancellationToken,
 ) {
     let mut retry_delay = RETRY_MIN;
-    // The tables that were fully applied at the last check.
-    let mut configured: Option<Arc<NodeNetwork>> = None;
+    // The network tables that were fully applied at the last check.
+    let mut configured_network: Option<Arc<NodeNetwork>> = None;
     // The previous attempt's error.
     let mut previous_error: Option<String> = None;
-    let mut resync = ResyncSchedule::default();
-    let configure = |network: Arc<NodeNetwork>| {
+    let mut resync_schedule = ResyncSchedule::default();
+    let configure_network = |network: Arc<NodeNetwork>| {
         let (health, clock, executor) = (&health, clock.as_ref(), &executor);
         async move {
             health
@@ -116,13 +116,15 @@ pub(super) async fn reconcile_data_plane(
         }
     };
     loop {
-        let started = clock.instant();
-        let latest_state = resync.next_desired_state(|| desired.borrow_and_update().clone());
+        let started_at = clock.instant();
+        let latest_state = resync_schedule.next_desired_state(|| desired.borrow_and_update().clone());
         let is_configured = |latest_state: &DesiredNetwork| {
-            configured.as_ref().is_some_and(|configured| Arc::ptr_eq(configured, &latest_state.network))
+            configured_network
+                .as_ref()
+                .is_some_and(|configured_network| Arc::ptr_eq(configured_network, &latest_state.network))
         };
-        let is_change = latest_state.as_ref().is_some_and(|latest_state| !is_configured(latest_state));
-        if let Some(latest_state) = latest_state.as_ref().filter(|_| is_change) {
+        let has_new_tables = latest_state.as_ref().is_some_and(|latest_state| !is_configured(latest_state));
+        if let Some(latest_state) = latest_state.as_ref().filter(|_| has_new_tables) {
             // No task may join a network that is about to be removed.
             let retained_networks: BTreeSet<&NetworkId> =
                 latest_state.network.tables.networks.iter().map(|it| &it.id).collect();
@@ -132,54 +134,63 @@ pub(super) async fn reconcile_data_plane(
                 false
             });
         }
-        let span = network_apply_span(is_change);
-        let pause = match latest_state {
+        let span = network_apply_span(has_new_tables);
+        let wait_time = match latest_state {
             None => Duration::MAX,
             // Do not interrupt a change in progress, or the kernel's state would differ from the planned network configuration until the
             // next change.
-            Some(DesiredNetwork { network, set }) => match traced(span, configure(network.clone())).await {
-                Ok(NetworkConfigResult { missing, trouble: failure, changes }) => {
-                    let elapsed = clock.instant().saturating_duration_since(started);
-                    metrics.observe_network_apply(elapsed, if is_change { 0 } else { changes });
-                    configured = failure.is_none().then(|| network.clone());
-                    if let Some(error) = &failure {
-                        tracing::warn!(error, "not all of the node's networks could be configured");
+            Some(DesiredNetwork { network, set: assignment_set }) => {
+                match traced(span, configure_network(network.clone())).await {
+                    Ok(NetworkConfigResult { missing: missing_networks, trouble: failure, changes }) => {
+                        let elapsed = clock.instant().saturating_duration_since(started_at);
+                        metrics.observe_network_apply(elapsed, if has_new_tables { 0 } else { changes });
+                        configured_network = failure.is_none().then(|| network.clone());
+                        if let Some(error) = &failure {
+                            tracing::warn!(error, "not all of the node's networks could be configured");
+                        }
+                        let ready_networks =
+                            network.tables.networks.iter().filter(|n| !missing_networks.contains_key(&n.id));
+                        let networks = ready_networks.map(|n| n.id.clone()).collect();
+                        // If a retry fails with the same error, count the assignment set as applied: a task drain that waits for this node
+                        // would otherwise wait in vain.
+                        let is_applied = failure.is_none() || failure == previous_error;
+                        let new_status = DataPlaneStatus {
+                            networks,
+                            missing: missing_networks,
+                            error: None,
+                            applied: assignment_set,
+                        };
+                        data_plane.send_if_modified(|data_plane| {
+                            let applied_set =
+                                if is_applied { new_status.applied.clone() } else { data_plane.applied.clone() };
+                            let new_status = DataPlaneStatus { applied: applied_set, ..new_status.clone() };
+                            std::mem::replace(data_plane, new_status.clone()) != new_status
+                        });
+                        retry_delay = if failure.is_some() { (retry_delay * 2).min(RETRY_MAX) } else { RETRY_MIN };
+                        previous_error = failure;
+                        if previous_error.is_some() { retry_delay } else { Duration::MAX }
                     }
-                    let ready_networks = network.tables.networks.iter().filter(|n| !missing.contains_key(&n.id));
-                    let networks = ready_networks.map(|n| n.id.clone()).collect();
-                    // If a retry fails the same way, count the set as applied: a task drain that waits for this node
-                    // would otherwise wait in vain.
-                    let is_applied = failure.is_none() || failure == previous_error;
-                    let new_status = DataPlaneStatus { networks, missing, error: None, applied: set };
-                    data_plane.send_if_modified(|data_plane| {
-                        let applied = if is_applied { new_status.applied.clone() } else { data_plane.applied.clone() };
-                        let new_status = DataPlaneStatus { applied, ..new_status.clone() };
-                        std::mem::replace(data_plane, new_status.clone()) != new_status
-                    });
-                    retry_delay = if failure.is_some() { (retry_delay * 2).min(RETRY_MAX) } else { RETRY_MIN };
-                    previous_error = failure;
-                    if previous_error.is_some() { retry_delay } else { Duration::MAX }
+                    Err(error) => {
+                        tracing::warn!(%error, "the node's networks could not be configured");
+                        let failure = Some(error.to_string());
+                        data_plane.send_if_modified(|data_plane| {
+                            let is_modified = data_plane.error != failure;
+                            data_plane.error = failure;
+                            is_modified
+                        });
+                        retry_delay = (retry_delay * 2).min(RETRY_MAX);
+                        retry_delay
+                    }
                 }
-                Err(error) => {
-                    tracing::warn!(%error, "the node's networks could not be configured");
-                    let failure = Some(error.to_string());
-                    data_plane.send_if_modified(|data_plane| {
-                        let is_modified = data_plane.error != failure;
-                        data_plane.error = failure;
-                        is_modified
-                    });
-                    retry_delay = (retry_delay * 2).min(RETRY_MAX);
-                    retry_delay
-                }
-            },
+            }
         };
         let ended_at = clock.instant();
-        let pause = resync.time_until_resync(ended_at).min(pause);
+        let wait_time = resync_schedule.time_until_resync(ended_at).min(wait_time);
         tokio::select! {
-            () = stop.cancelled() => return,
-            () = clock.sleep(pause) => continue,
+            () = stop_token.cancelled() => return,
+            () = clock.sleep(wait_time) => continue,
             // A pending change is left for the iteration after the resync.
-            changed = desired.changed(), if !resync.is_overdue => if changed.is_err() { return },
+            changed = desired.changed(), if !resync_schedule.is_overdue => if changed.is_err() { return },
         }
         if let Some(remaining_debounce) = DEBOUNCE.checked_sub(clock.instant().saturating_duration_since(ended_at)) {
             clock.sleep(remaining_debounce).await;

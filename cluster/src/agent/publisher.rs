@@ -24,7 +24,7 @@ use crate::executor::{Executor, ExecutorError};
 use crate::model::{BrokerRequest, LogBatch, LogOptions, NodeId, TaskId, TaskLine};
 
 const RETRY: Duration = Duration::from_secs(1);
-/// Lines in one message.
+/// The maximum number of log lines in one message to the leader.
 const LINES_PER_MESSAGE: usize = 64;
 /// Messages queued for the leader; when it is slow, the log readers wait.
 const QUEUE_DEPTH: usize = 8;
@@ -34,18 +34,18 @@ struct Publisher {
     managers: Arc<dyn ManagerLink>,
     executor: Arc<dyn Executor>,
     tasks: LocalTasks,
-    /// Each open tunnel holds a receiver.
+    /// Counts the open tunnels: each holds a receiver of this channel.
     tunnels: watch::Sender<()>,
     node_id: NodeId,
     clock: Arc<dyn Clock>,
 }
 
-/// Serves subscriptions as long as it is polled; never returns. `tunnels` has a receiver for each tunnel that is open.
+/// Serves subscriptions as long as it is polled; never returns. `open_tunnels` has a receiver for each tunnel that is open.
 pub(super) async fn serve_log_subscriptions(
     config: &AgentConfig,
     channel: Channel,
     tasks: LocalTasks,
-    tunnels: watch::Sender<()>,
+    open_tunnels: watch::Sender<()>,
 ) {
     let clock = &config.env.clock;
     let publisher = Arc::new(Publisher {
@@ -53,7 +53,7 @@ pub(super) async fn serve_log_subscriptions(
         managers: config.managers.clone(),
         executor: config.executor.clone(),
         tasks,
-        tunnels,
+        tunnels: open_tunnels,
         node_id: config.node_id.clone(),
         clock: clock.clone(),
     });
@@ -71,37 +71,38 @@ async fn listen_for_subscriptions(publisher: &Arc<Publisher>) -> Result<(), Stat
     // Dropped on return, which aborts all transfers.
     let mut transfers = JoinSet::new();
     let mut cancel_tokens: BTreeMap<String, CancellationToken> = BTreeMap::new();
-    while let Some(order) = subscriptions.message().await? {
+    while let Some(broker_message) = subscriptions.message().await? {
         while let Some(transfer) = transfers.try_join_next() {
             if let Ok(id) = transfer {
                 cancel_tokens.remove(&id);
             }
         }
-        match BrokerRequest::from(order) {
+        match BrokerRequest::from(broker_message) {
             BrokerRequest::Close { id } => {
-                if let Some(token) = cancel_tokens.remove(&id) {
-                    token.cancel();
+                if let Some(cancel_token) = cancel_tokens.remove(&id) {
+                    cancel_token.cancel();
                 }
             }
             BrokerRequest::Read { id, task_ids, options, search } => {
-                let token = cancel_tokens.entry(id.clone()).or_default().clone();
+                let cancel_token = cancel_tokens.entry(id.clone()).or_default().clone();
                 let publisher = publisher.clone();
                 let span = tracing::info_span!("logs", subscription.id = id);
                 let transfer = async move {
                     let batches = read_logs(&publisher, &task_ids, &options, search);
-                    token.run_until_cancelled_owned(publish_task_logs(&publisher, &id, batches)).await;
+                    cancel_token.run_until_cancelled_owned(publish_task_logs(&publisher, &id, batches)).await;
                     id
                 };
                 transfers.spawn(transfer.instrument(span));
             }
-            BrokerRequest::Tunnel { id, task_id, end } => {
+            BrokerRequest::Tunnel { id, task_id, end: tunnel_end } => {
                 let publisher = publisher.clone();
                 let span = tracing::info_span!("tunnel", subscription.id = id, task.id = %task_id);
                 let serve_tunnel = async move {
                     let _open = publisher.tunnels.subscribe();
                     let container = publisher.tasks.get(&task_id).map(|task| publisher.executor.controller(&task));
                     let (managers, clock) = (&*publisher.managers, &*publisher.clock);
-                    let open_result = tunnel::open_tunnel_target(&*publisher.executor, container, end.as_ref()).await;
+                    let open_result =
+                        tunnel::open_tunnel_target(&*publisher.executor, container, tunnel_end.as_ref()).await;
                     if let Err(status) = tunnel::relay_tunnel_to_leader(managers, clock, open_result, id.clone()).await
                     {
                         tracing::debug!(error = %status.message(), "cannot hand the tunnel to a manager");
@@ -144,12 +145,12 @@ fn merge_by_time(streams: Vec<Lines>) -> impl Stream<Item = Result<TaskLine, Exe
                 Some(Err(_)) => i64::MIN,
                 None => continue,
             };
-            if earliest_stream.is_none_or(|(earliest, _)| time < earliest) {
+            if earliest_stream.is_none_or(|(earliest_time, _)| time < earliest_time) {
                 earliest_stream = Some((time, index));
             }
         }
-        let next = streams.get_mut(earliest_stream?.1)?.next().await?;
-        Some((next, streams))
+        let next_line = streams.get_mut(earliest_stream?.1)?.next().await?;
+        Some((next_line, streams))
     })
 }
 
@@ -166,11 +167,11 @@ fn read_logs(publisher: &Publisher, task_ids: &[TaskId], options: &LogOptions, s
     for task in tasks {
         let node_id = publisher.node_id.clone();
         let stream = publisher.executor.controller(&task).logs(options);
-        let labelled = stream.map(move |line| {
+        let labelled_lines = stream.map(move |line| {
             let (service_id, task_id) = (task.service_id.clone(), task.id.clone());
             line.map(|line| TaskLine { service_id, task_id, node_id: node_id.clone(), line, origin: None })
         });
-        streams.push(labelled.boxed());
+        streams.push(labelled_lines.boxed());
     }
     let lines = if options.follow { select_all(streams).boxed() } else { merge_by_time(streams).boxed() };
     lines.ready_chunks(LINES_PER_MESSAGE).boxed()

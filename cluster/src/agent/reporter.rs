@@ -23,8 +23,8 @@ struct Entry {
 }
 
 impl Reporter {
-    fn with_locked_statuses<T>(&self, work: impl FnOnce(&mut BTreeMap<TaskId, Entry>) -> T) -> T {
-        work(&mut self.tasks.lock().unwrap_or_else(PoisonError::into_inner))
+    fn with_locked_statuses<T>(&self, callback: impl FnOnce(&mut BTreeMap<TaskId, Entry>) -> T) -> T {
+        callback(&mut self.tasks.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
     /// Queues a task's new status.
@@ -47,8 +47,8 @@ impl Reporter {
     /// The statuses that the leader has not acknowledged yet.
     pub(super) fn unacknowledged_statuses(&self) -> Vec<(TaskId, TaskReport)> {
         self.with_locked_statuses(|tasks| {
-            let unacknowledged = tasks.iter().filter(|(_, entry)| !entry.acknowledged);
-            unacknowledged.map(|(id, entry)| (id.clone(), entry.report.clone())).collect()
+            let pending_entries = tasks.iter().filter(|(_, entry)| !entry.acknowledged);
+            pending_entries.map(|(id, entry)| (id.clone(), entry.report.clone())).collect()
         })
     }
 

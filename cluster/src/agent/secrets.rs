@@ -21,13 +21,17 @@ pub(super) struct MissingBlob {
 
 impl SecretCache {
     /// Replaces the contents; returns false if nothing changed.
-    pub(super) fn replace_contents<'a>(&mut self, desired: impl Iterator<Item = &'a Arc<AssignedBlob>>) -> bool {
-        let desired: BTreeMap<_, _> = desired.map(|item| ((item.id.clone(), item.version), item.clone())).collect();
+    pub(super) fn replace_contents<'a>(
+        &mut self,
+        desired_secrets: impl Iterator<Item = &'a Arc<AssignedBlob>>,
+    ) -> bool {
+        let desired_secrets: BTreeMap<_, _> =
+            desired_secrets.map(|secret| ((secret.id.clone(), secret.version), secret.clone())).collect();
         let list_versions = |blobs: &BTreeMap<_, Arc<AssignedBlob>>| -> Vec<_> {
-            blobs.values().map(|item| (item.id.clone(), item.version, item.number)).collect()
+            blobs.values().map(|secret| (secret.id.clone(), secret.version, secret.number)).collect()
         };
-        let has_changed = list_versions(&desired) != list_versions(&self.0);
-        self.0 = desired;
+        let has_changed = list_versions(&desired_secrets) != list_versions(&self.0);
+        self.0 = desired_secrets;
         has_changed
     }
 
@@ -53,10 +57,10 @@ impl SecretCache {
         &self,
         container: &ContainerSpec,
     ) -> Result<Vec<Arc<AssignedBlob>>, MissingBlob> {
-        let cached = blob_references(container).map(|(kind, reference)| {
-            let cached = self.0.get(&(reference.blob_id.clone(), reference.version));
-            cached.cloned().ok_or_else(|| MissingBlob { kind, name: reference.name.clone() })
+        let cached_secrets = blob_references(container).map(|(kind, reference)| {
+            let cached_secrets = self.0.get(&(reference.blob_id.clone(), reference.version));
+            cached_secrets.cloned().ok_or_else(|| MissingBlob { kind, name: reference.name.clone() })
         });
-        cached.collect()
+        cached_secrets.collect()
     }
 }

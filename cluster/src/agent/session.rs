@@ -36,7 +36,7 @@ const DESCRIBE_INTERVAL: Duration = Duration::from_secs(20);
 /// Mean interval between checks for a better manager to relay the session. Jittered, so that nodes do not all check at
 /// once.
 const REBALANCE_INTERVAL: Duration = Duration::from_secs(300);
-/// Response timeout, in milliseconds before scaling.
+/// How long to wait for the leader's response, in milliseconds before the time scale is applied.
 const RESPONSE_TIMEOUT_MS: u64 = 5000;
 /// Timeout for a status report to be committed, in milliseconds before scaling. A busy leader responds late, and new
 /// sessions would add to its load; a dead leader is detected earlier by the heartbeats.
@@ -45,7 +45,7 @@ const COMMIT_TIMEOUT_MS: u64 = 30_000;
 const LAST_HEARTBEAT_TIMEOUT_MS: u64 = 300;
 /// The minimum heartbeat interval, even if the managers request a shorter one.
 const HEARTBEAT_MIN: Duration = Duration::from_millis(100);
-/// The interval between status reports while tasks are starting. The end of the last start is reported at once.
+/// The interval between status reports while tasks are starting. When the last task has finished starting, the report is sent at once.
 const REPORT_PAUSE: Duration = Duration::from_millis(50);
 /// Longest time a heartbeat waits for the network report that it carries.
 const NETWORK_REPORT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -112,13 +112,13 @@ async fn call_with_timeout_ms<T>(
     }
 }
 
-/// Runs until something fails. `registered` is called once the leader has registered the node.
+/// Runs until something fails. `on_registered` is called once the leader has registered the node.
 pub(super) async fn run_leader_session(
     config: &AgentConfig,
     worker: &mut Worker,
-    registered: impl FnOnce(),
+    on_registered: impl FnOnce(),
 ) -> SessionError {
-    match register_and_run_session(config, worker, registered).await {
+    match register_and_run_session(config, worker, on_registered).await {
         Ok(never) => match never {},
         Err(error) => error,
     }
@@ -127,15 +127,15 @@ pub(super) async fn run_leader_session(
 async fn register_and_run_session(
     config: &AgentConfig,
     worker: &mut Worker,
-    registered: impl FnOnce(),
+    on_registered: impl FnOnce(),
 ) -> Result<Infallible, SessionError> {
     let mut client = DispatcherClient::new(config.managers.channel(ConnectionKind::Calls).await?)
         .max_decoding_message_size(MESSAGE_MAX);
     // A node registers even if it cannot describe itself.
     let description =
         crate::liveness::step("the node's description", config.executor.describe(&config.data_path_addr)).await.ok();
-    let mut authority = config.authority.subscribe();
-    let current_authority = authority.borrow_and_update().clone();
+    let mut authority_changes = config.authority.subscribe();
+    let current_authority = authority_changes.borrow_and_update().clone();
     let request = SessionRequest {
         description: description.clone().map(|host| NodeDescription { level: LEVEL, ..host }),
         authority: Some(current_authority).filter(|current_authority| !current_authority.trusted.is_empty()),
@@ -153,22 +153,28 @@ async fn register_and_run_session(
     tracing::info!(session.id = session_id, "registered with the leader");
     worker.apply_session_message(&first_message);
     config.session.send_replace(Some(first_message));
-    registered();
-    let shared = worker.shared().clone();
-    shared.reporter.mark_all_unacknowledged();
+    on_registered();
+    let shared_state = worker.shared().clone();
+    shared_state.reporter.mark_all_unacknowledged();
     let request = AssignmentsRequest { session_id: session_id.clone() };
     let mut assignments = call_with_timeout(config, "the request for assignments", client.assignments(request)).await?;
     let sampler = UsageSampler::new(config.executor.clone(), worker.local_tasks().clone(), config.env.clock.clone());
-    let heartbeat_loop =
-        send_heartbeats(config, client.clone(), session_id.clone(), sampler, (&shared, worker.local_tasks().clone()));
+    let heartbeat_loop = send_heartbeats(
+        config,
+        client.clone(),
+        session_id.clone(),
+        sampler,
+        (&shared_state, worker.local_tasks().clone()),
+    );
     let usage_reporting = report_usage(config, client.clone(), &session_id, worker.local_tasks().clone());
-    let status_loop = report_statuses(config, client.clone(), session_id.clone(), &shared.reporter);
-    let ack_loop = acknowledge_applied_assignments(config, client.clone(), &session_id, shared.carried.clone());
+    let status_loop = report_statuses(config, client.clone(), session_id.clone(), &shared_state.reporter);
+    let ack_loop = acknowledge_applied_assignments(config, client.clone(), &session_id, shared_state.carried.clone());
     let description_change = wait_for_description_change(config, description);
-    let (tunnels, output) = (watch::Sender::new(()), config.managers.channel(ConnectionKind::Output).await?);
+    let (open_tunnels, output_channel) =
+        (watch::Sender::new(()), config.managers.channel(ConnectionKind::Output).await?);
     let log_publisher =
-        publisher::serve_log_subscriptions(config, output, worker.local_tasks().clone(), tunnels.clone());
-    let better_manager = wait_for_better_manager(&*config.managers, &config.env, &session_id, &tunnels);
+        publisher::serve_log_subscriptions(config, output_channel, worker.local_tasks().clone(), open_tunnels.clone());
+    let better_manager = wait_for_better_manager(&*config.managers, &config.env, &session_id, &open_tunnels);
     tokio::pin!(
         heartbeat_loop,
         usage_reporting,
@@ -187,7 +193,7 @@ async fn register_and_run_session(
             error = &mut description_change => return Err(error),
             error = &mut better_manager => return Err(error),
             // Cancel safe: it only waits. The sender is in `config`.
-            _ = authority.changed() => return Err(SessionError::Described),
+            _ = authority_changes.changed() => return Err(SessionError::Described),
             () = &mut log_publisher => return Err(SessionError::Ended),
             message = next_message(&mut session) => {
                 let message = message?;
@@ -216,7 +222,7 @@ async fn send_heartbeats(
     mut client: DispatcherClient<Channel>,
     session_id: String,
     mut sampler: UsageSampler,
-    (shared, local_tasks): (&Shared, LocalTasks),
+    (shared_state, local_tasks): (&Shared, LocalTasks),
 ) -> SessionError {
     let clock = config.env.clock.as_ref();
     let mut measured_tasks = Vec::new();
@@ -226,7 +232,7 @@ async fn send_heartbeats(
         let read_network_report = config.env.clock.timeout(NETWORK_REPORT_TIMEOUT, config.executor.network_report());
         let network_report = read_network_report.await.ok();
         let (session_id, busy_quarters) = (session_id.clone(), config.executor.busy_quarters());
-        let disk_error = check_readiness(config, shared);
+        let disk_error = check_readiness(config, shared_state);
         let restart_pending = config.executor.upgrader().is_some_and(|upgrader| upgrader.is_restart_pending());
         let request = HeartbeatRequest {
             session_id,
@@ -238,23 +244,23 @@ async fn send_heartbeats(
             restart_pending,
             health: Some(config.health.report(&config.env)),
         };
-        let sent_at = shared.lease.current_time();
+        let sent_at = shared_state.lease.current_time();
         match call_with_timeout(config, "a heartbeat", client.heartbeat(request)).await {
             Ok(response) => {
                 measured_tasks = response.measured_tasks;
-                let until_ns = shared.lease.renew(sent_at);
+                let until_ns = shared_state.lease.renew(sent_at);
                 if local_tasks.has_single_instance_task() {
-                    shared.disk.store_lease_expiry(until_ns);
+                    shared_state.disk.store_lease_expiry(until_ns);
                 }
-                let mut period = Duration::from_nanos(response.period_ns.unsigned_abs()).max(HEARTBEAT_MIN);
-                while !period.is_zero() {
-                    let pause = period.min(shared.lease.renewal_interval());
-                    let network_changed = clock.timeout(pause, config.executor.network_news()).await.is_ok();
+                let mut heartbeat_period = Duration::from_nanos(response.period_ns.unsigned_abs()).max(HEARTBEAT_MIN);
+                while !heartbeat_period.is_zero() {
+                    let heartbeat_delay = heartbeat_period.min(shared_state.lease.renewal_interval());
+                    let network_changed = clock.timeout(heartbeat_delay, config.executor.network_news()).await.is_ok();
                     // A `--single` task, which depends on the lease, may have been assigned meanwhile.
-                    period = if network_changed || local_tasks.has_single_instance_task() {
+                    heartbeat_period = if network_changed || local_tasks.has_single_instance_task() {
                         Duration::ZERO
                     } else {
-                        period - pause
+                        heartbeat_period - heartbeat_delay
                     };
                 }
             }
@@ -277,7 +283,7 @@ async fn report_usage(
         // Cannot fail: `config` holds the sender.
         let _ = session.wait_for(is_watched).await;
         let mut sampler = UsageSampler::new(config.executor.clone(), local_tasks.clone(), clock.clone());
-        for pause in usage_sample_intervals() {
+        for sample_interval in usage_sample_intervals() {
             if !is_watched(&session.borrow()) {
                 break;
             }
@@ -287,7 +293,7 @@ async fn report_usage(
             if let Err(error) = call_with_timeout(config, "a usage report", client.tell_usage(request)).await {
                 tracing::debug!(%error, "cannot report task resource usage");
             }
-            clock.sleep(pause).await;
+            clock.sleep(sample_interval).await;
         }
     }
 }
@@ -295,15 +301,15 @@ async fn report_usage(
 /// Notifies the leader that this agent is restarting, so that the node keeps its tasks during an upgrade.
 pub(super) async fn announce_restart(config: &AgentConfig) {
     let Some(session_id) = config.session.borrow().as_ref().map(|session| session.session_id.clone()) else { return };
-    let announce = async {
+    let send_announcement = async {
         let mut client = DispatcherClient::new(config.managers.channel(ConnectionKind::Calls).await?);
         let disk_error = config.health.unready_reason(config.env.clock.instant());
         let last_heartbeat =
             HeartbeatRequest { session_id, returns: true, disk_trouble: disk_error, ..HeartbeatRequest::default() };
         client.heartbeat(last_heartbeat).await.map_err(SessionError::from)
     };
-    // If the leader misses this, it marks the node down after the usual, shorter timeout.
-    let _ = config.env.clock.timeout(config.timing.scaled_millis(LAST_HEARTBEAT_TIMEOUT_MS), announce).await;
+    // If the leader misses the restart announcement, it marks the node down after the usual, shorter timeout.
+    let _ = config.env.clock.timeout(config.timing.scaled_millis(LAST_HEARTBEAT_TIMEOUT_MS), send_announcement).await;
 }
 
 async fn report_statuses(
@@ -314,13 +320,13 @@ async fn report_statuses(
 ) -> SessionError {
     let clock = &config.env.clock;
     loop {
-        let unacknowledged = reporter.unacknowledged_statuses();
-        if unacknowledged.is_empty() {
+        let pending_statuses = reporter.unacknowledged_statuses();
+        if pending_statuses.is_empty() {
             reporter.arrived.notified().await;
             continue;
         }
         let next_report_at = clock.instant() + REPORT_PAUSE;
-        for reports in unacknowledged.chunks(REPORT_MAX) {
+        for reports in pending_statuses.chunks(REPORT_MAX) {
             let updates = reports.iter().map(to_status_update).collect();
             let request = UpdateTaskStatusRequest { session_id: session_id.clone(), updates };
             match call_with_timeout_ms(COMMIT_TIMEOUT_MS, config, "a report", client.update_task_status(request)).await
@@ -344,13 +350,13 @@ async fn acknowledge_applied_assignments(
 ) -> SessionError {
     let mut acknowledged_set = None;
     loop {
-        let applied = data_plane.borrow_and_update().applied.clone();
-        if let Some(set) =
-            applied.filter(|set| set.session_id == session_id && acknowledged_set.as_ref() != Some(&set.name))
-        {
-            let request = AppliedRequest { session_id: session_id.to_owned(), set: set.name.clone() };
+        let applied_set = data_plane.borrow_and_update().applied.clone();
+        if let Some(assignment_set) = applied_set.filter(|assignment_set| {
+            assignment_set.session_id == session_id && acknowledged_set.as_ref() != Some(&assignment_set.name)
+        }) {
+            let request = AppliedRequest { session_id: session_id.to_owned(), set: assignment_set.name.clone() };
             match call_with_timeout(config, "an acknowledgement of assignments", client.applied(request)).await {
-                Ok(_) => acknowledged_set = Some(set.name),
+                Ok(_) => acknowledged_set = Some(assignment_set.name),
                 // A leader of an earlier release does not use acknowledgements.
                 Err(SessionError::Refused(status)) if status.code() == Code::Unimplemented => break,
                 Err(error) => return error,
@@ -375,21 +381,24 @@ async fn wait_for_better_manager(
     managers: &dyn ManagerLink,
     AgentEnv { clock, chance: rng, .. }: &AgentEnv,
     session_id: &str,
-    tunnels: &watch::Sender<()>,
+    open_tunnels: &watch::Sender<()>,
 ) -> SessionError {
     loop {
         clock.sleep(REBALANCE_INTERVAL.mul_f64(rng.within(0.5..1.5))).await;
-        if tunnels.receiver_count() == 0 && managers.has_better(session_id).await {
+        if open_tunnels.receiver_count() == 0 && managers.has_better(session_id).await {
             return SessionError::Moves;
         }
     }
 }
 
-async fn wait_for_description_change(config: &AgentConfig, registered: Option<NodeDescription>) -> SessionError {
+async fn wait_for_description_change(
+    config: &AgentConfig,
+    registered_description: Option<NodeDescription>,
+) -> SessionError {
     loop {
         config.env.clock.sleep(DESCRIBE_INTERVAL).await;
         match crate::liveness::step("the node's description", config.executor.describe(&config.data_path_addr)).await {
-            Ok(now) if Some(&now) != registered.as_ref() => return SessionError::Described,
+            Ok(now) if Some(&now) != registered_description.as_ref() => return SessionError::Described,
             Ok(_) => {}
             Err(error) => {
                 tracing::debug!(%error, "cannot read this node's description (host name, platform, resources)")
@@ -433,7 +442,7 @@ mod tests {
     }
 
     #[test]
-    fn session_moves_to_better_manager_only_without_open_tunnels() {
+    fn agent_switches_to_a_preferred_manager_only_while_no_tunnel_is_open() {
         let (clock, tunnels) = (ManualClock::starting_at(0), watch::Sender::new(()));
         let env = AgentEnv::simulated(Arc::new(clock.clone()), Arc::new(SystemRng));
         let mut moving = Box::pin(wait_for_better_manager(&Better, &env, "session", &tunnels));

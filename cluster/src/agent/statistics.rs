@@ -50,8 +50,8 @@ impl UsageTotals {
                 .map_or(*usage, |last_samples| last_samples.get(&task.id).copied().unwrap_or_default());
             let name = &task.service_annotations.name;
             let service = services.entry(name.clone()).or_insert_with(|| {
-                let used = self.services.get(name).map(|previous| previous.used).unwrap_or_default();
-                ServiceUsage { containers: 0, used: Usage { memory_bytes: 0, ..used } }
+                let accumulated_usage = self.services.get(name).map(|previous| previous.used).unwrap_or_default();
+                ServiceUsage { containers: 0, used: Usage { memory_bytes: 0, ..accumulated_usage } }
             });
             service.containers += 1;
             service.used = service.used.saturating_sum(&usage.usage_since(&previous_usage));

@@ -37,57 +37,57 @@ const PAUSED: &str = "paused";
 /// Decides the next action for `task`, whose status is the one reached on this node.
 pub(crate) fn decide_next_action(
     task: &Task,
-    observed: &ContainerObservation,
+    observation: &ContainerObservation,
     network_ready: bool,
     now_ns: i64,
 ) -> Action {
     let state = task.state();
-    let (desired, is_paused) = (task.desired_state, task.status.message == PAUSED);
+    let (desired_state, is_paused) = (task.desired_state, task.status.message == PAUSED);
     let advance_to = |state, message: &str, err: String| {
-        advanced_task_status(task, observed, state, message, err, now_ns).map_or(Action::Wait, Action::Advance)
+        advanced_task_status(task, observation, state, message, err, now_ns).map_or(Action::Wait, Action::Advance)
     };
     if state > TaskState::Running {
         // The managers gave the task up while this node was unreachable.
-        return if observed.running { Action::Stop { drain: false } } else { Action::Done };
+        return if observation.running { Action::Stop { drain: false } } else { Action::Done };
     }
-    if desired > TaskState::Running {
-        return if observed.running {
+    if desired_state > TaskState::Running {
+        return if observation.running {
             Action::Stop { drain: state == TaskState::Running }
         } else {
             advance_to(TaskState::Shutdown, "shutdown", String::new())
         };
     }
     match state {
-        TaskState::Running | TaskState::Starting if observed.started && !observed.running => {
-            action_after_container_exit(task, observed, now_ns)
+        TaskState::Running | TaskState::Starting if observation.started && !observation.running => {
+            action_after_container_exit(task, observation, now_ns)
         }
-        TaskState::Running if !observed.exists => {
+        TaskState::Running if !observation.exists => {
             advance_to(TaskState::Failed, "failed", "task: its container no longer exists".into())
         }
-        // The task was already reported as draining, so a recovery no longer matters.
-        TaskState::Running if observed.healthy == Some(false) || task.status.draining && !is_paused => {
+        // If the task was already reported as draining, it is stopped even if its container has become healthy again.
+        TaskState::Running if observation.healthy == Some(false) || task.status.draining && !is_paused => {
             Action::StopUnhealthy
         }
         // A paused task gets no new connections.
-        TaskState::Running if observed.paused != is_paused => {
-            let message = if observed.paused { PAUSED } else { "started" }.to_owned();
-            Action::Advance(TaskStatus { message, draining: observed.paused, ..task.status.clone() })
+        TaskState::Running if observation.paused != is_paused => {
+            let message = if observation.paused { PAUSED } else { "started" }.to_owned();
+            Action::Advance(TaskStatus { message, draining: observation.paused, ..task.status.clone() })
         }
         TaskState::Running => Action::Wait,
-        TaskState::Starting if !observed.running => {
+        TaskState::Starting if !observation.running => {
             if network_ready {
                 Action::Start
             } else {
                 Action::WaitNetwork
             }
         }
-        TaskState::Starting if observed.hooks_left => Action::PostStart,
-        TaskState::Starting => match observed.healthy {
+        TaskState::Starting if observation.hooks_left => Action::PostStart,
+        TaskState::Starting => match observation.healthy {
             Some(false) => Action::StopUnhealthy,
-            None if observed.has_health_check => Action::Wait,
+            None if observation.has_health_check => Action::Wait,
             _ => advance_to(TaskState::Running, "started", String::new()),
         },
-        TaskState::Ready if desired < TaskState::Running => Action::Wait,
+        TaskState::Ready if desired_state < TaskState::Running => Action::Wait,
         TaskState::Ready if !network_ready => Action::WaitNetwork,
         TaskState::Ready => advance_to(TaskState::Starting, "starting", String::new()),
         // The container can be created only once its networks exist on this node.
@@ -99,27 +99,29 @@ pub(crate) fn decide_next_action(
 }
 
 /// The action for a container that exited on its own.
-fn action_after_container_exit(task: &Task, observed: &ContainerObservation, now_ns: i64) -> Action {
-    let code = observed.container.exit_code;
-    let (state, message, err) = match (&observed.error, code) {
+fn action_after_container_exit(task: &Task, observation: &ContainerObservation, now_ns: i64) -> Action {
+    let exit_code = observation.container.exit_code;
+    let (state, message, err) = match (&observation.error, exit_code) {
         (None, 0) => (TaskState::Complete, "finished", String::new()),
-        (None, code) => (TaskState::Failed, "failed", format!("task: non-zero exit ({code})")),
+        (None, exit_code) => (TaskState::Failed, "failed", format!("task: non-zero exit ({exit_code})")),
         (Some(error), 0) => (TaskState::Failed, "failed", format!("task: {error}")),
-        (Some(error), code) => (TaskState::Failed, "failed", format!("task: non-zero exit ({code}): {error}")),
+        (Some(error), exit_code) => {
+            (TaskState::Failed, "failed", format!("task: non-zero exit ({exit_code}): {error}"))
+        }
     };
-    advanced_task_status(task, observed, state, message, err, now_ns).map_or(Action::Wait, Action::Advance)
+    advanced_task_status(task, observation, state, message, err, now_ns).map_or(Action::Wait, Action::Advance)
 }
 
 /// Why a container that was not asked to stop has failed.
-pub(super) fn exit_reason(observed: &ContainerObservation) -> TaskReason {
+pub(super) fn exit_reason(observation: &ContainerObservation) -> TaskReason {
     // The error strings `MACHINE_WENT_DOWN` and `LEASE_EXPIRED` are part of the container state format, which shims of earlier releases
     // write too.
-    match observed.error.as_deref() {
-        _ if !observed.exists => TaskReason::ContainerLost,
-        _ if observed.container.oom_killed => TaskReason::OutOfMemory,
+    match observation.error.as_deref() {
+        _ if !observation.exists => TaskReason::ContainerLost,
+        _ if observation.container.oom_killed => TaskReason::OutOfMemory,
         Some(MACHINE_WENT_DOWN) => TaskReason::MachineDown,
         Some(LEASE_EXPIRED) => TaskReason::LeaseExpired,
-        Some(_) if observed.healthy == Some(false) => TaskReason::Unhealthy,
+        Some(_) if observation.healthy == Some(false) => TaskReason::Unhealthy,
         _ => TaskReason::Exited,
     }
 }
@@ -127,7 +129,7 @@ pub(super) fn exit_reason(observed: &ContainerObservation) -> TaskReason {
 /// The status advanced to a later state, with the observed container details; `None` if the state is not later.
 pub(crate) fn advanced_task_status(
     task: &Task,
-    observed: &ContainerObservation,
+    observation: &ContainerObservation,
     state: TaskState,
     message: &str,
     err: String,
@@ -136,21 +138,25 @@ pub(crate) fn advanced_task_status(
     let mut next_status = task.status.with_later_state(state, message, now_ns)?;
     next_status.err = err;
     next_status.draining = false;
-    if observed.container != ContainerStatus::default() {
-        next_status.container = Some(observed.container.clone());
+    if observation.container != ContainerStatus::default() {
+        next_status.container = Some(observation.container.clone());
     }
-    if !observed.ports.is_empty() {
-        next_status.port_status = Some(PortStatus { ports: observed.ports.clone() });
+    if !observation.ports.is_empty() {
+        next_status.port_status = Some(PortStatus { ports: observation.ports.clone() });
     }
     Some(next_status)
 }
 
 /// The status of a starting task, including its container once the container runs. Some clients wait only for the container, not for the
 /// health check.
-pub(crate) fn status_with_started_container(task: &Task, observed: &ContainerObservation) -> Option<TaskStatus> {
-    let is_reported = task.status.container.as_ref().is_some_and(|reported| reported.pid == observed.container.pid);
-    let needs_report = task.state() == TaskState::Starting && observed.running && !is_reported;
-    needs_report.then(|| TaskStatus { container: Some(observed.container.clone()), ..task.status.clone() })
+pub(crate) fn status_with_started_container(task: &Task, observation: &ContainerObservation) -> Option<TaskStatus> {
+    let is_reported = task
+        .status
+        .container
+        .as_ref()
+        .is_some_and(|reported_container| reported_container.pid == observation.container.pid);
+    let needs_report = task.state() == TaskState::Starting && observation.running && !is_reported;
+    needs_report.then(|| TaskStatus { container: Some(observation.container.clone()), ..task.status.clone() })
 }
 
 #[cfg(test)]

@@ -145,20 +145,20 @@ impl TaskManager {
         }
     }
 
-    /// Takes everything but the status from the assignment; of the two statuses, the later state wins.
-    fn apply_assignment(&mut self, assigned: &Task) {
+    /// Updates the local task from its assignment. Between the local status and the assigned status, the one with the later state is kept.
+    fn apply_assignment(&mut self, assigned_task: &Task) {
         let local_report = self.task.to_report();
-        let config_changed = self.task.spec != assigned.spec || self.task.endpoint != assigned.endpoint;
-        let changed = config_changed || self.task.desired_state != assigned.desired_state;
+        let config_changed = self.task.spec != assigned_task.spec || self.task.endpoint != assigned_task.endpoint;
+        let has_changed = config_changed || self.task.desired_state != assigned_task.desired_state;
         self.adjusted &= !config_changed;
-        if !assigned.spec.single || self.task.single_since != assigned.single_since {
+        if !assigned_task.spec.single || self.task.single_since != assigned_task.single_since {
             self.leased = None;
         }
-        self.task = assigned.clone();
+        self.task = assigned_task.clone();
         if local_report.status.state >= self.task.state() {
             self.task.set_status(local_report);
         }
-        if changed {
+        if has_changed {
             self.shared.disk.store_task(&self.task);
         }
     }
@@ -173,27 +173,27 @@ impl TaskManager {
         networks.filter(|id| !PREDEFINED_NETWORKS.contains(id)).all(|id| data_plane.networks.contains(id))
     }
 
-    /// Runs one step. Returns false when the agent shuts down.
+    /// Runs one step of the task state machine. Returns false when the agent shuts down.
     async fn run_step(&mut self) -> bool {
         // There is no container to observe before the task is prepared.
-        let observed = if self.state() < TaskState::Preparing && self.task.is_desired_to_run() {
+        let observation = if self.state() < TaskState::Preparing && self.task.is_desired_to_run() {
             Ok(ContainerObservation::default())
         } else {
             // Keep forwarding the lease, because this call may be queued behind calls that wait for the disk.
             self.run_while_forwarding_lease(self.controller.observe()).await
         };
-        let observed = match observed {
-            Ok(observed) => observed,
+        let observation = match observation {
+            Ok(observation) => observation,
             Err(error) => {
                 return self
                     .report_error_and_back_off(TaskReason::RuntimeError.into(), "cannot inspect the container", &error)
                     .await;
             }
         };
-        if observed.exists && self.task.is_desired_to_run() && !self.adjusted {
+        if observation.exists && self.task.is_desired_to_run() && !self.adjusted {
             self.update_container().await;
         }
-        if let Some(status) = status_with_started_container(&self.task, &observed) {
+        if let Some(status) = status_with_started_container(&self.task, &observation) {
             self.task.status = status;
             self.queue_report();
         }
@@ -203,28 +203,32 @@ impl TaskManager {
             true => Cow::Owned(Task { desired_state: TaskState::Shutdown, ..self.task.clone() }),
             false => Cow::Borrowed(&self.task),
         };
-        let action =
-            decide_next_action(&effective_task, &observed, self.are_task_networks_ready(), self.shared.clock.now_ns());
+        let action = decide_next_action(
+            &effective_task,
+            &observation,
+            self.are_task_networks_ready(),
+            self.shared.clock.now_ns(),
+        );
         match action {
             Action::Advance(mut status) => {
                 let reason = if has_lost_lease {
                     LEASE_EXPIRED_MESSAGE.clone_into(&mut status.err);
                     Some(TaskReason::LeaseExpired)
                 } else {
-                    (status.state == TaskState::Failed).then(|| exit_reason(&observed))
+                    (status.state == TaskState::Failed).then(|| exit_reason(&observation))
                 };
                 self.set_status(status, reason.map(TaskCause::from));
                 true
             }
-            Action::Prepare => self.prepare_image_and_container(&observed).await,
-            Action::Start => self.start_container(&observed).await,
-            Action::PostStart => self.run_post_start_hooks(&observed).await,
+            Action::Prepare => self.prepare_image_and_container(&observation).await,
+            Action::Start => self.start_container(&observation).await,
+            Action::PostStart => self.run_post_start_hooks(&observation).await,
             Action::Stop { drain } => {
                 self.is_let_go |= has_lost_lease;
                 self.drain_and_stop_container(drain).await
             }
-            Action::StopUnhealthy => self.stop_unhealthy_container(&observed).await,
-            Action::Wait if observed.running => match self.refresh_secrets().await {
+            Action::StopUnhealthy => self.stop_unhealthy_container(&observation).await,
+            Action::Wait if observation.running => match self.refresh_secrets().await {
                 Ok(()) => {
                     self.forward_lease_to_shim().await;
                     self.wait_for_task_change(true).await
@@ -243,9 +247,9 @@ impl TaskManager {
                 }
             },
             Action::Wait => self.wait_for_task_change(true).await,
-            Action::WaitNetwork => self.wait_for_task_networks(&observed).await,
+            Action::WaitNetwork => self.wait_for_task_networks(&observation).await,
             Action::Done => {
-                self.remove_never_started_container(&observed).await;
+                self.remove_never_started_container(&observation).await;
                 self.wait_for_task_change(false).await
             }
         }
@@ -253,9 +257,9 @@ impl TaskManager {
 
     /// Removes a container that was never started. It has no output, and a prune would mistake it for a container that is about to start.
     /// Removal is attempted even if no container was observed, because it may still be being created.
-    async fn remove_never_started_container(&self, observed: &ContainerObservation) {
-        let is_used = self.task.has_started() || observed.started || observed.error.is_some();
-        if !is_used && let Err(error) = self.controller.remove().await {
+    async fn remove_never_started_container(&self, observation: &ContainerObservation) {
+        let was_start_attempted = self.task.has_started() || observation.started || observation.error.is_some();
+        if !was_start_attempted && let Err(error) = self.controller.remove().await {
             tracing::warn!(%error, "cannot remove the unused container; it stays until its task is removed");
         }
     }
@@ -268,12 +272,12 @@ impl TaskManager {
     /// Forwards the remaining lease time to the container's shim: if this agent dies, nothing else would stop it.
     async fn forward_lease_to_shim(&mut self) {
         let renewal_count = *self.renewals.borrow_and_update();
-        if self.remaining_lease_time().is_none_or(|remaining| remaining.is_zero()) || self.leased == Some(renewal_count)
+        if self.remaining_lease_time().is_none_or(|time_left| time_left.is_zero()) || self.leased == Some(renewal_count)
         {
             return;
         }
-        let update = self.controller.lease(self.shared.lease.time_until_shim_deadline());
-        let result = self.shared.clock.timeout(LEASE_UPDATE_TIMEOUT, update).await;
+        let lease_update = self.controller.lease(self.shared.lease.time_until_shim_deadline());
+        let result = self.shared.clock.timeout(LEASE_UPDATE_TIMEOUT, lease_update).await;
         match result
             .unwrap_or_else(|_| Err(ExecutorError::Temporary("the container's shim does not answer".to_owned())))
         {
@@ -296,13 +300,13 @@ impl TaskManager {
 
     /// Forwards every lease renewal during `work`: draining and hooks may take longer than one lease.
     async fn run_while_forwarding_lease<T>(&self, work: impl Future<Output = T>) -> T {
-        let mut renewals = self.renewals.clone();
+        let mut lease_renewals = self.renewals.clone();
         let forward_renewals = async {
-            while self.task.spec.single && !self.is_let_go && renewals.changed().await.is_ok() {
+            while self.task.spec.single && !self.is_let_go && lease_renewals.changed().await.is_ok() {
                 if !self.shared.lease.time_until_expiry().is_zero() {
-                    let update = self.controller.lease(self.shared.lease.time_until_shim_deadline());
+                    let lease_update = self.controller.lease(self.shared.lease.time_until_shim_deadline());
                     // A shim that misses the renewal stops its container earlier, which is safe.
-                    let _ = self.shared.clock.timeout(LEASE_UPDATE_TIMEOUT, update).await;
+                    let _ = self.shared.clock.timeout(LEASE_UPDATE_TIMEOUT, lease_update).await;
                 }
             }
             std::future::pending::<std::convert::Infallible>().await
@@ -335,7 +339,7 @@ impl TaskManager {
     /// Advances the task to a later state, with the observed container details.
     fn advance_task_state(
         &mut self,
-        observed: &ContainerObservation,
+        observation: &ContainerObservation,
         state: TaskState,
         message: &str,
         error: Option<(TaskCause, String)>,
@@ -343,7 +347,7 @@ impl TaskManager {
         let (cause, err) = error.unzip();
         let err = err.unwrap_or_default();
         if let Some(status) =
-            advanced_task_status(&self.task, observed, state, message, err, self.shared.clock.now_ns())
+            advanced_task_status(&self.task, observation, state, message, err, self.shared.clock.now_ns())
         {
             self.set_status(status, cause);
         }
@@ -365,57 +369,57 @@ impl TaskManager {
     }
 
     /// Pulls the image and creates the container. A pull can be slow, so it is cancelled if the task should no longer run.
-    async fn prepare_image_and_container(&mut self, observed: &ContainerObservation) -> bool {
+    async fn prepare_image_and_container(&mut self, observation: &ContainerObservation) -> bool {
         let credentials = self.secrets.borrow_and_update().registry_credentials_for(&self.task.spec.container);
         let registry_auth = match credentials {
             Ok(credentials) => credentials,
-            Err(missing) => return self.wait_for_secrets(&missing).await,
+            Err(missing_secret) => return self.wait_for_secrets(&missing_secret).await,
         };
         let controller = self.controller.clone();
         let span = tracing::info_span!(target: TRACED, "prepare", error = Empty);
-        let outcome = tokio::select! {
-            outcome = traced(span, crate::liveness::waiting("its image and container", controller.prepare(&registry_auth))) => outcome,
+        let prepare_result = tokio::select! {
+            prepare_result = traced(span, crate::liveness::waiting("its image and container", controller.prepare(&registry_auth))) => prepare_result,
             unwanted = wait_for_stop_request(&mut self.desired) => return unwanted,
         };
-        if outcome.is_ok() {
-            let latest_observation = self.controller.observe().await.unwrap_or_else(|_| observed.clone());
+        if prepare_result.is_ok() {
+            let latest_observation = self.controller.observe().await.unwrap_or_else(|_| observation.clone());
             self.advance_task_state(&latest_observation, TaskState::Ready, "prepared", None);
             return true;
         }
-        self.handle_executor_result(outcome, observed).await
+        self.handle_executor_result(prepare_result, observation).await
     }
 
     /// Passes the container its secrets and configs, which this node holds only in memory.
-    async fn start_container(&mut self, observed: &ContainerObservation) -> bool {
+    async fn start_container(&mut self, observation: &ContainerObservation) -> bool {
         let cached_secrets = self.secrets.borrow_and_update().mounted_by_container(&self.task.spec.container);
         let mounted_secrets = match cached_secrets {
             Ok(cached_secrets) => cached_secrets,
-            Err(missing) => return self.wait_for_secrets(&missing).await,
+            Err(missing_secret) => return self.wait_for_secrets(&missing_secret).await,
         };
-        let lease = self.remaining_lease_time().map(|_| self.shared.lease.time_until_shim_deadline());
+        let lease_duration = self.remaining_lease_time().map(|_| self.shared.lease.time_until_shim_deadline());
         let span = tracing::info_span!(target: TRACED, "start", error = Empty);
-        let outcome = traced(
+        let start_result = traced(
             span,
-            crate::liveness::waiting("its container to start", self.controller.start(&mounted_secrets, lease)),
+            crate::liveness::waiting("its container to start", self.controller.start(&mounted_secrets, lease_duration)),
         )
         .await;
         if std::mem::replace(&mut self.was_started, true) {
             self.shared.clock.sleep(BUSY_LOOP_DELAY).await;
         }
-        self.handle_executor_result(outcome, observed).await
+        self.handle_executor_result(start_result, observation).await
     }
 
     /// Runs the `post_start` hooks. A failed hook fails the task. Hooks are cancelled if the task should no longer run, or is no longer
     /// allowed to.
-    async fn run_post_start_hooks(&mut self, observed: &ContainerObservation) -> bool {
+    async fn run_post_start_hooks(&mut self, observation: &ContainerObservation) -> bool {
         let controller = self.controller.clone();
         let span = tracing::info_span!(target: TRACED, "post_start", error = Empty);
         let mut hooks = pin!(traced(span, controller.post_start()));
         let (mut report_timer, mut is_delay_reported) = (self.shared.clock.sleep(POLL_INTERVAL), false);
-        let outcome = loop {
-            let has_lease = self.remaining_lease_time().is_some_and(|remaining| !remaining.is_zero());
+        let hooks_result = loop {
+            let has_lease = self.remaining_lease_time().is_some_and(|time_left| !time_left.is_zero());
             tokio::select! {
-                outcome = &mut hooks => break outcome,
+                hooks_result = &mut hooks => break hooks_result,
                 () = &mut report_timer, if !is_delay_reported => {
                     is_delay_reported = true;
                     self.report_error(TaskReason::HookRunning.into(), HOOKS_PENDING_MESSAGE.to_owned());
@@ -431,16 +435,19 @@ impl TaskManager {
         if is_delay_reported {
             self.clear_error();
         }
-        match outcome {
+        match hooks_result {
             Ok(()) => true,
             Err(error) if error.is_retryable() => {
                 self.report_error_and_back_off(TaskReason::HookFailed.into(), "task operation failed; retrying", &error)
                     .await
             }
             // If the container has exited by itself, its exit status is reported instead.
-            Err(_) if self.controller.observe().await.is_ok_and(|latest| !latest.running) => true,
+            Err(_) if self.controller.observe().await.is_ok_and(|latest_observation| !latest_observation.running) => {
+                true
+            }
             Err(error) => {
-                self.stop_container_and_fail_task(observed, "starting", TaskReason::HookFailed, error.to_string()).await
+                self.stop_container_and_fail_task(observation, "starting", TaskReason::HookFailed, error.to_string())
+                    .await
             }
         }
     }
@@ -465,12 +472,13 @@ impl TaskManager {
             return Ok(());
         }
         // A missing secret or config wakes the task when it arrives.
-        let Ok(mounted) = self.secrets.borrow_and_update().mounted_by_container(&self.task.spec.container) else {
+        let Ok(mounted_secrets) = self.secrets.borrow_and_update().mounted_by_container(&self.task.spec.container)
+        else {
             return Ok(());
         };
-        let versions: Vec<u64> = mounted.iter().map(|secret| secret.number).collect();
+        let versions: Vec<u64> = mounted_secrets.iter().map(|secret| secret.number).collect();
         if self.mounted_versions.as_ref() != Some(&versions) {
-            self.controller.refresh(&mounted).await?;
+            self.controller.refresh(&mounted_secrets).await?;
             self.mounted_versions = Some(versions);
             if self.task.error_reason() != Some(TaskReason::SettingsNotUpdated) {
                 self.clear_error();
@@ -482,17 +490,17 @@ impl TaskManager {
     /// Continues on success, ends the task on a fatal error, and retries on any other.
     async fn handle_executor_result(
         &mut self,
-        outcome: Result<(), ExecutorError>,
-        observed: &ContainerObservation,
+        executor_result: Result<(), ExecutorError>,
+        observation: &ContainerObservation,
     ) -> bool {
         let cause = self.controller.take_failure_cause().unwrap_or_else(|| TaskReason::StartFailed.into());
-        match outcome {
+        match executor_result {
             Ok(()) => true,
             Err(error) if error.is_retryable() && self.may_retry_start() => {
                 self.report_error_and_back_off(cause, "task operation failed; retrying", &error).await
             }
             Err(error) => {
-                self.fail_start(observed, cause, error.to_string());
+                self.fail_start(observation, cause, error.to_string());
                 true
             }
         }
@@ -503,12 +511,12 @@ impl TaskManager {
         !self.retry_limit.is_exceeded(&self.task, self.shared.clock.instant())
     }
 
-    fn fail_start(&mut self, observed: &ContainerObservation, cause: TaskCause, error: String) {
+    fn fail_start(&mut self, observation: &ContainerObservation, cause: TaskCause, error: String) {
         let (state, message) = match self.state() < TaskState::Starting {
             true => (TaskState::Rejected, "preparing"),
             false => (TaskState::Failed, "starting"),
         };
-        self.advance_task_state(observed, state, message, Some((cause, error)));
+        self.advance_task_state(observation, state, message, Some((cause, error)));
     }
 
     /// Reports the error and waits with exponential backoff.
@@ -523,12 +531,12 @@ impl TaskManager {
             self.shared.disk.request_free_space_probe();
         }
         self.report_error(cause, error.to_string());
-        let pause = self.retry;
+        let retry_delay = self.retry;
         self.retry = (self.retry * 2).min(RETRY_MAX);
-        let lease_left = self.remaining_lease_time().filter(|remaining| !remaining.is_zero());
+        let lease_left = self.remaining_lease_time().filter(|time_left| !time_left.is_zero());
         let has_files = self.state() == TaskState::Running && self.mounts_secrets_or_configs();
         tokio::select! {
-            () = self.shared.clock.sleep(lease_left.map_or(pause, |remaining| remaining.min(pause))) => true,
+            () = self.shared.clock.sleep(lease_left.map_or(retry_delay, |time_left| time_left.min(retry_delay))) => true,
             changed = self.secrets.changed(), if has_files => changed.is_ok(),
             changed = self.desired.changed() => changed.is_ok(),
         }
@@ -554,8 +562,8 @@ impl TaskManager {
         self.shared.reporter.queue_task_status(&self.task.id, self.task.to_report());
     }
 
-    async fn drain_and_stop_container(&mut self, drain: bool) -> bool {
-        if drain && (self.has_overlay_address() || self.has_host_ports()) {
+    async fn drain_and_stop_container(&mut self, should_drain: bool) -> bool {
+        if should_drain && (self.has_overlay_address() || self.has_host_ports()) {
             self.run_while_forwarding_lease(self.drain_connections()).await;
         }
         match self.shut_down_container().await {
@@ -593,16 +601,16 @@ impl TaskManager {
         !uses_host_network && self.task.endpoint.ports.iter().any(|port| port.publish_mode == PublishMode::Host)
     }
 
-    async fn stop_unhealthy_container(&mut self, observed: &ContainerObservation) -> bool {
+    async fn stop_unhealthy_container(&mut self, observation: &ContainerObservation) -> bool {
         if self.state() == TaskState::Running && self.has_overlay_address() {
             self.report_draining_and_wait().await;
         }
-        let separator = if observed.health_output.is_empty() { "" } else { ": " };
+        let separator = if observation.health_output.is_empty() { "" } else { ": " };
         self.stop_container_and_fail_task(
-            observed,
+            observation,
             "unhealthy",
             TaskReason::Unhealthy,
-            format!("task: unhealthy container{separator}{}", observed.health_output),
+            format!("task: unhealthy container{separator}{}", observation.health_output),
         )
         .await
     }
@@ -610,7 +618,7 @@ impl TaskManager {
     /// Stops the container before reporting failure, so that no replacement starts while it still runs.
     async fn stop_container_and_fail_task(
         &mut self,
-        observed: &ContainerObservation,
+        observation: &ContainerObservation,
         message: &str,
         reason: TaskReason,
         err: String,
@@ -624,7 +632,7 @@ impl TaskManager {
                 )
                 .await;
         }
-        let latest_observation = self.controller.observe().await.unwrap_or_else(|_| observed.clone());
+        let latest_observation = self.controller.observe().await.unwrap_or_else(|_| observation.clone());
         self.advance_task_state(&latest_observation, TaskState::Failed, message, Some((reason.into(), err)));
         true
     }
@@ -638,8 +646,8 @@ impl TaskManager {
         self.task.status.draining = true;
         self.shared.disk.store_task(&self.task);
         self.queue_report();
-        let acknowledged = self.shared.reporter.wait_until_acknowledged(&self.task.id);
-        if self.shared.clock.timeout(DRAIN_REPORT_TIMEOUT, acknowledged).await.is_err() {
+        let acknowledgement = self.shared.reporter.wait_until_acknowledged(&self.task.id);
+        if self.shared.clock.timeout(DRAIN_REPORT_TIMEOUT, acknowledgement).await.is_err() {
             tracing::debug!("stopping the task before a manager has acknowledged that it drains");
         }
         self.shared.drains.wait_until_unrouted(&self.task.id).await;
@@ -660,7 +668,7 @@ impl TaskManager {
         self.shared.drains.wait_for_connections_to_close(self.controller.as_ref(), drain_timeout).await;
     }
 
-    async fn wait_for_task_change(&mut self, for_container: bool) -> bool {
+    async fn wait_for_task_change(&mut self, watch_container: bool) -> bool {
         let mut data_plane = self.shared.carried.clone();
         data_plane.mark_unchanged();
         if self.adjusted_early && self.are_task_networks_ready() {
@@ -668,23 +676,23 @@ impl TaskManager {
             return true;
         }
         let controller = self.controller.clone();
-        let has_files = for_container && self.mounts_secrets_or_configs();
-        let has_lease = for_container && self.remaining_lease_time().is_some_and(|remaining| !remaining.is_zero());
+        let has_files = watch_container && self.mounts_secrets_or_configs();
+        let has_lease = watch_container && self.remaining_lease_time().is_some_and(|remaining| !remaining.is_zero());
         tokio::select! {
             () = self.shared.lease.wait_until_expired(), if has_lease => true,
             renewed = self.renewals.changed(), if has_lease => renewed.is_ok(),
             changed = self.desired.changed() => changed.is_ok(),
             changed = self.secrets.changed(), if has_files => changed.is_ok(),
-            Ok(()) = data_plane.changed(), if for_container && self.adjusted_early => true,
-            () = controller.changed(), if for_container => {
+            Ok(()) = data_plane.changed(), if watch_container && self.adjusted_early => true,
+            () = controller.changed(), if watch_container => {
                 self.shared.clock.sleep(BUSY_LOOP_DELAY).await;
                 true
             }
-            () = self.shared.clock.sleep(POLL_INTERVAL), if for_container => true,
+            () = self.shared.clock.sleep(POLL_INTERVAL), if watch_container => true,
         }
     }
 
-    async fn wait_for_task_networks(&mut self, observed: &ContainerObservation) -> bool {
+    async fn wait_for_task_networks(&mut self, observation: &ContainerObservation) -> bool {
         let mut data_plane = self.shared.carried.clone();
         data_plane.mark_unchanged();
         if self.are_task_networks_ready() {
@@ -697,7 +705,7 @@ impl TaskManager {
         };
         if let Some(reason) = failure {
             if !self.may_retry_start() {
-                self.fail_start(observed, TaskReason::NetworkUnavailable.into(), reason);
+                self.fail_start(observation, TaskReason::NetworkUnavailable.into(), reason);
                 return true;
             }
             self.report_error(TaskReason::NetworkUnavailable.into(), reason);
@@ -711,13 +719,13 @@ impl TaskManager {
 
     async fn remove_container_and_state(mut self) {
         loop {
-            let removal = async {
+            let remove_container = async {
                 match self.controller.shutdown().await {
                     Ok(()) => self.controller.remove().await,
                     Err(error) => Err(error),
                 }
             };
-            match traced(tracing::info_span!(target: TRACED, "remove", error = Empty), removal).await {
+            match traced(tracing::info_span!(target: TRACED, "remove", error = Empty), remove_container).await {
                 Ok(()) => break,
                 Err(error) => {
                     tracing::warn!(%error, "the container could not be removed");
@@ -732,12 +740,12 @@ impl TaskManager {
 }
 
 /// Returns when the task is to stop (true), or the agent ends (false).
-async fn wait_for_stop_request(desired: &mut watch::Receiver<DesiredTask>) -> bool {
-    let should_stop = |desired: &DesiredTask| match desired {
+async fn wait_for_stop_request(desired_task: &mut watch::Receiver<DesiredTask>) -> bool {
+    let should_stop = |desired_task: &DesiredTask| match desired_task {
         DesiredTask::Removed => true,
         DesiredTask::Assigned(task) => !task.is_desired_to_run(),
     };
-    desired.wait_for(should_stop).await.is_ok()
+    desired_task.wait_for(should_stop).await.is_ok()
 }
 
 #[cfg(test)]

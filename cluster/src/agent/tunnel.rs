@@ -28,9 +28,9 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) async fn open_tunnel_target(
     executor: &dyn Executor,
     container: Option<Arc<dyn Controller>>,
-    end: Option<&TunnelEnd>,
+    tunnel_end: Option<&TunnelEnd>,
 ) -> Result<OpenedTunnel, TunnelOpenError> {
-    match (container, end) {
+    match (container, tunnel_end) {
         (_, None) => Err(tunnel_open_error("the node's skep release does not support this operation: upgrade it")),
         (_, Some(TunnelEnd::Examination { repair })) => {
             let findings =
@@ -38,7 +38,7 @@ pub(super) async fn open_tunnel_target(
             let stream = Box::new(tokio::io::join(std::io::Cursor::new(findings), tokio::io::sink()));
             Ok(OpenedTunnel { stream, program: None, terminal: false, takes_input: false, warnings: Vec::new() })
         }
-        (Some(container), Some(end)) => container.open(end).await,
+        (Some(container), Some(tunnel_end)) => container.open(tunnel_end).await,
         (None, _) => Err(tunnel_open_error("the task is no longer on its node")),
     }
 }
@@ -50,14 +50,14 @@ pub(super) async fn open_tunnel_target(
 pub(super) async fn relay_tunnel_to_leader(
     managers: &dyn ManagerLink,
     clock: &dyn Clock,
-    opened: Result<OpenedTunnel, TunnelOpenError>,
+    opened_tunnel: Result<OpenedTunnel, TunnelOpenError>,
     id: String,
 ) -> Result<(), Status> {
-    let opening_part = match &opened {
-        Ok(opened) => Part::Opened(TunnelOpened {
-            terminal: opened.terminal,
-            takes_input: opened.takes_input,
-            warnings: opened.warnings.clone(),
+    let opening_part = match &opened_tunnel {
+        Ok(opened_tunnel) => Part::Opened(TunnelOpened {
+            terminal: opened_tunnel.terminal,
+            takes_input: opened_tunnel.takes_input,
+            warnings: opened_tunnel.warnings.clone(),
         }),
         Err(TunnelOpenError { message, exit_code }) => {
             Part::Failed(TunnelFailed { message: message.clone(), exit_code: *exit_code })
@@ -72,17 +72,17 @@ pub(super) async fn relay_tunnel_to_leader(
         managers.channel(ConnectionKind::Alone).await.map_err(|error| Status::unavailable(error.to_string()))?;
     let response = LogBrokerClient::new(channel).serve_tunnel(ReceiverStream::new(receiver)).await?;
     let mut inbound_parts = response.into_inner();
-    let Ok(OpenedTunnel { stream, program, .. }) = opened else {
+    let Ok(OpenedTunnel { stream, program: process, .. }) = opened_tunnel else {
         drop(sender);
         // Closing the stream before the leader has read the error would drop the error.
         while inbound_parts.next().await.is_some_and(|part| part.is_ok()) {}
         return Ok(());
     };
-    let forward_signal = |number| {
-        let program = program.clone();
+    let forward_signal = |signal_number| {
+        let process = process.clone();
         async move {
-            if let Some(program) = program {
-                program.signal(number).await;
+            if let Some(process) = process {
+                process.signal(signal_number).await;
             }
         }
     };

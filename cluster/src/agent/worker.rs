@@ -36,12 +36,12 @@ struct Local {
 }
 
 impl LocalTasks {
-    /// The task as assigned.
+    /// Looks up an assigned task by its ID.
     pub(crate) fn get(&self, id: &str) -> Option<Arc<Task>> {
         self.lock().assigned.get(id).cloned()
     }
 
-    /// All tasks, as assigned.
+    /// All tasks that are assigned to this node.
     pub(super) fn all_assigned_tasks(&self) -> Vec<Arc<Task>> {
         self.lock().assigned.values().cloned().collect()
     }
@@ -53,8 +53,8 @@ impl LocalTasks {
 
     /// Whether a task manager on this node handles the task.
     fn has_task_manager(&self, id: &str) -> bool {
-        let local = self.lock();
-        local.assigned.contains_key(id) || local.leaving.contains(id)
+        let local_tasks = self.lock();
+        local_tasks.assigned.contains_key(id) || local_tasks.leaving.contains(id)
     }
 
     fn replace_tasks(&self, local: Local) {
@@ -96,7 +96,7 @@ impl Worker {
     ///
     /// # Errors
     /// If the worker's directory cannot be used.
-    pub(super) fn start(config: AgentConfig, stop: CancellationToken) -> io::Result<Self> {
+    pub(super) fn start(config: AgentConfig, stop_token: CancellationToken) -> io::Result<Self> {
         let state_store = WorkerStateDir::open(&config.state_dir, &config.run_dir)?;
         let tasks = state_store.load_tasks()?;
         let tables = state_store.load_network_tables()?;
@@ -112,13 +112,13 @@ impl Worker {
                 config.health.clone(),
                 network.subscribe(),
                 data_plane_status,
-                stop.clone(),
+                stop_token.clone(),
             ),
         ));
-        let local = LocalTasks::default();
-        let (clock, length) = (config.env.clock.clone(), config.timing.self_fence_timeout());
-        let lease = Lease::resume_from_expiry(clock, length, state_store.load_lease_expiry()?);
-        let shared = Arc::new(Shared {
+        let local_tasks = LocalTasks::default();
+        let (clock, lease_duration) = (config.env.clock.clone(), config.timing.self_fence_timeout());
+        let lease = Lease::resume_from_expiry(clock, lease_duration, state_store.load_lease_expiry()?);
+        let shared_state = Arc::new(Shared {
             disk: state_store,
             lease,
             reporter: Reporter::default(),
@@ -136,25 +136,25 @@ impl Worker {
             assigned: Assigned::from_stored(tasks, tables.clone().unwrap_or_default()),
             managed: BTreeMap::new(),
             running: background_tasks,
-            shared,
+            shared: shared_state,
             network,
             set: None,
             secrets,
-            local,
+            local: local_tasks,
             cleaner: None,
             cluster_settings: match &tables {
-                Some(stored) => NetworkTables {
-                    data_path_port: stored.data_path_port,
-                    keeps_source: stored.keeps_source,
-                    underlay_mtu: stored.underlay_mtu,
-                    untranslated: stored.untranslated,
+                Some(stored_tables) => NetworkTables {
+                    data_path_port: stored_tables.data_path_port,
+                    keeps_source: stored_tables.keeps_source,
+                    underlay_mtu: stored_tables.underlay_mtu,
+                    untranslated: stored_tables.untranslated,
                     ..NetworkTables::default()
                 },
                 None => NetworkTables { data_path_port: DATA_PATH_PORT_DEFAULT, ..NetworkTables::default() },
             },
             network_keys: Vec::new(),
             config,
-            stop,
+            stop: stop_token,
         };
         if tables.is_some() {
             worker.reconcile_network();
@@ -231,41 +231,41 @@ impl Worker {
             keys: self.network_keys.clone(),
             proxy: self.assigned.proxy_entries(),
         };
-        let current = self.network.borrow().as_ref().map(|desired| desired.network.clone());
-        let network = match current {
-            Some(current) if *current == network => current,
+        let current_network = self.network.borrow().as_ref().map(|desired_network| desired_network.network.clone());
+        let network = match current_network {
+            Some(current_network) if *current_network == network => current_network,
             previous_network => {
                 let network = Arc::new(network);
                 self.shared.disk.store_network_tables(network.clone(), previous_network.as_deref());
                 network
             }
         };
-        let desired = network::DesiredNetwork { network, set: self.set.clone() };
-        self.network.send_if_modified(|published| {
-            let has_changed = published.as_ref() != Some(&desired);
-            *published = Some(desired);
+        let desired_network = network::DesiredNetwork { network, set: self.set.clone() };
+        self.network.send_if_modified(|published_network| {
+            let has_changed = published_network.as_ref() != Some(&desired_network);
+            *published_network = Some(desired_network);
             has_changed
         });
     }
 
     fn reconcile_tasks(&mut self) {
         while self.running.try_join_next().is_some() {}
-        self.managed.retain(|_, managed| !managed.task.is_finished());
+        self.managed.retain(|_, managed_task| !managed_task.task.is_finished());
         let tasks: BTreeMap<TaskId, Arc<Task>> =
             self.assigned.tasks().map(|task| (task.id.clone(), task.clone())).collect();
-        let unassigned = self.managed.keys().filter(|id| !tasks.contains_key(*id)).cloned().collect();
+        let unassigned_ids = self.managed.keys().filter(|id| !tasks.contains_key(*id)).cloned().collect();
         // Register tasks before their containers are created: a container of an unknown task is removed.
-        self.local.replace_tasks(Local { assigned: tasks.clone(), leaving: unassigned });
-        for (id, managed) in &self.managed {
-            let desired = tasks.get(id).map_or(DesiredTask::Removed, |task| DesiredTask::Assigned(task.clone()));
-            managed.desired.send_if_modified(|current| {
+        self.local.replace_tasks(Local { assigned: tasks.clone(), leaving: unassigned_ids });
+        for (id, managed_task) in &self.managed {
+            let desired_task = tasks.get(id).map_or(DesiredTask::Removed, |task| DesiredTask::Assigned(task.clone()));
+            managed_task.desired.send_if_modified(|current_task| {
                 // Equal pointers need no deep comparison.
-                let differs = match (&*current, &desired) {
+                let has_changed = match (&*current_task, &desired_task) {
                     (DesiredTask::Assigned(old), DesiredTask::Assigned(new)) if Arc::ptr_eq(old, new) => false,
-                    _ => *current != desired,
+                    _ => *current_task != desired_task,
                 };
-                *current = desired;
-                differs
+                *current_task = desired_task;
+                has_changed
             });
         }
         for (id, task) in &tasks {
@@ -296,10 +296,10 @@ impl Worker {
     }
 }
 
-async fn remove_orphan_containers(config: AgentConfig, local: LocalTasks, stop: CancellationToken) {
+async fn remove_orphan_containers(config: AgentConfig, local_tasks: LocalTasks, stop_token: CancellationToken) {
     let mut retry_delay = Duration::from_secs(1);
-    while !stop.is_cancelled() {
-        match try_remove_orphan_containers(config.executor.as_ref(), &local).await {
+    while !stop_token.is_cancelled() {
+        match try_remove_orphan_containers(config.executor.as_ref(), &local_tasks).await {
             Ok(()) => return,
             Err(error) => tracing::warn!(%error, "containers of unknown tasks could not be removed"),
         }
@@ -309,19 +309,19 @@ async fn remove_orphan_containers(config: AgentConfig, local: LocalTasks, stop: 
 }
 
 /// Tries to remove every orphan container, and returns the last error.
-async fn try_remove_orphan_containers(executor: &dyn Executor, local: &LocalTasks) -> Result<(), ExecutorError> {
-    let mut outcome = Ok(());
+async fn try_remove_orphan_containers(executor: &dyn Executor, local_tasks: &LocalTasks) -> Result<(), ExecutorError> {
+    let mut removal_result = Ok(());
     for id in executor.present_tasks().await? {
         // Check each task just before removal: new tasks arrive while others are being removed.
-        if local.has_task_manager(&id) {
+        if local_tasks.has_task_manager(&id) {
             continue;
         }
         let span = tracing::info_span!("task", task.id = %id);
         if let Err(error) = remove_orphan_container(executor, id).instrument(span).await {
-            outcome = Err(error);
+            removal_result = Err(error);
         }
     }
-    outcome
+    removal_result
 }
 
 async fn remove_orphan_container(executor: &dyn Executor, id: TaskId) -> Result<(), ExecutorError> {

@@ -29,10 +29,11 @@ pub(crate) struct Outcome {
 impl Outcome {
     /// The store action that saves this delivery outcome in the alert target, or `None` if that would change nothing.
     pub(crate) fn to_action(&self, view: &View, target_id: &str) -> Option<StoreAction> {
-        let stored = view.record::<AlertTarget>(target_id)?;
-        let confirmed_version = if self.error.is_none() { self.url_version } else { stored.confirmed_version };
-        let target = AlertTarget { error: self.error.clone().unwrap_or_default(), confirmed_version, ..stored.clone() };
-        (target != *stored).then(|| view.put_record(target_id, target))
+        let stored_target = view.record::<AlertTarget>(target_id)?;
+        let confirmed_version = if self.error.is_none() { self.url_version } else { stored_target.confirmed_version };
+        let updated_target =
+            AlertTarget { error: self.error.clone().unwrap_or_default(), confirmed_version, ..stored_target.clone() };
+        (updated_target != *stored_target).then(|| view.put_record(target_id, updated_target))
     }
 }
 

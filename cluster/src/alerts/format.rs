@@ -40,12 +40,12 @@ pub(super) fn heartbeat(url: &str) -> WebhookRequest {
     WebhookRequest { url: url.to_owned(), headers: vec![("cache-control", "no-cache".into())], body: None }
 }
 
-pub(super) fn request(format: AlertFormat, url: &str, swarm: &str, message: &Message<'_>) -> WebhookRequest {
+pub(super) fn request(format: AlertFormat, url: &str, swarm_name: &str, message: &Message<'_>) -> WebhookRequest {
     let (message_type, notices, summary) = match message {
         Message::Test => ("test", &[][..], "test message".to_owned()),
         Message::Alerts(notices) => ("alerts", *notices, summary(notices)),
     };
-    let title = format!("skep swarm {swarm}: {summary}");
+    let title = format!("skep swarm {swarm_name}: {summary}");
     let render_text = |bytes_max: usize, escape: fn(&str) -> String| match message {
         Message::Test => "Alerts from this swarm will arrive here.".to_owned(),
         Message::Alerts(notices) => list(notices, bytes_max - FRAME_BYTES, escape),
@@ -60,7 +60,7 @@ pub(super) fn request(format: AlertFormat, url: &str, swarm: &str, message: &Mes
             let alerts = Vec::from_iter(notices.iter().map(to_json));
             post_json(
                 url,
-                json!({ "version": 1, "type": message_type, "swarm": swarm, "title": title, "alerts": alerts }),
+                json!({ "version": 1, "type": message_type, "swarm": swarm_name, "title": title, "alerts": alerts }),
             )
         }
         AlertFormat::Slack => {
@@ -93,9 +93,9 @@ pub(super) fn request(format: AlertFormat, url: &str, swarm: &str, message: &Mes
 
 /// Adds `wait=true` to a Discord webhook URL. Without it, Discord reports success even for a message that it does not save.
 fn with_wait(url: &str) -> String {
-    let (base, query) = url.split_once('?').unwrap_or((url, ""));
+    let (base_url, query) = url.split_once('?').unwrap_or((url, ""));
     let other_params = query.split('&').filter(|pair| !pair.is_empty() && !pair.starts_with("wait="));
-    format!("{base}?{}", other_params.chain(["wait=true"]).join("&"))
+    format!("{base_url}?{}", other_params.chain(["wait=true"]).join("&"))
 }
 
 fn escape_for_slack(text: &str) -> String {
@@ -109,14 +109,14 @@ fn summary(notices: &[Notice]) -> String {
     state_summaries.join(", ")
 }
 
-/// Describes the notices in full if they all fit, and else as many as fit on a line each.
+/// Describes the alerts in full if they all fit in `bytes_max`. Otherwise, lists as many as fit, one line each.
 fn list(notices: &[Notice], bytes_max: usize, escape: fn(&str) -> String) -> String {
     let entries_that_fit = |describe: fn(&Notice) -> String| {
-        let mut bytes = 0;
+        let mut total_bytes = 0;
         let entries = notices.iter().map(|notice| escape(&describe(notice)));
         Vec::from_iter(entries.take_while(|entry| {
-            bytes += entry.len() + 2;
-            bytes <= bytes_max
+            total_bytes += entry.len() + 2;
+            total_bytes <= bytes_max
         }))
     };
     let full_entries = entries_that_fit(describe);
@@ -126,7 +126,7 @@ fn list(notices: &[Notice], bytes_max: usize, escape: fn(&str) -> String) -> Str
     let mut lines = entries_that_fit(|notice| ellipsis(&headline(notice), 160));
     lines.push(match notices.len() - lines.len() {
         0 => "See skep status for details.".to_owned(),
-        omitted => format!("And {omitted} more: see skep status."),
+        omitted_count => format!("And {omitted_count} more: see skep status."),
     });
     lines.join("\n")
 }
@@ -136,12 +136,12 @@ fn headline(Notice { state, problem, .. }: &Notice) -> String {
 }
 
 fn describe(notice: &Notice) -> String {
-    let Notice { problem, affected, .. } = notice;
+    let Notice { problem, affected: affected_objects, .. } = notice;
     let mut lines = vec![headline(notice)];
-    if !affected.is_empty() {
-        let omitted = affected.len().saturating_sub(AFFECTED_NAMES_MAX);
-        let more = if omitted > 0 { format!(" and {omitted} more") } else { String::new() };
-        lines.push(format!("Affects: {}{more}", affected.iter().take(AFFECTED_NAMES_MAX).join(", ")));
+    if !affected_objects.is_empty() {
+        let omitted_count = affected_objects.len().saturating_sub(AFFECTED_NAMES_MAX);
+        let omitted_suffix = if omitted_count > 0 { format!(" and {omitted_count} more") } else { String::new() };
+        lines.push(format!("Affects: {}{omitted_suffix}", affected_objects.iter().take(AFFECTED_NAMES_MAX).join(", ")));
     }
     match notice.ended_ns {
         Some(ended_ns) => lines.push(format!("From {} to {}", rfc3339(problem.since_ns), rfc3339(ended_ns))),

@@ -11,7 +11,7 @@ const RETRY_AFTER_MAX_NS: i64 = 3600 * SECOND_NS;
 #[derive(Default)]
 pub(crate) struct Schedule {
     is_sending: bool,
-    /// When the last request began.
+    /// When the last webhook request to this alert target started.
     started_ns: Option<i64>,
     /// The time since which notices have been waiting to be sent to the alert target.
     pending_since_ns: Option<i64>,
@@ -25,12 +25,12 @@ struct Backoff {
 }
 
 impl Schedule {
-    /// Retries at once if the URL has changed, or if a test has shown that the target works.
+    /// Cancels the retry backoff if the alert target's URL has changed, or if a test message has shown that the target works.
     pub(crate) fn review_backoff(&mut self, url_version: u64, is_failing: bool) {
         self.backoff.take_if(|backoff| backoff.url_version != url_version || !is_failing);
     }
 
-    /// When to send a message, which collects the changes of one group interval.
+    /// When to send the next alert message, which batches the alert changes of one group interval.
     pub(crate) fn message_due_ns(&mut self, has_pending: bool, group_interval_ns: i64, now_ns: i64) -> Option<i64> {
         self.pending_since_ns = has_pending.then(|| self.pending_since_ns.unwrap_or(now_ns));
         self.due_ns(self.pending_since_ns? + group_interval_ns)
@@ -40,8 +40,8 @@ impl Schedule {
         self.due_ns(self.started_ns.map_or(0, |started_ns| started_ns + interval_ns))
     }
 
-    fn due_ns(&self, regular_ns: i64) -> Option<i64> {
-        (!self.is_sending).then(|| self.backoff.as_ref().map_or(regular_ns, |backoff| backoff.until_ns))
+    fn due_ns(&self, scheduled_ns: i64) -> Option<i64> {
+        (!self.is_sending).then(|| self.backoff.as_ref().map_or(scheduled_ns, |backoff| backoff.until_ns))
     }
 
     pub(crate) fn start(&mut self, now_ns: i64) {
@@ -51,8 +51,8 @@ impl Schedule {
     /// Records a request's outcome and updates the backoff. A failed heartbeat is retried no later than the next one is due, unless the
     /// target's `Retry-After` is longer.
     pub(crate) fn finish(&mut self, outcome: &Outcome, heartbeat_ns: Option<i64>, now_ns: i64) {
-        let doubled_ns = 2 * self.backoff.as_ref().map_or(SECOND_NS, |backoff| backoff.delay_ns);
-        let delay_ns = doubled_ns.min(BACKOFF_MAX_NS).min(heartbeat_ns.unwrap_or(i64::MAX));
+        let doubled_delay_ns = 2 * self.backoff.as_ref().map_or(SECOND_NS, |backoff| backoff.delay_ns);
+        let delay_ns = doubled_delay_ns.min(BACKOFF_MAX_NS).min(heartbeat_ns.unwrap_or(i64::MAX));
         let requested_ns = outcome.retry_after.map_or(0, nanoseconds).min(RETRY_AFTER_MAX_NS);
         let until_ns = now_ns + delay_ns.max(requested_ns);
         self.backoff =

@@ -23,13 +23,13 @@ pub(crate) struct Settings {
 
 impl Settings {
     pub(crate) fn of(view: &View) -> Self {
-        let stored = view.record::<AlertSettings>(KEY).cloned().unwrap_or_default();
+        let stored_settings = view.record::<AlertSettings>(KEY).cloned().unwrap_or_default();
         let id = view.cluster().map_or("", |cluster| short_id(&cluster.id));
         Self {
-            group_interval_ns: stored.group_interval_ns.unwrap_or(30 * SECOND_NS),
-            resolve_after_ns: stored.resolve_after_ns.unwrap_or(120 * SECOND_NS),
-            repeat_interval_ns: stored.repeat_interval_ns.unwrap_or(4 * HOUR_NS),
-            swarm_name: stored.swarm_name.unwrap_or_else(|| id.to_owned()),
+            group_interval_ns: stored_settings.group_interval_ns.unwrap_or(30 * SECOND_NS),
+            resolve_after_ns: stored_settings.resolve_after_ns.unwrap_or(120 * SECOND_NS),
+            repeat_interval_ns: stored_settings.repeat_interval_ns.unwrap_or(4 * HOUR_NS),
+            swarm_name: stored_settings.swarm_name.unwrap_or_else(|| id.to_owned()),
         }
     }
 }
@@ -45,23 +45,27 @@ impl From<Settings> for AlertSettings {
     }
 }
 
-/// Returns the store action that updates the settings with the fields that are set in `change`.
-pub(crate) fn update(view: &View, change: &AlertSettings) -> Result<StoreAction, Error> {
+/// Returns the store action that updates the settings with the fields that are set in `settings_change`.
+pub(crate) fn update(view: &View, settings_change: &AlertSettings) -> Result<StoreAction, Error> {
     // Slack accepts one message a second.
-    check_duration("group interval", change.group_interval_ns, SECOND_NS..=HOUR_NS)?;
-    check_duration("time to resolve", change.resolve_after_ns, 0..=DAY_NS)?;
-    check_duration("repeat interval", change.repeat_interval_ns.filter(|ns| *ns != 0), 60 * SECOND_NS..=30 * DAY_NS)?;
-    if let Some(name) = &change.swarm_name {
+    check_duration("group interval", settings_change.group_interval_ns, SECOND_NS..=HOUR_NS)?;
+    check_duration("time to resolve", settings_change.resolve_after_ns, 0..=DAY_NS)?;
+    check_duration(
+        "repeat interval",
+        settings_change.repeat_interval_ns.filter(|ns| *ns != 0),
+        60 * SECOND_NS..=30 * DAY_NS,
+    )?;
+    if let Some(name) = &settings_change.swarm_name {
         check_swarm_name(name).map_err(|error| Error::bad_argument(format!("invalid swarm name: {error}")))?;
     }
-    let stored = view.record::<AlertSettings>(KEY).cloned().unwrap_or_default();
-    let merged = AlertSettings {
-        group_interval_ns: change.group_interval_ns.or(stored.group_interval_ns),
-        resolve_after_ns: change.resolve_after_ns.or(stored.resolve_after_ns),
-        repeat_interval_ns: change.repeat_interval_ns.or(stored.repeat_interval_ns),
-        swarm_name: change.swarm_name.clone().or(stored.swarm_name),
+    let stored_settings = view.record::<AlertSettings>(KEY).cloned().unwrap_or_default();
+    let merged_settings = AlertSettings {
+        group_interval_ns: settings_change.group_interval_ns.or(stored_settings.group_interval_ns),
+        resolve_after_ns: settings_change.resolve_after_ns.or(stored_settings.resolve_after_ns),
+        repeat_interval_ns: settings_change.repeat_interval_ns.or(stored_settings.repeat_interval_ns),
+        swarm_name: settings_change.swarm_name.clone().or(stored_settings.swarm_name),
     };
-    Ok(view.put_record(KEY, merged))
+    Ok(view.put_record(KEY, merged_settings))
 }
 
 pub(crate) fn check_duration(name: &str, value_ns: Option<i64>, range: RangeInclusive<i64>) -> Result<(), Error> {

@@ -101,8 +101,8 @@ impl Tracker {
         let elapsed_ns = (now.monotonic_ns - self.observed_ns).min(GAP_MAX_NS);
         self.observed_ns = now.monotonic_ns;
         let reported_nodes = self.reported_nodes(view);
-        let listed = problems.iter().map(|problem| (alert_key(problem), shortened(problem))).collect();
-        let previous = std::mem::replace(&mut self.listed, listed);
+        let current_problems = problems.iter().map(|problem| (alert_key(problem), shortened(problem))).collect();
+        let previous_problems = std::mem::replace(&mut self.listed, current_problems);
         for (key, problem) in &self.listed {
             let inherited_ns = self.inherited_ns(view, problem, now);
             let timers = self.timers.entry(key.clone()).or_insert_with(|| Timers {
@@ -111,8 +111,8 @@ impl Tracker {
                 is_late: reported_nodes.contains(&problem.caused_by_node),
                 ..Timers::default()
             });
-            timers.unbroken_ns = if previous.contains_key(key) { timers.unbroken_ns + elapsed_ns } else { 0 };
-            timers.present_ns += if previous.contains_key(key) { elapsed_ns } else { 0 };
+            timers.unbroken_ns = if previous_problems.contains_key(key) { timers.unbroken_ns + elapsed_ns } else { 0 };
+            timers.present_ns += if previous_problems.contains_key(key) { elapsed_ns } else { 0 };
             timers.absent_ns = None;
         }
         self.open_alerts(view, now);
@@ -124,12 +124,12 @@ impl Tracker {
     /// named get one group interval to be observed again.
     fn reported_nodes(&self, view: &View) -> BTreeSet<String> {
         let group_interval_ns = Settings::of(view).group_interval_ns;
-        let reported = self.listed.iter().filter(|(key, problem)| {
+        let reported_problems = self.listed.iter().filter(|(key, problem)| {
             problem.kind == Kind::NodeDown.name()
                 && self.alerts.get(*key).is_some_and(|alert| alert.ended_ns.is_none() && !alert.notified_ns.is_empty())
                 && self.timers.get(*key).is_some_and(|timers| timers.unbroken_ns >= group_interval_ns)
         });
-        reported.map(|(_, problem)| problem.object_id.clone()).collect()
+        reported_problems.map(|(_, problem)| problem.object_id.clone()).collect()
     }
 
     /// How much of the problem's alert delay passed under earlier leaders. It is counted so that frequent elections cannot postpone an
@@ -196,13 +196,13 @@ impl Tracker {
     }
 
     fn forget_delivered(&mut self, view: &View) {
-        let targets = BTreeSet::from_iter(view.alert_targets().map(|target| &target.id));
+        let target_ids = BTreeSet::from_iter(view.alert_targets().map(|target| &target.id));
         self.alerts.retain(|_, alert| {
-            alert.notified_ns.retain(|id, _| targets.contains(id));
-            !targets.is_empty() && (alert.ended_ns.is_none() || !alert.notified_ns.is_empty())
+            alert.notified_ns.retain(|id, _| target_ids.contains(id));
+            !target_ids.is_empty() && (alert.ended_ns.is_none() || !alert.notified_ns.is_empty())
         });
-        let ended = self.alerts.iter().filter_map(|(key, alert)| Some((alert.ended_ns?, key.clone())));
-        for (_, key) in ended.sorted().rev().skip(ENDED_MAX) {
+        let ended_alerts = self.alerts.iter().filter_map(|(key, alert)| Some((alert.ended_ns?, key.clone())));
+        for (_, key) in ended_alerts.sorted().rev().skip(ENDED_MAX) {
             self.alerts.remove(&key);
         }
     }
@@ -211,33 +211,46 @@ impl Tracker {
     pub(crate) fn notices(&self, view: &View, target_id: &str, now_ns: i64) -> Vec<Notice> {
         let repeat_ns = Settings::of(view).repeat_interval_ns.unsigned_abs();
         // Use the absolute difference, so that a notification time in the future counts as overdue too.
-        let age_ns = |alert: &Alert| alert.notified_ns.get(target_id).map(|notified_ns| now_ns.abs_diff(*notified_ns));
-        let affected = self.listed.values().into_group_map_by(|problem| problem.caused_by_node.as_str());
+        let time_since_notified =
+            |alert: &Alert| alert.notified_ns.get(target_id).map(|notified_ns| now_ns.abs_diff(*notified_ns));
+        let affected_objects = self.listed.values().into_group_map_by(|problem| problem.caused_by_node.as_str());
         let (mut notices, mut is_reminder_due) = (Vec::new(), false);
         for (key, alert) in &self.alerts {
-            let current = self.listed.get(key).filter(|_| alert.ended_ns.is_none());
-            let Some(problem) = current.or(alert.problem.as_ref()) else { continue };
-            let state = match (alert.ended_ns, age_ns(alert)) {
+            let current_problem = self.listed.get(key).filter(|_| alert.ended_ns.is_none());
+            let Some(problem) = current_problem.or(alert.problem.as_ref()) else { continue };
+            let state = match (alert.ended_ns, time_since_notified(alert)) {
                 (Some(_), Some(_)) => State::Resolved,
                 (None, None) => State::Opened,
                 // Include reminders that are at least half due, so that they are sent together instead of one by one.
-                (None, Some(age_ns)) if repeat_ns > 0 && age_ns >= repeat_ns / 2 && current.is_some() => State::Ongoing,
+                (None, Some(time_since_notified))
+                    if repeat_ns > 0 && time_since_notified >= repeat_ns / 2 && current_problem.is_some() =>
+                {
+                    State::Ongoing
+                }
                 _ => continue,
             };
             if state != State::Resolved && view.is_silenced(problem, now_ns) {
                 continue;
             }
-            is_reminder_due |= state == State::Ongoing && age_ns(alert) >= Some(repeat_ns);
-            let affected = affected.get(problem.object_id.as_str()).filter(|_| current.is_some_and(is_node_problem));
-            let affected = affected.into_iter().flatten().map(|it| it.object.clone()).sorted().dedup().collect();
-            notices.push(Notice { state, problem: problem.clone(), ended_ns: alert.ended_ns, affected });
+            is_reminder_due |= state == State::Ongoing && time_since_notified(alert) >= Some(repeat_ns);
+            let affected_objects = affected_objects
+                .get(problem.object_id.as_str())
+                .filter(|_| current_problem.is_some_and(is_node_problem));
+            let affected_objects =
+                affected_objects.into_iter().flatten().map(|it| it.object.clone()).sorted().dedup().collect();
+            notices.push(Notice {
+                state,
+                problem: problem.clone(),
+                ended_ns: alert.ended_ns,
+                affected: affected_objects,
+            });
         }
         notices.retain(|notice| is_reminder_due || notice.state != State::Ongoing);
         notices.sort_by_cached_key(|notice| (notice.state, notice.problem.kind.parse::<Kind>().ok()));
         notices
     }
 
-    /// Records that the target has accepted these notices.
+    /// Records that the alert target has accepted these alert notifications.
     pub(crate) fn acknowledge(&mut self, target_id: &str, notices: &[Notice], now_ns: i64) {
         for notice in notices {
             let Some(alert) = self.alerts.get_mut(&alert_key(&notice.problem)) else { continue };
@@ -248,12 +261,12 @@ impl Tracker {
         }
     }
 
-    /// The actions that bring the store up to date.
+    /// The store actions that persist the unsaved changes to alerts.
     pub(crate) fn unsaved_changes<'a>(&'a self, view: &'a View) -> impl Iterator<Item = StoreAction> + 'a {
-        let changed = self.alerts.iter().filter(|(key, alert)| view.record::<Alert>(key) != Some(alert));
-        let removed = view.records::<Alert>().filter(|(key, _)| !self.alerts.contains_key(*key));
-        let changed = changed.map(|(key, alert)| view.put_record(key, alert.clone()));
-        changed.chain(removed.map(|(key, _)| remove_record::<Alert>(key)))
+        let changed_alerts = self.alerts.iter().filter(|(key, alert)| view.record::<Alert>(key) != Some(alert));
+        let removed_alerts = view.records::<Alert>().filter(|(key, _)| !self.alerts.contains_key(*key));
+        let changed_alerts = changed_alerts.map(|(key, alert)| view.put_record(key, alert.clone()));
+        changed_alerts.chain(removed_alerts.map(|(key, _)| remove_record::<Alert>(key)))
     }
 }
 
@@ -302,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn missing_evidence_does_not_end_an_alert() {
+    fn alert_stays_open_while_its_problem_cannot_be_checked() {
         let (view, mut tracker) = tracker(1);
         (1..600).for_each(|second| tracker.observe(&view, &[], |_| true, at(second)));
         assert_eq!(tracker.notices(&view, "ops", 0)[0].state, State::Opened);

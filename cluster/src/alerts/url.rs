@@ -10,7 +10,7 @@ use crate::store::View;
 
 const URL_BYTES_MAX: usize = 4096;
 
-/// The URL in the secret's current version.
+/// Returns an alert target's URL from the current version of the secret that holds it.
 pub(crate) fn read(secret: &Blob, format: AlertFormat) -> Result<&str, String> {
     let url = match secret.template_driver.is_empty() {
         true => parse(secret.version(secret.version).map_or(&[][..], |version| &version.data), format),
@@ -58,12 +58,12 @@ pub(crate) fn check_fits_targets(view: &View, secret: &Blob) -> Result<(), Error
 }
 
 pub(crate) fn check_not_used_by_targets(view: &View, secret: &Blob) -> Result<(), Error> {
-    let names = users(view, secret).map(|target| &target.name).join(" ");
-    if names.is_empty() {
+    let target_names = users(view, secret).map(|target| &target.name).join(" ");
+    if target_names.is_empty() {
         return Ok(());
     }
     let name = secret.name();
-    Err(Error::in_use(format!("secret '{name}' is in use by alerts: free it by `skep alert target rm {names}`")))
+    Err(Error::in_use(format!("secret '{name}' is in use by alerts: free it by `skep alert target rm {target_names}`")))
 }
 
 #[cfg(test)]

@@ -18,7 +18,7 @@ use crate::store::{NodeGroup, ServiceGroup, View};
 #[derive(Debug)]
 pub(crate) struct AddressSpaces {
     view: View,
-    /// The view's networks, including any that were just allocated.
+    /// The networks in the cluster state, including any that were just allocated.
     networks: BTreeMap<NetworkId, Arc<Network>>,
     read: BTreeMap<NetworkId, AddressSpace>,
 }
@@ -103,7 +103,9 @@ impl AddressSpaces {
     /// # Errors
     /// A user-facing message, if there is no such network or it is full.
     pub(crate) fn allocate_address(&mut self, network: &str) -> Result<String, String> {
-        self.allocate_address_leaving_reserve(network, |space| space.unplaced.min(space.bare_nodes))
+        self.allocate_address_leaving_reserve(network, |address_space| {
+            address_space.unplaced.min(address_space.bare_nodes)
+        })
     }
 
     /// Takes the next free address for a task that may go to any node.
@@ -111,7 +113,9 @@ impl AddressSpaces {
     /// # Errors
     /// The same errors as [`AddressSpaces::allocate_address`].
     pub(crate) fn allocate_task_address(&mut self, network: &str) -> Result<String, String> {
-        self.allocate_for_unscheduled_task(network, |space| (space.unplaced + 1).min(space.bare_nodes))
+        self.allocate_for_unscheduled_task(network, |address_space| {
+            (address_space.unplaced + 1).min(address_space.bare_nodes)
+        })
     }
 
     /// Allocates the next free address for a task that goes to the node where its predecessor released one.
@@ -123,21 +127,23 @@ impl AddressSpaces {
         self.allocate_for_unscheduled_task(network, |_| usize::from(node_lacks_address))
     }
 
-    /// Whether some nodes have no load balancer address on the network, and too few addresses are free to place `tasks` more tasks on those
+    /// Whether some nodes have no load balancer address on the network, and too few addresses are free to place `task_count` more tasks on those
     /// nodes.
-    pub(crate) fn is_low_on_addresses(&mut self, network: &str, tasks: usize) -> bool {
-        let Some(space) = self.load_address_space(network) else { return false };
-        space.bare_nodes > 0 && space.free_address_count() < tasks + (space.unplaced + tasks).min(space.bare_nodes)
+    pub(crate) fn is_low_on_addresses(&mut self, network: &str, task_count: usize) -> bool {
+        let Some(address_space) = self.load_address_space(network) else { return false };
+        address_space.bare_nodes > 0
+            && address_space.free_address_count()
+                < task_count + (address_space.unplaced + task_count).min(address_space.bare_nodes)
     }
 
     fn allocate_for_unscheduled_task(
         &mut self,
         network: &str,
-        reserve: impl FnOnce(&AddressSpace) -> usize,
+        reserve_size: impl FnOnce(&AddressSpace) -> usize,
     ) -> Result<String, String> {
-        let address = self.allocate_address_leaving_reserve(network, reserve)?;
-        if let Some(space) = self.load_address_space(network) {
-            space.unplaced += 1;
+        let address = self.allocate_address_leaving_reserve(network, reserve_size)?;
+        if let Some(address_space) = self.load_address_space(network) {
+            address_space.unplaced += 1;
         }
         Ok(address)
     }
@@ -148,33 +154,33 @@ impl AddressSpaces {
     /// The same errors as [`AddressSpaces::allocate_address`].
     pub(crate) fn allocate_node_balancer_address(&mut self, network: &str, node: &Node) -> Result<String, String> {
         let address = self.allocate_address_leaving_reserve(network, |_| 0)?;
-        if let Some(space) = self.load_address_space(network).filter(|_| node.may_take_tasks()) {
-            space.bare_nodes = space.bare_nodes.saturating_sub(1);
+        if let Some(address_space) = self.load_address_space(network).filter(|_| node.may_take_tasks()) {
+            address_space.bare_nodes = address_space.bare_nodes.saturating_sub(1);
         }
         Ok(address)
     }
 
-    /// Allocates the next free address, provided that the given reserve stays free.
+    /// Allocates the next free address, provided that the number of addresses returned by `reserve_size` stays free.
     fn allocate_address_leaving_reserve(
         &mut self,
         network: &str,
-        reserve: impl FnOnce(&AddressSpace) -> usize,
+        reserve_size: impl FnOnce(&AddressSpace) -> usize,
     ) -> Result<String, String> {
         if self.is_node_local(network) {
             return Ok(String::new());
         }
         let name = self.network_name(network);
-        let Some(space) = self.load_address_space(network) else {
+        let Some(address_space) = self.load_address_space(network) else {
             return Err(format!("network {name} not found or without a subnet yet"));
         };
-        if space.free_address_count() > reserve(space)
-            && let Some(free_address) = space.parts.iter_mut().find_map(SubnetPool::allocate_next_address)
+        if address_space.free_address_count() > reserve_size(address_space)
+            && let Some(free_address) = address_space.parts.iter_mut().find_map(SubnetPool::allocate_next_address)
         {
             return Ok(free_address);
         }
         Err(format!(
             "no free address in {} of network {name}: remove tasks or use a larger subnet",
-            space.format_subnet_list()
+            address_space.format_subnet_list()
         ))
     }
 
@@ -184,25 +190,28 @@ impl AddressSpaces {
     /// A user-facing message, if the address is outside the network or in use.
     pub(crate) fn allocate_requested_address(&mut self, network: &str, address: &str) -> Result<String, String> {
         let name = self.network_name(network);
-        let Some(space) = self.load_address_space(network) else {
+        let Some(address_space) = self.load_address_space(network) else {
             return Err(format!("network {name} not found or without a subnet yet"));
         };
-        let Some(requested) = parse_address_without_prefix(address) else {
+        let Some(requested_ip) = parse_address_without_prefix(address) else {
             return Err(format!("{address} is not an IPv4 address"));
         };
-        let Some(pool) = space.pool_containing(requested) else {
-            return Err(format!("address {requested} is not in {} of network {name}", space.format_subnet_list()));
-        };
-        if [pool.subnet.network(), pool.subnet.broadcast()].contains(&requested) {
+        let Some(pool) = address_space.pool_containing(requested_ip) else {
             return Err(format!(
-                "address {requested} is the network or broadcast address of {} on network {name}: choose another",
+                "address {requested_ip} is not in {} of network {name}",
+                address_space.format_subnet_list()
+            ));
+        };
+        if [pool.subnet.network(), pool.subnet.broadcast()].contains(&requested_ip) {
+            return Err(format!(
+                "address {requested_ip} is the network or broadcast address of {} on network {name}: choose another",
                 pool.subnet.trunc()
             ));
         }
-        if !pool.mark_address_used(u32::from(requested)) {
-            return Err(format!("address {requested} is already in use on network {name}"));
+        if !pool.mark_address_used(u32::from(requested_ip)) {
+            return Err(format!("address {requested_ip} is already in use on network {name}"));
         }
-        Ok(format!("{requested}/{}", pool.subnet.prefix_len()))
+        Ok(format!("{requested_ip}/{}", pool.subnet.prefix_len()))
     }
 
     /// Allocates a specific address for a service, which may also use the auxiliary address reserved under its name.
@@ -215,8 +224,9 @@ impl AddressSpaces {
         address: &str,
         service: &str,
     ) -> Result<String, String> {
-        let is_same_address =
-            |other: &String| parse_address_without_prefix(other) == parse_address_without_prefix(address);
+        let is_same_address = |other_address: &String| {
+            parse_address_without_prefix(other_address) == parse_address_without_prefix(address)
+        };
         let mut pools = self.networks.get(network).into_iter().flat_map(|network| &network.ipam);
         let is_reserved = pools.any(|pool| pool.reserved.get(service).is_some_and(is_same_address));
         // A service of the same name that is being removed may still hold the address.
@@ -240,8 +250,8 @@ impl AddressSpaces {
     /// Releases a task address that was just allocated.
     pub(crate) fn free_task_address(&mut self, network: &str, address: &str) {
         self.release_uncommitted_address(network, address);
-        if let Some(space) = self.load_address_space(network) {
-            space.unplaced = space.unplaced.saturating_sub(1);
+        if let Some(address_space) = self.load_address_space(network) {
+            address_space.unplaced = address_space.unplaced.saturating_sub(1);
         }
     }
 
@@ -260,35 +270,40 @@ impl AddressSpace {
         let pools: Vec<SubnetPool> = network.ipam.iter().filter_map(SubnetPool::new).collect();
         (!pools.is_empty()).then_some(())?;
         let bare_nodes = view.nodes().len() - view.nodes_in_group(&NodeGroup::Unavailable).count();
-        let mut space = Self { parts: pools, unplaced: 0, bare_nodes };
+        let mut address_space = Self { parts: pools, unplaced: 0, bare_nodes };
         for node in view.nodes_of_network(&network.id) {
-            space.bare_nodes -= usize::from(node.may_take_tasks());
-            let on_network = node.attachments.iter().find(|attachment| attachment.network_id == network.id);
-            on_network.into_iter().for_each(|attachment| space.record_address_use(&attachment.address, i64::MIN, true));
+            address_space.bare_nodes -= usize::from(node.may_take_tasks());
+            let addresses_on_network = node.attachments.iter().find(|attachment| attachment.network_id == network.id);
+            addresses_on_network
+                .into_iter()
+                .for_each(|attachment| address_space.record_address_use(&attachment.address, i64::MIN, true));
         }
         for service in view.services_in_group(&ServiceGroup::AddressedOn(network.id.clone())) {
-            let on_network = service.virtual_ips().iter().filter(|vip| vip.network_id == network.id);
-            on_network.for_each(|vip| space.record_address_use(&vip.address, service.meta.created_at_ns, true));
+            let addresses_on_network = service.virtual_ips().iter().filter(|vip| vip.network_id == network.id);
+            addresses_on_network
+                .for_each(|vip| address_space.record_address_use(&vip.address, service.meta.created_at_ns, true));
         }
         for task in view.tasks_of_network(&network.id) {
             // Dead tasks show which address was allocated last, and hold theirs only until their replacements are
             // created.
-            let alive = task.state() <= TaskState::Running || task.is_desired_to_run() && !task.has_completed();
-            for on_network in task.networks.iter().filter(|on_network| on_network.network_id == network.id) {
-                space.record_address_use(&on_network.address, task.meta.created_at_ns, alive);
-                space.unplaced += usize::from(is_task_awaiting_node(task));
+            let holds_address = task.state() <= TaskState::Running || task.is_desired_to_run() && !task.has_completed();
+            for addresses_on_network in
+                task.networks.iter().filter(|addresses_on_network| addresses_on_network.network_id == network.id)
+            {
+                address_space.record_address_use(&addresses_on_network.address, task.meta.created_at_ns, holds_address);
+                address_space.unplaced += usize::from(is_task_awaiting_node(task));
             }
         }
         for attachment in view.attachments().values().filter(|a| a.network_id == network.id) {
             if attachment.is_allocated() {
-                space.record_address_use(&attachment.address, attachment.meta.created_at_ns, true);
+                address_space.record_address_use(&attachment.address, attachment.meta.created_at_ns, true);
             } else if let Some(address) = parse_address_without_prefix(&attachment.address)
-                && let Some(pool) = space.pool_containing(address)
+                && let Some(pool) = address_space.pool_containing(address)
             {
                 pool.requested.insert(u32::from(address));
             }
         }
-        Some(space)
+        Some(address_space)
     }
 
     /// How many addresses are free.
@@ -296,15 +311,15 @@ impl AddressSpace {
         self.parts.iter().map(|pool| pool.free_count).sum()
     }
 
-    fn record_address_use(&mut self, address: &str, time: i64, alive: bool) {
+    fn record_address_use(&mut self, address: &str, allocated_at_ns: i64, is_in_use: bool) {
         let Some(address) = parse_address_without_prefix(address) else { return };
         let Some(pool) = self.pool_containing(address) else { return };
         let address = u32::from(address);
-        if alive {
+        if is_in_use {
             pool.mark_address_used(address);
         }
-        if (time, address) > (pool.cursor_time, pool.cursor) && (pool.first..=pool.last).contains(&address) {
-            (pool.cursor_time, pool.cursor) = (time, address);
+        if (allocated_at_ns, address) > (pool.cursor_time, pool.cursor) && (pool.first..=pool.last).contains(&address) {
+            (pool.cursor_time, pool.cursor) = (allocated_at_ns, address);
         }
     }
 
@@ -322,18 +337,18 @@ impl AddressSpace {
 impl SubnetPool {
     fn new(ipam: &IpamConfig) -> Option<Self> {
         let subnet = subnet_of(ipam)?;
-        let range: Ipv4Net = ipam.range.parse().unwrap_or(subnet);
-        let (lowest, highest) = (u32::from(subnet.network()), u32::from(subnet.broadcast()));
-        let first = u32::from(range.network()).max(lowest.saturating_add(1));
-        let last = u32::from(range.broadcast()).min(highest.saturating_sub(1));
+        let ip_range: Ipv4Net = ipam.range.parse().unwrap_or(subnet);
+        let (network_address, broadcast_address) = (u32::from(subnet.network()), u32::from(subnet.broadcast()));
+        let first_usable = u32::from(ip_range.network()).max(network_address.saturating_add(1));
+        let last_usable = u32::from(ip_range.broadcast()).min(broadcast_address.saturating_sub(1));
         let mut pool = Self {
             subnet,
-            first,
-            last,
+            first: first_usable,
+            last: last_usable,
             used: BTreeSet::new(),
             requested: BTreeSet::new(),
-            free_count: (first..=last).size_hint().0,
-            cursor: first.saturating_sub(1),
+            free_count: (first_usable..=last_usable).size_hint().0,
+            cursor: first_usable.saturating_sub(1),
             cursor_time: i64::MIN,
         };
         for reserved_address in std::iter::once(&ipam.gateway)
@@ -349,9 +364,11 @@ impl SubnetPool {
     fn allocate_next_address(&mut self) -> Option<String> {
         (self.free_count > 0).then_some(())?;
         let from_cursor = (self.cursor.saturating_add(1)..=self.last).chain(self.first..=self.cursor.min(self.last));
-        let mut unused = from_cursor.filter(|address| !self.used.contains(address));
-        let free_address =
-            unused.clone().find(|address| !self.requested.contains(address)).or_else(|| unused.next())?;
+        let mut free_addresses = from_cursor.filter(|address| !self.used.contains(address));
+        let free_address = free_addresses
+            .clone()
+            .find(|address| !self.requested.contains(address))
+            .or_else(|| free_addresses.next())?;
         self.mark_address_used(free_address);
         self.cursor = free_address;
         Some(format!("{}/{}", Ipv4Addr::from(free_address), self.subnet.prefix_len()))

@@ -22,10 +22,10 @@ pub(super) struct EndpointAllocator {
     /// Services whose allocation changed or failed in the last pass.
     open: BTreeSet<ServiceId>,
     ingress: Option<NetworkId>,
-    /// The results for the services examined in this pass.
+    /// The allocated endpoint or error of each service examined in this allocation pass.
     found: BTreeMap<ServiceId, Result<Endpoint, String>>,
     resolver: RouteResolver,
-    /// The routes of the last pass.
+    /// The resolved HTTP routes as of the last allocation pass.
     routes: Arc<Resolved>,
     /// Whether the proxy was on in the last pass, and whether Traefik's labels were read.
     proxy_settings: (bool, bool),
@@ -37,41 +37,41 @@ impl EndpointAllocator {
         &mut self,
         view: &View,
         changes: Option<&ViewChanges>,
-        ingress: Option<&NetworkId>,
-        spaces: &mut AddressSpaces,
+        ingress_network: Option<&NetworkId>,
+        address_spaces: &mut AddressSpaces,
         decision: &mut Decision,
     ) {
         self.reopen_changed_route_targets(view);
-        let mut services = self.affected_services(view, changes, ingress);
+        let mut services = self.affected_services(view, changes, ingress_network);
         let mut ports = PortAllocator::new(view, services_holding_ports(view, &services));
         services.sort_by(|a, b| (a.meta.created_at_ns, &a.id).cmp(&(b.meta.created_at_ns, &b.id)));
-        self.ingress = ingress.cloned();
+        self.ingress = ingress_network.cloned();
         self.open.clear();
         self.found.clear();
         for service in services {
-            let outcome = allocate_endpoint(
+            let allocation_result = allocate_endpoint(
                 view,
                 service,
                 ports_to_open(view, &self.routes, service),
-                ingress,
-                spaces,
+                ingress_network,
+                address_spaces,
                 &mut ports,
             );
-            let (allocated, error) = match &outcome {
+            let (allocated_endpoint, error) = match &allocation_result {
                 Ok(endpoint) => (Some(endpoint), ""),
                 Err(reason) => (service.endpoint.as_ref(), reason.as_str()),
             };
-            let has_changed = service.endpoint.as_ref() != allocated || service.allocation_error != error;
+            let has_changed = service.endpoint.as_ref() != allocated_endpoint || service.allocation_error != error;
             if has_changed {
-                let (endpoint, allocation_error) = (allocated.cloned(), error.to_owned());
+                let (endpoint, allocation_error) = (allocated_endpoint.cloned(), error.to_owned());
                 let mut updated_service = Service { endpoint, allocation_error, ..service.clone() };
                 start_update_to_join_ingress(view, service, &mut updated_service);
                 decision.push_action(update(updated_service));
             }
-            if has_changed || outcome.is_err() {
+            if has_changed || allocation_result.is_err() {
                 self.open.insert(service.id.clone());
             }
-            self.found.insert(service.id.clone(), outcome);
+            self.found.insert(service.id.clone(), allocation_result);
         }
     }
 
@@ -84,10 +84,11 @@ impl EndpointAllocator {
             self.open.extend(self.routes.ports.keys().map(|id| ServiceId::from(id.as_str())));
         }
         if !Arc::ptr_eq(&previous_routes, &self.routes) {
-            let (old, new) = (&previous_routes.ports, &self.routes.ports);
-            let changed = old.keys().chain(new.keys()).filter(|id| old.get(*id) != new.get(*id));
+            let (old_ports, new_ports) = (&previous_routes.ports, &self.routes.ports);
+            let changed_services =
+                old_ports.keys().chain(new_ports.keys()).filter(|id| old_ports.get(*id) != new_ports.get(*id));
             let newly_served = self.routes.served_targets.difference(&previous_routes.served_targets);
-            self.open.extend(changed.chain(newly_served).map(|id| ServiceId::from(id.as_str())));
+            self.open.extend(changed_services.chain(newly_served).map(|id| ServiceId::from(id.as_str())));
         }
     }
 
@@ -95,11 +96,11 @@ impl EndpointAllocator {
         &self,
         view: &'a View,
         changes: Option<&ViewChanges>,
-        ingress: Option<&NetworkId>,
+        ingress_network: Option<&NetworkId>,
     ) -> Vec<&'a Service> {
-        let is_ingress = |network: &NetworkId| ingress == Some(network);
-        let changes =
-            changes.filter(|changes| self.ingress.as_ref() == ingress && !changes.networks.iter().any(is_ingress));
+        let is_ingress = |network: &NetworkId| ingress_network == Some(network);
+        let changes = changes
+            .filter(|changes| self.ingress.as_ref() == ingress_network && !changes.networks.iter().any(is_ingress));
         let Some(changes) = changes else { return live_services(view).collect() };
         if changes.networks.is_empty() {
             let ids: BTreeSet<&ServiceId> = changes.services.iter().chain(&self.open).collect();
@@ -124,20 +125,20 @@ impl EndpointAllocator {
 
 /// Starts a rolling update, as `service update --force` does, if the service became the target of a route without a change
 /// of its own spec, and has up-to-date tasks that are not on the ingress network.
-fn start_update_to_join_ingress(view: &View, stored: &Service, service: &mut Service) {
+fn start_update_to_join_ingress(view: &View, stored_service: &Service, service: &mut Service) {
     let has_unreachable_task = || {
         view.tasks_of_service(&service.id).any(|task| {
             task.state() > TaskState::New
                 && task.is_desired_to_run()
                 && !is_on_ingress_network(task)
-                && !view.is_task_outdated(stored, task)
+                && !view.is_task_outdated(stored_service, task)
         })
     };
     if service.route_ports().is_empty() || !has_unreachable_task() {
         return;
     }
     if service.phase() == Phase::Idle {
-        // If this update fails, it must not roll back an earlier one.
+        // Record the current spec as the previous one, so that a failure of this update does not roll back an earlier update.
         (service.previous_spec, service.previous_spec_version) = (Some(service.spec.clone()), service.spec_version);
         service.update_status = None;
     }
@@ -152,8 +153,11 @@ fn live_services(view: &View) -> impl Iterator<Item = &Service> {
 }
 
 /// The services that may hold a port that one of these services requests.
-fn services_holding_ports<'a>(view: &'a View, requesters: &[&Service]) -> impl Iterator<Item = &'a Service> + use<'a> {
-    let needs_ports = requesters.iter().any(|service| service.ingress_ports().next().is_some());
+fn services_holding_ports<'a>(
+    view: &'a View,
+    requesting_services: &[&Service],
+) -> impl Iterator<Item = &'a Service> + use<'a> {
+    let needs_ports = requesting_services.iter().any(|service| service.ingress_ports().next().is_some());
     needs_ports.then(|| live_services(view)).into_iter().flatten()
 }
 
@@ -176,13 +180,13 @@ pub(crate) fn preview_endpoint(
     {
         return Ok(None);
     }
-    let ingress = networks::ingress_network(&networks);
-    let mut spaces = AddressSpaces::new(view, networks);
+    let ingress_id = networks::ingress_network(&networks);
+    let mut address_spaces = AddressSpaces::new(view, networks);
     let port_holders = services_holding_ports(view, &[service]).filter(|other| other.id != service.id);
     let mut ports = PortAllocator::new(view, port_holders.chain([service]));
-    spaces.swap_with_cache(cache);
-    let endpoint = allocate_endpoint(view, service, route_ports, ingress.as_ref(), &mut spaces, &mut ports);
-    spaces.swap_with_cache(cache);
+    address_spaces.swap_with_cache(cache);
+    let endpoint = allocate_endpoint(view, service, route_ports, ingress_id.as_ref(), &mut address_spaces, &mut ports);
+    address_spaces.swap_with_cache(cache);
     endpoint.map(Some)
 }
 
@@ -191,8 +195,8 @@ fn networks_being_left<'a>(view: &'a View, service: &'a Service) -> impl Iterato
     let is_live_non_ingress =
         |id: &NetworkId| view.networks().get(id).is_some_and(|it| !it.spec.ingress && !it.pending_delete);
     let has_active_tasks = |id: &NetworkId| {
-        let active = view.tasks_of_service(&service.id).filter(|task| task.is_desired_to_run());
-        active.flat_map(|task| &task.spec.networks).any(|network| network.target == *id)
+        let active_tasks = view.tasks_of_service(&service.id).filter(|task| task.is_desired_to_run());
+        active_tasks.flat_map(|task| &task.spec.networks).any(|network| network.target == *id)
     };
     let networks = service.virtual_ips().iter().map(|vip| &vip.network_id);
     networks.filter(move |id| !service.is_attached_to_network(id) && is_live_non_ingress(id) && has_active_tasks(id))
@@ -202,8 +206,8 @@ fn allocate_endpoint(
     view: &View,
     service: &Service,
     route_ports: Vec<RoutePort>,
-    ingress: Option<&NetworkId>,
-    spaces: &mut AddressSpaces,
+    ingress_network: Option<&NetworkId>,
+    address_spaces: &mut AddressSpaces,
     ports: &mut PortAllocator<'_>,
 ) -> Result<Endpoint, String> {
     let mode = service.spec.endpoint.mode;
@@ -211,11 +215,11 @@ fn allocate_endpoint(
     let mut needed_networks: Vec<&NetworkId> = Vec::new();
     if mode == EndpointMode::Vip {
         if service.ingress_ports().next().is_some() {
-            needed_networks.push(ingress.ok_or("there is no ingress network: create one to publish ports")?);
+            needed_networks.push(ingress_network.ok_or("there is no ingress network: create one to publish ports")?);
         }
         for network in &service.spec.task.networks {
             let target = &network.target;
-            let is_local = PREDEFINED_NETWORKS.contains(&target.as_str()) || spaces.is_node_local(target);
+            let is_local = PREDEFINED_NETWORKS.contains(&target.as_str()) || address_spaces.is_node_local(target);
             if !is_local && !needed_networks.contains(&target) {
                 needed_networks.push(target);
             }
@@ -229,18 +233,21 @@ fn allocate_endpoint(
         Some(attachment.virtual_address.as_str()).filter(|address| !address.is_empty())
     };
     for network in needed_networks {
-        let existing = current_vips.iter().find(|v| v.network_id == *network && spaces.is_network_ready(network));
-        let existing = existing.filter(|vip| {
+        let existing_vip =
+            current_vips.iter().find(|v| v.network_id == *network && address_spaces.is_network_ready(network));
+        let existing_vip = existing_vip.filter(|vip| {
             requested_address(network).is_none_or(|address| {
                 parse_address_without_prefix(address) == parse_address_without_prefix(&vip.address)
             })
         });
-        let allocated = match (existing, requested_address(network)) {
+        let allocated_address = match (existing_vip, requested_address(network)) {
             (Some(vip), _) => Ok(vip.address.clone()),
-            (None, Some(address)) => spaces.allocate_requested_service_address(network, address, service.name()),
-            (None, None) => spaces.allocate_address(network),
+            (None, Some(address)) => {
+                address_spaces.allocate_requested_service_address(network, address, service.name())
+            }
+            (None, None) => address_spaces.allocate_address(network),
         };
-        match allocated {
+        match allocated_address {
             Ok(address) => virtual_ips.push(VirtualIp { network_id: network.clone(), address }),
             Err(reason) => {
                 // The addresses just allocated will not be committed: release them, except requested ones, which may be reserved.
@@ -248,13 +255,14 @@ fn allocate_endpoint(
                     .iter()
                     .filter(|v| !current_vips.contains(v) && requested_address(&v.network_id).is_none())
                 {
-                    spaces.release_uncommitted_address(&vip.network_id, &vip.address);
+                    address_spaces.release_uncommitted_address(&vip.network_id, &vip.address);
                 }
                 return Err(reason);
             }
         }
     }
-    // Proxies connect to tasks, so routes need no virtual IP. Without an ingress network, the tasks run unrouted.
-    let route_ports = if ingress.is_some() { route_ports } else { Vec::new() };
+    // HTTP proxies connect directly to tasks, so routes need no virtual IP. Without an ingress network, the tasks run but their routes are
+    // not served.
+    let route_ports = if ingress_network.is_some() { route_ports } else { Vec::new() };
     Ok(Endpoint { mode, ports, virtual_ips, route_ports })
 }

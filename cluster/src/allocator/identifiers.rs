@@ -17,13 +17,13 @@ const FOREIGN_MAX: usize = 8;
 /// The VNIs that other software uses on the nodes.
 pub(super) fn foreign_vnis(view: &View) -> BTreeSet<u32> {
     let nodes = view.nodes_in_group(&NodeGroup::WithForeignVnis);
-    let reported = nodes.filter_map(|node| node.description.as_ref()).map(|description| &description.taken_vnis);
-    reported.filter(|vnis| vnis.len() <= FOREIGN_MAX).flatten().copied().collect()
+    let reported_vnis = nodes.filter_map(|node| node.description.as_ref()).map(|description| &description.taken_vnis);
+    reported_vnis.filter(|vnis| vnis.len() <= FOREIGN_MAX).flatten().copied().collect()
 }
 
 /// Whether a network needs another VNI. A VNI that the user chose is never replaced, and the nodes report the conflict instead.
-pub(super) fn has_vni_conflict(network: &Network, foreign: &BTreeSet<u32>) -> bool {
-    foreign.contains(&network.vni) && !network.pending_delete && !has_user_chosen_vni(network)
+pub(super) fn has_vni_conflict(network: &Network, external_vnis: &BTreeSet<u32>) -> bool {
+    external_vnis.contains(&network.vni) && !network.pending_delete && !has_user_chosen_vni(network)
 }
 
 fn has_user_chosen_vni(network: &Network) -> bool {
@@ -39,28 +39,30 @@ pub(super) struct VniAllocator<'a> {
 
 impl<'a> VniAllocator<'a> {
     /// Resumes allocation after the VNIs of these networks.
-    pub(super) fn new(networks: &'a [Arc<Network>], foreign: BTreeSet<u32>) -> Self {
+    pub(super) fn new(networks: &'a [Arc<Network>], external_vnis: BTreeSet<u32>) -> Self {
         let networks_with_vni = || networks.iter().filter(|network| network.vni != 0);
         let newest_network = networks_with_vni()
             .filter(|network| !has_user_chosen_vni(network))
             .max_by_key(|n| (n.meta.created_at_ns, n.vni));
         Self {
             used: networks_with_vni().map(|network| (network.vni, network.name())).collect(),
-            foreign,
+            foreign: external_vnis,
             last: newest_network.map_or(0, |network| network.vni).max(VNI_MIN - 1),
         }
     }
 
     /// Allocates the VNI that the user chose for a network, or else the next one.
     pub(super) fn allocate_network_vni(&mut self, network: &'a Network) -> Result<u32, String> {
-        let Some(chosen) = parse_vxlan_id_option(&network.spec.driver_options)? else {
+        let Some(requested_vni) = parse_vxlan_id_option(&network.spec.driver_options)? else {
             return self.allocate_next_free_vni(network);
         };
-        match self.used.insert(chosen, network.name()) {
-            None => Ok(chosen),
-            Some(other) => {
-                self.used.insert(chosen, other);
-                Err(format!("VXLAN identifier {chosen} is in use by network {other}: choose another, or leave it out"))
+        match self.used.insert(requested_vni, network.name()) {
+            None => Ok(requested_vni),
+            Some(owning_network) => {
+                self.used.insert(requested_vni, owning_network);
+                Err(format!(
+                    "VXLAN identifier {requested_vni} is in use by network {owning_network}: choose another, or leave it out"
+                ))
             }
         }
     }
@@ -68,10 +70,10 @@ impl<'a> VniAllocator<'a> {
     /// The next free VNI. The step grows with the number of known foreign VNIs: they are often consecutive, and a node
     /// notices only those that conflict.
     pub(super) fn allocate_next_free_vni(&mut self, network: &'a Network) -> Result<u32, String> {
-        let step = 1_u32 << self.foreign.len().min(STEP_MAX);
-        let start = VNI_MIN + (self.last + step - VNI_MIN) % (VNI_MAX - VNI_MIN + 1);
-        let mut candidates = (start..=VNI_MAX).chain(VNI_MIN..start);
-        let free_vni = candidates.find(|vni| !self.used.contains_key(vni) && !self.foreign.contains(vni));
+        let vni_step = 1_u32 << self.foreign.len().min(STEP_MAX);
+        let first_vni = VNI_MIN + (self.last + vni_step - VNI_MIN) % (VNI_MAX - VNI_MIN + 1);
+        let mut candidate_vnis = (first_vni..=VNI_MAX).chain(VNI_MIN..first_vni);
+        let free_vni = candidate_vnis.find(|vni| !self.used.contains_key(vni) && !self.foreign.contains(vni));
         self.last = free_vni.ok_or("all VXLAN identifiers are in use: remove networks")?;
         self.used.insert(self.last, network.name());
         Ok(self.last)
@@ -83,7 +85,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn vni_allocation_skips_large_foreign_range_within_report_limit() {
+    fn vni_allocator_skips_a_large_externally_used_range_in_few_attempts() {
         for start in [VNI_MIN, VNI_MAX - 50] {
             let (mut network, mut foreign) = (Network { vni: start, ..Network::default() }, BTreeSet::new());
             let others = |vni: u32| (start..=VNI_MAX).chain(VNI_MIN..VNI_MIN + 50).take(100).any(|other| other == vni);

@@ -15,7 +15,8 @@ use crate::store::{View, update};
 /// ESP sequence numbers have 32 bits (RFC 4303, section 2.2), and a key expires when they run out. This period allows a
 /// million packets per second.
 const ROTATION_PERIOD: Duration = Duration::from_secs(3600);
-/// Number of keys retained, so that traffic from a node without a manager can be decrypted for at least two periods.
+/// The number of overlay encryption keys retained, so that traffic from a node that cannot reach a manager can be decrypted for at least
+/// two rotation periods.
 const RETAINED_KEYS: usize = 4;
 
 /// Generates new network keys when they are due.

@@ -57,14 +57,33 @@ impl Reconciler for Allocator {
         let mut decision = Decision::default();
         keys::rotate_network_keys(view, now_ns, ids, &mut decision);
         let networks = networks::allocate_subnets_and_vnis(view, &mut decision);
-        let (ingress, on_all_nodes) =
+        let (ingress_id, all_node_networks) =
             (networks::ingress_network(&networks), networks::networks_on_all_nodes(&networks));
-        let mut spaces = AddressSpaces::new(view, networks);
+        let mut address_spaces = AddressSpaces::new(view, networks);
         let changes = self.reader.read_changes(view, now_ns);
-        self.nodes.allocate_balancer_addresses(view, changes.as_ref(), on_all_nodes, &mut spaces, &mut decision);
-        self.endpoints.allocate_service_endpoints(view, changes.as_ref(), ingress.as_ref(), &mut spaces, &mut decision);
-        tasks::allocate_new_tasks(view, now_ns, ingress.as_ref(), &self.endpoints, &mut spaces, &mut decision);
-        tasks::allocate_attachments(view, &mut spaces, &mut decision);
+        self.nodes.allocate_balancer_addresses(
+            view,
+            changes.as_ref(),
+            all_node_networks,
+            &mut address_spaces,
+            &mut decision,
+        );
+        self.endpoints.allocate_service_endpoints(
+            view,
+            changes.as_ref(),
+            ingress_id.as_ref(),
+            &mut address_spaces,
+            &mut decision,
+        );
+        tasks::allocate_new_tasks(
+            view,
+            now_ns,
+            ingress_id.as_ref(),
+            &self.endpoints,
+            &mut address_spaces,
+            &mut decision,
+        );
+        tasks::allocate_attachments(view, &mut address_spaces, &mut decision);
         decision
     }
 

@@ -43,44 +43,44 @@ pub(super) fn networks_on_all_nodes(networks: &BTreeMap<NetworkId, Arc<Network>>
 /// Allocates missing subnets, and replaces VXLAN IDs that other software uses on a node. Returns all live networks.
 pub(super) fn allocate_subnets_and_vnis(view: &View, decision: &mut Decision) -> BTreeMap<NetworkId, Arc<Network>> {
     let mut networks = live_networks(view);
-    let mut pending: Vec<Arc<Network>> =
+    let mut unallocated_networks: Vec<Arc<Network>> =
         networks.values().filter(|n| n.ipam.is_empty() && n.is_overlay()).cloned().collect();
     let foreign_ids = identifiers::foreign_vnis(view);
     let has_conflict = |network: &&Arc<Network>| identifiers::has_vni_conflict(network, &foreign_ids);
     let conflicting_networks: Vec<Arc<Network>> = networks.values().filter(has_conflict).cloned().collect();
-    if pending.is_empty() && conflicting_networks.is_empty() {
+    if unallocated_networks.is_empty() && conflicting_networks.is_empty() {
         return networks;
     }
-    pending.sort_by_key(|n| (!n.spec.ingress, n.meta.created_at_ns, n.id.clone()));
+    unallocated_networks.sort_by_key(|n| (!n.spec.ingress, n.meta.created_at_ns, n.id.clone()));
     let all_networks: Vec<Arc<Network>> = networks.values().cloned().collect();
     let mut used_subnets = UsedSubnets::new(
         view,
         subnet::subnets_with_network_names(all_networks.iter().map(|n| (n.ipam.as_slice(), n.name()))),
     );
     let mut identifiers = VniAllocator::new(&all_networks, foreign_ids);
-    let mut changed: Vec<Network> = Vec::new();
-    for network in &pending {
-        let allocated = choose_subnets(view, network, &used_subnets)
+    let mut changed_networks: Vec<Network> = Vec::new();
+    for network in &unallocated_networks {
+        let allocation = choose_subnets(view, network, &used_subnets)
             .and_then(|ipam| Ok((ipam, identifiers.allocate_network_vni(network)?)));
         let mut now = Network::clone(network);
-        match allocated {
+        match allocation {
             Ok((ipam, vni)) => {
-                let allocated = ipam.iter().filter_map(|ipam| ipam.subnet.parse::<Ipv4Net>().ok());
-                allocated.for_each(|subnet| used_subnets.mark_subnet_used(subnet, network.name()));
+                let allocation = ipam.iter().filter_map(|ipam| ipam.subnet.parse::<Ipv4Net>().ok());
+                allocation.for_each(|subnet| used_subnets.mark_subnet_used(subnet, network.name()));
                 (now.ipam, now.vni) = (ipam, vni);
                 now.allocation_error.clear();
             }
             Err(reason) => now.allocation_error = reason,
         }
-        changed.extend(Some(now).filter(|now| *now != **network));
+        changed_networks.extend(Some(now).filter(|now| *now != **network));
     }
     for network in &conflicting_networks {
         // If no other VNI is free, the network keeps its current one, which works on most nodes.
-        changed.extend(
+        changed_networks.extend(
             identifiers.allocate_next_free_vni(network).ok().map(|vni| Network { vni, ..Network::clone(network) }),
         );
     }
-    for network in changed {
+    for network in changed_networks {
         decision.push_action(update(network.clone()));
         networks.insert(network.id.clone(), Arc::new(network));
     }
@@ -88,19 +88,21 @@ pub(super) fn allocate_subnets_and_vnis(view: &View, decision: &mut Decision) ->
 }
 
 /// The requested subnets, or else a free one.
-fn choose_subnets(view: &View, network: &Network, used: &UsedSubnets<'_>) -> Result<Vec<IpamConfig>, String> {
-    let requested = &network.spec.ipam;
-    let checked = if requested.iter().any(|ipam| !ipam.subnet.is_empty()) {
-        let sized: Vec<_> =
-            requested.iter().map(|ipam| resolve_requested_size(view, ipam, used)).collect::<Result<_, _>>()?;
-        subnet::validate_network_subnets(&sized, network.name(), used.subnets.clone())
+fn choose_subnets(view: &View, network: &Network, used_subnets: &UsedSubnets<'_>) -> Result<Vec<IpamConfig>, String> {
+    let requested_ipam = &network.spec.ipam;
+    let validated_ipam = if requested_ipam.iter().any(|ipam| !ipam.subnet.is_empty()) {
+        let resolved_ipam: Vec<_> = requested_ipam
+            .iter()
+            .map(|ipam| resolve_requested_size(view, ipam, used_subnets))
+            .collect::<Result<_, _>>()?;
+        subnet::validate_network_subnets(&resolved_ipam, network.name(), used_subnets.subnets.clone())
     } else {
-        let free = find_free_subnet(view, used, network.spec.ingress)?.to_string();
-        let chosen = IpamConfig { subnet: free, ..requested.first().cloned().unwrap_or_default() };
+        let free_subnet = find_free_subnet(view, used_subnets, network.spec.ingress)?.to_string();
+        let chosen_ipam = IpamConfig { subnet: free_subnet, ..requested_ipam.first().cloned().unwrap_or_default() };
         // A subnet known to be free needs no overlap check.
-        subnet::validate_subnet(&chosen, &[]).map(|chosen| vec![chosen])
+        subnet::validate_subnet(&chosen_ipam, &[]).map(|chosen_ipam| vec![chosen_ipam])
     };
-    checked.map_err(|error| error.to_string())
+    validated_ipam.map_err(|error| error.to_string())
 }
 
 /// Replaces `0.0.0.0/N` with a free subnet of that size.
@@ -112,7 +114,8 @@ fn resolve_requested_size(
     let Some(size) = subnet::requested_size(ipam) else { return Ok(ipam.clone()) };
     let (mut pools, _) = default_address_pools(view.cluster().map(AsRef::as_ref));
     pools.retain(|pool| pool.prefix_len() <= size);
-    let find_in_pools = |used: &AddressRanges| pools.iter().find_map(|pool| used.find_free_subnet(pool, size, false));
+    let find_in_pools =
+        |used_ranges: &AddressRanges| pools.iter().find_map(|pool| used_ranges.find_free_subnet(pool, size, false));
     let free_subnet = find_in_pools(&used_subnets.reached).or_else(|| find_in_pools(&used_subnets.needed));
     let free_subnet =
         free_subnet.ok_or_else(|| format!("no default address pool has a free subnet of size /{size}"))?;
@@ -131,25 +134,26 @@ struct UsedSubnets<'a> {
     /// The networks' subnets plus the nodes' own addresses. Containers on an overlay that contains a node's address could not reach that
     /// node.
     needed: AddressRanges,
-    /// `needed` plus the ranges that nodes are in or have routes to, which an overlapping overlay would also make unreachable.
+    /// The ranges in `needed`, plus the subnets that nodes are in or have routes to. An overlay that overlapped those subnets would make
+    /// them unreachable too.
     reached: AddressRanges,
 }
 
 impl<'a> UsedSubnets<'a> {
     fn new(view: &View, subnets: Vec<(Ipv4Net, &'a str)>) -> Self {
-        let mut used = Self::default();
-        subnets.into_iter().for_each(|(subnet, name)| used.mark_subnet_used(subnet, name));
+        let mut used_subnets = Self::default();
+        subnets.into_iter().for_each(|(subnet, name)| used_subnets.mark_subnet_used(subnet, name));
         let nodes = || view.nodes().values();
         let addresses = nodes().flat_map(|node| [node.data_path_addr.as_str(), node.status.addr.as_str()]);
         for address in addresses.filter_map(|address| address.parse::<Ipv4Addr>().ok()) {
-            used.needed.insert_subnet(&address.into());
+            used_subnets.needed.insert_subnet(&address.into());
             Ipv4Net::new(address, NODE_VICINITY_PREFIX_LEN)
                 .iter()
-                .for_each(|nearby| used.reached.insert_subnet(nearby));
+                .for_each(|node_subnet| used_subnets.reached.insert_subnet(node_subnet));
         }
         let routes = nodes().filter_map(|node| node.description.as_ref()).flat_map(|description| &description.routes);
-        routes.filter_map(|route| route.parse().ok()).for_each(|route| used.reached.insert_subnet(&route));
-        used
+        routes.filter_map(|route| route.parse().ok()).for_each(|route| used_subnets.reached.insert_subnet(&route));
+        used_subnets
     }
 
     fn mark_subnet_used(&mut self, subnet: Ipv4Net, network: &'a str) {
@@ -161,26 +165,29 @@ impl<'a> UsedSubnets<'a> {
 
 /// The first free subnet of the pools; for the ingress network, the last one of the first pool that has any. It never
 /// contains a node's address and, if possible, overlaps no node's routes.
-fn find_free_subnet(view: &View, used: &UsedSubnets<'_>, ingress: bool) -> Result<Ipv4Net, String> {
+fn find_free_subnet(view: &View, used_ranges: &UsedSubnets<'_>, is_ingress: bool) -> Result<Ipv4Net, String> {
     let cluster = view.cluster().map(AsRef::as_ref);
-    let (pools, size) = default_address_pools(cluster);
-    let desired_size = match ingress {
+    let (pools, prefix_length) = default_address_pools(cluster);
+    let desired_size = match is_ingress {
         true => INGRESS_SIZE,
         // The user configured a non-default subnet size.
-        false if size != SUBNET_SIZE_DEFAULT => size,
+        false if prefix_length != SUBNET_SIZE_DEFAULT => prefix_length,
         false => prefix_len_for_nodes(view.nodes().len()),
     };
     let preferred_prefix_len =
-        |pool: &Ipv4Net| size.min(desired_size.max(pool.prefix_len().saturating_add(POOL_SHARE)));
+        |pool: &Ipv4Net| prefix_length.min(desired_size.max(pool.prefix_len().saturating_add(POOL_SHARE)));
     // If no large subnet is free, fall back to the default size.
-    let candidates =
-        pools.iter().map(|pool| (pool, preferred_prefix_len(pool))).chain(pools.iter().map(|pool| (pool, size)));
+    let candidates = pools
+        .iter()
+        .map(|pool| (pool, preferred_prefix_len(pool)))
+        .chain(pools.iter().map(|pool| (pool, prefix_length)));
     let candidates = candidates
         .clone()
-        .map(|candidate| (candidate, &used.reached))
-        .chain(candidates.map(|candidate| (candidate, &used.needed)));
-    let free_subnet =
-        candidates.into_iter().find_map(|((pool, size), used)| used.find_free_subnet(pool, size, ingress));
+        .map(|candidate| (candidate, &used_ranges.reached))
+        .chain(candidates.map(|candidate| (candidate, &used_ranges.needed)));
+    let free_subnet = candidates
+        .into_iter()
+        .find_map(|((pool, prefix_length), used_ranges)| used_ranges.find_free_subnet(pool, prefix_length, is_ingress));
     free_subnet.ok_or_else(|| "all default address pools are used up: remove networks or give a --subnet".into())
 }
 

@@ -17,25 +17,25 @@ pub(super) struct NodeAddressAllocator {
 }
 
 impl NodeAddressAllocator {
-    /// Every node that has ever registered joins the networks in `everywhere`. It joins other networks only if it has a
+    /// Every node that has ever registered joins the networks in `all_node_networks`. It joins other networks only if it has a
     /// task or container on them.
     pub(super) fn allocate_balancer_addresses(
         &mut self,
         view: &View,
         changes: Option<&ViewChanges>,
-        everywhere: Vec<NetworkId>,
-        spaces: &mut AddressSpaces,
+        all_node_networks: Vec<NetworkId>,
+        address_spaces: &mut AddressSpaces,
         decision: &mut Decision,
     ) {
-        let changes = changes.filter(|_| self.everywhere == everywhere);
-        self.everywhere = everywhere;
+        let changes = changes.filter(|_| self.everywhere == all_node_networks);
+        self.everywhere = all_node_networks;
         let nodes = match changes {
-            Some(changes) => self.affected_nodes(view, changes, spaces),
+            Some(changes) => self.affected_nodes(view, changes, address_spaces),
             None => view.nodes().keys().cloned().collect(),
         };
         self.open.clear();
         for node in nodes.iter().filter_map(|id| view.nodes().get(id)) {
-            if !allocate_balancer_addresses(view, node, &self.everywhere, spaces, decision) {
+            if !allocate_balancer_addresses(view, node, &self.everywhere, address_spaces, decision) {
                 self.open.insert(node.id.clone());
             }
         }
@@ -43,7 +43,7 @@ impl NodeAddressAllocator {
 
     fn affected_nodes(&self, view: &View, changes: &ViewChanges, spaces: &AddressSpaces) -> BTreeSet<NodeId> {
         let mut nodes: BTreeSet<NodeId> = changes.nodes.iter().chain(&self.open).cloned().collect();
-        // Nodes that wait for a new network are already in `open`.
+        // Only removed networks matter here: nodes that wait for a new network are already queued for another pass in `open`.
         let removed_networks = changes.networks.iter().filter(|network| !spaces.is_network_ready(network));
         nodes.extend(removed_networks.flat_map(|network| view.nodes_of_network(network)).map(|node| node.id.clone()));
         nodes
@@ -54,21 +54,21 @@ impl NodeAddressAllocator {
 fn allocate_balancer_addresses(
     view: &View,
     node: &Arc<Node>,
-    everywhere: &[NetworkId],
-    spaces: &mut AddressSpaces,
+    all_node_networks: &[NetworkId],
+    address_spaces: &mut AddressSpaces,
     decision: &mut Decision,
 ) -> bool {
-    let registered = node.description.is_some();
-    let needed_networks = networks_needed_by_node(view, &node.id, if registered { everywhere } else { &[] });
+    let is_registered = node.description.is_some();
+    let needed_networks = networks_needed_by_node(view, &node.id, if is_registered { all_node_networks } else { &[] });
     let is_retained = |attachment: &&NodeAttachment| {
-        needed_networks.contains(&attachment.network_id) && spaces.is_network_ready(&attachment.network_id)
+        needed_networks.contains(&attachment.network_id) && address_spaces.is_network_ready(&attachment.network_id)
     };
     let mut attachments: Vec<NodeAttachment> = node.attachments.iter().filter(is_retained).cloned().collect();
     let attached_networks: BTreeSet<NetworkId> =
         attachments.iter().map(|attachment| attachment.network_id.clone()).collect();
     let mut has_all = true;
     for network in needed_networks.into_iter().filter(|network| !attached_networks.contains(*network)) {
-        match spaces.allocate_node_balancer_address(network, node) {
+        match address_spaces.allocate_node_balancer_address(network, node) {
             Ok(address) => attachments.push(NodeAttachment { network_id: network.clone(), address }),
             Err(reason) => {
                 has_all = false;
@@ -97,11 +97,20 @@ fn report_missing_address(view: &View, node: &Node, network: &NetworkId, reason:
     }
 }
 
-fn networks_needed_by_node<'a>(view: &'a View, node: &NodeId, everywhere: &'a [NetworkId]) -> BTreeSet<&'a NetworkId> {
+fn networks_needed_by_node<'a>(
+    view: &'a View,
+    node: &NodeId,
+    all_node_networks: &'a [NetworkId],
+) -> BTreeSet<&'a NetworkId> {
     let tasks = view
         .tasks_of_node(node)
         .filter(|t| (TaskState::Pending..=TaskState::Running).contains(&t.state()))
         .flat_map(|t| t.networks.iter().map(|n| &n.network_id));
     let containers = view.attachments().values().filter(|a| a.node_id == *node).map(|a| &a.network_id);
-    everywhere.iter().chain(tasks).chain(containers).filter(|n| !PREDEFINED_NETWORKS.contains(&n.as_str())).collect()
+    all_node_networks
+        .iter()
+        .chain(tasks)
+        .chain(containers)
+        .filter(|n| !PREDEFINED_NETWORKS.contains(&n.as_str()))
+        .collect()
 }

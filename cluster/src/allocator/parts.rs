@@ -12,35 +12,36 @@ pub(super) struct AddressRanges(BTreeMap<u64, u64>);
 impl AddressRanges {
     /// Marks a subnet as used.
     pub(super) fn insert_subnet(&mut self, subnet: &Ipv4Net) {
-        let (mut first, mut end) = subnet_address_bounds(subnet);
+        let (mut start_address, mut end_address) = subnet_address_bounds(subnet);
         while let Some((range_start, range_end)) =
-            self.last_range_starting_by(end).filter(|(_, range_end)| *range_end >= first)
+            self.last_range_starting_by(end_address).filter(|(_, range_end)| *range_end >= start_address)
         {
             self.0.remove(&range_start);
-            (first, end) = (first.min(range_start), end.max(range_end));
+            (start_address, end_address) = (start_address.min(range_start), end_address.max(range_end));
         }
-        self.0.insert(first, end);
+        self.0.insert(start_address, end_address);
     }
 
     /// The pool's first, or optionally last, free subnet with this prefix length.
-    pub(super) fn find_free_subnet(&self, pool: &Ipv4Net, size: u8, from_end: bool) -> Option<Ipv4Net> {
-        let (first, end) = subnet_address_bounds(pool);
-        let size = size.max(pool.prefix_len());
-        let step = 1_u64 << (32 - size);
-        let mut candidate = if from_end { end - step } else { first };
-        while let Some((range_start, range_end)) =
-            self.last_range_starting_by(candidate + step - 1).filter(|(_, range_end)| *range_end > candidate)
+    pub(super) fn find_free_subnet(&self, pool: &Ipv4Net, prefix_length: u8, from_end: bool) -> Option<Ipv4Net> {
+        let (pool_start, pool_end) = subnet_address_bounds(pool);
+        let prefix_length = prefix_length.max(pool.prefix_len());
+        let subnet_size = 1_u64 << (32 - prefix_length);
+        let mut candidate_start = if from_end { pool_end - subnet_size } else { pool_start };
+        while let Some((range_start, range_end)) = self
+            .last_range_starting_by(candidate_start + subnet_size - 1)
+            .filter(|(_, range_end)| *range_end > candidate_start)
         {
-            candidate = if from_end {
-                (range_start / step * step).checked_sub(step)?
+            candidate_start = if from_end {
+                (range_start / subnet_size * subnet_size).checked_sub(subnet_size)?
             } else {
-                range_end.next_multiple_of(step)
+                range_end.next_multiple_of(subnet_size)
             };
-            if candidate < first || candidate >= end {
+            if candidate_start < pool_start || candidate_start >= pool_end {
                 return None;
             }
         }
-        Ipv4Net::new(u32::try_from(candidate).ok()?.into(), size).ok()
+        Ipv4Net::new(u32::try_from(candidate_start).ok()?.into(), prefix_length).ok()
     }
 
     /// The last range that starts at or before this address.
@@ -49,8 +50,8 @@ impl AddressRanges {
     }
 }
 
-fn subnet_address_bounds(part: &Ipv4Net) -> (u64, u64) {
-    (u64::from(u32::from(part.network())), u64::from(u32::from(part.broadcast())) + 1)
+fn subnet_address_bounds(subnet: &Ipv4Net) -> (u64, u64) {
+    (u64::from(u32::from(subnet.network())), u64::from(u32::from(subnet.broadcast())) + 1)
 }
 
 #[cfg(test)]

@@ -23,11 +23,11 @@ pub(crate) struct PortAllocator<'a> {
 /// The committed ports that match the specification.
 fn matching_allocated_ports(spec: &PortConfig, service: &Service) -> impl Iterator<Item = u32> {
     let ports = service.allocated_ports().iter().filter(|p| p.is_ingress() && p.published_port != 0);
-    let matches = move |p: &&PortConfig| {
+    let matches_spec = move |p: &&PortConfig| {
         (&p.name, p.protocol, p.target_port) == (&spec.name, spec.protocol, spec.target_port)
             && (spec.published_port == 0 || spec.published_port == p.published_port)
     };
-    ports.filter(matches).map(|p| p.published_port)
+    ports.filter(matches_spec).map(|p| p.published_port)
 }
 
 impl<'a> PortAllocator<'a> {
@@ -54,45 +54,47 @@ impl<'a> PortAllocator<'a> {
     /// # Errors
     /// A user-facing message, if a port is in use or none is left.
     pub(crate) fn allocate_published_ports(&mut self, service: &Service) -> Result<Vec<PortConfig>, String> {
-        let mut resolved = Vec::new();
-        let requested = &service.spec.endpoint.ports;
+        let mut resolved_ports = Vec::new();
+        let requested_ports = &service.spec.endpoint.ports;
         // Reserve the port numbers that the user specified, so that they are not assigned dynamically to another port.
-        let mut claimed: BTreeSet<Port> = requested.iter().map(|port| (port.protocol, port.published_port)).collect();
-        for port in requested {
+        let mut claimed_ports: BTreeSet<Port> =
+            requested_ports.iter().map(|port| (port.protocol, port.published_port)).collect();
+        for port in requested_ports {
             let mut port = port.clone();
             if port.is_ingress() {
-                let previous = matching_allocated_ports(&port, service)
-                    .filter(|number| !claimed.contains(&(port.protocol, *number)));
+                let previous_port = matching_allocated_ports(&port, service)
+                    .filter(|number| !claimed_ports.contains(&(port.protocol, *number)));
                 // If two allocated ports match, prefer the dynamic one. The other was once specified by the user and has since been
                 // dropped.
-                let number = match previous.min_by_key(|number| !DYNAMIC_PORTS.contains(number)) {
+                let number = match previous_port.min_by_key(|number| !DYNAMIC_PORTS.contains(number)) {
                     Some(number) => number,
                     None if port.published_port != 0 => port.published_port,
-                    None => self.find_free_port(port.protocol, &claimed)?,
+                    None => self.find_free_port(port.protocol, &claimed_ports)?,
                 };
-                claimed.insert((port.protocol, number));
-                let owner = self.owners.entry((port.protocol, number)).or_insert_with(|| service_id_and_name(service));
-                if owner.0 != service.id {
+                claimed_ports.insert((port.protocol, number));
+                let port_owner =
+                    self.owners.entry((port.protocol, number)).or_insert_with(|| service_id_and_name(service));
+                if port_owner.0 != service.id {
                     return Err(format!(
                         "port '{number}' is already in use by service '{}' ({}) as an ingress port",
-                        owner.1, owner.0
+                        port_owner.1, port_owner.0
                     ));
                 }
                 port.published_port = number;
             }
-            resolved.push(port);
+            resolved_ports.push(port);
         }
-        Ok(resolved)
+        Ok(resolved_ports)
     }
 
-    fn find_free_port(&self, protocol: PortProtocol, claimed: &BTreeSet<Port>) -> Result<u32, String> {
+    fn find_free_port(&self, protocol: PortProtocol, claimed_ports: &BTreeSet<Port>) -> Result<u32, String> {
         // Skip ports that a host process listens on: the service would be unreachable on that node.
         let has_host_listener =
             |number| self.view.nodes().values().any(|node| node.has_host_listener_on_port(protocol, number));
         let is_taken =
-            |port| self.owners.contains_key(&port) || self.of_hosts.contains(&port) || claimed.contains(&port);
-        let mut range = DYNAMIC_PORTS;
-        range
+            |port| self.owners.contains_key(&port) || self.of_hosts.contains(&port) || claimed_ports.contains(&port);
+        let mut dynamic_ports = DYNAMIC_PORTS;
+        dynamic_ports
             .find(|number| !is_taken((protocol, *number)) && !has_host_listener(*number))
             .ok_or_else(|| "all dynamic ports (30000-32767) are in use: specify a published port".to_owned())
     }

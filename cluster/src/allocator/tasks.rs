@@ -15,15 +15,15 @@ use crate::store::{View, update};
 pub(super) fn allocate_new_tasks(
     view: &View,
     now_ns: i64,
-    ingress: Option<&NetworkId>,
+    ingress_network: Option<&NetworkId>,
     endpoints: &EndpointAllocator,
-    spaces: &mut AddressSpaces,
+    address_spaces: &mut AddressSpaces,
     decision: &mut Decision,
 ) {
     let is_new = |t: &&Task| t.state() == TaskState::New && t.is_desired_to_run();
     let mut tasks: Vec<&Task> = view.unassigned_tasks().filter(is_new).collect();
     tasks.sort_by(|a, b| (a.meta.created_at_ns, a.slot, &a.id).cmp(&(b.meta.created_at_ns, b.slot, &b.id)));
-    let nearly_full_networks = networks_low_on_addresses(&tasks, ingress, spaces);
+    let nearly_full_networks = networks_low_on_addresses(&tasks, ingress_network, address_spaces);
     let mut predecessors = Predecessors::new();
     if !nearly_full_networks.is_empty() || tasks.iter().any(|task| !task.status.err.is_empty()) {
         predecessors = find_slot_predecessors(view, &tasks);
@@ -41,18 +41,21 @@ pub(super) fn allocate_new_tasks(
         let predecessor_and_node = predecessor
             .and_then(|predecessor| Some((predecessor, node_for_replacement_task(view, task, predecessor)?)));
         let Some(endpoint) = endpoints.service_endpoint_or_error(view, &task.service_id) else { continue };
-        let outcome = endpoint.and_then(|endpoint| {
+        let allocation_result = endpoint.and_then(|endpoint| {
             let has_current_spec =
                 view.services().get(&task.service_id).is_some_and(|s| s.spec_version == task.spec_version);
             let endpoint = if has_current_spec { endpoint } else { task.endpoint.clone() };
-            Ok((allocate_task_addresses(task, predecessor_and_node, &endpoint, ingress, spaces)?, endpoint))
+            Ok((
+                allocate_task_addresses(task, predecessor_and_node, &endpoint, ingress_network, address_spaces)?,
+                endpoint,
+            ))
         });
-        let updated_task = match outcome {
+        let updated_task = match allocation_result {
             Ok((networks, endpoint)) => {
-                let pending = task.with_later_state(TaskState::Pending, "pending task scheduling", now_ns);
+                let pending_task = task.with_later_state(TaskState::Pending, "pending task scheduling", now_ns);
                 let preferred_node =
                     predecessor_and_node.map_or(&task.preferred_node, |(predecessor, _)| &predecessor.node_id).clone();
-                pending.map(|pending| Task { networks, endpoint, preferred_node, ..pending })
+                pending_task.map(|pending_task| Task { networks, endpoint, preferred_node, ..pending_task })
             }
             Err(reason) if task.status.err == reason => None,
             Err(reason) => {
@@ -71,33 +74,35 @@ pub(super) fn allocate_new_tasks(
 /// spread over.
 fn networks_low_on_addresses(
     tasks: &[&Task],
-    ingress: Option<&NetworkId>,
-    spaces: &mut AddressSpaces,
+    ingress_network: Option<&NetworkId>,
+    address_spaces: &mut AddressSpaces,
 ) -> BTreeSet<NetworkId> {
-    let mut demand: BTreeMap<&NetworkId, usize> = BTreeMap::new();
+    let mut addresses_needed: BTreeMap<&NetworkId, usize> = BTreeMap::new();
     for task in tasks {
-        let mesh = ingress.filter(|_| task.endpoint.needs_ingress_network());
-        for network in task.spec.networks.iter().map(|network| &network.target).chain(mesh) {
-            *demand.entry(network).or_default() += 1;
+        let required_ingress = ingress_network.filter(|_| task.endpoint.needs_ingress_network());
+        for network in task.spec.networks.iter().map(|network| &network.target).chain(required_ingress) {
+            *addresses_needed.entry(network).or_default() += 1;
         }
     }
-    demand.retain(|network, count| !spaces.is_node_local(network) && spaces.is_low_on_addresses(network, *count));
-    demand.into_keys().cloned().collect()
+    addresses_needed.retain(|network, count| {
+        !address_spaces.is_node_local(network) && address_spaces.is_low_on_addresses(network, *count)
+    });
+    addresses_needed.into_keys().cloned().collect()
 }
 
 /// The predecessor of each slot, among the tasks that were given addresses. It is a task that still holds them, or else the latest that
 /// ran, or else the latest.
 type Predecessors<'a> = BTreeMap<(ServiceId, TaskSlot), &'a Task>;
 
-/// Finds the slot predecessors in the services of `tasks`.
+/// For each replica slot in the services of `tasks`, finds the task that a new task would replace.
 fn find_slot_predecessors<'a>(view: &'a View, tasks: &[&Task]) -> Predecessors<'a> {
     let services: BTreeSet<_> = tasks.iter().map(|task| &task.service_id).collect();
     let service_tasks = services.into_iter().flat_map(|service| view.tasks_of_service(service));
-    let rank = |task: &'a Task| (!has_task_ended(task), task.has_started(), task.creation_order_key());
+    let preference_key = |task: &'a Task| (!has_task_ended(task), task.has_started(), task.creation_order_key());
     let mut predecessors = Predecessors::new();
     for task in service_tasks.map(|task| &**task).filter(|task| !task.networks.is_empty()) {
         let slot = (task.service_id.clone(), task.task_slot());
-        if predecessors.get(&slot).copied().is_none_or(|other| rank(other) < rank(task)) {
+        if predecessors.get(&slot).copied().is_none_or(|other_task| preference_key(other_task) < preference_key(task)) {
             predecessors.insert(slot, task);
         }
     }
@@ -127,8 +132,8 @@ fn node_for_replacement_task<'a>(view: &'a View, task: &Task, predecessor: &Task
     }
     view.nodes()
         .values()
-        .map(|other| &**other)
-        .find(|other| predecessor.has_load_balancers_on(other) && is_eligible(other))
+        .map(|other_node| &**other_node)
+        .find(|other_node| predecessor.has_load_balancers_on(other_node) && is_eligible(other_node))
 }
 
 /// Allocates all of a task's addresses, or none. `predecessor_and_node` is its predecessor and the node from [`node_for_replacement_task`].
@@ -136,8 +141,8 @@ fn allocate_task_addresses(
     task: &Task,
     predecessor_and_node: Option<(&Task, &Node)>,
     endpoint: &Endpoint,
-    ingress: Option<&NetworkId>,
-    spaces: &mut AddressSpaces,
+    ingress_network: Option<&NetworkId>,
+    address_spaces: &mut AddressSpaces,
 ) -> Result<Vec<NetworkAttachment>, String> {
     let mut needed_networks: Vec<(NetworkId, Vec<String>)> = Vec::new();
     for network in &task.spec.networks {
@@ -146,50 +151,50 @@ fn allocate_task_addresses(
         }
     }
     if endpoint.needs_ingress_network() {
-        let ingress = ingress.ok_or("there is no ingress network: create one to publish ports")?;
-        needed_networks.push((ingress.clone(), Vec::new()));
+        let ingress_network = ingress_network.ok_or("there is no ingress network: create one to publish ports")?;
+        needed_networks.push((ingress_network.clone(), Vec::new()));
     }
-    let mut allocated: Vec<NetworkAttachment> = Vec::new();
+    let mut allocated_attachments: Vec<NetworkAttachment> = Vec::new();
     for (network_id, aliases) in needed_networks {
         if PREDEFINED_NETWORKS.contains(&network_id.as_str()) {
-            allocated.push(NetworkAttachment { network_id, address: String::new(), aliases });
+            allocated_attachments.push(NetworkAttachment { network_id, address: String::new(), aliases });
             continue;
         }
         let address = match predecessor_and_node {
             Some((predecessor, node)) if predecessor.is_attached_to_network(&network_id) => {
-                spaces.allocate_successor_task_address(&network_id, node)
+                address_spaces.allocate_successor_task_address(&network_id, node)
             }
-            _ => spaces.allocate_task_address(&network_id),
+            _ => address_spaces.allocate_task_address(&network_id),
         };
         match address {
-            Ok(address) => allocated.push(NetworkAttachment { network_id, address, aliases }),
+            Ok(address) => allocated_attachments.push(NetworkAttachment { network_id, address, aliases }),
             Err(reason) => {
-                allocated.iter().for_each(|t| spaces.free_task_address(&t.network_id, &t.address));
+                allocated_attachments.iter().for_each(|t| address_spaces.free_task_address(&t.network_id, &t.address));
                 return Err(reason);
             }
         }
     }
-    Ok(allocated)
+    Ok(allocated_attachments)
 }
 
 /// Allocates each standalone container's address: the requested one, or the next free one.
-pub(super) fn allocate_attachments(view: &View, spaces: &mut AddressSpaces, decision: &mut Decision) {
+pub(super) fn allocate_attachments(view: &View, address_spaces: &mut AddressSpaces, decision: &mut Decision) {
     for attachment in view.attachments().values().filter(|a| !a.is_allocated()) {
-        let outcome = if attachment.address.is_empty() {
-            spaces.allocate_address(&attachment.network_id)
+        let allocation_result = if attachment.address.is_empty() {
+            address_spaces.allocate_address(&attachment.network_id)
         } else {
-            spaces.allocate_requested_address(&attachment.network_id, &attachment.address)
+            address_spaces.allocate_requested_address(&attachment.network_id, &attachment.address)
         };
-        let mut changed = Attachment::clone(attachment);
-        match outcome {
+        let mut updated_attachment = Attachment::clone(attachment);
+        match allocation_result {
             Ok(address) => {
-                changed.address = address;
-                changed.allocation_error.clear();
+                updated_attachment.address = address;
+                updated_attachment.allocation_error.clear();
             }
-            Err(reason) => changed.allocation_error = reason,
+            Err(reason) => updated_attachment.allocation_error = reason,
         }
-        if changed != **attachment {
-            decision.push_action(update(changed));
+        if updated_attachment != **attachment {
+            decision.push_action(update(updated_attachment));
         }
     }
 }

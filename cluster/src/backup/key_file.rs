@@ -23,8 +23,8 @@ pub fn is_key_locked(content: &[u8]) -> bool {
 /// # Errors
 /// If the content [is locked](is_key_locked), and `unlock_key` is missing or does not decrypt it.
 pub fn decode_key(content: &[u8], unlock_key: Option<&str>) -> Result<Vec<u8>, Error> {
-    let parsed = unlock_key.and_then(|text| UnlockKey::parse(text).ok());
-    decode(content, parsed.as_slice()).ok_or_else(|| {
+    let parsed_unlock_key = unlock_key.and_then(|text| UnlockKey::parse(text).ok());
+    decode(content, parsed_unlock_key.as_slice()).ok_or_else(|| {
         Error::bad_argument(match unlock_key {
             None | Some("") => "the key is encrypted because the swarm is autolocked: provide the swarm's unlock key",
             Some(_) => "invalid unlock key: use the last one that the snapshot's manager had while it held this file",
@@ -40,17 +40,17 @@ pub(super) fn decode(content: &[u8], unlock_keys: &[UnlockKey]) -> Option<Vec<u8
     lines(content).find_map(|line| unlock_keys.iter().find_map(|unlock_key| decrypt_line(line, unlock_key)))
 }
 
-/// A key file that each of `unlock_keys` opens. Without any, it is the raw key.
-pub(super) fn encode(key: &[u8], unlock_keys: &[UnlockKey]) -> Result<Vec<u8>, Error> {
+/// Encodes a key file that any one of `unlock_keys` can decrypt. Without unlock keys, the file holds the raw snapshot key.
+pub(super) fn encode(snapshot_key: &[u8], unlock_keys: &[UnlockKey]) -> Result<Vec<u8>, Error> {
     if unlock_keys.is_empty() {
-        return Ok(key.to_vec());
+        return Ok(snapshot_key.to_vec());
     }
     let mut content = HEADER.to_owned();
     for unlock_key in unlock_keys {
-        let encrypted = DiskKey::new(unlock_key.bytes())
-            .and_then(|cipher| cipher.encrypt(HEADER.as_bytes(), key.to_vec()))
+        let encrypted_key = DiskKey::new(unlock_key.bytes())
+            .and_then(|cipher| cipher.encrypt(HEADER.as_bytes(), snapshot_key.to_vec()))
             .map_err(|error| Error::new(ErrorKind::Internal, error.to_string()))?;
-        STANDARD.encode_string(encrypted, &mut content);
+        STANDARD.encode_string(encrypted_key, &mut content);
         content.push('\n');
     }
     Ok(content.into_bytes())

@@ -34,7 +34,7 @@ impl UpgradeSnapshots {
         Self { directory: root.join("upgrade-snapshots") }
     }
 
-    /// The directory, which may not exist.
+    /// The directory of the upgrade snapshots, which may not exist.
     pub fn directory(&self) -> &Path {
         &self.directory
     }
@@ -48,7 +48,7 @@ impl UpgradeSnapshots {
         let key_content = key_file::encode(key, parse_unlock_key(unlock_key)?.as_slice())?;
         let saved_at = Timestamp::from_nanosecond(description.saved_at_ns.into()).unwrap_or_default();
         let existing_times = self.list()?;
-        // Names ascend even if the clock was set back.
+        // Snapshot file names, which are timestamps, must keep increasing even if the clock was set back.
         let earliest_time =
             existing_times.last().map_or(DateTime::MIN, |last| last.saturating_add(SignedDuration::from_secs(1)));
         let time = TimeZone::UTC.to_datetime(saved_at).max(earliest_time);
@@ -59,23 +59,25 @@ impl UpgradeSnapshots {
         Ok(self.path(time))
     }
 
-    /// Re-encrypts with `new` the snapshot keys that are unencrypted or encrypted with `old`. Without `new`, they are stored unencrypted.
+    /// Re-encrypts with `new_key` the snapshot keys that are unencrypted or encrypted with `old_key`. Without `new_key`, they are stored unencrypted.
     ///
     /// # Errors
     /// If an unlock key is invalid, or a file cannot be read or written.
-    pub fn change_unlock_key(&self, old: Option<&str>, new: Option<&str>) -> Result<(), Error> {
-        self.encrypt_keys(parse_unlock_key(old)?.as_slice(), parse_unlock_key(new)?.as_slice())
+    pub fn change_unlock_key(&self, old_key: Option<&str>, new_key: Option<&str>) -> Result<(), Error> {
+        self.encrypt_keys(parse_unlock_key(old_key)?.as_slice(), parse_unlock_key(new_key)?.as_slice())
     }
 
-    /// Re-encrypts the key files for exactly the unlock keys in `new`. A file that neither `old` nor `new` decrypts is left unchanged. If
+    /// Re-encrypts the key files for exactly the unlock keys in `new_keys`. A file that neither `old_keys` nor `new_keys` decrypts is left unchanged. If
     /// one file fails, the others are still processed.
-    pub(crate) fn encrypt_keys(&self, old: &[UnlockKey], new: &[UnlockKey]) -> Result<(), Error> {
-        let known = [old, new].concat();
+    pub(crate) fn encrypt_keys(&self, old_keys: &[UnlockKey], new_keys: &[UnlockKey]) -> Result<(), Error> {
+        let all_keys = [old_keys, new_keys].concat();
         self.for_each(|time| {
             let path = self.key_path(time);
             let Some(content) = read(&path)? else { return Ok(()) };
-            match key_file::decode(&content, &known) {
-                Some(key) if !key_file::is_encoded_for(&content, new) => write(&path, &key_file::encode(&key, new)?),
+            match key_file::decode(&content, &all_keys) {
+                Some(key) if !key_file::is_encoded_for(&content, new_keys) => {
+                    write(&path, &key_file::encode(&key, new_keys)?)
+                }
                 _ => Ok(()),
             }
         })
@@ -131,11 +133,11 @@ impl UpgradeSnapshots {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
             entries => entries.map_err(FileError::context("list", &self.directory)).map_err(file_error)?,
         };
-        let parse = |name: &str| {
+        let parse_snapshot_time = |name: &str| {
             let name = name.strip_prefix('.').and_then(|name| name.strip_suffix(".tmp")).unwrap_or(name);
             DateTime::strptime(NAME_FORMAT, name.strip_suffix(".key").unwrap_or(name)).ok()
         };
-        Ok(entries.iter().filter_map(|entry| parse(entry.file_name().to_str()?)).collect())
+        Ok(entries.iter().filter_map(|entry| parse_snapshot_time(entry.file_name().to_str()?)).collect())
     }
 
     fn path(&self, time: DateTime) -> PathBuf {
@@ -181,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn upgrade_snapshot_prune_keeps_latest_and_previous_release_despite_clock() {
+    fn upgrade_snapshot_prune_keeps_the_three_latest_and_one_of_the_previous_release() {
         let root = tempfile::tempdir().unwrap();
         let snapshots = UpgradeSnapshots::new(root.path());
         let mut previous = snapshot(1000);
@@ -209,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn upgrade_snapshot_key_under_unknown_unlock_key_stays_usable() {
+    fn upgrade_snapshot_reencryption_skips_a_key_file_that_it_cannot_decrypt() {
         let root = tempfile::tempdir().unwrap();
         let (snapshots, unlock_key) = (UpgradeSnapshots::new(root.path()), UnlockKey::generate().to_string());
         let path = snapshots.add(&snapshot(1), &KEY, Some(&unlock_key)).unwrap();

@@ -93,8 +93,8 @@ struct SignError {
 impl SignRequest {
     /// A request to sign a certificate for `node`.
     pub(super) fn for_node(csr: &str, node: &Caller) -> Self {
-        let unit = transport::organizational_unit(node.role).to_owned();
-        let names = BTreeMap::from([("OU", unit), ("O", node.cluster_id.clone())]);
+        let org_unit = transport::organizational_unit(node.role).to_owned();
+        let names = BTreeMap::from([("OU", org_unit), ("O", node.cluster_id.clone())]);
         Self {
             hosts: super::issue::subject_alt_names(node),
             certificate_request: csr.to_owned(),
@@ -121,9 +121,9 @@ impl SignRequest {
 ///
 /// # Errors
 /// Why the CA's protocol, URL or certificate is unusable.
-pub(crate) fn validate_external_ca(authority: &ExternalCa) -> Result<(), String> {
-    let url = &authority.url;
-    if ExternalCaProtocol::try_from(authority.protocol).is_err() {
+pub(crate) fn validate_external_ca(external_ca: &ExternalCa) -> Result<(), String> {
+    let url = &external_ca.url;
+    if ExternalCaProtocol::try_from(external_ca.protocol).is_err() {
         return Err(format!("the external CA at {url} has a protocol that this release does not know"));
     }
     let uri: Option<Uri> = url.parse().ok();
@@ -131,7 +131,7 @@ pub(crate) fn validate_external_ca(authority: &ExternalCa) -> Result<(), String>
         Some(uri) if uri.scheme_str() == Some("https") && !https::host_of(&uri).is_empty() => {}
         _ => return Err(format!("invalid URL {url:?} of an external CA: give https://HOST[:PORT]/PATH")),
     }
-    match authority.ca_cert.is_empty() || root_certificate_digest(&authority.ca_cert).is_ok() {
+    match external_ca.ca_cert.is_empty() || root_certificate_digest(&external_ca.ca_cert).is_ok() {
         true => Ok(()),
         false => Err(format!("the certificate of the external CA at {url} is not PEM")),
     }
@@ -139,17 +139,17 @@ pub(crate) fn validate_external_ca(authority: &ExternalCa) -> Result<(), String>
 
 /// Sets the current root on CAs that have no certificate, so that they are not mistaken for CAs of a later root.
 pub(crate) fn fill_in_ca_certs(spec: &mut ClusterSpec, current_root: &RootCa) {
-    for authority in spec.external_cas.iter_mut().filter(|authority| authority.ca_cert.is_empty()) {
-        authority.ca_cert.clone_from(&current_root.cert_pem);
+    for external_ca in spec.external_cas.iter_mut().filter(|external_ca| external_ca.ca_cert.is_empty()) {
+        external_ca.ca_cert.clone_from(&current_root.cert_pem);
     }
 }
 
 /// The URLs of the external CAs that sign with the key of `root`.
 pub(crate) fn external_ca_urls<'a>(spec: &'a ClusterSpec, root: &RootCa) -> Vec<&'a str> {
-    let signs_for_root = |authority: &&ExternalCa| {
-        root_certificate_digest(&authority.ca_cert).is_ok_and(|digest| digest == root.cert_digest)
+    let signs_for_root = |external_ca: &&ExternalCa| {
+        root_certificate_digest(&external_ca.ca_cert).is_ok_and(|digest| digest == root.cert_digest)
     };
-    spec.external_cas.iter().filter(signs_for_root).map(|authority| authority.url.as_str()).collect()
+    spec.external_cas.iter().filter(signs_for_root).map(|external_ca| external_ca.url.as_str()).collect()
 }
 
 impl ExternalCaClient {
@@ -166,8 +166,9 @@ impl ExternalCaClient {
         csr: &str,
         node: &Caller,
     ) -> Result<String, CaError> {
-        let check = |signed: &str| verify_signed_certificate(signed, &root.cert_pem, csr, node, self.clock.now());
-        self.sign_with_first_working_ca(urls, trusted_pem, &SignRequest::for_node(csr, node), check).await
+        let verify_certificate =
+            |signed_pem: &str| verify_signed_certificate(signed_pem, &root.cert_pem, csr, node, self.clock.now());
+        self.sign_with_first_working_ca(urls, trusted_pem, &SignRequest::for_node(csr, node), verify_certificate).await
     }
 
     /// Requests a cross-signature for another root from one of the external CAs.
@@ -180,7 +181,7 @@ impl ExternalCaClient {
         trusted_pem: &[u8],
         csr: &str,
     ) -> Result<String, CaError> {
-        // The result is verified later, together with the rest of the chain.
+        // The cross-signed certificate is verified later, together with the rest of the chain.
         self.sign_with_first_working_ca(urls, trusted_pem, &SignRequest::for_root(csr), |_| Ok(())).await
     }
 
@@ -189,17 +190,17 @@ impl ExternalCaClient {
         urls: &[&str],
         trusted_pem: &[u8],
         request: &SignRequest,
-        check: impl Fn(&str) -> Result<(), String>,
+        verify_certificate: impl Fn(&str) -> Result<(), String>,
     ) -> Result<String, CaError> {
         let mut failures = Vec::new();
         for url in urls {
-            let attempt = self
+            let sign_attempt = self
                 .clock
                 .timeout(self.timing.connect_timeout(), self.post_sign_request(url, trusted_pem, request))
                 .await;
-            let response = attempt.unwrap_or_else(|_| Err("no answer in time".to_owned()));
-            match response.and_then(|signed| check(&signed).map(|()| signed)) {
-                Ok(signed) => return Ok(signed),
+            let response = sign_attempt.unwrap_or_else(|_| Err("no answer in time".to_owned()));
+            match response.and_then(|signed_pem| verify_certificate(&signed_pem).map(|()| signed_pem)) {
+                Ok(signed_pem) => return Ok(signed_pem),
                 Err(reason) => {
                     tracing::warn!(
                         url,
@@ -277,8 +278,8 @@ fn verify_signed_certificate(
         let alt_name = names.iter().flat_map(|names| &names.value.general_names);
         alt_name.into_iter().any(|alt_name| matches!(alt_name, GeneralName::DNSName(alt_name) if *alt_name == name))
     };
-    if let Some(missing) = super::issue::subject_alt_names(node).iter().find(|name| !has_name(name)) {
-        return Err(format!("its certificate lacks the name {missing}"));
+    if let Some(missing_name) = super::issue::subject_alt_names(node).iter().find(|name| !has_name(name)) {
+        return Err(format!("its certificate lacks the name {missing_name}"));
     }
     let root = CertificateDer::from_pem_slice(root_pem).map_err(|_| "the root certificate is not PEM".to_owned())?;
     match transport::is_signed_by(&root, signed_pem.as_bytes(), now) {

@@ -61,10 +61,10 @@ pub fn new_root(now: SystemTime) -> Result<RootKey, CaError> {
 /// # Errors
 /// If either root is invalid, or has a name that cannot be re-encoded exactly.
 pub(super) fn cross_sign_root(next_pem: &[u8], current_root: &RootKey, now: SystemTime) -> Result<String, CaError> {
-    let invalid_root = |source: rcgen::Error| CaError::GivenRoot(source.to_string());
+    let to_root_error = |source: rcgen::Error| CaError::GivenRoot(source.to_string());
     let to_ca_error = |source| CaError::Make { what: "the cross-signed certificate", source };
     let (_, next_key) = super::name_and_key(next_pem).ok_or_else(unreadable_root_error)?;
-    let next_key = SubjectPublicKeyInfo::from_der(&next_key).map_err(invalid_root)?;
+    let next_key = SubjectPublicKeyInfo::from_der(&next_key).map_err(to_root_error)?;
     let key = KeyPair::from_pem(&current_root.key_pem).map_err(to_ca_error)?;
     let issuer = Issuer::from_ca_cert_pem(&current_root.cert_pem, key).map_err(to_ca_error)?;
     let mut params = CertificateParams::default();
@@ -84,11 +84,11 @@ pub(super) fn cross_sign_root(next_pem: &[u8], current_root: &RootKey, now: Syst
 /// # Errors
 /// The same errors as [`cross_sign_root`].
 pub(super) fn create_root_csr(root: &RootKey) -> Result<String, CaError> {
-    let invalid_root = |source: rcgen::Error| CaError::GivenRoot(source.to_string());
+    let to_root_error = |source: rcgen::Error| CaError::GivenRoot(source.to_string());
     let mut params = CertificateParams::default();
     params.distinguished_name = parse_subject_name(root.cert_pem.as_bytes())?;
-    let key = KeyPair::from_pem(&root.key_pem).map_err(invalid_root)?;
-    params.serialize_request(&key).and_then(|request| request.pem()).map_err(invalid_root)
+    let key = KeyPair::from_pem(&root.key_pem).map_err(to_root_error)?;
+    params.serialize_request(&key).and_then(|request| request.pem()).map_err(to_root_error)
 }
 
 fn unreadable_root_error() -> CaError {
@@ -156,7 +156,7 @@ pub(super) fn subject_alt_names(node: &Caller) -> Vec<String> {
 fn random_serial_number() -> SerialNumber {
     let mut bytes = [0; 16];
     rand::rng().fill_bytes(&mut bytes);
-    // Make the number positive and without leading zeros, so that its encoding is never shortened.
+    // Make the certificate's serial number positive and without leading zeros, so that its encoding is never shortened.
     bytes[0] = bytes[0] & 0x7f | 0x40;
     SerialNumber::from_slice(&bytes)
 }

@@ -49,7 +49,7 @@ pub enum CaError {
     Make {
         /// The item that could not be generated.
         what: &'static str,
-        /// The library's error.
+        /// The error from the `rcgen` library.
         #[source]
         source: rcgen::Error,
     },
@@ -95,7 +95,7 @@ pub enum CaError {
          root certificate: run \"skep swarm join-token\" on a manager to get the current one"
     )]
     Fingerprint {
-        /// The digest in the token.
+        /// The root certificate digest in the join token.
         expected: String,
     },
     /// A new certificate that is not valid now.
@@ -128,7 +128,7 @@ pub enum CaError {
 }
 
 impl CaError {
-    /// The error kind.
+    /// Returns the general category of this CA error.
     pub fn kind(&self) -> ErrorKind {
         match self {
             Self::Make { .. } | Self::Malformed { .. } | Self::NotOurs(_) => ErrorKind::Internal,

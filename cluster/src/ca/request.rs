@@ -94,14 +94,14 @@ pub(crate) async fn request_certificate(
     channel: Channel,
     addr: &str,
     key: &NodeKey,
-    application: JoinParams,
+    join_params: JoinParams,
     timing: Timing,
 ) -> Result<IssuedCertificate, CaError> {
     let mut request = tonic::Request::new(IssueCertificateRequest {
         csr_pem: key.request_pem.clone().into_bytes(),
-        token: application.token,
-        availability: application.availability.into(),
-        unable_to_manage: application.unable_to_manage,
+        token: join_params.token,
+        availability: join_params.availability.into(),
+        unable_to_manage: join_params.unable_to_manage,
     });
     request.set_timeout(timing.request_timeout() + timing.leader_wait_timeout());
     let result = CaClient::new(channel).issue_certificate(request).await;

@@ -20,7 +20,7 @@ use crate::store::{View, update};
 use crate::transport;
 use crate::transport::Caller;
 
-/// A CA with this root, and join tokens for it.
+/// Builds the CA state from a root certificate and key, with new join tokens.
 ///
 /// # Errors
 /// If the certificate cannot be read.
@@ -62,36 +62,37 @@ pub(crate) struct ExternalSignatures {
     next: Option<(String, String)>,
 }
 
-/// Requests the signatures that only external CAs can provide when `next` replaces the cluster's root.
+/// Requests the signatures that only external CAs can provide when `next_root` replaces the cluster's root.
 ///
 /// # Errors
 /// If no external CA signed, or none is configured.
 pub(crate) async fn request_external_signatures(
     cluster: &Cluster,
-    next: &RootCa,
+    next_root: &RootCa,
     external_ca: Option<&ExternalCaClient>,
 ) -> Result<ExternalSignatures, CaError> {
     let Some(current_root) = &cluster.root_ca else { return Ok(ExternalSignatures::default()) };
-    let trusted_pem = [current_root.cert_pem.as_slice(), &next.cert_pem].concat();
-    let test_certificate = match next.key_pem.is_empty() {
+    let trusted_pem = [current_root.cert_pem.as_slice(), &next_root.cert_pem].concat();
+    let test_certificate = match next_root.key_pem.is_empty() {
         true => {
-            let (urls, external_ca) = (external_ca_urls(&cluster.spec, next), external_ca.ok_or(CaError::NoSigner)?);
+            let (urls, external_ca) =
+                (external_ca_urls(&cluster.spec, next_root), external_ca.ok_or(CaError::NoSigner)?);
             if urls.is_empty() {
                 return Err(CaError::GivenRoot("its key is not given, and no external CA is named that has it".into()));
             }
             let csr = NodeKey::generate()?.request_pem;
             Some(
                 external_ca
-                    .sign_node_certificate(&urls, &trusted_pem, next, &csr, &test_certificate_identity())
+                    .sign_node_certificate(&urls, &trusted_pem, next_root, &csr, &test_certificate_identity())
                     .await?,
             )
         }
         false => None,
     };
-    let is_different_root = current_root.cert_digest != next.cert_digest;
-    let next = match current_root.key_pem.is_empty() && is_different_root {
+    let is_different_root = current_root.cert_digest != next_root.cert_digest;
+    let next_root = match current_root.key_pem.is_empty() && is_different_root {
         // The message matches Docker's.
-        true if next.key_pem.is_empty() => {
+        true if next_root.key_pem.is_empty() => {
             let message = "rotating from one external CA to a different external CA is not supported";
             return Err(CaError::GivenRoot(message.into()));
         }
@@ -101,38 +102,38 @@ pub(crate) async fn request_external_signatures(
             if urls.is_empty() {
                 return Err(CaError::NoSigner);
             }
-            let signed = external_ca
-                .cross_sign_root_certificate(&urls, &trusted_pem, &create_root_csr(&to_root_key(next)?)?)
+            let cross_signed_pem = external_ca
+                .cross_sign_root_certificate(&urls, &trusted_pem, &create_root_csr(&to_root_key(next_root)?)?)
                 .await?;
-            Some((current_root.cert_digest.clone(), format!("{}\n", signed.trim())))
+            Some((current_root.cert_digest.clone(), format!("{}\n", cross_signed_pem.trim())))
         }
         false => None,
     };
-    Ok(ExternalSignatures { trial: test_certificate, next })
+    Ok(ExternalSignatures { trial: test_certificate, next: next_root })
 }
 
-/// The swarm's CA state during a rotation to `next`. Requesting the current root ends a rotation.
+/// The swarm's CA state during a rotation to `next_root`. Requesting the current root ends a rotation.
 ///
 /// # Errors
-/// If a certificate signed by `next` would be rejected by a node that trusts only one of the two roots.
+/// If a certificate signed by `next_root` would be rejected by a node that trusts only one of the two roots.
 pub(crate) fn start_rotation(
     current_root: RootCa,
-    next: RootCa,
+    next_root: RootCa,
     signatures: &ExternalSignatures,
     now: SystemTime,
 ) -> Result<RootCa, CaError> {
-    let updated_root = if current_root.cert_digest == next.cert_digest {
+    let updated_root = if current_root.cert_digest == next_root.cert_digest {
         // The root stays the same. Only whether the managers or an external CA hold its key may change.
-        RootCa { rotation: None, key_pem: next.key_pem, ..current_root }
+        RootCa { rotation: None, key_pem: next_root.key_pem, ..current_root }
     } else {
         let cross_signed = match &signatures.next {
             _ if !current_root.key_pem.is_empty() => {
-                cross_sign_root(&next.cert_pem, &to_root_key(&current_root)?, now)?
+                cross_sign_root(&next_root.cert_pem, &to_root_key(&current_root)?, now)?
             }
-            Some((signer, signed)) if *signer == current_root.cert_digest => signed.clone(),
+            Some((signer_digest, signed_pem)) if *signer_digest == current_root.cert_digest => signed_pem.clone(),
             _ => return Err(CaError::NoSigner),
         };
-        current_root.with_next_root(next, cross_signed.into_bytes())
+        current_root.with_next_root(next_root, cross_signed.into_bytes())
     };
     verify_rotation(&updated_root, signatures, now)?;
     Ok(updated_root)
@@ -145,8 +146,8 @@ fn test_certificate_identity() -> Caller {
 fn verify_rotation(root: &RootCa, signatures: &ExternalSignatures, now: SystemTime) -> Result<(), CaError> {
     let invalid_root_error =
         |error: &dyn std::error::Error| CaError::GivenRoot(crate::error::format_error_chain(error));
-    let chain = match &signatures.trial {
-        Some(signed) => append_cross_signed_certificate(signed, root),
+    let chain_pem = match &signatures.trial {
+        Some(signed_pem) => append_cross_signed_certificate(signed_pem, root),
         None => sign_node_certificate_chain(
             root,
             &NodeKey::generate()?.request_pem,
@@ -156,8 +157,9 @@ fn verify_rotation(root: &RootCa, signatures: &ExternalSignatures, now: SystemTi
         )
         .map_err(|error| invalid_root_error(&error))?,
     };
-    for trusted in [&root.cert_pem, &root.signer().cert_pem] {
-        transport::verify_pem_chain(trusted, chain.as_bytes(), now).map_err(|error| invalid_root_error(&error))?;
+    for trusted_root_pem in [&root.cert_pem, &root.signer().cert_pem] {
+        transport::verify_pem_chain(trusted_root_pem, chain_pem.as_bytes(), now)
+            .map_err(|error| invalid_root_error(&error))?;
     }
     Ok(())
 }
@@ -178,9 +180,9 @@ pub(super) fn sign_node_certificate_chain(
 }
 
 /// Builds the chain (PEM) for a certificate issued by the current signing root.
-pub(super) fn append_cross_signed_certificate(signed: &str, root: &RootCa) -> String {
-    let cross_signed = root.rotation.as_ref().map(|rotation| String::from_utf8_lossy(&rotation.cross_signed_pem));
-    format!("{}\n{}", signed.trim_end(), cross_signed.unwrap_or_default())
+pub(super) fn append_cross_signed_certificate(signed_pem: &str, root: &RootCa) -> String {
+    let cross_signed_cert = root.rotation.as_ref().map(|rotation| String::from_utf8_lossy(&rotation.cross_signed_pem));
+    format!("{}\n{}", signed_pem.trim_end(), cross_signed_cert.unwrap_or_default())
 }
 
 fn to_root_key(root: &RootCa) -> Result<RootKey, CaError> {
@@ -199,7 +201,8 @@ pub(crate) fn node_trust_status(root_pem: &[u8], chain_pem: &[u8]) -> Result<Nod
     for root in CertificateDer::pem_slice_iter(root_pem) {
         let root = root.map_err(|_| CaError::Malformed { what: "the root certificate" })?;
         let digest = super::token::digest_of_der(&root);
-        // Check for a direct signature: through the cross-signed certificate in the chain, the current root would verify it too.
+        // Check for a direct signature, because the current root would also verify a node certificate from the next root, through the
+        // cross-signed certificate in the chain.
         if transport::is_signed_by(&root, chain_pem, valid_from)? {
             status.signer.clone_from(&digest);
         }
@@ -237,7 +240,7 @@ impl Reconciler for RootRotationReconciler {
         let mut decision = Decision::default();
         let Some(cluster) = view.cluster() else { return decision };
         let Some(root) = &cluster.root_ca else { return decision };
-        let Some(next) = root.next() else { return decision };
+        let Some(next_root) = root.next() else { return decision };
         let desired = root.desired_node_authority();
         let unrotated_nodes =
             view.nodes().values().filter(|node| !node.has_left() && !node.has_reported_authority(&desired));
@@ -246,9 +249,13 @@ impl Reconciler for RootRotationReconciler {
             Some(until_ns) if until_ns > now_ns => decision.schedule_wakeup(until_ns),
             left_behind => {
                 let left_behind = left_behind.is_some();
-                tracing::info!(digest = next.cert_digest, left_behind, "no node needs the former root certificate");
+                tracing::info!(
+                    digest = next_root.cert_digest,
+                    left_behind,
+                    "no node needs the former root certificate"
+                );
                 decision.push_action(update(Cluster {
-                    root_ca: Some(next.clone()),
+                    root_ca: Some(next_root.clone()),
                     // Limited join tokens are dropped: they contain the digest of the former root.
                     limited_tokens: Vec::new(),
                     ..Cluster::clone(cluster)
@@ -266,7 +273,7 @@ mod tests {
     use crate::store::create;
 
     #[test]
-    fn ca_rotation_started_with_future_clock_continues_after_correction() {
+    fn ca_rotation_started_while_the_clock_was_ahead_is_valid_after_the_clock_is_corrected() {
         let now = SystemTime::now();
         let future = now + super::super::NODE_VALIDITY;
         let next = requested_root_ca(&RotateRoot::default(), future).unwrap();

@@ -44,8 +44,8 @@ impl CaService {
     }
 
     /// Sets the client for external CAs.
-    pub(crate) fn with_external_ca(self, outside: ExternalCaClient) -> Self {
-        Self { outside: Some(outside), ..self }
+    pub(crate) fn with_external_ca(self, external_ca: ExternalCaClient) -> Self {
+        Self { outside: Some(external_ca), ..self }
     }
 
     fn cluster_or_unavailable(&self) -> Result<Arc<Cluster>, Status> {
@@ -91,11 +91,11 @@ impl CaService {
                 cluster_id: cluster.id.to_string(),
                 addr: peer.as_ref().filter(|peer| peer.caller.is_none()).and_then(|peer| peer.addr),
             };
-            let chain = self.sign_node_csr(&cluster, csr, &node).await?;
+            let certificate_chain = self.sign_node_csr(&cluster, csr, &node).await?;
             let node_object = new_node(&node, request.availability());
             let actions = std::iter::once(create(node_object)).chain(entry.spent.map(update)).collect();
             match self.store.propose(actions).await {
-                Ok(_) => return Ok((node, chain)),
+                Ok(_) => return Ok((node, certificate_chain)),
                 // Another node has used the token, or the swarm has changed meanwhile.
                 Err(ProposeError::Conflict(_)) => {}
                 Err(error) => return Err(Status::unavailable(error.to_string())),
@@ -105,16 +105,16 @@ impl CaService {
     }
 
     async fn sign_node_csr(&self, cluster: &Cluster, csr: &str, node: &Caller) -> Result<String, Status> {
-        let signed = sign_node_csr(cluster, csr, node, self.outside.as_ref(), self.env.clock.now()).await;
+        let sign_result = sign_node_csr(cluster, csr, node, self.outside.as_ref(), self.env.clock.now()).await;
         // Retrying on another manager would not help, because only the leader signs.
-        signed.map_err(|error| status_with_kind(Code::Internal, error.kind(), format_error_chain(&error)))
+        sign_result.map_err(|error| status_with_kind(Code::Internal, error.kind(), format_error_chain(&error)))
     }
 
     fn reject_join(&self, error: &CaError, peer: &Option<Peer>) -> Status {
         let (addr, reason) = (peer.as_ref().and_then(|peer| peer.addr), error.to_string());
-        if let Some(suppressed) = self.log_throttle.should_log(addr, &reason) {
+        if let Some(suppressed_count) = self.log_throttle.should_log(addr, &reason) {
             let peer_address = addr.map(|addr| addr.to_string());
-            tracing::warn!(from = peer_address, reason, unsaid = suppressed, "rejected a node's join request");
+            tracing::warn!(from = peer_address, reason, unsaid = suppressed_count, "rejected a node's join request");
         }
         Status::invalid_argument(reason)
     }
@@ -151,11 +151,11 @@ impl Ca for CaService {
         // Validate the CSR before creating a node object for it.
         rcgen::CertificateSigningRequestParams::from_pem(csr)
             .map_err(|error| Status::invalid_argument(format!("the certificate request is not valid: {error}")))?;
-        let (node, chain) = match caller {
+        let (node, certificate_chain) = match caller {
             Some(caller) if request.token.is_empty() => {
                 let node = self.renewal_identity(&cluster, &caller)?;
-                let chain = self.sign_node_csr(&cluster, csr, &node).await?;
-                (node, chain)
+                let certificate_chain = self.sign_node_csr(&cluster, csr, &node).await?;
+                (node, certificate_chain)
             }
             _ => self.admit_new_node(&request, csr, peer).await?,
         };
@@ -163,7 +163,7 @@ impl Ca for CaService {
         Ok(Response::new(IssueCertificateResponse {
             node_id: node.node_id.into(),
             role: node.role.into(),
-            cert_chain_pem: chain.into_bytes(),
+            cert_chain_pem: certificate_chain.into_bytes(),
             cluster_id: node.cluster_id,
         }))
     }
@@ -192,14 +192,14 @@ async fn sign_node_csr(
     now: SystemTime,
 ) -> Result<String, CaError> {
     let root = cluster.root_ca.as_ref().ok_or(CaError::Malformed { what: "the root certificate" })?;
-    let (signer, external_urls) = (root.signer(), external_ca_urls(&cluster.spec, root.signer()));
+    let (signing_root, external_urls) = (root.signer(), external_ca_urls(&cluster.spec, root.signer()));
     match external_ca.filter(|_| !external_urls.is_empty()) {
         Some(external_ca) => {
-            let signed =
-                external_ca.sign_node_certificate(&external_urls, &root.trusted_pem(), signer, csr, node).await?;
-            Ok(rotation::append_cross_signed_certificate(&signed, root))
+            let signed_pem =
+                external_ca.sign_node_certificate(&external_urls, &root.trusted_pem(), signing_root, csr, node).await?;
+            Ok(rotation::append_cross_signed_certificate(&signed_pem, root))
         }
-        None if signer.key_pem.is_empty() => Err(CaError::NoSigner),
+        None if signing_root.key_pem.is_empty() => Err(CaError::NoSigner),
         None => rotation::sign_node_certificate_chain(root, csr, node, node_certificate_validity(cluster), now),
     }
 }
@@ -226,9 +226,9 @@ pub(crate) async fn self_issue_certificate(
         Caller { node_id: node_id.into(), role: NodeRole::Manager, cluster_id: cluster.id.to_string(), addr: None };
     let key = NodeKey::generate()?;
     let has_key = cluster.root_ca.as_ref().is_some_and(|root| !root.signer().key_pem.is_empty());
-    let chain =
+    let certificate_chain =
         sign_node_csr(cluster, &key.request_pem, &identity, Some(external_ca).filter(|_| !has_key), now).await?;
-    Ok((key, chain.into_bytes()))
+    Ok((key, certificate_chain.into_bytes()))
 }
 
 /// Generates a new swarm's root CA and join tokens.

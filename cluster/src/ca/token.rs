@@ -46,8 +46,13 @@ impl JoinToken {
 
     /// Compares two tokens in constant time.
     pub(crate) fn equals_in_constant_time(&self, other: &str) -> bool {
-        let (a, b) = (self.to_string(), other);
-        a.len() == b.len() && a.bytes().zip(b.bytes()).fold(0, |difference, (x, y)| difference | (x ^ y)) == 0
+        let (expected_token, presented_token) = (self.to_string(), other);
+        expected_token.len() == presented_token.len()
+            && expected_token
+                .bytes()
+                .zip(presented_token.bytes())
+                .fold(0, |difference, (expected_byte, presented_byte)| difference | (expected_byte ^ presented_byte))
+                == 0
     }
 }
 

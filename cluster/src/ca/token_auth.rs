@@ -3,7 +3,7 @@
 use super::{CaError, JoinToken};
 use crate::model::{Cluster, LimitedToken, NodeRole};
 
-/// The result of a valid token.
+/// The result of validating a join token successfully.
 #[derive(Debug, PartialEq)]
 pub(super) struct Admission {
     /// The role that the token grants.
@@ -18,36 +18,34 @@ pub(super) struct Admission {
 /// # Errors
 /// If no token matches, or the matching one is expired or used up.
 pub(super) fn validate_join_token(cluster: &Cluster, token: &str, now_ns: i64) -> Result<Admission, CaError> {
-    let presented = JoinToken::parse(token)?;
+    let presented_token = JoinToken::parse(token)?;
     let tokens = cluster.root_ca.as_ref().and_then(|root| root.join_tokens.clone()).unwrap_or_default();
-    let (worker, manager) =
-        (presented.equals_in_constant_time(&tokens.worker), presented.equals_in_constant_time(&tokens.manager));
-    let limited = cluster.limited_tokens.iter().enumerate();
-    let limited =
-        limited.fold(
-            None,
-            |matched_index, (index, limited)| {
-                if presented.equals_in_constant_time(&limited.token) { Some(index) } else { matched_index }
-            },
-        );
-    if worker || manager {
-        let role = if manager { NodeRole::Manager } else { NodeRole::Worker };
+    let (is_worker_token, is_manager_token) = (
+        presented_token.equals_in_constant_time(&tokens.worker),
+        presented_token.equals_in_constant_time(&tokens.manager),
+    );
+    let limited_token = cluster.limited_tokens.iter().enumerate();
+    let limited_token = limited_token.fold(None, |matched_index, (index, limited_token)| {
+        if presented_token.equals_in_constant_time(&limited_token.token) { Some(index) } else { matched_index }
+    });
+    if is_worker_token || is_manager_token {
+        let role = if is_manager_token { NodeRole::Manager } else { NodeRole::Worker };
         return Ok(Admission { role, spent: None });
     }
-    let index = limited.ok_or(CaError::Token)?;
+    let index = limited_token.ok_or(CaError::Token)?;
     let mut updated_cluster = cluster.clone();
-    let limited = updated_cluster.limited_tokens.get_mut(index).ok_or(CaError::Token)?;
-    if is_expired(limited, now_ns) {
+    let limited_token = updated_cluster.limited_tokens.get_mut(index).ok_or(CaError::Token)?;
+    if is_expired(limited_token, now_ns) {
         return Err(CaError::TokenExpired);
     }
-    let role = limited.role();
-    let Some(remaining_uses) = &mut limited.uses_left else { return Ok(Admission { role, spent: None }) };
+    let role = limited_token.role();
+    let Some(remaining_uses) = &mut limited_token.uses_left else { return Ok(Admission { role, spent: None }) };
     *remaining_uses = remaining_uses.checked_sub(1).ok_or(CaError::TokenUsedUp)?;
     Ok(Admission { role, spent: Some(updated_cluster) })
 }
 
 fn is_expired(token: &LimitedToken, now_ns: i64) -> bool {
-    token.expires_at_ns.is_some_and(|at| at <= now_ns)
+    token.expires_at_ns.is_some_and(|expiry_ns| expiry_ns <= now_ns)
 }
 
 /// Whether the token is expired or used up.

@@ -5,7 +5,7 @@ use super::snapshot::{SKEP_TAG, Sets, Snapshot, heads, snapshots_of};
 use super::{describe_volume, is_clearly_later, short_digest, to_timestamp};
 use crate::api::{BackupPolicy, BackupWriter, CatalogEntry, DataIdentity, OriginPosition};
 
-/// One attempt to save a set of snapshots.
+/// One attempt to save a set of backup snapshots.
 #[derive(Debug, Clone, Copy)]
 pub struct BackupRequest<'a> {
     /// The swarm, or the host without a swarm, that writes the backup.
@@ -24,7 +24,7 @@ pub struct BackupRequest<'a> {
     pub operation_id: &'a str,
     /// The set's ID. Each attempt gets a new one, so that a set never mixes snapshots from different points in time.
     pub set: &'a str,
-    /// The date of the snapshots.
+    /// The timestamp to record in the new backup snapshots.
     pub now_ns: i64,
 }
 
@@ -44,17 +44,17 @@ impl BackupRequest<'_> {
     /// Finds a complete set of snapshots that an earlier attempt of this backup operation has saved. `identity` is the data identity of the
     /// first volume.
     pub fn find_saved(&self, entries: &[CatalogEntry], identity: &DataIdentity) -> Option<Vec<CatalogEntry>> {
-        let sets = Sets::new(entries);
+        let snapshot_sets = Sets::new(entries);
         // A restored or cloned swarm has the same scheduled operations as the original.
         let is_saved = |snapshot: &Snapshot<'_>| {
             snapshot.values("operation").any(|id| id == self.operation_id)
                 && self.has_written(snapshot, identity)
                 && identity.positions.iter().any(|it| it.set == snapshot.set() || it.pending_set == snapshot.set())
-                && sets.missing_member(snapshot).is_none()
+                && snapshot_sets.missing_member(snapshot).is_none()
         };
-        let saved =
+        let saved_snapshot =
             snapshots_of(entries, self.volumes.first().map_or("", String::as_str)).into_iter().rfind(is_saved)?;
-        Some(sets.entries(&saved).into_iter().cloned().collect())
+        Some(snapshot_sets.entries(&saved_snapshot).into_iter().cloned().collect())
     }
 
     /// Plans the snapshot of one volume. The caller stores `identity` before it saves the snapshot, so that this copy of the volume
@@ -68,13 +68,16 @@ impl BackupRequest<'_> {
         }
         let heads = heads(&snapshots);
         let continued_origin = identity.positions.iter().rev().find_map(|position| {
-            let head = heads.get(position.origin.as_str()).filter(|head| self.has_written(head, identity))?;
-            // Backups that overlap have the same sequence number.
-            let is_at_head = snapshots.iter().any(|it| it.sequence() == head.sequence() && it.set() == position.set);
-            (is_at_head || head.sequence() < position.sequence).then_some((position, head))
+            let newest_snapshot = heads
+                .get(position.origin.as_str())
+                .filter(|newest_snapshot| self.has_written(newest_snapshot, identity))?;
+            // Backups that overlap in time have the same sequence number.
+            let is_at_head =
+                snapshots.iter().any(|it| it.sequence() == newest_snapshot.sequence() && it.set() == position.set);
+            (is_at_head || newest_snapshot.sequence() < position.sequence).then_some((position, newest_snapshot))
         });
         let (position, parent) = match continued_origin {
-            Some((position, head)) => (position.clone(), Some(head.entry.id.clone())),
+            Some((position, newest_snapshot)) => (position.clone(), Some(newest_snapshot.entry.id.clone())),
             None => (OriginPosition { origin: short_digest(&[self.set, volume]), ..OriginPosition::default() }, None),
         };
         let mut notes = Vec::from_iter(self.clock_note(&snapshots));
@@ -93,9 +96,9 @@ impl BackupRequest<'_> {
     }
 
     /// Records that the data was saved as this snapshot.
-    pub fn record_saved(&self, identity: &mut DataIdentity, saved: &CatalogEntry) {
-        identity.parent_snapshot.clone_from(&saved.id);
-        advance(identity, position_of(&Snapshot::parse(saved)));
+    pub fn record_saved(&self, identity: &mut DataIdentity, saved_snapshot: &CatalogEntry) {
+        identity.parent_snapshot.clone_from(&saved_snapshot.id);
+        advance(identity, position_of(&Snapshot::parse(saved_snapshot)));
     }
 
     fn has_written(&self, snapshot: &Snapshot<'_>, identity: &DataIdentity) -> bool {
@@ -112,7 +115,7 @@ impl BackupRequest<'_> {
             ("migrated", identity.predates_ids),
         ];
         let (generation, policy) = (identity.generation.to_string(), policy_key(self.policy));
-        let mut values = vec![
+        let mut tag_values = vec![
             ("volume", volume),
             ("series", self.series),
             ("data", &identity.id),
@@ -125,22 +128,24 @@ impl BackupRequest<'_> {
             ("policy", &policy),
         ];
         for (key, list) in [("member", self.volumes), ("slot", self.slots), ("replaces", self.predecessors())] {
-            values.extend(list.iter().map(|value| (key, value.as_str())));
+            tag_values.extend(list.iter().map(|value| (key, value.as_str())));
         }
-        let values = values.iter().filter(|(_, value)| !value.is_empty()).map(|(key, value)| format!("{key}={value}"));
-        flags.iter().filter(|(_, is_set)| *is_set).map(|(flag, _)| (*flag).to_owned()).chain(values).collect()
+        let tag_values =
+            tag_values.iter().filter(|(_, value)| !value.is_empty()).map(|(key, value)| format!("{key}={value}"));
+        flags.iter().filter(|(_, is_set)| *is_set).map(|(flag, _)| (*flag).to_owned()).chain(tag_values).collect()
     }
 
     fn lineage_tags(&self, snapshots: &[Snapshot<'_>], identity: &DataIdentity, origin: &str) -> Vec<String> {
-        let positions = || identity.positions.iter();
-        let last_sequence = snapshots.iter().map(Snapshot::sequence).chain(positions().map(|it| it.sequence)).max();
-        let sequence = last_sequence.unwrap_or_default().saturating_add(1);
-        let mut tags = vec![format!("origin={origin}"), format!("sequence={sequence}")];
+        let origin_positions = || identity.positions.iter();
+        let last_sequence =
+            snapshots.iter().map(Snapshot::sequence).chain(origin_positions().map(|it| it.sequence)).max();
+        let next_sequence = last_sequence.unwrap_or_default().saturating_add(1);
+        let mut tags = vec![format!("origin={origin}"), format!("sequence={next_sequence}")];
         let is_listed = |position: &&OriginPosition| snapshots.iter().any(|it| it.origin() == position.origin);
-        let ancestors = positions().filter(|position| position.origin != origin).filter(is_listed);
-        tags.extend(ancestors.map(|position| format!("from={}:{}", position.origin, position.sequence)));
-        let dates = snapshots.iter().filter(|it| it.origin() == origin).map(|it| it.entry.time_ns);
-        tags.extend(dates.max().filter(|date| *date > self.now_ns).map(|date| format!("behind={date}")));
+        let ancestor_positions = origin_positions().filter(|position| position.origin != origin).filter(is_listed);
+        tags.extend(ancestor_positions.map(|position| format!("from={}:{}", position.origin, position.sequence)));
+        let snapshot_times = snapshots.iter().filter(|it| it.origin() == origin).map(|it| it.entry.time_ns);
+        tags.extend(snapshot_times.max().filter(|date| *date > self.now_ns).map(|date| format!("behind={date}")));
         tags
     }
 
@@ -149,13 +154,13 @@ impl BackupRequest<'_> {
     }
 
     fn clock_note(&self, snapshots: &[Snapshot<'_>]) -> Option<String> {
-        let other = snapshots.iter().max_by_key(|snapshot| snapshot.entry.time_ns)?;
-        is_clearly_later(other.entry.time_ns, self.now_ns).then(|| {
+        let newest_snapshot = snapshots.iter().max_by_key(|snapshot| snapshot.entry.time_ns)?;
+        is_clearly_later(newest_snapshot.entry.time_ns, self.now_ns).then(|| {
             format!(
                 "this snapshot is dated {:.0}, but an older one from {} is dated {:.0}: check the clocks",
                 to_timestamp(self.now_ns),
-                other.entry.hostname,
-                other.time()
+                newest_snapshot.entry.hostname,
+                newest_snapshot.time()
             )
         })
     }
@@ -163,22 +168,22 @@ impl BackupRequest<'_> {
     /// A note that tells the user that this backup starts a new origin (chain of snapshots), if they may expect it to continue an existing
     /// one.
     fn branch_note(&self, snapshots: &[Snapshot<'_>], identity: &DataIdentity, origin: &str) -> Option<String> {
-        if let Some(other) = snapshots.iter().rfind(|snapshot| self.has_written(snapshot, identity)) {
+        if let Some(other_snapshot) = snapshots.iter().rfind(|snapshot| self.has_written(snapshot, identity)) {
             return Some(format!(
                 "{} does not descend from its newest snapshot {:.8}, as on a reverted or cloned host: this backup starts the new \
                  origin {origin}, and the snapshots of origin {} stay",
-                describe_volume(other.volume()),
-                other.entry.id,
-                other.origin()
+                describe_volume(other_snapshot.volume()),
+                other_snapshot.entry.id,
+                other_snapshot.origin()
             ));
         }
         let is_unrelated = |it: &&Snapshot<'_>| it.data_id() != identity.id && it.series() == self.series;
-        let other = snapshots.iter().rfind(is_unrelated)?;
+        let other_snapshot = snapshots.iter().rfind(is_unrelated)?;
         Some(format!(
             "this backup of {} starts the new origin {origin}: its retention leaves the snapshots of {} (origin {})",
-            describe_volume(other.volume()),
-            if other.is_legacy() { "release 0.2.0" } else { "other data with that name" },
-            other.origin()
+            describe_volume(other_snapshot.volume()),
+            if other_snapshot.is_legacy() { "release 0.2.0" } else { "other data with that name" },
+            other_snapshot.origin()
         ))
     }
 }

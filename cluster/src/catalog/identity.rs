@@ -15,19 +15,25 @@ const REPLACED_IDS_MAX: usize = 16;
 ///
 /// # Errors
 /// The volume holds other data than expected, or an older copy.
-pub fn check_expected(volume: &str, actual: &DataIdentity, expected: Option<&DataIdentity>) -> Result<(), Error> {
-    let problem = match expected.filter(|expected| !expected.id.is_empty() && !data_guard::replaces(actual, expected)) {
-        Some(expected) if expected.id != actual.id => "other data",
-        Some(expected) if expected.generation > actual.generation => "older data",
+pub fn check_expected(
+    volume: &str,
+    actual_identity: &DataIdentity,
+    expected_identity: Option<&DataIdentity>,
+) -> Result<(), Error> {
+    let mismatch = match expected_identity.filter(|expected_identity| {
+        !expected_identity.id.is_empty() && !data_guard::replaces(actual_identity, expected_identity)
+    }) {
+        Some(expected_identity) if expected_identity.id != actual_identity.id => "other data",
+        Some(expected_identity) if expected_identity.generation > actual_identity.generation => "older data",
         _ => return Ok(()),
     };
     Err(Error::conflict(format!(
-        "volume {volume} has {problem} than the swarm has recorded: run `skep volume restore {volume}`, or \
+        "volume {volume} has {mismatch} than the swarm has recorded: run `skep volume restore {volume}`, or \
          `skep volume accept-loss {volume}` to go on with it"
     )))
 }
 
-/// The identity of the destination of a move.
+/// The data identity that a volume has on the destination node after a move.
 pub fn moved_identity(source: &DataIdentity) -> DataIdentity {
     DataIdentity { generation: source.generation.saturating_add(GENERATION_STEP), ..source.clone() }
 }
@@ -39,16 +45,16 @@ pub fn replacement_identity(new_id: &str, previous: &DataIdentity) -> DataIdenti
     identity
 }
 
-/// The identity of a restored volume. `local` is that of the volume that it replaces on the node.
+/// The data identity of a restored volume. `local_identity` belongs to the volume that it replaces on the node.
 pub fn restored_identity(
     item: &RestoreItem,
     entries: &[CatalogEntry],
-    local: Option<&DataIdentity>,
+    local_identity: Option<&DataIdentity>,
     new_id: &str,
 ) -> DataIdentity {
     let entry = item.snapshot.clone().unwrap_or_default();
     let snapshot = Snapshot::parse(&entry);
-    let previous = || item.replaces.iter().chain(local).filter(|previous| !previous.id.is_empty());
+    let previous = || item.replaces.iter().chain(local_identity).filter(|previous| !previous.id.is_empty());
     let id = match (item.is_fork, snapshot.is_legacy()) {
         (true, _) => new_id,
         (false, false) => snapshot.data_id(),
@@ -65,8 +71,8 @@ pub fn restored_identity(
     previous().for_each(|previous| succeed(&mut identity, previous));
     // A deliberate restore continues the snapshot's origin, even if the snapshot is not the newest in it.
     let snapshots = snapshots_of(entries, snapshot.volume());
-    let head = snapshots.iter().rfind(|other| !item.is_fork && other.origin() == snapshot.origin());
-    advance(&mut identity, position_of(head.unwrap_or(&snapshot)));
+    let newest_snapshot = snapshots.iter().rfind(|other| !item.is_fork && other.origin() == snapshot.origin());
+    advance(&mut identity, position_of(newest_snapshot.unwrap_or(&snapshot)));
     identity
 }
 
@@ -74,12 +80,14 @@ pub fn restored_identity(
 pub fn swarm_identity(entries: &[CatalogEntry], writer: &BackupWriter) -> DataIdentity {
     let mut identity = DataIdentity { id: "swarm".to_owned(), ..DataIdentity::default() };
     let snapshots = snapshots_of(entries, "");
-    if let Some(head) = snapshots.iter().rfind(|it| !it.is_legacy() && it.writer() == writer.id) {
-        inherit_ancestors(&mut identity, head);
-        advance(&mut identity, position_of(head));
+    if let Some(newest_snapshot) = snapshots.iter().rfind(|it| !it.is_legacy() && it.writer() == writer.id) {
+        inherit_ancestors(&mut identity, newest_snapshot);
+        advance(&mut identity, position_of(newest_snapshot));
     } else {
-        for head in heads(&snapshots).into_values().filter(|head| is_ancestor(writer, head)) {
-            advance(&mut identity, position_of(head));
+        for newest_snapshot in
+            heads(&snapshots).into_values().filter(|newest_snapshot| is_ancestor(writer, newest_snapshot))
+        {
+            advance(&mut identity, position_of(newest_snapshot));
         }
     }
     identity
@@ -88,9 +96,13 @@ pub fn swarm_identity(entries: &[CatalogEntry], writer: &BackupWriter) -> DataId
 /// Marks the swarm's state as a descendant of the state snapshots that release 0.2.0 saved on one of `nodes`, given as host name and join
 /// time. This only decides which snapshot is the latest. Retention never removes those snapshots.
 pub fn adopt_legacy_states(identity: &mut DataIdentity, entries: &[CatalogEntry], nodes: &[(String, i64)]) {
-    for head in heads(&snapshots_of(entries, "")).into_values().filter(|head| head.is_legacy()) {
-        if nodes.iter().any(|(name, joined_ns)| *name == head.entry.hostname && *joined_ns < head.entry.time_ns) {
-            advance(identity, position_of(head));
+    for newest_snapshot in
+        heads(&snapshots_of(entries, "")).into_values().filter(|newest_snapshot| newest_snapshot.is_legacy())
+    {
+        if nodes.iter().any(|(name, joined_ns)| {
+            *name == newest_snapshot.entry.hostname && *joined_ns < newest_snapshot.entry.time_ns
+        }) {
+            advance(identity, position_of(newest_snapshot));
         }
     }
 }
@@ -133,11 +145,19 @@ pub(super) fn position_of(snapshot: &Snapshot<'_>) -> OriginPosition {
 /// in that chain, it keeps that position.
 pub(super) fn advance(identity: &mut DataIdentity, position: OriginPosition) {
     let positions = &mut identity.positions;
-    let existing =
-        positions.iter().position(|existing| existing.origin == position.origin).map(|index| positions.remove(index));
+    let existing_position = positions
+        .iter()
+        .position(|existing_position| existing_position.origin == position.origin)
+        .map(|index| positions.remove(index));
     if positions.len() >= POSITIONS_MAX {
-        // Backups that keep failing in one repository must not displace the position in another.
-        positions.remove(positions.iter().position(|existing| existing.sequence == 0).unwrap_or_default());
+        // Evict a position with sequence 0 first, so that backups that keep failing in one repository do not displace the position recorded
+        // for another repository.
+        positions
+            .remove(positions.iter().position(|existing_position| existing_position.sequence == 0).unwrap_or_default());
     }
-    positions.push(existing.filter(|existing| existing.sequence > position.sequence).unwrap_or(position));
+    positions.push(
+        existing_position
+            .filter(|existing_position| existing_position.sequence > position.sequence)
+            .unwrap_or(position),
+    );
 }

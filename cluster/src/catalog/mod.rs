@@ -36,7 +36,7 @@ fn to_timestamp(time_ns: i64) -> Timestamp {
     Timestamp::from_nanosecond(time_ns.into()).unwrap_or_default()
 }
 
-/// Twelve hexadecimal digits that depend on all parts.
+/// Returns the first twelve hexadecimal digits of a SHA-256 hash over all `parts`.
 fn short_digest(parts: &[&str]) -> String {
     let digest = ring::digest::digest(&ring::digest::SHA256, parts.join("\0").as_bytes());
     format!("{:012x}", digest.as_ref().iter().take(6).fold(0, |value, byte| value << 8 | u64::from(*byte)))

@@ -8,15 +8,15 @@ use super::select::RestoreQuery;
 use super::snapshot::{Snapshot, heads};
 use crate::error::Error;
 
-/// How many origins an error lists.
+/// The maximum number of backup origins that an error message lists.
 const LISTED_MAX: usize = 20;
 
 impl RestoreQuery<'_> {
     /// Returns the newest snapshot of the origin that the restore refers to. Fails if that origin is ambiguous.
     pub(super) fn choose_origin<'s, 'a>(&self, snapshots: &'s [Snapshot<'a>]) -> Result<&'s Snapshot<'a>, Error> {
         let all_heads = Vec::from_iter(heads(snapshots).into_values());
-        let candidates = if self.origin.is_empty() { self.candidates(&all_heads) } else { all_heads.clone() };
-        match candidates[..] {
+        let candidate_heads = if self.origin.is_empty() { self.candidates(&all_heads) } else { all_heads.clone() };
+        match candidate_heads[..] {
             [] if all_heads.is_empty() => Err(self.not_found_error("")),
             [head] if !self.may_be_another_slots(head) => {
                 match all_heads.iter().find(|it| self.was_restored_after(it, head)) {
@@ -25,26 +25,28 @@ impl RestoreQuery<'_> {
                 }
             }
             [] | [_] => Err(self.choice_error("has no backup that is known to be of this data", &all_heads)),
-            _ => Err(self.choice_error("has backups of several origins", &candidates)),
+            _ => Err(self.choice_error("has backups of several origins", &candidate_heads)),
         }
     }
 
     fn candidates<'s, 'a>(&self, all_heads: &[&'s Snapshot<'a>]) -> Vec<&'s Snapshot<'a>> {
-        let mut heads = Vec::from_iter(all_heads.iter().copied().filter(|head| !self.is_excluded(head)));
+        let mut origin_heads = Vec::from_iter(all_heads.iter().copied().filter(|head| !self.is_excluded(head)));
         let is_replaced = |head: &Snapshot<'_>| {
-            self.current.is_some_and(|current| current.replaced_ids.iter().any(|id| id == head.data_id()))
+            self.current
+                .is_some_and(|current_identity| current_identity.replaced_ids.iter().any(|id| id == head.data_id()))
         };
-        let has_lineage = heads.iter().any(|head| self.is_in_lineage(head));
+        let has_lineage = origin_heads.iter().any(|head| self.is_in_lineage(head));
         if has_lineage {
-            heads.retain(|head| self.is_in_lineage(head) || !is_replaced(head));
+            origin_heads.retain(|head| self.is_in_lineage(head) || !is_replaced(head));
         }
         let possible_successors =
-            Vec::from_iter(heads.iter().copied().filter(|head| !has_lineage || self.is_in_lineage(head)));
-        heads.retain(|head| !possible_successors.iter().any(|later| self.continues(later, head)));
+            Vec::from_iter(origin_heads.iter().copied().filter(|head| !has_lineage || self.is_in_lineage(head)));
+        origin_heads
+            .retain(|head| !possible_successors.iter().any(|later_snapshot| self.continues(later_snapshot, head)));
         let local_heads =
-            Vec::from_iter(heads.iter().copied().filter(|it| self.is_in_lineage(it) && self.has_written(it)));
-        heads.retain(|head| !local_heads.iter().any(|local_head| self.is_relative(local_head, head)));
-        heads
+            Vec::from_iter(origin_heads.iter().copied().filter(|it| self.is_in_lineage(it) && self.has_written(it)));
+        origin_heads.retain(|head| !local_heads.iter().any(|local_head| self.is_relative(local_head, head)));
+        origin_heads
     }
 
     /// Whether the snapshot is known to belong to another slot, or to another swarm's recovery drill.
@@ -56,29 +58,33 @@ impl RestoreQuery<'_> {
             || snapshot.is_drill() && !self.has_written(snapshot) && !self.is_in_lineage(snapshot)
     }
 
-    /// Whether the current data comes from the origin of `source`, while `head` is a snapshot of the volume's earlier data.
-    fn was_restored_after(&self, source: &Snapshot<'_>, head: &Snapshot<'_>) -> bool {
+    /// Whether the current data comes from the origin of `source`, while `origin_head` is a snapshot of the volume's earlier data.
+    fn was_restored_after(&self, source: &Snapshot<'_>, origin_head: &Snapshot<'_>) -> bool {
         let position = self.current.and_then(|it| it.positions.iter().find(|it| it.origin == source.origin()));
-        source.origin() != head.origin()
-            && position.is_some_and(|it| it.sequence > head.sequence() || !self.is_in_lineage(head))
+        source.origin() != origin_head.origin()
+            && position.is_some_and(|it| it.sequence > origin_head.sequence() || !self.is_in_lineage(origin_head))
     }
 
-    /// Whether `head` may belong to another slot, because release 0.2.0 gave the same series to the volumes of different services.
-    fn may_be_another_slots(&self, head: &Snapshot<'_>) -> bool {
-        let is_chosen = !self.origin.is_empty() || !self.host.is_empty() || self.is_in_lineage(head);
-        head.is_legacy() && !is_chosen && !self.others.is_empty() && head.entry.hostname != self.current_host
+    /// Whether `origin_head` may belong to another slot, because release 0.2.0 gave the same series to the volumes of different services.
+    fn may_be_another_slots(&self, origin_head: &Snapshot<'_>) -> bool {
+        let is_chosen = !self.origin.is_empty() || !self.host.is_empty() || self.is_in_lineage(origin_head);
+        origin_head.is_legacy()
+            && !is_chosen
+            && !self.others.is_empty()
+            && origin_head.entry.hostname != self.current_host
     }
 
     /// Whether the volume's current data has been saved in, or restored from, the chain of snapshots (origin) that `snapshot` belongs to.
     pub(super) fn is_in_lineage(&self, snapshot: &Snapshot<'_>) -> bool {
-        self.current.is_some_and(|current| current.positions.iter().any(|it| it.origin == snapshot.origin()))
+        self.current
+            .is_some_and(|current_identity| current_identity.positions.iter().any(|it| it.origin == snapshot.origin()))
             || self.is_current_data(snapshot) && (self.has_written(snapshot) || self.is_by_ancestor(snapshot))
     }
 
     /// Whether an unrelated writer saved the snapshot from its own copy of the current data, and the local copy does not descend from that
     /// snapshot.
     pub(super) fn has_diverged_from(&self, snapshot: &Snapshot<'_>) -> bool {
-        let mut positions = self.current.iter().flat_map(|current| &current.positions);
+        let mut positions = self.current.iter().flat_map(|current_identity| &current_identity.positions);
         self.is_current_data(snapshot)
             && !self.has_written(snapshot)
             && !self.is_by_ancestor(snapshot)
@@ -86,7 +92,7 @@ impl RestoreQuery<'_> {
     }
 
     fn is_current_data(&self, snapshot: &Snapshot<'_>) -> bool {
-        !snapshot.is_legacy() && self.current.is_some_and(|current| current.id == snapshot.data_id())
+        !snapshot.is_legacy() && self.current.is_some_and(|current_identity| current_identity.id == snapshot.data_id())
     }
 
     fn has_written(&self, snapshot: &Snapshot<'_>) -> bool {
@@ -97,35 +103,41 @@ impl RestoreQuery<'_> {
         self.writer.is_some_and(|writer| is_ancestor(writer, snapshot))
     }
 
-    /// Whether the chain of snapshots (origin) of `later` takes over where the chain of `head` ends.
-    fn continues(&self, later: &Snapshot<'_>, head: &Snapshot<'_>) -> bool {
-        if later.sequence() <= head.sequence() {
+    /// Whether the chain of snapshots (origin) of `later_snapshot` takes over where the chain of `origin_head` ends.
+    fn continues(&self, later_snapshot: &Snapshot<'_>, origin_head: &Snapshot<'_>) -> bool {
+        if later_snapshot.sequence() <= origin_head.sequence() {
             return false;
         }
-        if head.is_legacy() && head.is_swarm() {
-            return later.descends_from(head) && later.entry.time_ns > head.entry.time_ns;
+        if origin_head.is_legacy() && origin_head.is_swarm() {
+            return later_snapshot.descends_from(origin_head)
+                && later_snapshot.entry.time_ns > origin_head.entry.time_ns;
         }
-        if head.is_legacy() {
-            let is_same_copy = later.series() == head.series()
-                && later.entry.hostname == head.entry.hostname
-                && self.current.is_none_or(|current| !current.predates_ids);
-            return later.has_tag("migrated")
-                && (self.is_in_lineage(later) || is_same_copy && later.entry.time_ns > head.entry.time_ns);
+        if origin_head.is_legacy() {
+            let is_same_copy = later_snapshot.series() == origin_head.series()
+                && later_snapshot.entry.hostname == origin_head.entry.hostname
+                && self.current.is_none_or(|current_identity| !current_identity.predates_ids);
+            return later_snapshot.has_tag("migrated")
+                && (self.is_in_lineage(later_snapshot)
+                    || is_same_copy && later_snapshot.entry.time_ns > origin_head.entry.time_ns);
         }
-        let is_successor = later.writer() == head.writer() || later.values("replaces").any(|id| id == head.writer());
-        later.descends_from(head) && (self.is_in_lineage(later) || is_successor && later.data_id() == head.data_id())
+        let is_successor = later_snapshot.writer() == origin_head.writer()
+            || later_snapshot.values("replaces").any(|id| id == origin_head.writer());
+        later_snapshot.descends_from(origin_head)
+            && (self.is_in_lineage(later_snapshot) || is_successor && later_snapshot.data_id() == origin_head.data_id())
     }
 
-    /// Whether `head` is a snapshot of a copy that was restored from the local copy, or from which the local copy was restored.
-    fn is_relative(&self, local_head: &Snapshot<'_>, head: &Snapshot<'_>) -> bool {
-        let is_related = head.branches_from(local_head) || local_head.branches_from(head) || self.is_in_lineage(head);
+    /// Whether `origin_head` is a snapshot of a copy that was restored from the local copy, or from which the local copy was restored.
+    fn is_relative(&self, local_head: &Snapshot<'_>, origin_head: &Snapshot<'_>) -> bool {
+        let is_related = origin_head.branches_from(local_head)
+            || local_head.branches_from(origin_head)
+            || self.is_in_lineage(origin_head);
         is_related
             && self.is_current_data(local_head)
-            && (head.writer(), head.data_id()) != (local_head.writer(), local_head.data_id())
+            && (origin_head.writer(), origin_head.data_id()) != (local_head.writer(), local_head.data_id())
     }
 
-    pub(super) fn choice_error(&self, problem: &str, heads: &[&Snapshot<'_>]) -> Error {
-        let newest_first = heads.iter().sorted_by_key(|head| head.sequence()).rev();
+    pub(super) fn choice_error(&self, problem: &str, origin_heads: &[&Snapshot<'_>]) -> Error {
+        let newest_first = origin_heads.iter().sorted_by_key(|head| head.sequence()).rev();
         Error::bad_argument(format!(
             "{} {problem}: choose one with --origin ORIGIN or --at ID (see `skep backup ls`)\n{}",
             describe_volume(self.volume),
@@ -133,17 +145,26 @@ impl RestoreQuery<'_> {
         ))
     }
 
-    fn describe_origin(&self, head: &Snapshot<'_>) -> String {
+    fn describe_origin(&self, origin_head: &Snapshot<'_>) -> String {
         let remarks = [
-            ("the data that the volume has now", self.is_current_data(head)),
-            ("by another swarm or host", self.writer.is_some() && !head.is_legacy() && !self.has_written(head)),
-            ("a drill", head.is_drill()),
-            ("by release 0.2.0", head.is_legacy()),
+            ("the data that the volume has now", self.is_current_data(origin_head)),
+            (
+                "by another swarm or host",
+                self.writer.is_some() && !origin_head.is_legacy() && !self.has_written(origin_head),
+            ),
+            ("a drill", origin_head.is_drill()),
+            ("by release 0.2.0", origin_head.is_legacy()),
         ];
         let remarks = remarks.into_iter().filter(|(_, applies)| *applies).map(|(remark, _)| remark);
-        let details = [head.entry.hostname.as_str()].into_iter().chain(head.slots()).chain(remarks).join(", ");
-        let (origin, entry) = (head.origin(), head.entry);
-        format!("  {origin}: snapshot {:.8} of {:.0}, {} bytes, from {details}", entry.id, head.time(), entry.bytes)
-            .replace(char::is_control, " ")
+        let details =
+            [origin_head.entry.hostname.as_str()].into_iter().chain(origin_head.slots()).chain(remarks).join(", ");
+        let (origin, entry) = (origin_head.origin(), origin_head.entry);
+        format!(
+            "  {origin}: snapshot {:.8} of {:.0}, {} bytes, from {details}",
+            entry.id,
+            origin_head.time(),
+            entry.bytes
+        )
+        .replace(char::is_control, " ")
     }
 }

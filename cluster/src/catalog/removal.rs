@@ -15,33 +15,33 @@ const ID_CHARS_MIN: usize = 8;
 /// An ID does not name exactly one snapshot, or one of the snapshots is protected.
 pub fn select_for_removal(
     entries: &[CatalogEntry],
-    damaged: &[String],
+    damaged_ids: &[String],
     writer: &BackupWriter,
     removal: &SnapshotRemoval,
 ) -> Result<Vec<CatalogEntry>, Error> {
-    let (sets, mut selected) = (Sets::new(entries), Vec::new());
+    let (snapshot_sets, mut selected_snapshots) = (Sets::new(entries), Vec::new());
     for id in &removal.ids {
-        let matches = entries.iter().filter(|entry| id.len() >= ID_CHARS_MIN && entry.id.starts_with(id));
-        let entry = matches.exactly_one().map_err(|_| {
+        let matching_entries = entries.iter().filter(|entry| id.len() >= ID_CHARS_MIN && entry.id.starts_with(id));
+        let entry = matching_entries.exactly_one().map_err(|_| {
             Error::not_found(format!("{id:?} is not the ID of exactly one snapshot: see `skep backup ls`"))
         })?;
-        selected.extend(sets.entries(&Snapshot::parse(entry)));
+        selected_snapshots.extend(snapshot_sets.entries(&Snapshot::parse(entry)));
     }
-    for snapshot in selected.iter().copied().map(Snapshot::parse) {
+    for snapshot in selected_snapshots.iter().copied().map(Snapshot::parse) {
         let id = &snapshot.entry.id;
         if writer.is_drill && !snapshot.is_drill() {
             return Err(Error::conflict(format!("this swarm is a drill: remove snapshot {id:.8} from the original")));
         }
         if !removal.force
-            && let Some(reason) =
-                foreign_reason(&snapshot, writer).or_else(|| needed_reason(&snapshot, entries, &sets, damaged))
+            && let Some(reason) = foreign_reason(&snapshot, writer)
+                .or_else(|| needed_reason(&snapshot, entries, &snapshot_sets, damaged_ids))
         {
             return Err(Error::conflict(format!(
                 "snapshot {id:.8} {reason}, so nothing was removed: pass --force to remove it"
             )));
         }
     }
-    Ok(selected.into_iter().unique_by(|entry| &entry.id).cloned().collect())
+    Ok(selected_snapshots.into_iter().unique_by(|entry| &entry.id).cloned().collect())
 }
 
 fn foreign_reason(snapshot: &Snapshot<'_>, writer: &BackupWriter) -> Option<&'static str> {
@@ -60,18 +60,21 @@ fn needed_reason<'a>(
     snapshot: &Snapshot<'a>,
     entries: &'a [CatalogEntry],
     sets: &Sets<'a>,
-    damaged: &[String],
+    damaged_ids: &[String],
 ) -> Option<&'static str> {
     let mut origin_snapshots = snapshots_of(entries, snapshot.volume());
-    origin_snapshots.retain(|other| other.origin() == snapshot.origin() && !damaged.contains(&other.entry.id));
-    let is_set_intact = |other: &&Snapshot<'a>| {
-        sets.missing_member(other).is_none() && sets.entries(other).iter().all(|it| !damaged.contains(&it.id))
+    origin_snapshots.retain(|other_snapshot| {
+        other_snapshot.origin() == snapshot.origin() && !damaged_ids.contains(&other_snapshot.entry.id)
+    });
+    let is_set_intact = |other_snapshot: &&Snapshot<'a>| {
+        sets.missing_member(other_snapshot).is_none()
+            && sets.entries(other_snapshot).iter().all(|set_entry| !damaged_ids.contains(&set_entry.id))
     };
-    let newest = origin_snapshots.last()?;
+    let newest_snapshot = origin_snapshots.last()?;
     // If no set is complete and undamaged, this volume can still be restored alone from its newest snapshot.
-    if origin_snapshots.iter().rfind(is_set_intact).unwrap_or(newest).entry.id == snapshot.entry.id {
+    if origin_snapshots.iter().rfind(is_set_intact).unwrap_or(newest_snapshot).entry.id == snapshot.entry.id {
         return Some("is the newest good one of its origin");
     }
-    (newest.entry.id == snapshot.entry.id && sets.missing_member(snapshot).is_some())
+    (newest_snapshot.entry.id == snapshot.entry.id && sets.missing_member(snapshot).is_some())
         .then_some("may belong to a backup that is still running")
 }

@@ -11,82 +11,103 @@ use crate::api::{BackupPolicy, BackupRetention, CatalogEntry};
 use crate::error::Error;
 
 impl BackupRequest<'_> {
-    /// The IDs of the snapshots to remove now that the set `saved` is among `entries`. A set expires only as a whole.
+    /// The IDs of the snapshots that expire now that a backup has added `saved_entries` to `entries`. The snapshots of one backup set
+    /// expire only together.
     ///
     /// # Errors
     /// This host does not know a policy's time zone.
     pub fn expired(
         &self,
         entries: &[CatalogEntry],
-        saved: &[CatalogEntry],
-        damaged: &[String],
+        saved_entries: &[CatalogEntry],
+        damaged_ids: &[String],
     ) -> Result<Vec<String>, Error> {
-        let sets = Sets::new(entries);
+        let snapshot_sets = Sets::new(entries);
         let is_set_intact = |snapshot: &Snapshot<'_>| {
-            sets.missing_member(snapshot).is_none() && sets.entries(snapshot).iter().all(|it| !damaged.contains(&it.id))
+            snapshot_sets.missing_member(snapshot).is_none()
+                && snapshot_sets.entries(snapshot).iter().all(|set_entry| !damaged_ids.contains(&set_entry.id))
         };
-        let mut candidates = Vec::new();
-        for newest in saved.iter().map(Snapshot::parse) {
-            let governed = self.governed(entries, &newest);
-            let retained = self.retained_ids(&governed, is_set_intact)?;
-            candidates.extend(governed.into_iter().filter(|it| !retained.contains(it.entry.id.as_str())));
+        let mut expiry_candidates = Vec::new();
+        for saved_snapshot in saved_entries.iter().map(Snapshot::parse) {
+            let managed_snapshots = self.governed(entries, &saved_snapshot);
+            let ids_to_retain = self.retained_ids(&managed_snapshots, is_set_intact)?;
+            expiry_candidates.extend(
+                managed_snapshots.into_iter().filter(|set_entry| !ids_to_retain.contains(set_entry.entry.id.as_str())),
+            );
         }
-        let ids: BTreeSet<_> = candidates.iter().map(|snapshot| &snapshot.entry.id).collect();
-        candidates.retain(|snapshot| sets.entries(snapshot).iter().all(|entry| ids.contains(&entry.id)));
-        Ok(candidates.iter().map(|snapshot| snapshot.entry.id.clone()).collect())
+        let ids: BTreeSet<_> = expiry_candidates.iter().map(|snapshot| &snapshot.entry.id).collect();
+        expiry_candidates
+            .retain(|snapshot| snapshot_sets.entries(snapshot).iter().all(|entry| ids.contains(&entry.id)));
+        Ok(expiry_candidates.iter().map(|snapshot| snapshot.entry.id.clone()).collect())
     }
 
     /// The IDs of all snapshots whose damage can change the result of [`Self::expired`].
-    pub fn governed_ids(&self, entries: &[CatalogEntry], saved: &[CatalogEntry]) -> Vec<String> {
-        let sets = Sets::new(entries);
-        let governed = saved.iter().flat_map(|newest| self.governed(entries, &Snapshot::parse(newest)));
-        governed.flat_map(|snapshot| sets.entries(&snapshot)).map(|entry| entry.id.clone()).unique().collect()
+    pub fn governed_ids(&self, entries: &[CatalogEntry], saved_entries: &[CatalogEntry]) -> Vec<String> {
+        let snapshot_sets = Sets::new(entries);
+        let managed_snapshots =
+            saved_entries.iter().flat_map(|saved_entry| self.governed(entries, &Snapshot::parse(saved_entry)));
+        managed_snapshots
+            .flat_map(|snapshot| snapshot_sets.entries(&snapshot))
+            .map(|entry| entry.id.clone())
+            .unique()
+            .collect()
     }
 
-    /// The snapshots that the retention may remove, oldest first, and then `newest`.
-    fn governed<'a>(&self, entries: &'a [CatalogEntry], newest: &Snapshot<'a>) -> Vec<Snapshot<'a>> {
-        let snapshots = snapshots_of(entries, newest.volume());
-        let takeover = snapshots.iter().find(|it| it.writer() == self.writer.id && it.origin() == newest.origin());
+    /// The snapshots that the retention may remove, oldest first, and then `newest_snapshot`.
+    fn governed<'a>(&self, entries: &'a [CatalogEntry], newest_snapshot: &Snapshot<'a>) -> Vec<Snapshot<'a>> {
+        let snapshots = snapshots_of(entries, newest_snapshot.volume());
+        let first_writer_snapshot = snapshots
+            .iter()
+            .find(|snapshot| snapshot.writer() == self.writer.id && snapshot.origin() == newest_snapshot.origin());
         // If a swarm that this one replaced has saved a snapshot since the takeover, it is still running and keeps its snapshots.
         let mut inherited_heads = heads(&snapshots);
         inherited_heads.retain(|_, head| {
             self.predecessors().iter().any(|id| id == head.writer())
-                && takeover.is_some_and(|it| it.descends_from(head))
+                && first_writer_snapshot.is_some_and(|snapshot| snapshot.descends_from(head))
         });
         // Two clones that back up at the same time use the same sequence number.
-        let counts = snapshots.iter().counts_by(|it| (it.origin(), it.sequence()));
-        let is_governed = |it: &&Snapshot<'_>| {
-            (it.origin() == newest.origin() && it.writer() == self.writer.id
-                || inherited_heads.contains_key(it.origin()))
-                && it.data_id() == newest.data_id()
-                && it.value("trigger") == newest.value("trigger")
-                && (1..newest.sequence()).contains(&it.sequence())
-                && counts.get(&(it.origin(), it.sequence())) == Some(&1)
+        let counts_by_position = snapshots.iter().counts_by(|snapshot| (snapshot.origin(), snapshot.sequence()));
+        let is_managed = |snapshot: &&Snapshot<'_>| {
+            (snapshot.origin() == newest_snapshot.origin() && snapshot.writer() == self.writer.id
+                || inherited_heads.contains_key(snapshot.origin()))
+                && snapshot.data_id() == newest_snapshot.data_id()
+                && snapshot.value("trigger") == newest_snapshot.value("trigger")
+                && (1..newest_snapshot.sequence()).contains(&snapshot.sequence())
+                && counts_by_position.get(&(snapshot.origin(), snapshot.sequence())) == Some(&1)
         };
-        snapshots.iter().filter(is_governed).chain([newest]).cloned().collect()
+        snapshots.iter().filter(is_managed).chain([newest_snapshot]).cloned().collect()
     }
 
     /// The IDs of the snapshots that at least one policy retains. Each policy applies to its own snapshots and to those of schedules that
     /// no longer exist.
     fn retained_ids<'a>(
         &self,
-        governed: &[Snapshot<'a>],
-        is_good: impl Fn(&Snapshot<'a>) -> bool,
+        managed_snapshots: &[Snapshot<'a>],
+        is_intact: impl Fn(&Snapshot<'a>) -> bool,
     ) -> Result<BTreeSet<&'a str>, Error> {
-        let policies = Vec::from_iter(self.other_policies.iter().chain([self.policy]).map(|it| (policy_key(it), it)));
+        let policies = Vec::from_iter(
+            self.other_policies
+                .iter()
+                .chain([self.policy])
+                .map(|backup_policy| (policy_key(backup_policy), backup_policy)),
+        );
         let is_orphan = |snapshot: &Snapshot<'_>| policies.iter().all(|(key, _)| key != snapshot.value("policy"));
         // A volume may be empty only because its disk is missing, so the last snapshot with content is always retained.
-        let last_with_content = governed.iter().rfind(|snapshot| snapshot.entry.bytes > 0 && is_good(snapshot));
-        let mut retained = BTreeSet::from_iter(last_with_content.map(|snapshot| snapshot.entry.id.as_str()));
+        let last_with_content =
+            managed_snapshots.iter().rfind(|snapshot| snapshot.entry.bytes > 0 && is_intact(snapshot));
+        let mut ids_to_retain = BTreeSet::from_iter(last_with_content.map(|snapshot| snapshot.entry.id.as_str()));
         for (key, policy) in &policies {
-            let mut policy_snapshots =
-                Vec::from_iter(governed.iter().filter(|it| it.value("policy") == key || is_orphan(it)));
+            let mut policy_snapshots = Vec::from_iter(
+                managed_snapshots
+                    .iter()
+                    .filter(|backup_policy| backup_policy.value("policy") == key || is_orphan(backup_policy)),
+            );
             // A damaged or incomplete set is retained as long as an intact one would be, but never displaces an intact one.
-            retained.extend(kept_by_policy(&policy_snapshots, policy)?);
-            policy_snapshots.retain(|snapshot| is_good(snapshot));
-            retained.extend(kept_by_policy(&policy_snapshots, policy)?);
+            ids_to_retain.extend(kept_by_policy(&policy_snapshots, policy)?);
+            policy_snapshots.retain(|snapshot| is_intact(snapshot));
+            ids_to_retain.extend(kept_by_policy(&policy_snapshots, policy)?);
         }
-        Ok(retained)
+        Ok(ids_to_retain)
     }
 }
 
@@ -94,45 +115,47 @@ impl BackupRequest<'_> {
 /// The retention periods are therefore counted twice, once trusting each clock, over the snapshots whose dates are then consistent. A
 /// snapshot that is in neither count is retained.
 fn kept_by_policy<'a>(snapshots: &[&Snapshot<'a>], policy: &BackupPolicy) -> Result<Vec<&'a str>, Error> {
-    let id = |snapshot: &&Snapshot<'a>| snapshot.entry.id.as_str();
-    let Some(keep) = policy.keep.filter(|keep| *keep != BackupRetention::default()) else {
-        return Ok(snapshots.iter().map(id).collect());
+    let snapshot_id = |snapshot: &&Snapshot<'a>| snapshot.entry.id.as_str();
+    let Some(retention) = policy.keep.filter(|retention| *retention != BackupRetention::default()) else {
+        return Ok(snapshots.iter().map(snapshot_id).collect());
     };
-    let mut retained = Vec::from_iter(snapshots.iter().rev().take(keep.last.max(1) as usize).map(id));
-    let periods = [
-        (keep.hourly, "%F %H%z"),
-        (keep.daily, "%F"),
-        (keep.weekly, "%G %V"),
-        (keep.monthly, "%Y %m"),
-        (keep.yearly, "%Y"),
+    let mut retained_ids = Vec::from_iter(snapshots.iter().rev().take(retention.last.max(1) as usize).map(snapshot_id));
+    let retention_periods = [
+        (retention.hourly, "%F %H%z"),
+        (retention.daily, "%F"),
+        (retention.weekly, "%G %V"),
+        (retention.monthly, "%Y %m"),
+        (retention.yearly, "%Y"),
     ];
-    if periods.iter().all(|(count, _)| *count == 0) {
-        return Ok(retained);
+    if retention_periods.iter().all(|(count, _)| *count == 0) {
+        return Ok(retained_ids);
     }
     let zone = load_zone(&policy.time_zone)?;
     let consistent_lists = believed_dates(snapshots);
-    let counted_ids: BTreeSet<_> = consistent_lists.iter().flatten().map(id).collect();
-    retained.extend(snapshots.iter().map(id).filter(|id| !counted_ids.contains(id)));
-    for (newest_first, (count, format)) in consistent_lists.iter().cartesian_product(periods) {
-        let period_of = |snapshot: &&&Snapshot<'_>| snapshot.time().to_zoned(zone.clone()).strftime(format).to_string();
-        // As in restic, a count that is not used up also keeps the oldest snapshot.
-        retained
-            .extend(newest_first.iter().unique_by(period_of).chain(newest_first.last()).take(count as usize).map(id));
+    let counted_ids: BTreeSet<_> = consistent_lists.iter().flatten().map(snapshot_id).collect();
+    retained_ids.extend(snapshots.iter().map(snapshot_id).filter(|snapshot_id| !counted_ids.contains(snapshot_id)));
+    for (newest_first, (count, period_format)) in consistent_lists.iter().cartesian_product(retention_periods) {
+        let period_of =
+            |snapshot: &&&Snapshot<'_>| snapshot.time().to_zoned(zone.clone()).strftime(period_format).to_string();
+        // As in restic, a retention rule that finds fewer periods than its count also keeps the oldest snapshot.
+        retained_ids.extend(
+            newest_first.iter().unique_by(period_of).chain(newest_first.last()).take(count as usize).map(snapshot_id),
+        );
     }
-    Ok(retained)
+    Ok(retained_ids)
 }
 
 /// Returns two lists of the snapshots whose dates agree with the order in which they were saved, each newest first. The first omits those
 /// dated after a snapshot that was saved later. The second omits those dated before a snapshot that was saved earlier.
 fn believed_dates<'s, 'a>(snapshots: &[&'s Snapshot<'a>]) -> [Vec<&'s Snapshot<'a>>; 2] {
-    let (mut earliest, mut latest) = (i64::MAX, i64::MIN);
+    let (mut earliest_ns, mut latest_ns) = (i64::MAX, i64::MIN);
     let not_ahead = Vec::from_iter(snapshots.iter().copied().rev().filter(|snapshot| {
-        earliest = earliest.min(snapshot.entry.time_ns);
-        earliest == snapshot.entry.time_ns
+        earliest_ns = earliest_ns.min(snapshot.entry.time_ns);
+        earliest_ns == snapshot.entry.time_ns
     }));
     let mut not_behind = Vec::from_iter(snapshots.iter().copied().filter(|snapshot| {
-        latest = latest.max(snapshot.entry.time_ns);
-        latest == snapshot.entry.time_ns && snapshot.contradicting_time_ns().is_none()
+        latest_ns = latest_ns.max(snapshot.entry.time_ns);
+        latest_ns == snapshot.entry.time_ns && snapshot.contradicting_time_ns().is_none()
     }));
     not_behind.reverse();
     [not_ahead, not_behind]

@@ -28,7 +28,7 @@ pub struct RestoreQuery<'a> {
     pub current_host: &'a str,
     /// The IDs of the data that other slots have under this volume name.
     pub others: &'a [String],
-    /// The swarm or host that restores.
+    /// The identity of the swarm or standalone host that performs the restore.
     pub writer: Option<&'a BackupWriter>,
     /// The name of the replica, used to choose among the snapshots of release 0.2.0.
     pub series: &'a str,
@@ -52,29 +52,31 @@ pub struct Selection {
 /// Chooses the set of snapshots to restore.
 ///
 /// # Errors
-/// No snapshot matches, several origins could be meant, or the set is damaged or incomplete.
+/// No snapshot matches, the query matches backups of several origins (copies of the volume), or the backup set is damaged or incomplete.
 pub fn select(entries: &[CatalogEntry], query: &RestoreQuery<'_>) -> Result<Selection, Error> {
     let mut snapshots = snapshots_of(entries, query.volume);
     snapshots.retain(|it| it.origin().starts_with(query.origin) && ["", &it.entry.hostname].contains(&query.host));
     let mut selector = Selector { query, sets: Sets::new(entries), notes: Vec::new() };
-    let chosen = match query.at {
+    let chosen_snapshot = match query.at {
         "" | "latest" => selector.by_time(&snapshots, None)?,
         id if id.bytes().all(|byte| byte.is_ascii_hexdigit()) => selector.by_id(&snapshots, id)?,
         time => selector.by_time(&snapshots, Some(parse_time(time)?))?,
     };
-    if !chosen.is_legacy() && query.current.is_some_and(|current| current.id != chosen.data_id()) {
+    if !chosen_snapshot.is_legacy()
+        && query.current.is_some_and(|current_data| current_data.id != chosen_snapshot.data_id())
+    {
         selector.notes.push(format!(
             "origin {} is of other data than volume {} has now",
-            chosen.origin(),
+            chosen_snapshot.origin(),
             query.volume
         ));
-    } else if query.has_diverged_from(&chosen) {
+    } else if query.has_diverged_from(&chosen_snapshot) {
         selector.notes.push(format!(
             "another swarm or host has saved snapshot {:.8} from its copy, which may have other data than volume {} ever had here",
-            chosen.entry.id, query.volume
+            chosen_snapshot.entry.id, query.volume
         ));
     }
-    Ok(Selection { entries: selector.entries(&chosen).into_iter().cloned().collect(), notes: selector.notes })
+    Ok(Selection { entries: selector.entries(&chosen_snapshot).into_iter().cloned().collect(), notes: selector.notes })
 }
 
 struct Selector<'a> {
@@ -86,44 +88,49 @@ struct Selector<'a> {
 impl<'a> Selector<'a> {
     fn by_id(&mut self, snapshots: &[Snapshot<'a>], id: &str) -> Result<Snapshot<'a>, Error> {
         let prefix = id.to_ascii_lowercase();
-        let mut matches = snapshots.iter().filter(|snapshot| snapshot.entry.id.starts_with(&prefix));
-        let chosen = matches.next().ok_or_else(|| self.query.not_found_error(&format!(" with ID {id}")))?;
-        if matches.next().is_some() {
+        let mut matching_snapshots = snapshots.iter().filter(|snapshot| snapshot.entry.id.starts_with(&prefix));
+        let chosen_snapshot =
+            matching_snapshots.next().ok_or_else(|| self.query.not_found_error(&format!(" with ID {id}")))?;
+        if matching_snapshots.next().is_some() {
             return Err(Error::bad_argument(format!("several snapshot IDs start with {id}: give more digits")));
         }
-        self.check_complete(chosen)?;
+        self.check_complete(chosen_snapshot)?;
         // A snapshot marked as damaged only gets a warning, because it may have been repaired since, and the download verifies everything.
-        if self.is_damaged(chosen) {
-            self.notes.push(format!("the last check found the backup {:.8} damaged", chosen.entry.id));
+        if self.is_damaged(chosen_snapshot) {
+            self.notes.push(format!("the last check found the backup {:.8} damaged", chosen_snapshot.entry.id));
         }
-        Ok(chosen.clone())
+        Ok(chosen_snapshot.clone())
     }
 
     fn by_time(&mut self, snapshots: &[Snapshot<'a>], time: Option<Timestamp>) -> Result<Snapshot<'a>, Error> {
         let query = self.query;
-        let head = query.choose_origin(snapshots)?;
-        let (mut lineage, mut other_snapshots): (Vec<_>, Vec<_>) =
-            snapshots.iter().cloned().partition(|it| it.origin() == head.origin() || head.descends_from(it));
+        let origin_head = query.choose_origin(snapshots)?;
+        let (mut lineage, mut other_snapshots): (Vec<_>, Vec<_>) = snapshots
+            .iter()
+            .cloned()
+            .partition(|candidate| candidate.origin() == origin_head.origin() || origin_head.descends_from(candidate));
         other_snapshots.retain(|snapshot| !query.is_excluded(snapshot));
         let Some(time) = time else {
             // Release 0.2.0 does not record the order, so it may have saved another snapshot after this one.
-            if head.is_legacy() && lineage.len() > 1 && is_clearly_later(head.entry.time_ns, query.now_ns) {
-                return Err(query.wrong_date_error(head, IN_THE_FUTURE));
+            if origin_head.is_legacy() && lineage.len() > 1 && is_clearly_later(origin_head.entry.time_ns, query.now_ns)
+            {
+                return Err(query.wrong_date_error(origin_head, IN_THE_FUTURE));
             }
-            self.note_newer_backups(head, &other_snapshots);
+            self.note_newer_backups(origin_head, &other_snapshots);
             return self.last_usable(&lineage);
         };
         // `backup ls` prints whole seconds.
-        let has_requested_time =
-            |it: &Snapshot<'_>| it.time() == time || Timestamp::from_second(it.time().as_second()).ok() == Some(time);
+        let has_requested_time = |candidate: &Snapshot<'_>| {
+            candidate.time() == time || Timestamp::from_second(candidate.time().as_second()).ok() == Some(time)
+        };
         if let Some(index) = lineage.iter().rposition(has_requested_time) {
             self.check_complete(&lineage[index])?;
             return self.last_usable(&lineage[..=index]);
         }
         let count = lineage.iter().rposition(|snapshot| snapshot.time() <= time).map_or(0, |index| index + 1);
         if count == 0
-            && head.has_tag("migrated")
-            && !head.is_legacy()
+            && origin_head.has_tag("migrated")
+            && !origin_head.is_legacy()
             && other_snapshots.iter().any(Snapshot::is_legacy)
         {
             other_snapshots.retain(Snapshot::is_legacy);
@@ -131,7 +138,7 @@ impl<'a> Selector<'a> {
         }
         if let Some(exact_match) = other_snapshots.iter().rfind(|snapshot| has_requested_time(snapshot)) {
             return Err(
-                query.choice_error(&format!("has a snapshot of {time} in another origin"), &[head, exact_match])
+                query.choice_error(&format!("has a snapshot of {time} in another origin"), &[origin_head, exact_match])
             );
         }
         query.check_dates_around(&lineage, count)?;
@@ -139,14 +146,17 @@ impl<'a> Selector<'a> {
         self.last_usable(&lineage)
     }
 
-    fn note_newer_backups(&mut self, head: &Snapshot<'_>, other_snapshots: &[Snapshot<'_>]) {
-        let is_newer =
-            |it: &&Snapshot<'_>| it.sequence() > head.sequence() || it.is_legacy() && it.time() > head.time();
-        self.notes.extend(other_snapshots.iter().rfind(is_newer).map(|other| {
-            format!("another copy has a newer backup: pass --origin {} to take that one", other.origin())
+    fn note_newer_backups(&mut self, origin_head: &Snapshot<'_>, other_snapshots: &[Snapshot<'_>]) {
+        let is_newer = |snapshot: &&Snapshot<'_>| {
+            snapshot.sequence() > origin_head.sequence() || snapshot.is_legacy() && snapshot.time() > origin_head.time()
+        };
+        self.notes.extend(other_snapshots.iter().rfind(is_newer).map(|newer_snapshot| {
+            format!("another copy has a newer backup: pass --origin {} to take that one", newer_snapshot.origin())
         }));
-        let mut positions = self.query.current.iter().flat_map(|current| &current.positions);
-        if self.query.host.is_empty() && positions.any(|it| it.origin == head.origin() && it.sequence > head.sequence())
+        let mut positions = self.query.current.iter().flat_map(|current_data| &current_data.positions);
+        if self.query.host.is_empty()
+            && positions
+                .any(|snapshot| snapshot.origin == origin_head.origin() && snapshot.sequence > origin_head.sequence())
         {
             self.notes.push("a newer backup of this data is no longer in the repository".to_owned());
         }
@@ -155,24 +165,32 @@ impl<'a> Selector<'a> {
     /// Chooses the newest usable snapshot. An incomplete set is skipped, because it was never reported as a backup. A damaged set was
     /// reported as one, so the user has to decide.
     fn last_usable(&mut self, lineage: &[Snapshot<'a>]) -> Result<Snapshot<'a>, Error> {
-        let newest = lineage.last().ok_or_else(|| self.query.not_found_error(&format!(" before {}", self.query.at)))?;
+        let newest_snapshot =
+            lineage.last().ok_or_else(|| self.query.not_found_error(&format!(" before {}", self.query.at)))?;
         let complete_snapshots = || lineage.iter().filter(|snapshot| self.check_complete(snapshot).is_ok());
-        let chosen = complete_snapshots().next_back().unwrap_or(newest);
-        self.check_complete(chosen)?;
-        if self.is_damaged(chosen) {
+        let chosen_snapshot = complete_snapshots().next_back().unwrap_or(newest_snapshot);
+        self.check_complete(chosen_snapshot)?;
+        if self.is_damaged(chosen_snapshot) {
             let remedy = match complete_snapshots().rfind(|snapshot| !self.is_damaged(snapshot)) {
-                Some(undamaged) => {
-                    format!("pass --at {:.8} for the last good one, of {:.0}", undamaged.entry.id, undamaged.time())
+                Some(intact_snapshot) => {
+                    format!(
+                        "pass --at {:.8} for the last good one, of {:.0}",
+                        intact_snapshot.entry.id,
+                        intact_snapshot.time()
+                    )
                 }
                 None => "no earlier one is intact: see `skep backup check`".to_owned(),
             };
             let volume = describe_volume(self.query.volume);
-            return Err(Error::conflict(format!("the backup {:.8} of {volume} is damaged: {remedy}", chosen.entry.id)));
+            return Err(Error::conflict(format!(
+                "the backup {:.8} of {volume} is damaged: {remedy}",
+                chosen_snapshot.entry.id
+            )));
         }
-        if chosen.entry.id != newest.entry.id {
-            self.notes.push(format!("the newer backup {:.8} is incomplete, and was skipped", newest.entry.id));
+        if chosen_snapshot.entry.id != newest_snapshot.entry.id {
+            self.notes.push(format!("the newer backup {:.8} is incomplete, and was skipped", newest_snapshot.entry.id));
         }
-        Ok(chosen.clone())
+        Ok(chosen_snapshot.clone())
     }
 
     fn check_complete(&self, snapshot: &Snapshot<'a>) -> Result<(), Error> {
@@ -198,20 +216,22 @@ impl RestoreQuery<'_> {
     /// Refuses to choose the last of the first `count` snapshots if its date, or that of the next one, contradicts the order.
     fn check_dates_around(&self, snapshots: &[Snapshot<'_>], count: usize) -> Result<(), Error> {
         let date_of = |snapshot: &Snapshot<'_>| snapshot.entry.time_ns;
-        let (before, after) = snapshots.split_at(count);
-        // A date in the future is certainly wrong, so it casts no doubt on another.
-        if let Some(chosen) = before.last()
-            && (before.iter().map(date_of).chain(chosen.contradicting_time_ns()))
-                .any(|other| is_clearly_later(other, date_of(chosen)) && !is_clearly_later(other, self.now_ns))
+        let (earlier_snapshots, later_snapshots) = snapshots.split_at(count);
+        // A snapshot date in the future is certainly wrong, so it is no evidence that another snapshot's date is wrong.
+        if let Some(chosen_snapshot) = earlier_snapshots.last()
+            && (earlier_snapshots.iter().map(date_of).chain(chosen_snapshot.contradicting_time_ns()))
+                .any(|other| is_clearly_later(other, date_of(chosen_snapshot)) && !is_clearly_later(other, self.now_ns))
         {
-            return Err(self.wrong_date_error(chosen, "but was saved after one with a later date"));
+            return Err(self.wrong_date_error(chosen_snapshot, "but was saved after one with a later date"));
         }
-        match after.first() {
-            Some(next) if is_clearly_later(date_of(next), self.now_ns) => {
-                Err(self.wrong_date_error(next, IN_THE_FUTURE))
+        match later_snapshots.first() {
+            Some(next_snapshot) if is_clearly_later(date_of(next_snapshot), self.now_ns) => {
+                Err(self.wrong_date_error(next_snapshot, IN_THE_FUTURE))
             }
-            Some(next) if after.iter().any(|other| is_clearly_later(date_of(next), date_of(other))) => {
-                Err(self.wrong_date_error(next, "but was saved before one with an earlier date"))
+            Some(next_snapshot)
+                if later_snapshots.iter().any(|other| is_clearly_later(date_of(next_snapshot), date_of(other))) =>
+            {
+                Err(self.wrong_date_error(next_snapshot, "but was saved before one with an earlier date"))
             }
             _ => Ok(()),
         }

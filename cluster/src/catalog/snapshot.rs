@@ -129,7 +129,7 @@ impl<'a> Snapshot<'a> {
     }
 
     pub(super) fn has_tag(&self, tag: &str) -> bool {
-        self.entry.tags.iter().any(|other| other == tag)
+        self.entry.tags.iter().any(|entry_tag| entry_tag == tag)
     }
 
     pub(super) fn value(&self, key: &str) -> &'a str {
@@ -148,17 +148,18 @@ fn parse_sequence(text: &str) -> Option<u64> {
 
 /// The snapshots of a volume name in the order in which they were saved, those of release 0.2.0 first.
 pub(super) fn snapshots_of<'a>(entries: &'a [CatalogEntry], volume: &str) -> Vec<Snapshot<'a>> {
-    let matches = |snapshot: &Snapshot<'_>| snapshot.volume() == volume && snapshot.is_swarm() == volume.is_empty();
-    let mut snapshots = Vec::from_iter(entries.iter().map(Snapshot::parse).filter(matches));
+    let matches_volume =
+        |snapshot: &Snapshot<'_>| snapshot.volume() == volume && snapshot.is_swarm() == volume.is_empty();
+    let mut snapshots = Vec::from_iter(entries.iter().map(Snapshot::parse).filter(matches_volume));
     snapshots.sort_by_key(Snapshot::sequence);
     snapshots
 }
 
-/// The newest snapshot of each origin.
+/// The newest snapshot of each origin, which is one copy of the volume.
 pub(super) fn heads<'s, 'a>(snapshots: &'s [Snapshot<'a>]) -> BTreeMap<&'s str, &'s Snapshot<'a>> {
-    let mut heads = BTreeMap::new();
-    heads.extend(snapshots.iter().map(|snapshot| (snapshot.origin(), snapshot)));
-    heads
+    let mut newest_by_origin = BTreeMap::new();
+    newest_by_origin.extend(snapshots.iter().map(|snapshot| (snapshot.origin(), snapshot)));
+    newest_by_origin
 }
 
 /// The snapshots of a repository, grouped into the sets that were saved together.
@@ -166,14 +167,14 @@ pub(super) struct Sets<'a>(BTreeMap<&'a str, Vec<Snapshot<'a>>>);
 
 impl<'a> Sets<'a> {
     pub(super) fn new(entries: &'a [CatalogEntry]) -> Self {
-        let mut sets = BTreeMap::<_, Vec<_>>::new();
+        let mut snapshot_sets = BTreeMap::<_, Vec<_>>::new();
         for snapshot in entries.iter().map(Snapshot::parse).filter(|snapshot| !snapshot.is_legacy()) {
-            sets.entry(snapshot.set()).or_default().push(snapshot);
+            snapshot_sets.entry(snapshot.set()).or_default().push(snapshot);
         }
-        Self(sets)
+        Self(snapshot_sets)
     }
 
-    /// The snapshot, and then those of the other volumes of its set, as far as they exist.
+    /// The given snapshot, followed by the existing snapshots of the other volumes in the same backup set.
     pub(super) fn entries(&self, snapshot: &Snapshot<'a>) -> Vec<&'a CatalogEntry> {
         let other_volumes = snapshot.values("member").filter(|volume| *volume != snapshot.volume());
         std::iter::once(snapshot.entry).chain(other_volumes.filter_map(|volume| self.find(snapshot, volume))).collect()

@@ -140,7 +140,7 @@ impl Repository {
 }
 
 #[test]
-fn backup_of_new_data_neither_removes_nor_hides_earlier_origin() {
+fn backup_of_a_recreated_volume_neither_removes_nor_hides_backups_of_the_old_data() {
     for writer in ["production", "rebuilt"] {
         let (mut repository, mut empty) = (Repository::default(), Host::new(writer, "empty"));
         let real = repository.back_up(&mut Host::new("production", "real"));
@@ -171,7 +171,7 @@ fn restore_never_selects_backup_of_another_slot() {
 }
 
 #[test]
-fn drill_swarm_backups_stay_separate_and_replacement_swarm_takes_over() {
+fn replacement_swarm_continues_the_backup_history_but_a_recovery_drill_does_not() {
     for volume in ["data", ""] {
         let (mut repository, mut production) =
             (Repository::default(), Host::with_volumes("production", "a", &[volume]));
@@ -204,7 +204,7 @@ fn original_and_replacement_swarms_each_select_their_latest_backup() {
 }
 
 #[test]
-fn backup_history_branches_for_reverted_volume_but_not_for_restored() {
+fn backup_history_branches_after_a_volume_is_reverted_but_not_after_a_restore() {
     let (mut repository, mut host) = (Repository::default(), Host::new("host", "a"));
     host.policy = keep_last(2, "");
     let first = repository.back_up(&mut host);
@@ -221,7 +221,7 @@ fn backup_history_branches_for_reverted_volume_but_not_for_restored() {
 }
 
 #[test]
-fn killed_backups_and_other_repositories_do_not_branch_history() {
+fn backup_history_stays_linear_after_killed_backups_or_backups_to_another_repository() {
     let (mut near, mut far) = (Repository::default(), Repository { count: 1000, ..Repository::default() });
     let mut host = Host::new("host", "a");
     let clone = host.clone();
@@ -308,7 +308,7 @@ fn backup_retention_periods_use_policy_time_zone() {
 }
 
 #[test]
-fn misdated_snapshots_take_no_retention_slot_from_good_snapshots() {
+fn backup_retention_does_not_let_wrongly_dated_snapshots_displace_correct_ones() {
     let remaining = |days: &[i64], daily| {
         let repository = Repository::back_up_on_days(&mut Host::new("host", "a"), days, daily);
         Vec::from_iter(repository.entries.iter().map(|entry| entry.time_ns / DAY_NS))
@@ -370,7 +370,7 @@ fn backups_from_0_2_0_are_retained_and_selected_only_if_unambiguous() {
 }
 
 #[test]
-fn legacy_state_backups_are_adopted_by_upgraded_but_not_rebuilt_swarm() {
+fn upgraded_swarm_adopts_its_legacy_state_backups_but_a_rebuilt_swarm_does_not() {
     for (node, joined_ns, expected) in
         [("node1", 0, "a0000002"), ("node1", 5, "several origins"), ("node2", 0, "several origins")]
     {

@@ -15,28 +15,29 @@ use crate::store::{View, create, update};
 const ACCOUNT_AGE_MIN: Duration = Duration::from_mins(30);
 
 impl Driver {
-    /// The stored account, which is registered first if there is none.
+    /// Returns the stored ACME account, and registers one first if there is none.
     pub(super) async fn account(&self, settings: &AcmeSettings) -> Result<AcmeAccount, Interrupted> {
-        let started = self.env.clock.instant();
+        let started_at = self.env.clock.instant();
         let mut last_failure = self.registration.lock().await;
-        let stored = self.stored_account(settings);
-        if !stored.account_url.is_empty() {
-            return Ok(credentials(&stored, settings));
+        let account_record = self.stored_account(settings);
+        if !account_record.account_url.is_empty() {
+            return Ok(credentials(&account_record, settings));
         }
-        let binding = configured_binding(&self.store.view()).map_err(Failure::refused)?;
-        let to_failure = |error| Failure::registration(error, binding.is_some());
-        if let Some((_, error)) = last_failure.as_ref().filter(|(failed_at, _)| *failed_at > started) {
+        let account_binding = configured_binding(&self.store.view()).map_err(Failure::refused)?;
+        let to_failure = |error| Failure::registration(error, account_binding.is_some());
+        if let Some((_, error)) = last_failure.as_ref().filter(|(failed_at, _)| *failed_at > started_at) {
             return Err(to_failure(error.clone()).into());
         }
-        let created = self.register(&settings.server, &settings.email, binding.as_ref()).await;
-        let created = created.inspect_err(|error| *last_failure = Some((self.env.clock.instant(), error.clone())));
-        let account = created.map_err(to_failure)?;
+        let register_result = self.register(&settings.server, &settings.email, account_binding.as_ref()).await;
+        let register_result =
+            register_result.inspect_err(|error| *last_failure = Some((self.env.clock.instant(), error.clone())));
+        let account = register_result.map_err(to_failure)?;
         // Retry on a write conflict with a rate limit pause or with `route retry`, so that the new account is not lost.
         loop {
-            let actions = store_account(&self.store.view(), &account, &settings.email, binding.as_ref());
-            let stored = self.stored_account(settings);
-            if !stored.account_url.is_empty() {
-                return Ok(credentials(&stored, settings));
+            let actions = store_account(&self.store.view(), &account, &settings.email, account_binding.as_ref());
+            let account_record = self.stored_account(settings);
+            if !account_record.account_url.is_empty() {
+                return Ok(credentials(&account_record, settings));
             }
             if self.commit(actions).await.is_ok() {
                 return Ok(account);
@@ -48,13 +49,13 @@ impl Driver {
         &self,
         server: &AcmeServer,
         email: &str,
-        binding: Option<&AccountBinding>,
+        account_binding: Option<&AccountBinding>,
     ) -> Result<AcmeAccount, AcmeError> {
-        let call = match binding {
-            Some(binding) => self.client()?.create_bound_account(server, email, binding),
+        let register_call = match account_binding {
+            Some(account_binding) => self.client()?.create_bound_account(server, email, account_binding),
             None => self.client()?.create_account(server, email),
         };
-        self.request(call).await
+        self.request(register_call).await
     }
 
     /// Converts the error of an ACME request to a `Failure`. If the server no longer accepts the account, the next job registers a new one,
@@ -68,46 +69,57 @@ impl Driver {
         if !is_account_lost(&error) {
             return Ok(error.into());
         }
-        let stored = self.stored_account(settings);
-        if stored.key_der != account.key_der {
+        let account_record = self.stored_account(settings);
+        if account_record.key_der != account.key_der {
             return Ok(Failure::lost_account(&error));
         }
-        let (changed_ns, now_ns) = (stored.meta.unwrap_or_default().updated_at_ns, self.env.clock.now_ns());
-        let is_young = now_ns < after(changed_ns, ACCOUNT_AGE_MIN) && changed_ns < after(now_ns, ACCOUNT_AGE_MIN);
+        let (changed_ns, now_ns) = (account_record.meta.unwrap_or_default().updated_at_ns, self.env.clock.now_ns());
+        let is_recent_account =
+            now_ns < after(changed_ns, ACCOUNT_AGE_MIN) && changed_ns < after(now_ns, ACCOUNT_AGE_MIN);
         // The key of an external account binding may be valid only once, so registering a new account may be impossible.
-        let is_bound =
-            self.store.view().record::<BoundAccount>(&stored.id).is_some_and(|it| it.account_url == account.url);
-        if is_young || is_bound {
+        let has_external_binding = self
+            .store
+            .view()
+            .record::<BoundAccount>(&account_record.id)
+            .is_some_and(|bound_account| bound_account.account_url == account.url);
+        if is_recent_account || has_external_binding {
             let advice = "the ACME server does not accept the swarm's account: if that lasts, replace it with \"skep route renew \
                           --all --new-account\"";
             return Ok(Failure::transient_because(advice, error));
         }
-        tracing::warn!(directory = stored.id, "the ACME server no longer accepts the account; registering a new one");
-        self.commit(vec![update(RouteAuthority { id: stored.id, meta: stored.meta, ..RouteAuthority::default() })])
-            .await?;
+        tracing::warn!(
+            directory = account_record.id,
+            "the ACME server no longer accepts the account; registering a new one"
+        );
+        self.commit(vec![update(RouteAuthority {
+            id: account_record.id,
+            meta: account_record.meta,
+            ..RouteAuthority::default()
+        })])
+        .await?;
         Ok(Failure::lost_account(&error))
     }
 
     /// Updates the account's email address. This is separate from certificate orders, which continue even if the server rejects the
     /// address.
     pub(super) async fn update_email(&self, settings: &AcmeSettings) -> Result<(), Interrupted> {
-        let mut stored = self.stored_account(settings);
-        let account = credentials(&stored, settings);
-        let call = || async { self.client()?.update_email(&account, &settings.email).await };
-        match self.request_despite_lag(call).await {
-            Ok(()) => (stored.email, stored.backoff) = (settings.email.clone(), None),
+        let mut account_record = self.stored_account(settings);
+        let account = credentials(&account_record, settings);
+        let send_update = || async { self.client()?.update_email(&account, &settings.email).await };
+        match self.request_despite_lag(send_update).await {
+            Ok(()) => (account_record.email, account_record.backoff) = (settings.email.clone(), None),
             Err(error) => {
                 // Storing the back-off makes the account look recently created, so the next attempt waits until the account is old enough
                 // to be replaced.
-                let is_lost = is_account_lost(&error);
+                let account_is_lost = is_account_lost(&error);
                 let failure = self.account_failure(&account, error, settings).await?;
-                let failure = if is_lost { failure.with_retry_after(2 * ACCOUNT_AGE_MIN) } else { failure };
+                let failure = if account_is_lost { failure.with_retry_after(2 * ACCOUNT_AGE_MIN) } else { failure };
                 tracing::warn!(error = failure.message, "cannot change the e-mail address of the ACME account");
-                failure.record(&mut stored.backoff, &settings.id, self.env.clock.now_ns());
+                failure.record(&mut account_record.backoff, &settings.id, self.env.clock.now_ns());
             }
         }
         // This commit conflicts if the stored account has just been forgotten.
-        self.commit(vec![update(stored)]).await
+        self.commit(vec![update(account_record)]).await
     }
 
     pub(super) fn stored_account(&self, settings: &AcmeSettings) -> RouteAuthority {
@@ -126,18 +138,25 @@ pub(super) fn store_account(
     let directory = &account.server.directory;
     let authority = RouteAuthority {
         id: directory.clone(),
-        meta: view.route_authorities().get(directory).and_then(|stored| stored.meta),
+        meta: view.route_authorities().get(directory).and_then(|account_record| account_record.meta),
         key_der: account.key_der.clone(),
         account_url: account.url.clone(),
         email: email.to_owned(),
         ..RouteAuthority::default()
     };
     let mut actions = vec![if authority.meta.is_some() { update(authority) } else { create(authority) }];
-    let bound = binding.map(|it| BoundAccount { account_url: account.url.clone(), key_id: it.key_id.clone() });
-    actions.extend(bound.map(|it| view.put_record(directory, it)));
+    let bound_account = binding.map(|account_binding| BoundAccount {
+        account_url: account.url.clone(),
+        key_id: account_binding.key_id.clone(),
+    });
+    actions.extend(bound_account.map(|account_binding| view.put_record(directory, account_binding)));
     actions
 }
 
-fn credentials(stored: &RouteAuthority, settings: &AcmeSettings) -> AcmeAccount {
-    AcmeAccount { server: settings.server.clone(), url: stored.account_url.clone(), key_der: stored.key_der.clone() }
+fn credentials(account_record: &RouteAuthority, settings: &AcmeSettings) -> AcmeAccount {
+    AcmeAccount {
+        server: settings.server.clone(),
+        url: account_record.account_url.clone(),
+        key_der: account_record.key_der.clone(),
+    }
 }

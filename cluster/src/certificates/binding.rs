@@ -36,7 +36,7 @@ pub(crate) fn parse_binding(secret: &[u8]) -> Result<AccountBinding, String> {
     Ok(AccountBinding { key_id: key_id.to_owned(), hmac_key })
 }
 
-/// The binding of `--acme-eab`, if that is set.
+/// The ACME external account binding from the secret that `--acme-eab` names, if that option is set.
 pub(super) fn configured_binding(view: &View) -> Result<Option<AccountBinding>, String> {
     let name = &view.proxy_options().eab_secret;
     if name.is_empty() {

@@ -22,9 +22,9 @@ const PEM_LINE_BYTES: usize = 48;
 
 /// When to renew a certificate that is obtained at `now_ns`.
 pub(super) fn renewal_time_ns(valid_from_ns: i64, expires_at_ns: i64, now_ns: i64) -> i64 {
-    let third_from = |start_ns: i64| expires_at_ns.saturating_sub(start_ns) / 3;
+    let third_of_lifetime = |start_ns: i64| expires_at_ns.saturating_sub(start_ns) / 3;
     // A certificate that is backdated by most of its lifetime must not be due for renewal at once.
-    (expires_at_ns - third_from(valid_from_ns)).max(now_ns + third_from(now_ns))
+    (expires_at_ns - third_of_lifetime(valid_from_ns)).max(now_ns + third_of_lifetime(now_ns))
 }
 
 /// A certificate that a proxy can serve.
@@ -53,32 +53,33 @@ impl Bundle {
     }
 }
 
-/// Reads one key and its certificates, in any order. The error says what to fix, and never quotes the key.
+/// Reads one private key and its certificates from PEM, in any order. The error says what to fix, and never quotes the key.
 pub(crate) fn parse_bundle(pem: &[u8], host: &str) -> Result<Bundle, String> {
     let text = normalize(pem)?;
     let damaged_pem_error = |_| "a PEM block is damaged or incomplete".to_owned();
     let keys: Vec<_> = PrivateKeyDer::pem_slice_iter(text.as_bytes()).try_collect().map_err(damaged_pem_error)?;
-    let encoded: Vec<_> = CertificateDer::pem_slice_iter(text.as_bytes()).try_collect().map_err(damaged_pem_error)?;
+    let der_certificates: Vec<_> =
+        CertificateDer::pem_slice_iter(text.as_bytes()).try_collect().map_err(damaged_pem_error)?;
     let key = match keys.as_slice() {
         [key] => key,
         [] => return Err("there is no private key: put the certificate chain and the key into one file".to_owned()),
         _ => return Err("there are several private keys: keep only that of the certificate".to_owned()),
     };
-    if encoded.is_empty() {
+    if der_certificates.is_empty() {
         return Err("there is no certificate: put the certificate chain and the key into one file".to_owned());
     }
-    let signer = any_supported_type(key).map_err(|_| {
+    let signing_key = any_supported_type(key).map_err(|_| {
         "the private key is damaged or of an unsupported type: use RSA with 2048 to 4096 bits, EC P-256 or P-384, or Ed25519"
     })?;
-    let parsed = encoded
+    let parsed_x509 = der_certificates
         .iter()
         .unique_by(|der| der.to_vec())
-        .map(|der| X509Certificate::from_der(der).map(|(_, parsed)| (der, parsed)));
-    let parsed: Vec<_> = parsed.try_collect().map_err(|_| "a certificate is not valid X.509")?;
-    let public_key = signer.public_key();
-    let (leaves, mut intermediates): (Vec<_>, Vec<_>) =
-        parsed.iter().partition(|(_, certificate)| public_key.as_deref() == Some(certificate.public_key().raw));
-    let (leaf_der, leaf) = leaves
+        .map(|der| X509Certificate::from_der(der).map(|(_, parsed_x509)| (der, parsed_x509)));
+    let parsed_x509: Vec<_> = parsed_x509.try_collect().map_err(|_| "a certificate is not valid X.509")?;
+    let public_key = signing_key.public_key();
+    let (leaf_certificates, mut intermediates): (Vec<_>, Vec<_>) =
+        parsed_x509.iter().partition(|(_, certificate)| public_key.as_deref() == Some(certificate.public_key().raw));
+    let (leaf_der, leaf) = leaf_certificates
         .into_iter()
         .max_by_key(|(_, leaf)| leaf.validity().not_after.timestamp())
         .ok_or("the private key does not match the certificate: use the key that the certificate was issued for")?;
@@ -87,8 +88,9 @@ pub(crate) fn parse_bundle(pem: &[u8], host: &str) -> Result<Bundle, String> {
         .map_err(|error| format!("the certificate cannot be used for TLS: {error}"))?;
 
     let (mut chain, mut chain_end) = (vec![*leaf_der], leaf);
-    while let Some(index) =
-        intermediates.iter().position(|(_, next)| next.subject().as_raw() == chain_end.issuer().as_raw())
+    while let Some(index) = intermediates
+        .iter()
+        .position(|(_, candidate_issuer)| candidate_issuer.subject().as_raw() == chain_end.issuer().as_raw())
     {
         let (der, issuer) = intermediates.remove(index);
         chain.push(der);
@@ -132,21 +134,27 @@ fn normalize(pem: &[u8]) -> Result<String, &'static str> {
 
 /// Checks that the certificate covers `host`. Like browsers, this ignores the common name. Any certificate is accepted for the host `*`.
 fn check_covers(leaf: &X509Certificate<'_>, host: &str) -> Result<(), String> {
-    let extension = leaf.subject_alternative_name().ok().flatten();
-    let names = extension.iter().flat_map(|extension| &extension.value.general_names).filter_map(|name| match *name {
-        GeneralName::DNSName(name) => Some(name.to_ascii_lowercase()),
-        GeneralName::IPAddress(bytes) => {
-            let v4 = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
-            v4.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from)).ok().map(|address| address.to_string())
-        }
-        _ => None,
-    });
+    let san_extension = leaf.subject_alternative_name().ok().flatten();
+    let names =
+        san_extension.iter().flat_map(|san_extension| &san_extension.value.general_names).filter_map(
+            |name| match *name {
+                GeneralName::DNSName(name) => Some(name.to_ascii_lowercase()),
+                GeneralName::IPAddress(bytes) => {
+                    let ipv4_address = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
+                    ipv4_address
+                        .or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from))
+                        .ok()
+                        .map(|address| address.to_string())
+                }
+                _ => None,
+            },
+        );
     let names: Vec<String> = names.collect();
-    let alternative = match unbracketed(host).parse::<IpAddr>() {
+    let alternative_name = match unbracketed(host).parse::<IpAddr>() {
         Ok(address) => Some(address.to_string()),
         Err(_) => host.split_once('.').map(|(_, domain)| format!("*.{domain}")),
     };
-    if host == "*" || names.iter().any(|name| name == host || Some(name) == alternative.as_ref()) {
+    if host == "*" || names.iter().any(|name| name == host || Some(name) == alternative_name.as_ref()) {
         return Ok(());
     }
     Err(match names.as_slice() {

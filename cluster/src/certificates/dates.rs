@@ -16,7 +16,7 @@ pub(super) fn correct_future_dates(view: &View, now_ns: i64) -> impl Iterator<It
     let error_ns = move |meta: Option<Meta>| {
         Some(meta?.updated_at_ns.saturating_sub(now_ns)).filter(|error_ns| *error_ns > TOLERANCE_NS)
     };
-    let certificates = view.route_certificates().values().filter_map(move |record| {
+    let certificate_updates = view.route_certificates().values().filter_map(move |record| {
         let error_ns = error_ns(record.meta)?;
         // If a renewal was due only because of the wrong clock, drop its back-off here, because no further attempt would clear its error.
         let is_current = record.renew_at_ns > now_ns
@@ -30,7 +30,7 @@ pub(super) fn correct_future_dates(view: &View, now_ns: i64) -> impl Iterator<It
         }))
     });
     let accounts = view.route_authorities().values().filter(|account| account.backoff.is_some());
-    certificates.chain(accounts.filter_map(move |account| {
+    certificate_updates.chain(accounts.filter_map(move |account| {
         let backoff = shift_backoff(account.backoff.as_ref(), error_ns(account.meta)?);
         Some(update(RouteAuthority { backoff, ..RouteAuthority::clone(account) }))
     }))

@@ -31,9 +31,9 @@ impl Driver {
         key_authorization: &str,
     ) -> Result<(), Interrupted> {
         let to_failure = |reason: String| Failure::transient(format!("DNS-01 with secret {secret_name}: {reason}"));
-        let (dns, secret) = self.dns_provider(secret_name).map_err(to_failure)?;
-        let timing = dns.validate(&secret).map_err(to_failure)?;
-        let name = dns.record_name(&secret, record.id.trim_start_matches("*.")).await.map_err(to_failure)?;
+        let (dns_client, secret) = self.dns_provider(secret_name).map_err(to_failure)?;
+        let dns_timing = dns_client.validate(&secret).map_err(to_failure)?;
+        let name = dns_client.record_name(&secret, record.id.trim_start_matches("*.")).await.map_err(to_failure)?;
         let value = sha256_base64url(key_authorization);
         let challenge = DnsChallenge {
             host: record.id.clone(),
@@ -43,34 +43,34 @@ impl Driver {
             value: value.clone(),
             ..DnsChallenge::default()
         };
-        // An order that reuses an authorization, or continues with another secret, takes over the stored value.
+        // An ACME order that reuses an authorization, or continues with another DNS provider secret, takes over the stored TXT value.
         let action = self.store.view().put_record(&format!("{name}/{value}"), challenge);
         self.commit(vec![action]).await?;
-        dns.add(&secret, &name, &value).await.map_err(to_failure)?;
+        dns_client.add(&secret, &name, &value).await.map_err(to_failure)?;
         let clock = &self.env.clock;
-        let deadline = clock.instant() + timing.timeout;
-        while let Err(reason) = dns.check(&secret, &name, &value).await {
+        let deadline = clock.instant() + dns_timing.timeout;
+        while let Err(reason) = dns_client.check(&secret, &name, &value).await {
             if clock.instant() >= deadline {
-                let timeout = duration::display(nanoseconds(timing.timeout));
+                let timeout = duration::display(nanoseconds(dns_timing.timeout));
                 return Err(to_failure(format!("the TXT record has not appeared within {timeout}: {reason}")).into());
             }
             clock.sleep(CHECK_INTERVAL).await;
         }
-        clock.sleep(timing.delay).await;
+        clock.sleep(dns_timing.delay).await;
         Ok(())
     }
 
     /// Makes one attempt to remove from DNS the TXT value that `view` has under this key.
     pub(super) async fn remove_txt(&self, view: &View, key: &str) -> Result<(), Interrupted> {
         let Some(mut challenge) = view.record::<DnsChallenge>(key).cloned() else { return Ok(()) };
-        let removal = async {
-            let (dns, secret) = self.dns_provider(&challenge.secret).or_else(|reason| {
+        let removal_future = async {
+            let (dns_client, secret) = self.dns_provider(&challenge.secret).or_else(|reason| {
                 // Fall back to the host's current DNS provider secret, which may have replaced the original one under another name.
                 self.dns_provider(&view.proxy_options().dns_solver_for(&challenge.host).ok_or(reason)?.secret)
             })?;
-            dns.remove(&secret, &challenge.name, &challenge.value).await
+            dns_client.remove(&secret, &challenge.name, &challenge.value).await
         };
-        if let Err(error) = removal.await {
+        if let Err(error) = removal_future.await {
             let delay = (REMOVAL_DELAY_MIN * (1 << challenge.failed_removals.min(16))).min(REMOVAL_DELAY_MAX);
             challenge.failed_removals += 1;
             if challenge.failed_removals < REMOVAL_ATTEMPTS {
@@ -85,8 +85,8 @@ impl Driver {
     }
 
     fn dns_provider(&self, secret_name: &str) -> Result<(&dyn DnsClient, Vec<u8>), String> {
-        let dns = self.dns.as_deref().ok_or("the leader's executor has no DNS client")?;
-        Ok((dns, secret_data(find_any_secret(&self.store.view(), secret_name)?)?.to_vec()))
+        let dns_client = self.dns.as_deref().ok_or("the leader's executor has no DNS client")?;
+        Ok((dns_client, secret_data(find_any_secret(&self.store.view(), secret_name)?)?.to_vec()))
     }
 }
 

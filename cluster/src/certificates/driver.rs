@@ -38,7 +38,7 @@ const LAG_PAUSE_MAX: Duration = Duration::from_secs(8);
 /// The maximum number of hosts in one store transaction. Each host takes up to two actions.
 const BATCH_SIZE: usize = TRANSACTION_ACTIONS_MAX / 2;
 
-/// Why a job ended early.
+/// Why a certificate job ended early.
 #[derive(Debug)]
 pub(super) enum Interrupted {
     /// The job's object has changed in the store, so the job has to be planned again.
@@ -95,35 +95,36 @@ impl Driver {
     }
 
     pub(super) async fn run(&self) {
-        let (mut views, mut resolver, mut running) = (self.store.watch(), RouteResolver::default(), Running::new());
+        let (mut view_receiver, mut resolver, mut running_jobs) =
+            (self.store.watch(), RouteResolver::default(), Running::new());
         let clock = &self.env.clock;
         loop {
-            views.mark_unchanged();
+            view_receiver.mark_unchanged();
             let view = self.store.view();
-            let plan = match view.enabled_proxy() {
+            let certificate_plan = match view.enabled_proxy() {
                 Some(_) => decide(&view, &resolver.resolve(&view).certificates, clock.now_ns()),
                 None => decide(&view, &BTreeMap::new(), clock.now_ns()),
             };
-            let wake_timer = match plan.wake_at_ns {
+            let wake_timer = match certificate_plan.wake_at_ns {
                 Some(time_ns) => {
                     let left_ns = time_ns.saturating_sub(clock.now_ns()).max(0);
                     clock.sleep(Duration::from_nanos(left_ns.unsigned_abs()).min(SLEEP_MAX))
                 }
                 None => pending().boxed(),
             };
-            self.start_jobs(&mut running, plan, &view);
+            self.start_jobs(&mut running_jobs, certificate_plan, &view);
             drop(view);
             let store_changed = async {
                 clock.sleep(SCAN_INTERVAL).await;
-                views.changed().await
+                view_receiver.changed().await
             };
             let job_finished = poll_fn(|context| {
-                let previous_count = running.len();
+                let previous_count = running_jobs.len();
                 // Job results can be ignored, because a job stores its own failure and the next plan resolves a write conflict.
-                running.retain(|_, job| job.poll_unpin(context).is_pending());
-                if running.len() < previous_count { Poll::Ready(()) } else { Poll::Pending }
+                running_jobs.retain(|_, job| job.poll_unpin(context).is_pending());
+                if running_jobs.len() < previous_count { Poll::Ready(()) } else { Poll::Pending }
             });
-            // Cancel safe: the jobs stay in `running`.
+            // Cancel safe: the jobs stay in `running_jobs`.
             tokio::select! {
                 biased;
                 () = job_finished => {}
@@ -133,52 +134,56 @@ impl Driver {
         }
     }
 
-    fn start_jobs<'a>(&'a self, running: &mut Running<'a>, plan: Plan, view: &Arc<View>) {
-        let corrections = Vec::from_iter(correct_future_dates(view, self.env.clock.now_ns()).take(BATCH_SIZE));
-        if !corrections.is_empty() {
+    fn start_jobs<'a>(&'a self, running_jobs: &mut Running<'a>, certificate_plan: Plan, view: &Arc<View>) {
+        let date_corrections = Vec::from_iter(correct_future_dates(view, self.env.clock.now_ns()).take(BATCH_SIZE));
+        if !date_corrections.is_empty() {
             // Cancel the other jobs, because their writes would refresh an object's timestamp, and so hide its wrong deadlines.
-            running.retain(|key, _| *key == JobKey::CorrectDates);
-            running.entry(JobKey::CorrectDates).or_insert_with(|| self.commit(corrections).boxed());
+            running_jobs.retain(|key, _| *key == JobKey::CorrectDates);
+            running_jobs.entry(JobKey::CorrectDates).or_insert_with(|| self.commit(date_corrections).boxed());
             return;
         }
         let batch_records =
             |hosts: &[String]| hosts.iter().take(BATCH_SIZE).map(|host| record_of(view, host)).collect();
-        if !plan.internal.is_empty() {
-            running
+        if !certificate_plan.internal.is_empty() {
+            running_jobs
                 .entry(JobKey::IssueInternal)
-                .or_insert_with(|| self.issue_internal(batch_records(&plan.internal)).boxed());
+                .or_insert_with(|| self.issue_internal(batch_records(&certificate_plan.internal)).boxed());
         }
-        if !plan.remove.is_empty() {
-            running.entry(JobKey::Remove).or_insert_with(|| self.remove_records(batch_records(&plan.remove)).boxed());
+        if !certificate_plan.remove.is_empty() {
+            running_jobs
+                .entry(JobKey::Remove)
+                .or_insert_with(|| self.remove_records(batch_records(&certificate_plan.remove)).boxed());
         }
-        if !plan.reuse.is_empty() {
+        if !certificate_plan.reuse.is_empty() {
             let now_ns = self.env.clock.now_ns();
-            let changes = plan.reuse.into_iter().take(BATCH_SIZE);
-            let actions =
-                changes.flat_map(|(host, served)| spares::replace(view, &record_of(view, &host), served, now_ns));
-            running.entry(JobKey::Reuse).or_insert_with(|| self.commit(actions.collect()).boxed());
+            let reuse_batch = certificate_plan.reuse.into_iter().take(BATCH_SIZE);
+            let actions = reuse_batch.flat_map(|(host, served_certificate)| {
+                spares::replace(view, &record_of(view, &host), served_certificate, now_ns)
+            });
+            running_jobs.entry(JobKey::Reuse).or_insert_with(|| self.commit(actions.collect()).boxed());
         }
-        let running_removals = running.keys().filter(|key| matches!(key, JobKey::RemoveTxt(_))).count();
-        for key in plan.remove_txt.iter().take(CONCURRENT_REQUESTS.saturating_sub(running_removals)) {
+        let running_removals = running_jobs.keys().filter(|key| matches!(key, JobKey::RemoveTxt(_))).count();
+        for key in certificate_plan.remove_txt.iter().take(CONCURRENT_REQUESTS.saturating_sub(running_removals)) {
             let (key, view) = (key.clone(), view.clone());
-            let entry = running.entry(JobKey::RemoveTxt(key.clone()));
+            let entry = running_jobs.entry(JobKey::RemoveTxt(key.clone()));
             entry.or_insert_with(|| async move { self.remove_txt(&view, &key).await }.boxed());
         }
-        let due_jobs: BTreeSet<&AcmeJob> = plan.acme.iter().collect();
-        running.retain(|key, _| match key {
+        let due_jobs: BTreeSet<&AcmeJob> = certificate_plan.acme.iter().collect();
+        running_jobs.retain(|key, _| match key {
             JobKey::Acme { settings_id, job } => {
-                due_jobs.contains(job) && plan.settings.as_ref().is_some_and(|settings| settings.id == *settings_id)
+                due_jobs.contains(job)
+                    && certificate_plan.settings.as_ref().is_some_and(|settings| settings.id == *settings_id)
             }
-            JobKey::RemoveTxt(key) => plan.remove_txt.contains(key),
+            JobKey::RemoveTxt(key) => certificate_plan.remove_txt.contains(key),
             JobKey::CorrectDates | JobKey::IssueInternal | JobKey::Remove | JobKey::Reuse => true,
         });
-        let Some(settings) = plan.settings else { return };
-        for job in plan.acme {
-            if running.len() >= plan.job_limit {
+        let Some(settings) = certificate_plan.settings else { return };
+        for job in certificate_plan.acme {
+            if running_jobs.len() >= certificate_plan.job_limit {
                 break;
             }
             let key = JobKey::Acme { settings_id: settings.id.clone(), job: job.clone() };
-            running.entry(key).or_insert_with(|| self.run_acme_job(job, settings.clone(), view.clone()).boxed());
+            running_jobs.entry(key).or_insert_with(|| self.run_acme_job(job, settings.clone(), view.clone()).boxed());
         }
     }
 
@@ -217,32 +222,32 @@ impl Driver {
 
     /// As [`Self::request`], but repeats the call for a while if the server does not know its object or the account. Let's Encrypt
     /// reads from replicas, which can lag.
-    pub(super) async fn request_despite_lag<T, F>(&self, call: impl Fn() -> F) -> Result<T, AcmeError>
+    pub(super) async fn request_despite_lag<T, F>(&self, send_request: impl Fn() -> F) -> Result<T, AcmeError>
     where
         F: Future<Output = Result<T, AcmeError>>,
     {
         let clock = &self.env.clock;
-        let (deadline, mut pause) = (clock.instant() + LAG_TIMEOUT, LAG_PAUSE_MIN);
+        let (deadline, mut retry_delay) = (clock.instant() + LAG_TIMEOUT, LAG_PAUSE_MIN);
         loop {
-            let problem = match self.request(call()).await {
+            let problem = match self.request(send_request()).await {
                 Err(AcmeError::Problem(problem)) if may_be_lag(&problem) => problem,
                 result => return result,
             };
-            let delay = pause.max(problem.retry_after.unwrap_or_default());
+            let delay = retry_delay.max(problem.retry_after.unwrap_or_default());
             if delay > deadline.saturating_duration_since(clock.instant()) {
                 return Err(AcmeError::Problem(problem));
             }
             clock.sleep(delay).await;
-            pause = LAG_PAUSE_MAX.min(pause * 2);
+            retry_delay = LAG_PAUSE_MAX.min(retry_delay * 2);
         }
     }
 
     /// Stores a host's certificate record, and reads back its new version.
     pub(super) async fn save(&self, record: &mut RouteCertificate) -> Result<(), Interrupted> {
         self.commit(vec![put(record.clone())]).await?;
-        let stored = record_of(&self.store.view(), &record.id);
-        record.meta = stored.meta;
-        if stored == *record { Ok(()) } else { Err(Interrupted::Conflict) }
+        let stored_record = record_of(&self.store.view(), &record.id);
+        record.meta = stored_record.meta;
+        if stored_record == *record { Ok(()) } else { Err(Interrupted::Conflict) }
     }
 
     /// Proposes until the actions commit or conflict, so that a failing store repeats no request to the ACME server.

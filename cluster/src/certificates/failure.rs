@@ -28,7 +28,7 @@ const QUOTED_CHARS_MAX: usize = 300;
 pub(super) struct Failure {
     /// What failed and what to do; safe to print.
     pub message: String,
-    /// Whether the failure uses quota or needs action by the operator.
+    /// Whether the failure counts against the ACME server's rate limits or needs action by the operator.
     is_refusal: bool,
     retry_after: Duration,
     /// How long ACME work for all other hosts is paused.
@@ -61,8 +61,8 @@ impl Failure {
     }
 
     /// The failure of an account registration. Every host needs the account, so all hosts wait for the full duration of a rate limit.
-    pub(super) fn registration(error: AcmeError, is_bound: bool) -> Self {
-        if is_bound
+    pub(super) fn registration(error: AcmeError, has_external_binding: bool) -> Self {
+        if has_external_binding
             && matches!(&error, AcmeError::Problem(it) if matches!(it.kind.as_str(), "unauthorized" | "malformed"))
         {
             let advice = "the ACME server refuses the registration: check the secret of --acme-eab, whose key may be valid only once";
@@ -82,14 +82,15 @@ impl Failure {
         let Some(problem) = problem else {
             return Self::refused("the ACME server has dropped the order, or it has expired");
         };
-        let kind = challenge.unwrap_or(ChallengeKind::Http);
-        let (name, port) = (challenge_name(kind), if kind == ChallengeKind::Http { 80 } else { 443 });
+        let challenge_kind = challenge.unwrap_or(ChallengeKind::Http);
+        let (name, port) =
+            (challenge_name(challenge_kind), if challenge_kind == ChallengeKind::Http { 80 } else { 443 });
         let advice = match problem.kind.as_str() {
-            "dns" | "unauthorized" | "incorrectResponse" if kind == ChallengeKind::Dns => Some(format!(
+            "dns" | "unauthorized" | "incorrectResponse" if challenge_kind == ChallengeKind::Dns => Some(format!(
                 "the ACME server does not find the TXT record of {host} (DNS-01): check that the provider of --acme-dns serves \
                  the public zone, and that its DNSSEC signatures are valid"
             )),
-            _ if kind == ChallengeKind::Dns => None,
+            _ if challenge_kind == ChallengeKind::Dns => None,
             "dns" => Some(format!(
                 "the ACME server cannot resolve {host}: point its DNS A or AAAA record at the nodes that run the proxy"
             )),
@@ -151,18 +152,19 @@ impl Failure {
     }
 
     /// Counts the failure, and sets the time of the next attempt.
-    pub(super) fn record(self, stored: &mut Option<CertificateBackoff>, settings_id: &str, now_ns: i64) {
-        let mut backoff = stored.take().filter(|backoff| backoff.settings_id == settings_id).unwrap_or_default();
-        let (count, delays, limit) = if self.is_refusal {
+    pub(super) fn record(self, stored_backoff: &mut Option<CertificateBackoff>, settings_id: &str, now_ns: i64) {
+        let mut backoff =
+            stored_backoff.take().filter(|backoff| backoff.settings_id == settings_id).unwrap_or_default();
+        let (failure_count, delays, max_delay) = if self.is_refusal {
             (&mut backoff.refusals, &REFUSAL_DELAYS[..], REFUSAL_DELAY_MAX)
         } else {
             (&mut backoff.transient_failures, &[TRANSIENT_DELAY_MIN][..], TRANSIENT_DELAY_MAX)
         };
-        let delay_index = (*count as usize).min(delays.len() - 1);
-        let doublings = (*count as usize - delay_index).min(16);
-        let delay = delays[delay_index].saturating_mul(1 << doublings).min(limit).max(self.retry_after);
-        *count = count.saturating_add(1);
-        *stored = Some(CertificateBackoff {
+        let delay_index = (*failure_count as usize).min(delays.len() - 1);
+        let doublings = (*failure_count as usize - delay_index).min(16);
+        let delay = delays[delay_index].saturating_mul(1 << doublings).min(max_delay).max(self.retry_after);
+        *failure_count = failure_count.saturating_add(1);
+        *stored_backoff = Some(CertificateBackoff {
             settings_id: settings_id.to_owned(),
             next_attempt_at_ns: after(now_ns, delay),
             error: self.message,
@@ -218,8 +220,8 @@ pub(super) fn challenge_name(kind: ChallengeKind) -> &'static str {
 pub(super) fn printable(text: &str) -> String {
     let tokens = text.split(|c: char| !c.is_ascii_graphic() && !c.is_alphanumeric());
     let mut line = tokens.filter(|token| !token.is_empty()).join(" ");
-    if let Some((end, _)) = line.char_indices().nth(QUOTED_CHARS_MAX) {
-        line.replace_range(end.., "...");
+    if let Some((end_offset, _)) = line.char_indices().nth(QUOTED_CHARS_MAX) {
+        line.replace_range(end_offset.., "...");
     }
     line
 }

@@ -36,35 +36,40 @@ pub(super) fn decide(
     let respond = |outcome: CertificateImport, reason: &str, actions| {
         Ok((ImportCertificateResponse { outcome: outcome.into(), reason: reason.to_owned() }, actions))
     };
-    let skip = |reason| respond(CertificateImport::Skipped, reason, Vec::new());
-    let bundle = match parse(request, now_ns) {
-        Ok(bundle) if bundle.expires_at_ns <= now_ns => return skip("the certificate has expired"),
-        Ok(bundle) if is_staging(&bundle) => return skip("the certificate is from a staging directory"),
-        Ok(bundle) => bundle,
+    let respond_skipped = |reason| respond(CertificateImport::Skipped, reason, Vec::new());
+    let cert_bundle = match parse(request, now_ns) {
+        Ok(cert_bundle) if cert_bundle.expires_at_ns <= now_ns => {
+            return respond_skipped("the certificate has expired");
+        }
+        Ok(cert_bundle) if is_staging(&cert_bundle) => {
+            return respond_skipped("the certificate is from a staging directory");
+        }
+        Ok(cert_bundle) => cert_bundle,
         Err(reason) => return respond(CertificateImport::Refused, &reason, Vec::new()),
     };
-    let stored = record_of(view, &bundle.certificate.host);
+    let stored_record = record_of(view, &cert_bundle.certificate.host);
     // A stored certificate that was issued later may have replaced a leaked key, so it is kept even if it expires earlier.
-    let is_as_good = |other: &RouteCertificate| {
-        other.issuer == directory
-            && other.expires_at_ns > now_ns
-            && (other.expires_at_ns >= bundle.expires_at_ns || other.valid_from_ns > bundle.valid_from_ns)
+    let is_as_good = |existing_certificate: &RouteCertificate| {
+        existing_certificate.issuer == directory
+            && existing_certificate.expires_at_ns > now_ns
+            && (existing_certificate.expires_at_ns >= cert_bundle.expires_at_ns
+                || existing_certificate.valid_from_ns > cert_bundle.valid_from_ns)
     };
-    if is_as_good(&stored) || spares::of(view, &stored.id).iter().any(is_as_good) {
+    if is_as_good(&stored_record) || spares::of(view, &stored_record.id).iter().any(is_as_good) {
         return respond(CertificateImport::Unchanged, "", Vec::new());
     }
-    if withdrawn::contains(view, &bundle.certificate.chain_pem) {
-        return skip("its key was withdrawn by \"skep route renew\", so the host needs a new certificate");
+    if withdrawn::contains(view, &cert_bundle.certificate.chain_pem) {
+        return respond_skipped("its key was withdrawn by \"skep route renew\", so the host needs a new certificate");
     }
-    let mut record = stored.clone();
-    bundle.install(&mut record, directory, now_ns);
-    let actions = spares::replace(view, &stored, record, now_ns);
-    let is_internal = |resolved: &Resolved| resolved.certificates.get(&stored.id) == Some(&Tls::Internal);
-    if is_internal(resolved) {
+    let mut record = stored_record.clone();
+    cert_bundle.install(&mut record, directory, now_ns);
+    let actions = spares::replace(view, &stored_record, record, now_ns);
+    let uses_internal_ca = |resolved: &Resolved| resolved.certificates.get(&stored_record.id) == Some(&Tls::Internal);
+    if uses_internal_ca(resolved) {
         // A Traefik router without a resolver uses the internal CA only while its host has no ACME certificate.
         let mut next_view = View::clone(view);
         next_view.apply_speculatively(&actions, now_ns);
-        if is_internal(&RouteResolver::default().resolve(&next_view)) {
+        if uses_internal_ca(&RouteResolver::default().resolve(&next_view)) {
             let reason = "its route uses the internal CA: give it tls=acme, and import again";
             return respond(CertificateImport::Refused, reason, Vec::new());
         }
@@ -80,17 +85,17 @@ fn parse(request: &ImportCertificateRequest, now_ns: i64) -> Result<Bundle, Stri
     if host == "*" || host.contains('/') {
         return Err("this is not a host name".to_owned());
     }
-    let bundle = parse_bundle(&request.pem, &host)?;
-    if bundle.valid_from_ns > now_ns {
+    let cert_bundle = parse_bundle(&request.pem, &host)?;
+    if cert_bundle.valid_from_ns > now_ns {
         return Err("the certificate is not valid yet: check the leader's clock".to_owned());
     }
-    Ok(bundle)
+    Ok(cert_bundle)
 }
 
 /// Whether the certificate is from a staging CA. Only its issuer shows that, because Traefik retains its certificates when its ACME
 /// directory changes.
-fn is_staging(bundle: &Bundle) -> bool {
-    let pem = parse_x509_pem(bundle.certificate.chain_pem.as_bytes()).ok();
+fn is_staging(cert_bundle: &Bundle) -> bool {
+    let pem = parse_x509_pem(cert_bundle.certificate.chain_pem.as_bytes()).ok();
     let issuer = pem.and_then(|(_, pem)| pem.parse_x509().ok().map(|leaf| leaf.issuer().to_string()));
     issuer.is_some_and(|issuer| STAGING_ISSUERS.iter().any(|name| issuer.contains(name)))
 }

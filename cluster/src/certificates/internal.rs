@@ -14,14 +14,14 @@ use crate::store::{Store, View, create};
 
 /// Loads the internal CA, creating it if there is none. Concurrent callers all get the CA that was stored first.
 pub(super) async fn load_or_create_ca(store: &dyn Store, clock: &dyn Clock) -> Result<Arc<RouteAuthority>, Error> {
-    let load = || store.view().route_authorities().get(RouteAuthority::INTERNAL).cloned();
-    if let Some(ca) = load() {
+    let load_ca = || store.view().route_authorities().get(RouteAuthority::INTERNAL).cloned();
+    if let Some(ca) = load_ca() {
         return Ok(ca);
     }
     let ca = new_ca(clock)?;
     match store.propose(vec![create(ca.clone())]).await {
         Ok(_) => Ok(Arc::new(ca)),
-        Err(error) => load().ok_or_else(|| store_error(error)),
+        Err(error) => load_ca().ok_or_else(|| store_error(error)),
     }
 }
 
@@ -62,14 +62,14 @@ fn sign_batch(
 ) -> Vec<StoreAction> {
     let id = ca.as_deref().map(issuer_id).unwrap_or_default();
     let issuer = ca.map_err(|error| Failure::transient(error.message())).and_then(|ca| Ok(x509::load_issuer(&ca)?));
-    let sign = |old_record: RouteCertificate| {
+    let sign_record = |old_record: RouteCertificate| {
         let mut record = old_record.clone();
         let issuer = issuer.as_ref().map_err(Failure::clone);
         match issuer.and_then(|issuer| Ok(x509::issue_leaf(issuer, &record.id, now_ns)?)) {
-            Ok(bundle) => bundle.install(&mut record, &id, now_ns),
+            Ok(cert_bundle) => cert_bundle.install(&mut record, &id, now_ns),
             Err(failure) => failure.record(&mut record.backoff, RouteAuthority::INTERNAL, now_ns),
         }
         spares::replace(view, &old_record, record, now_ns)
     };
-    records.into_iter().flat_map(sign).collect()
+    records.into_iter().flat_map(sign_record).collect()
 }

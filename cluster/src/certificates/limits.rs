@@ -15,19 +15,21 @@ use crate::store::{View, create, update};
 /// The `settings_id` of the back-off that pauses all ACME work. It is constant, so that no change of settings ends the pause.
 pub(super) const PAUSE_ID: &str = "pause";
 pub(super) const SHARED_PAUSE_MAX: Duration = Duration::from_mins(1);
-/// For this long after a pause, one job runs at a time.
+/// For this long after a pause caused by the ACME server's rate limit or overload, only one certificate job runs at a time.
 const RECOVERY: Duration = Duration::from_secs(10);
 
 impl Driver {
-    /// Stores the pause that a failure requires, if any.
+    /// Stores the pause of all ACME requests that a rate limit or overload failure requires, if any.
     pub(super) async fn pause_after(&self, failure: &Failure, settings: &AcmeSettings) {
         if failure.pause.is_zero() {
             return;
         }
         let end_ns = after(self.env.clock.now_ns(), failure.pause);
         loop {
-            let stored = self.stored_account(settings);
-            if current_backoff(stored.backoff.as_ref(), PAUSE_ID).is_some_and(|it| it.next_attempt_at_ns >= end_ns) {
+            let account_record = self.stored_account(settings);
+            if current_backoff(account_record.backoff.as_ref(), PAUSE_ID)
+                .is_some_and(|it| it.next_attempt_at_ns >= end_ns)
+            {
                 return;
             }
             let backoff = Some(CertificateBackoff {
@@ -36,7 +38,7 @@ impl Driver {
                 error: failure.message.clone(),
                 ..CertificateBackoff::default()
             });
-            let account = RouteAuthority { id: settings.server.directory.clone(), backoff, ..stored };
+            let account = RouteAuthority { id: settings.server.directory.clone(), backoff, ..account_record };
             if self.commit(vec![if account.meta.is_some() { update(account) } else { create(account) }]).await.is_ok() {
                 return;
             }

@@ -72,17 +72,17 @@ pub(crate) async fn run(
 
 /// What proxies hold for a host: its certificate and its pending challenge.
 pub(crate) fn entries(record: &RouteCertificate) -> Vec<Entry> {
-    let certificate = |chain_pem: &str, key_pem: &str| {
+    let to_certificate = |chain_pem: &str, key_pem: &str| {
         (!chain_pem.is_empty()).then(|| Certificate {
             host: record.id.clone(),
             chain_pem: chain_pem.to_owned(),
             key_pem: Redacted(key_pem.to_owned()),
         })
     };
-    let mut entries = Vec::from_iter(certificate(&record.chain_pem, &record.key_pem).map(Entry::Certificate));
+    let mut entries = Vec::from_iter(to_certificate(&record.chain_pem, &record.key_pem).map(Entry::Certificate));
     if !record.challenge_token.is_empty() {
-        let response = match certificate(&record.challenge_cert_pem, &record.challenge_key_pem) {
-            Some(certificate) => ChallengeResponse::TlsAlpn(certificate),
+        let response = match to_certificate(&record.challenge_cert_pem, &record.challenge_key_pem) {
+            Some(to_certificate) => ChallengeResponse::TlsAlpn(to_certificate),
             None => ChallengeResponse::Http {
                 token: record.challenge_token.clone(),
                 key_authorization: record.challenge_key_authorization.clone(),
@@ -132,11 +132,14 @@ fn end_delay(backoff: CertificateBackoff) -> CertificateBackoff {
     CertificateBackoff { next_attempt_at_ns: 0, error: String::new(), ..backoff }
 }
 
-/// Commits the actions that `decide` returns, and calls it again if the driver has changed an object in the meantime.
-async fn decide_and_commit(store: &dyn Store, mut decide: impl FnMut(&View) -> Vec<StoreAction>) -> Result<(), Error> {
+/// Commits the actions that `plan_actions` returns, and calls it again if the driver has changed an object in the meantime.
+async fn decide_and_commit(
+    store: &dyn Store,
+    mut plan_actions: impl FnMut(&View) -> Vec<StoreAction>,
+) -> Result<(), Error> {
     loop {
         let view = store.view();
-        let actions = decide(&view);
+        let actions = plan_actions(&view);
         if actions.is_empty() {
             return Ok(());
         }

@@ -24,7 +24,7 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(90);
 /// An order younger than this stays stored even if the ACME server cannot find it.
 const ORDER_AGE_MIN: Duration = Duration::from_mins(30);
 pub(super) const PROXY_TIMEOUT: Duration = Duration::from_secs(30);
-/// The interval of renewal checks, unless the server names another within the bounds. Each check is a Raft entry.
+/// The interval between ACME renewal checks, unless the server specifies another within the allowed bounds. Each check writes a Raft entry.
 const CHECK_INTERVAL: Duration = Duration::from_hours(6);
 const CHECK_INTERVAL_MIN: Duration = Duration::from_mins(1);
 const CHECK_INTERVAL_MAX: Duration = Duration::from_hours(24);
@@ -35,12 +35,15 @@ impl Driver {
         let result = self.attempt_order(&mut record, settings).await;
         let now_ns = self.env.clock.now_ns();
         match result {
-            Ok(issued) => {
+            Ok(issued_certificate) => {
                 tracing::info!(host = record.id, "obtained a certificate from the ACME server");
                 record.backoff = None;
-                let (spare, served) =
-                    if settings.preserves(&record, now_ns) { (issued, record) } else { (record, issued) };
-                let actions = spares::replace(&self.store.view(), &spare, served, now_ns);
+                let (spare_certificate, served_certificate) = if settings.preserves(&record, now_ns) {
+                    (issued_certificate, record)
+                } else {
+                    (record, issued_certificate)
+                };
+                let actions = spares::replace(&self.store.view(), &spare_certificate, served_certificate, now_ns);
                 self.commit(actions).await
             }
             Err(Interrupted::Conflict) => Err(Interrupted::Conflict),
@@ -76,8 +79,8 @@ impl Driver {
             let mut retry_after = client.take_retry_after(&url);
             match state {
                 OrderState::Pending(challenges) if !is_validating => {
-                    let kind = self.publish_challenge(record, &challenges, settings).await?;
-                    self.order_request(record, || client.start_validation(&account, &url, kind)).await?;
+                    let challenge_kind = self.publish_challenge(record, &challenges, settings).await?;
+                    self.order_request(record, || client.start_validation(&account, &url, challenge_kind)).await?;
                     retry_after = client.take_retry_after(&url);
                     (is_validating, deadline) = (true, clock.instant() + ATTEMPT_TIMEOUT);
                 }
@@ -107,11 +110,15 @@ impl Driver {
     }
 
     /// Makes a request about the record's order, and drops the order if the server has lost it for good.
-    async fn order_request<T, F>(&self, record: &mut RouteCertificate, call: impl Fn() -> F) -> Result<T, Failure>
+    async fn order_request<T, F>(
+        &self,
+        record: &mut RouteCertificate,
+        send_request: impl Fn() -> F,
+    ) -> Result<T, Failure>
     where
         F: Future<Output = Result<T, AcmeError>>,
     {
-        self.request_despite_lag(call).await.map_err(|error| {
+        self.request_despite_lag(send_request).await.map_err(|error| {
             let AcmeError::Problem(problem) = &error else { return error.into() };
             if may_be_lag(problem) && self.env.clock.now_ns() < after(record.ordered_at_ns, ORDER_AGE_MIN) {
                 return Failure::transient_because("the ACME server does not find its new order yet", error);
@@ -133,9 +140,9 @@ impl Driver {
     ) -> Result<(), Interrupted> {
         record.clear_order();
         let key_pem = x509::new_key()?.serialize_pem();
-        let replaces = (record.issuer == settings.server.directory).then_some(record.chain_pem.as_str());
+        let replaced_chain = (record.issuer == settings.server.directory).then_some(record.chain_pem.as_str());
         let (client, host) = (self.client()?, unbracketed(&record.id));
-        record.order_url = match self.request_despite_lag(|| client.new_order(account, host, replaces)).await {
+        record.order_url = match self.request_despite_lag(|| client.new_order(account, host, replaced_chain)).await {
             Ok(url) => url,
             Err(error) => return Err(self.account_failure(account, error, settings).await?.into()),
         };
@@ -149,17 +156,18 @@ impl Driver {
     async fn publish_challenge(
         &self,
         record: &mut RouteCertificate,
-        offered: &[OfferedChallenge],
+        offered_challenges: &[OfferedChallenge],
         settings: &AcmeSettings,
     ) -> Result<ChallengeKind, Interrupted> {
         if let Some(secret) = settings.dns_secret(&record.id) {
-            let challenge = offered.iter().find(|challenge| challenge.kind == ChallengeKind::Dns).ok_or_else(|| {
-                Failure::refused("the ACME server does not offer DNS-01 for this name: change --acme-dns")
-            })?;
+            let challenge =
+                offered_challenges.iter().find(|challenge| challenge.kind == ChallengeKind::Dns).ok_or_else(|| {
+                    Failure::refused("the ACME server does not offer DNS-01 for this name: change --acme-dns")
+                })?;
             self.publish_txt(record, secret, &challenge.key_authorization).await?;
             return Ok(ChallengeKind::Dns);
         }
-        let challenge = choose_challenge(record, offered, settings)?;
+        let challenge = choose_challenge(record, offered_challenges, settings)?;
         (record.challenge_cert_pem, record.challenge_key_pem) = match challenge.kind {
             ChallengeKind::Http | ChallengeKind::Dns => Default::default(),
             ChallengeKind::TlsAlpn => x509::challenge_certificate(&record.id, &challenge.key_authorization)?,
@@ -167,8 +175,8 @@ impl Driver {
         record.challenge_token.clone_from(&challenge.token);
         record.challenge_key_authorization.clone_from(&challenge.key_authorization);
         self.save(record).await?;
-        let applied = self.proxies.wait_applied(record.meta.unwrap_or_default().version);
-        self.env.clock.timeout(PROXY_TIMEOUT, applied).await.map_err(|_| {
+        let proxies_applied = self.proxies.wait_applied(record.meta.unwrap_or_default().version);
+        self.env.clock.timeout(PROXY_TIMEOUT, proxies_applied).await.map_err(|_| {
             Failure::transient(
                 "the proxies have not confirmed the ACME challenge: check that a node meets --proxy-constraint, and see the \
                  warnings of \"skep route ls\"",
@@ -177,7 +185,7 @@ impl Driver {
         Ok(challenge.kind)
     }
 
-    /// Brings the renewal forward if the server asks for that (RFC 9773).
+    /// Renews the certificate earlier if the ACME server's renewal information asks for that (RFC 9773).
     pub(super) async fn check_renewal(
         &self,
         mut record: RouteCertificate,
@@ -187,12 +195,12 @@ impl Driver {
             let account = self.account(settings).await?;
             Ok::<_, Interrupted>(self.request(self.client()?.renewal_info(&account, &record.chain_pem)).await?)
         };
-        let interval = match info.await {
+        let check_interval = match info.await {
             Ok(Some(info)) => {
-                let window = info.window_ns;
-                if !window.is_empty() && window.end < record.renew_at_ns {
-                    let offset = self.env.chance.number() % window.end.abs_diff(window.start);
-                    record.renew_at_ns = window.start.saturating_add_unsigned(offset);
+                let renewal_window = info.window_ns;
+                if !renewal_window.is_empty() && renewal_window.end < record.renew_at_ns {
+                    let offset = self.env.chance.number() % renewal_window.end.abs_diff(renewal_window.start);
+                    record.renew_at_ns = renewal_window.start.saturating_add_unsigned(offset);
                 }
                 info.retry_after.clamp(CHECK_INTERVAL_MIN, CHECK_INTERVAL_MAX)
             }
@@ -204,7 +212,7 @@ impl Driver {
                 CHECK_INTERVAL
             }
         };
-        record.check_renewal_at_ns = after(self.env.clock.now_ns(), interval);
+        record.check_renewal_at_ns = after(self.env.clock.now_ns(), check_interval);
         self.save(&mut record).await
     }
 }
@@ -216,22 +224,24 @@ fn stored_challenge(record: &RouteCertificate) -> Option<ChallengeKind> {
 
 fn choose_challenge<'a>(
     record: &RouteCertificate,
-    offered: &'a [OfferedChallenge],
+    offered_challenges: &'a [OfferedChallenge],
     settings: &AcmeSettings,
 ) -> Result<&'a OfferedChallenge, Failure> {
     let backoff = current_backoff(record.backoff.as_ref(), &settings.id);
-    let kind = match (settings.challenge, stored_challenge(record)) {
+    let challenge_kind = match (settings.challenge, stored_challenge(record)) {
         // Keep the current challenge type, because the server may already be validating it.
-        (AcmeChallenge::Auto, Some(kind)) => kind,
+        (AcmeChallenge::Auto, Some(challenge_kind)) => challenge_kind,
         (AcmeChallenge::Auto, None) if backoff.is_some_and(|backoff| backoff.prefer_tls_alpn) => ChallengeKind::TlsAlpn,
         (AcmeChallenge::Auto | AcmeChallenge::Http, _) => ChallengeKind::Http,
         (AcmeChallenge::TlsAlpn, _) => ChallengeKind::TlsAlpn,
     };
-    let other = offered.iter().find(|it| it.kind != ChallengeKind::Dns && settings.challenge == AcmeChallenge::Auto);
-    let challenge = offered.iter().find(|challenge| challenge.kind == kind).or(other).ok_or_else(|| {
+    let fallback_challenge = offered_challenges
+        .iter()
+        .find(|candidate| candidate.kind != ChallengeKind::Dns && settings.challenge == AcmeChallenge::Auto);
+    let challenge = offered_challenges.iter().find(|challenge| challenge.kind == challenge_kind).or(fallback_challenge).ok_or_else(|| {
         Failure::refused(format!(
             "the ACME server does not offer {} for this name: change --acme-challenge or --acme-dns, or use tls=internal or tls=secret:NAME",
-            challenge_name(kind)
+            challenge_name(challenge_kind)
         ))
     })?;
     // Validate the token, because proxies serve it under the host's name (RFC 8555, section 8.3).
@@ -249,20 +259,20 @@ fn accept_chain(
     settings: &AcmeSettings,
     now_ns: i64,
 ) -> Result<RouteCertificate, Failure> {
-    let bundle = parse_bundle(format!("{chain_pem}\n{}", record.order_key_pem).as_bytes(), &record.id);
+    let cert_bundle = parse_bundle(format!("{chain_pem}\n{}", record.order_key_pem).as_bytes(), &record.id);
     record.clear_order();
-    let bundle = bundle.map_err(|reason| {
+    let cert_bundle = cert_bundle.map_err(|reason| {
         Failure::refused(format!("the ACME server has issued an unusable certificate ({})", printable(&reason)))
     })?;
-    if bundle.expires_at_ns <= now_ns {
+    if cert_bundle.expires_at_ns <= now_ns {
         return Err(Failure::refused(
             "the ACME server's new certificate has already expired: check the leader's clock",
         ));
     }
     // Delay the first renewal check: a server that always advises renewal would cause a loop.
-    let first_check_ns = nanoseconds(CHECK_INTERVAL).min((bundle.expires_at_ns - now_ns) / 10);
-    let mut issued = record.clone();
-    bundle.install(&mut issued, &settings.server.directory, now_ns);
-    issued.check_renewal_at_ns = now_ns + first_check_ns;
-    Ok(issued)
+    let first_check_ns = nanoseconds(CHECK_INTERVAL).min((cert_bundle.expires_at_ns - now_ns) / 10);
+    let mut issued_record = record.clone();
+    cert_bundle.install(&mut issued_record, &settings.server.directory, now_ns);
+    issued_record.check_renewal_at_ns = now_ns + first_check_ns;
+    Ok(issued_record)
 }

@@ -20,7 +20,7 @@ pub(super) const UNFINISHED_RETENTION: Duration = Duration::from_hours(24);
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum AcmeJob {
     UpdateEmail,
-    /// Starts or resumes the order of this host.
+    /// Starts or resumes the ACME certificate order for this host.
     Order(String),
     /// Asks when to renew this host's certificate.
     CheckRenewal(String),
@@ -32,12 +32,12 @@ pub(super) struct Plan {
     /// Hosts that need a certificate of the internal CA.
     pub internal: Vec<String>,
     pub acme: Vec<AcmeJob>,
-    /// No job of `acme` starts while this many are running.
+    /// No further ACME job starts while this many jobs are running.
     pub job_limit: usize,
     /// The stored certificate that each host should serve. If the only change is that a spare has expired, this is the certificate already
     /// served.
     pub reuse: BTreeMap<String, RouteCertificate>,
-    /// The keys of the TXT values to remove.
+    /// The store keys of the DNS-01 TXT values to remove.
     pub remove_txt: Vec<String>,
     /// The settings for which the jobs in `acme` were planned.
     pub settings: Option<AcmeSettings>,
@@ -51,7 +51,7 @@ impl Plan {
     /// Whether `at_ns` has been reached. If not, schedules a wake-up for that time.
     fn is_due(&mut self, at_ns: i64, now_ns: i64) -> bool {
         if at_ns > now_ns {
-            self.wake_at_ns = Some(self.wake_at_ns.map_or(at_ns, |earlier| earlier.min(at_ns)));
+            self.wake_at_ns = Some(self.wake_at_ns.map_or(at_ns, |previous_wake_ns| previous_wake_ns.min(at_ns)));
         }
         at_ns <= now_ns
     }
@@ -69,8 +69,8 @@ impl Plan {
             return None;
         }
         let candidates = if is_preserved { spares::of(view, &record.id) } else { std::slice::from_ref(record) };
-        let current = candidates.iter().find(|certificate| certificate.issuer == settings.server.directory);
-        if self.is_due(current.map_or(0, |certificate| certificate.renew_at_ns), now_ns) {
+        let current_certificate = candidates.iter().find(|certificate| certificate.issuer == settings.server.directory);
+        if self.is_due(current_certificate.map_or(0, |certificate| certificate.renew_at_ns), now_ns) {
             return Some(AcmeJob::Order(record.id.clone()));
         }
         (!is_preserved && self.is_due(record.check_renewal_at_ns, now_ns))
@@ -111,7 +111,7 @@ impl Plan {
 /// Plans the certificate work for `hosts`, the hosts that the proxies serve.
 pub(super) fn decide(view: &View, hosts: &BTreeMap<String, Tls>, now_ns: i64) -> Plan {
     let settings = AcmeSettings::from_view(view);
-    let (mut plan, mut orders, mut checks) = (Plan::default(), Vec::new(), Vec::new());
+    let (mut certificate_plan, mut order_jobs, mut renewal_checks) = (Plan::default(), Vec::new(), Vec::new());
     let (records, mut ordering_hosts) = (view.route_certificates(), BTreeSet::new());
     let internal_issuer = current_issuer_id(view);
     for (host, tls) in hosts {
@@ -126,51 +126,59 @@ pub(super) fn decide(view: &View, hosts: &BTreeMap<String, Tls>, now_ns: i64) ->
                 } else {
                     record.renew_at_ns
                 };
-                if plan.is_due(at_ns.max(next_attempt_ns(record.backoff.as_ref(), RouteAuthority::INTERNAL)), now_ns) {
-                    plan.internal.push(host.clone());
+                if certificate_plan
+                    .is_due(at_ns.max(next_attempt_ns(record.backoff.as_ref(), RouteAuthority::INTERNAL)), now_ns)
+                {
+                    certificate_plan.internal.push(host.clone());
                 }
             }
             (Tls::Acme, Some(settings)) => {
                 // Plan again when the certificate expires, because that can change where the host's next certificate comes from.
-                plan.is_due(record.expires_at_ns, now_ns);
+                certificate_plan.is_due(record.expires_at_ns, now_ns);
                 match find_source(view, hosts, record, settings, now_ns) {
-                    Source::Stored(stored) => {
-                        let copy = RouteCertificate { id: host.clone(), meta: record.meta, ..spares::detached(stored) };
-                        plan.reuse.insert(host.clone(), copy);
+                    Source::Stored(stored_certificate) => {
+                        let reused_certificate = RouteCertificate {
+                            id: host.clone(),
+                            meta: record.meta,
+                            ..spares::detached(stored_certificate)
+                        };
+                        certificate_plan.reuse.insert(host.clone(), reused_certificate);
                     }
                     Source::Wildcard => {}
-                    Source::OwnOrder => match plan.acme_job(view, record, settings, now_ns) {
+                    Source::OwnOrder => match certificate_plan.acme_job(view, record, settings, now_ns) {
                         Some(AcmeJob::Order(_)) => {
                             ordering_hosts.insert(host);
-                            // Names that have not failed go first, and the others take turns.
+                            // Hosts whose orders have not failed go first, and the others are retried in rotation.
                             let attempt_ns = next_attempt_ns(record.backoff.as_ref(), &settings.id);
-                            if plan.is_due(attempt_ns, now_ns) {
-                                orders.push((attempt_ns, record.expires_at_ns, host));
+                            if certificate_plan.is_due(attempt_ns, now_ns) {
+                                order_jobs.push((attempt_ns, record.expires_at_ns, host));
                             }
                         }
-                        check => checks.extend(check),
+                        renewal_check => renewal_checks.extend(renewal_check),
                     },
                 }
             }
             _ => {}
         }
     }
-    plan.clean_up(view, hosts, &ordering_hosts, now_ns);
+    certificate_plan.clean_up(view, hosts, &ordering_hosts, now_ns);
     if let Some(settings) = &settings {
-        plan.job_limit = limits::job_limit(view, settings, |at_ns| plan.is_due(at_ns, now_ns));
+        certificate_plan.job_limit = limits::job_limit(view, settings, |at_ns| certificate_plan.is_due(at_ns, now_ns));
     }
     if let Some(settings) = &settings
         && let Some(account) = view.route_authorities().get(&settings.server.directory)
         && !account.account_url.is_empty()
         && account.email != settings.email
-        && plan.is_due(next_attempt_ns(account.backoff.as_ref(), &settings.id), now_ns)
+        && certificate_plan.is_due(next_attempt_ns(account.backoff.as_ref(), &settings.id), now_ns)
     {
-        plan.acme.push(AcmeJob::UpdateEmail);
+        certificate_plan.acme.push(AcmeJob::UpdateEmail);
     }
-    orders.sort_unstable();
-    plan.acme.extend(orders.into_iter().map(|(.., host)| AcmeJob::Order(host.clone())).chain(checks));
-    plan.internal.sort_by_cached_key(|host| records.get(host).map(|record| record.expires_at_ns));
-    Plan { settings, ..plan }
+    order_jobs.sort_unstable();
+    certificate_plan
+        .acme
+        .extend(order_jobs.into_iter().map(|(.., host)| AcmeJob::Order(host.clone())).chain(renewal_checks));
+    certificate_plan.internal.sort_by_cached_key(|host| records.get(host).map(|record| record.expires_at_ns));
+    Plan { settings, ..certificate_plan }
 }
 
 /// The back-off, unless it was recorded under different ACME settings.

@@ -94,13 +94,17 @@ fn acme_problem(view: &View, host: &str, wildcard: Option<String>, beyond_ns: i6
         return host_failure;
     }
     let wildcard_failure = wildcard.and_then(|name| Some(format!("{name}: {}", failure_of(&name)?)));
-    let pause = last_pause(view, &settings).filter(|pause| pause.next_attempt_at_ns > now_ns.max(beyond_ns));
-    wildcard_failure.or_else(|| describe_backoff(pause, PAUSE_ID, now_ns))
+    let active_pause =
+        last_pause(view, &settings).filter(|active_pause| active_pause.next_attempt_at_ns > now_ns.max(beyond_ns));
+    wildcard_failure.or_else(|| describe_backoff(active_pause, PAUSE_ID, now_ns))
 }
 
 /// The warnings that `route ls` prints about ACME as a whole. `hosts` are the hosts that the proxies serve.
 pub(crate) fn warnings(view: &View, hosts: &BTreeMap<String, Tls>, now_ns: i64) -> Vec<String> {
-    let mut leftover_challenges = view.records::<DnsChallenge>().map(|(_, it)| it).filter(|it| !it.error.is_empty());
+    let mut leftover_challenges = view
+        .records::<DnsChallenge>()
+        .map(|(_, dns_challenge)| dns_challenge)
+        .filter(|dns_challenge| !dns_challenge.error.is_empty());
     let mut warnings = Vec::from_iter(leftover_challenges.next().map(|DnsChallenge { name, error, .. }| {
         let more_suffix =
             Some(leftover_challenges.count()).filter(|count| *count > 0).map(|count| format!(" and {count} more"));
@@ -122,17 +126,19 @@ pub(crate) fn warnings(view: &View, hosts: &BTreeMap<String, Tls>, now_ns: i64) 
 fn staging_warning(view: &View, hosts: &BTreeMap<String, Tls>, settings: &AcmeSettings, now_ns: i64) -> String {
     let warning = "--acme-directory is a staging directory, whose certificates clients do not trust";
     let records = view.route_certificates().values().filter(|record| hosts.get(&record.id) == Some(&Tls::Acme));
-    let preserved = Vec::from_iter(records.filter(|record| settings.preserves(record, now_ns)));
-    if preserved.is_empty() {
+    let preserved_certificates = Vec::from_iter(records.filter(|record| settings.preserves(record, now_ns)));
+    if preserved_certificates.is_empty() {
         return warning.to_owned();
     }
-    let is_tested = |host: &str| spares::of(view, host).iter().any(|spare| spare.issuer == settings.server.directory);
-    let tested =
-        preserved.iter().filter(|it| is_tested(&it.id) || wildcard_above(&it.id).is_some_and(|it| is_tested(&it)));
+    let has_staging_certificate =
+        |host: &str| spares::of(view, host).iter().any(|spare| spare.issuer == settings.server.directory);
+    let tested_certificates = preserved_certificates.iter().filter(|it| {
+        has_staging_certificate(&it.id) || wildcard_above(&it.id).is_some_and(|it| has_staging_certificate(&it))
+    });
     format!(
         "{warning}. Earlier certificates stay in use, but are not renewed; the test order has succeeded for {} of {}",
-        tested.count(),
-        preserved.len()
+        tested_certificates.count(),
+        preserved_certificates.len()
     )
 }
 
@@ -140,8 +146,8 @@ fn staging_warning(view: &View, hosts: &BTreeMap<String, Tls>, settings: &AcmeSe
 fn binding_warning(view: &View, directory: &str) -> Option<String> {
     let key_id = configured_binding(view).ok()??.key_id;
     let account = view.route_authorities().get(directory).filter(|account| !account.account_url.is_empty())?;
-    let expected = BoundAccount { account_url: account.account_url.clone(), key_id };
-    (view.record::<BoundAccount>(directory) != Some(&expected)).then(|| {
+    let expected_binding = BoundAccount { account_url: account.account_url.clone(), key_id };
+    (view.record::<BoundAccount>(directory) != Some(&expected_binding)).then(|| {
         "the ACME account was not registered with the key of --acme-eab: replace it with `skep route renew --all --new-account`"
             .to_owned()
     })
@@ -157,26 +163,26 @@ fn account_problem(view: &View, now_ns: i64) -> Option<String> {
 fn describe_backoff(backoff: Option<&CertificateBackoff>, settings_id: &str, now_ns: i64) -> Option<String> {
     let backoff = current_backoff(backoff, settings_id).filter(|backoff| !backoff.error.is_empty())?;
     Some(match duration::positive_duration(backoff.next_attempt_at_ns.saturating_sub(now_ns)) {
-        Some(wait) => {
-            let wait = duration::display(seconds_to_ns(wait.as_secs().max(1).cast_signed()));
-            format!("{}; next attempt in {wait}", backoff.error)
+        Some(retry_delay) => {
+            let retry_delay = duration::display(seconds_to_ns(retry_delay.as_secs().max(1).cast_signed()));
+            format!("{}; next attempt in {retry_delay}", backoff.error)
         }
         None => format!("{}; next attempt in progress", backoff.error),
     })
 }
 
 fn secret_status(view: &View, host: &str, name: &str, now_ns: i64) -> CertificateStatus {
-    let parse = |pem: &[u8]| parse_bundle(pem, host).map_err(|reason| format!("secret {name}: {reason}"));
-    let bundle = match find_secret(view, name).and_then(|secret| parse(secret_data(secret)?)) {
-        Ok(bundle) => bundle,
+    let parse_pem = |pem: &[u8]| parse_bundle(pem, host).map_err(|reason| format!("secret {name}: {reason}"));
+    let cert_bundle = match find_secret(view, name).and_then(|secret| parse_pem(secret_data(secret)?)) {
+        Ok(cert_bundle) => cert_bundle,
         Err(error) => return CertificateStatus { expires_at_ns: 0, error },
     };
-    let error = if bundle.expires_at_ns <= now_ns {
+    let error = if cert_bundle.expires_at_ns <= now_ns {
         format!("the certificate has expired: replace it with \"skep secret update {name}\"")
-    } else if bundle.valid_from_ns > now_ns {
+    } else if cert_bundle.valid_from_ns > now_ns {
         format!("the certificate in secret {name} is not valid yet: check its start date and the leader's clock")
     } else {
         String::new()
     };
-    CertificateStatus { expires_at_ns: bundle.expires_at_ns, error }
+    CertificateStatus { expires_at_ns: cert_bundle.expires_at_ns, error }
 }

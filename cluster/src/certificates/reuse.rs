@@ -16,7 +16,7 @@ use crate::store::View;
 pub(super) enum Source<'a> {
     /// The certificate is in the store, and is to be served now.
     Stored(&'a RouteCertificate),
-    /// From the wildcard's next order.
+    /// The host's certificate will come from the next ACME order of the wildcard that covers it.
     Wildcard,
     OwnOrder,
 }
@@ -33,23 +33,26 @@ pub(super) fn find_source<'a>(
     settings: &AcmeSettings,
     now_ns: i64,
 ) -> Source<'a> {
-    let rank = |certificate: &RouteCertificate| {
+    let rank_certificate = |certificate: &RouteCertificate| {
         let is_current = certificate.issuer == settings.server.directory && certificate.expires_at_ns > now_ns;
         (settings.preserves(certificate, now_ns), is_current)
     };
     let name = wildcard_above(&host_record.id).unwrap_or_default();
-    let wildcard = view.route_certificates().get(&name).map(AsRef::as_ref);
-    let stored = spares::of(view, &host_record.id)
+    let wildcard_record = view.route_certificates().get(&name).map(AsRef::as_ref);
+    let reusable_certificates = spares::of(view, &host_record.id)
         .iter()
-        .chain(wildcard)
+        .chain(wildcard_record)
         .filter(|candidate| spares::is_reusable(candidate, now_ns));
-    if let Some(better) = stored.max_by_key(|candidate| rank(candidate)).filter(|best| rank(best) > rank(host_record)) {
-        return Source::Stored(better);
+    if let Some(better_certificate) = reusable_certificates
+        .max_by_key(|candidate| rank_certificate(candidate))
+        .filter(|best_candidate| rank_certificate(best_candidate) > rank_certificate(host_record))
+    {
+        return Source::Stored(better_certificate);
     }
     if hosts.get(&name) != Some(&Tls::Acme) || !settings.can_validate(&name) {
         return Source::OwnOrder;
     }
-    match wildcard.filter(|wildcard| wildcard.chain_pem != host_record.chain_pem) {
+    match wildcard_record.filter(|wildcard_record| wildcard_record.chain_pem != host_record.chain_pem) {
         Some(candidate) if candidate.issuer == host_record.issuer && candidate.renew_at_ns > now_ns => {
             Source::Stored(candidate)
         }

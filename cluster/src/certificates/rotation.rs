@@ -60,9 +60,9 @@ impl KeyRotation {
         self.driver.store.linearizable_view().await.map_err(|error| store_error(error).mark_safe_to_resend())
     }
 
-    async fn commit(&self, decide: impl FnMut(&View) -> Vec<StoreAction>) -> Reply {
+    async fn commit(&self, plan_actions: impl FnMut(&View) -> Vec<StoreAction>) -> Reply {
         self.linearizable_view().await?;
-        decide_and_commit(&*self.driver.store, decide).await?;
+        decide_and_commit(&*self.driver.store, plan_actions).await?;
         Ok(Response::new(RouteKeyResponse {}))
     }
 
@@ -82,49 +82,52 @@ impl KeyRotation {
         }
     }
 
-    /// Replaces `old` with a new account and stores it as a [`RetiredAccount`], so that orders keep working if the rotation is interrupted.
-    async fn replace_account(&self, view: &View, old: &AcmeAccount) -> Result<(), Error> {
+    /// Replaces `old_account` with a new account and stores it as a [`RetiredAccount`], so that orders keep working if the rotation is interrupted.
+    async fn replace_account(&self, view: &View, old_account: &AcmeAccount) -> Result<(), Error> {
         let registration_error = |reason: String| {
             Error::conflict(format!("it stays in use, because a new one cannot be registered: {reason}"))
         };
-        let (directory, binding) = (&old.server.directory, configured_binding(view).map_err(registration_error)?);
-        let stored_email = view.route_authorities().get(directory).map(|it| it.email.clone());
-        let email = AcmeSettings::from_view(view).map(|it| it.email).or(stored_email).unwrap_or_default();
-        let register_result = self.driver.register(&old.server, &email, binding.as_ref()).await;
+        let (directory, binding) =
+            (&old_account.server.directory, configured_binding(view).map_err(registration_error)?);
+        let stored_email = view.route_authorities().get(directory).map(|acme_settings| acme_settings.email.clone());
+        let email =
+            AcmeSettings::from_view(view).map(|acme_settings| acme_settings.email).or(stored_email).unwrap_or_default();
+        let register_result = self.driver.register(&old_account.server, &email, binding.as_ref()).await;
         let new_account = register_result
             .map_err(|error| registration_error(Failure::registration(error, binding.is_some()).message))?;
         let has_records = spares::are_supported(view);
-        if !has_records && new_account.url != old.url {
-            self.deactivate(old).await?;
+        if !has_records && new_account.url != old_account.url {
+            self.deactivate(old_account).await?;
         }
         decide_and_commit(&*self.driver.store, |view| {
             let mut actions = store_account(view, &new_account, &email, binding.as_ref());
             // Retire the old account only if its URL differs, because an ACME server that has lost its data may assign the same URL again.
-            if let Some(stored) = view.route_authorities().get(directory)
+            if let Some(account_record) = view.route_authorities().get(directory)
                 && has_records
-                && !stored.account_url.is_empty()
-                && stored.account_url != new_account.url
+                && !account_record.account_url.is_empty()
+                && account_record.account_url != new_account.url
             {
-                let retired = RetiredAccount { account: Some(RouteAuthority::clone(stored)) };
-                actions.push(view.put_record(&stored.account_url, retired));
+                let retired_account = RetiredAccount { account: Some(RouteAuthority::clone(account_record)) };
+                actions.push(view.put_record(&account_record.account_url, retired_account));
             }
             actions
         })
         .await
     }
 
-    /// Deactivates the retired accounts of the swarm's directory. One failure does not stop the others.
+    /// Deactivates the replaced ACME accounts at the swarm's ACME directory. One failure does not stop the others.
     async fn deactivate_retired_accounts(&self) -> Result<(), Error> {
         let view = self.driver.store.view();
         let (server, mut result) = (configured_server(&view), Ok(()));
-        let retired: Vec<RouteAuthority> = view
+        let retired_accounts: Vec<RouteAuthority> = view
             .records::<RetiredAccount>()
             .filter_map(|(_, it)| it.account.clone())
             .filter(|it| it.id == server.directory)
             .collect();
-        for stored in retired {
-            let url = &stored.account_url;
-            let account = AcmeAccount { server: server.clone(), url: url.clone(), key_der: stored.key_der.clone() };
+        for account_record in retired_accounts {
+            let url = &account_record.account_url;
+            let account =
+                AcmeAccount { server: server.clone(), url: url.clone(), key_der: account_record.key_der.clone() };
             if let Err(error) = self.deactivate(&account).await {
                 result = Err(Error::conflict(format!(
                     "{url} is replaced, but still active: {error}; run the command again"
@@ -155,13 +158,18 @@ impl KeyRotation {
 impl RouteKeys for KeyRotation {
     async fn list_route_keys(&self, request: Request<ListRouteKeysRequest>) -> Reply<ListRouteKeysResponse> {
         let view = self.linearizable_view().await?;
-        let (resolved, now_ns) = (self.resolve(&view), self.driver.env.clock.now_ns());
-        let routed_hosts = resolved.certificates.iter().filter(|(_, tls)| **tls != Tls::Off).map(|(host, _)| host);
+        let (resolved_routes, now_ns) = (self.resolve(&view), self.driver.env.clock.now_ns());
+        let routed_hosts =
+            resolved_routes.certificates.iter().filter(|(_, tls)| **tls != Tls::Off).map(|(host, _)| host);
         let known_hosts = routed_hosts.chain(view.route_certificates().keys()).map(String::as_str).collect();
         let hosts = with_shared_keys(&view, select_hosts(known_hosts, &request.get_ref().hosts)?);
-        let fallback = fallback_key(&view).filter(|_| request.get_ref().hosts.is_empty());
+        let fallback_cert_key = fallback_key(&view).filter(|_| request.get_ref().hosts.is_empty());
         Ok(Response::new(ListRouteKeysResponse {
-            keys: hosts.into_iter().map(|host| describe_key(&view, &resolved, host, now_ns)).chain(fallback).collect(),
+            keys: hosts
+                .into_iter()
+                .map(|host| describe_key(&view, &resolved_routes, host, now_ns))
+                .chain(fallback_cert_key)
+                .collect(),
             acme_account_url: current_account(&view).map(|account| account.url).unwrap_or_default(),
         }))
     }
@@ -213,13 +221,14 @@ impl RouteKeys for KeyRotation {
             self.commit(|view| Vec::from_iter(find_record(view, &request).map(schedule_renewal))).await?;
         }
         let mut failures = Vec::new();
-        for spare in revocable_spares(&view, &request.host, now_ns) {
-            if let Err(error) = self.revoke(&view, spare).await {
-                failures.push(format!("the earlier certificate from {}: {error}", spare.issuer));
+        for spare_certificate in revocable_spares(&view, &request.host, now_ns) {
+            if let Err(error) = self.revoke(&view, spare_certificate).await {
+                failures.push(format!("the earlier certificate from {}: {error}", spare_certificate.issuer));
                 continue;
             }
-            let withdrawn = RouteCertificate { renew_at_ns: 0, ..spare.clone() };
-            self.commit(|view| spares::replace(view, &withdrawn, record_of(view, &request.host), now_ns)).await?;
+            let withdrawn_certificate = RouteCertificate { renew_at_ns: 0, ..spare_certificate.clone() };
+            self.commit(|view| spares::replace(view, &withdrawn_certificate, record_of(view, &request.host), now_ns))
+                .await?;
         }
         if failures.is_empty() {
             return Ok(Response::new(RouteKeyResponse {}));
@@ -273,19 +282,19 @@ impl RouteKeys for KeyRotation {
     async fn wait_for_proxies(&self, _: Request<WaitForProxiesRequest>) -> Reply {
         let view = self.linearizable_view().await?;
         let versions = view.route_certificates().values().filter_map(|record| Some(record.meta?.version));
-        let applied = self.driver.proxies.wait_applied(versions.max().unwrap_or_default());
-        self.driver.env.clock.timeout(PROXY_TIMEOUT, applied).await.map_err(|_| {
+        let proxies_applied = self.driver.proxies.wait_applied(versions.max().unwrap_or_default());
+        self.driver.env.clock.timeout(PROXY_TIMEOUT, proxies_applied).await.map_err(|_| {
             Error::conflict("the new certificates are stored, but no proxy has confirmed them: see `skep route ls`")
         })?;
         Ok(Response::new(RouteKeyResponse {}))
     }
 }
 
-fn select_hosts<'a>(known_hosts: BTreeSet<&'a str>, requested: &[String]) -> Result<BTreeSet<&'a str>, Error> {
-    if requested.is_empty() {
+fn select_hosts<'a>(known_hosts: BTreeSet<&'a str>, requested_hosts: &[String]) -> Result<BTreeSet<&'a str>, Error> {
+    if requested_hosts.is_empty() {
         return Ok(known_hosts);
     }
-    let find = |text: &String| {
+    let find_host = |text: &String| {
         let name = skep_routes::route_name(text).map_err(|error| Error::bad_argument(error.to_string()))?;
         let host = name.split('/').next().unwrap_or_default();
         known_hosts
@@ -293,14 +302,18 @@ fn select_hosts<'a>(known_hosts: BTreeSet<&'a str>, requested: &[String]) -> Res
             .copied()
             .ok_or_else(|| Error::not_found(format!("the swarm has no certificate for {host}: see `skep route ls`")))
     };
-    requested.iter().map(find).collect()
+    requested_hosts.iter().map(find_host).collect()
 }
 
 /// Adds the hosts that have a copy of a key: a wildcard's, or that of an imported certificate with several names.
 fn with_shared_keys<'a>(view: &'a View, mut hosts: BTreeSet<&'a str>) -> BTreeSet<&'a str> {
     let keys_of = |host: &str| {
-        let served = view.route_certificates().get(host).map(AsRef::as_ref);
-        spares::of(view, host).iter().chain(served).map(|it| it.key_pem.as_str()).filter(|key| !key.is_empty())
+        let served_certificate = view.route_certificates().get(host).map(AsRef::as_ref);
+        spares::of(view, host)
+            .iter()
+            .chain(served_certificate)
+            .map(|it| it.key_pem.as_str())
+            .filter(|key| !key.is_empty())
     };
     let keys: BTreeSet<&str> = hosts.iter().flat_map(|host| keys_of(host)).collect();
     let all_hosts = view.route_certificates().keys().map(String::as_str);
@@ -314,19 +327,19 @@ fn revocable_spares<'a>(view: &'a View, host: &str, now_ns: i64) -> Vec<&'a Rout
     host_spares.filter(|spare| spare.expires_at_ns > now_ns && !is_staging_directory(&spare.issuer)).collect()
 }
 
-fn describe_key(view: &View, resolved: &Resolved, host: &str, now_ns: i64) -> RouteKey {
-    let (record, tls) = (record_of(view, host), resolved.certificates.get(host));
+fn describe_key(view: &View, resolved_routes: &Resolved, host: &str, now_ns: i64) -> RouteKey {
+    let (record, tls) = (record_of(view, host), resolved_routes.certificates.get(host));
     let is_internal = record.issuer.starts_with(RouteAuthority::INTERNAL);
     RouteKey {
         host: host.to_owned(),
         fingerprint: fingerprint(&record.chain_pem),
-        is_served: is_served(view, resolved, host),
+        is_served: is_served(view, resolved_routes, host),
         secret: if let Some(Tls::Secret(name)) = tls { name.clone() } else { String::new() },
         is_internal,
         is_revocable: spares::is_valid_acme(&record, now_ns) || !revocable_spares(view, host, now_ns).is_empty(),
         has_backoff: record.backoff.is_some(),
         has_former_root: is_internal && record.issuer != internal::current_issuer_id(view),
-        error: renewal_obstacle(view, &resolved.certificates, host, now_ns).unwrap_or_default(),
+        error: renewal_obstacle(view, &resolved_routes.certificates, host, now_ns).unwrap_or_default(),
     }
 }
 
@@ -360,15 +373,15 @@ fn current_account(view: &View) -> Option<AcmeAccount> {
 }
 
 fn find_account(view: &View, directory: &str) -> Option<AcmeAccount> {
-    let stored = view.route_authorities().get(directory)?;
-    if stored.id == RouteAuthority::INTERNAL || stored.account_url.is_empty() {
+    let account_record = view.route_authorities().get(directory)?;
+    if account_record.id == RouteAuthority::INTERNAL || account_record.account_url.is_empty() {
         return None;
     }
     let mut server = configured_server(view);
     if server.directory != directory {
         server = AcmeServer { directory: directory.to_owned(), ca_pem: String::new() };
     }
-    Some(AcmeAccount { server, url: stored.account_url.clone(), key_der: stored.key_der.clone() })
+    Some(AcmeAccount { server, url: account_record.account_url.clone(), key_der: account_record.key_der.clone() })
 }
 
 fn acme_error(error: AcmeError) -> Error {

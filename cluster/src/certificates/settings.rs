@@ -31,13 +31,13 @@ impl AcmeSettings {
         let options = view.proxy_options();
         let server = acme_server(spec);
         // Include the proxies' ports and constraints in the digest, because changing them can also repair a failing validation.
-        let proxies = format!("{} {} {}", spec.http_port, spec.https_port, spec.constraints.join("\n"));
+        let proxy_settings = format!("{} {} {}", spec.http_port, spec.https_port, spec.constraints.join("\n"));
         let digest_inputs = [
             server.directory.as_str(),
             &spec.acme_email,
             &spec.acme_ca_pem,
             spec.acme_challenge().as_str_name(),
-            &proxies,
+            &proxy_settings,
         ];
         let solvers = options.dns_solvers.iter().map(|solver| (solver.domain.as_str(), &solver.secret));
         let secrets = solvers.chain([("", &options.eab_secret)]).filter(|(_, name)| !name.is_empty());
@@ -65,7 +65,7 @@ impl AcmeSettings {
         !host.starts_with('*') || self.dns_secret(host).is_some()
     }
 
-    /// Whether this certificate stays in use, because clients would not trust one from the current directory.
+    /// Whether this certificate stays in use, because clients would not trust one from the currently configured ACME directory.
     pub(super) fn preserves(&self, certificate: &RouteCertificate, now_ns: i64) -> bool {
         self.is_staging && is_valid_acme(certificate, now_ns) && !is_staging_directory(&certificate.issuer)
     }

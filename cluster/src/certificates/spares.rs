@@ -37,26 +37,27 @@ pub(super) fn detached(record: &RouteCertificate) -> RouteCertificate {
     certificate
 }
 
-/// At most two actions, which store `served` and drop the expired spares. `other` becomes a spare if it is from another directory.
+/// At most two actions, which store `served_certificate` and drop the expired spares. `new_spare` becomes a spare if it is from another directory.
 pub(super) fn replace(
     view: &View,
-    other: &RouteCertificate,
-    served: RouteCertificate,
+    new_spare: &RouteCertificate,
+    served_certificate: RouteCertificate,
     now_ns: i64,
 ) -> Vec<StoreAction> {
-    let stored = of(view, &served.id);
-    let mut certificates = Vec::from_iter(stored.iter().filter(|spare| spare.issuer != other.issuer).cloned());
-    certificates.push(detached(other));
-    certificates.retain(|spare| spare.issuer != served.issuer && is_reusable(spare, now_ns));
+    let stored_spares = of(view, &served_certificate.id);
+    let mut certificates =
+        Vec::from_iter(stored_spares.iter().filter(|spare| spare.issuer != new_spare.issuer).cloned());
+    certificates.push(detached(new_spare));
+    certificates.retain(|spare| spare.issuer != served_certificate.issuer && is_reusable(spare, now_ns));
     certificates.sort_by_key(|spare| Reverse(spare.expires_at_ns));
     certificates.truncate(SPARES_MAX);
-    let change = if certificates.is_empty() {
-        discard(view, &served.id)
+    let spares_action = if certificates.is_empty() {
+        discard(view, &served_certificate.id)
     } else {
-        (certificates != stored && are_supported(view))
-            .then(|| view.put_record(&served.id, SpareCertificates { certificates }))
+        (certificates != stored_spares && are_supported(view))
+            .then(|| view.put_record(&served_certificate.id, SpareCertificates { certificates }))
     };
-    [put(served)].into_iter().chain(change).collect()
+    [put(served_certificate)].into_iter().chain(spares_action).collect()
 }
 
 pub(super) fn discard(view: &View, host: &str) -> Option<StoreAction> {

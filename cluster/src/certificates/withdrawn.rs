@@ -20,18 +20,20 @@ pub(super) fn add(view: &View, host: &str, now_ns: i64) -> Vec<StoreAction> {
     if !spares::are_supported(view) {
         return Vec::new();
     }
-    let served = view.route_certificates().get(host).map(AsRef::as_ref);
-    let acme_certificates =
-        spares::of(view, host).iter().chain(served).filter(|entry| !entry.issuer.starts_with(RouteAuthority::INTERNAL));
+    let served_certificate = view.route_certificates().get(host).map(AsRef::as_ref);
+    let acme_certificates = spares::of(view, host)
+        .iter()
+        .chain(served_certificate)
+        .filter(|entry| !entry.issuer.starts_with(RouteAuthority::INTERNAL));
     let keys: BTreeMap<String, i64> =
         acme_certificates.filter_map(|entry| Some((key_digest(&entry.chain_pem)?, entry.expires_at_ns))).collect();
     // Cap the time at the served certificate's start date, which its issuer set, to limit the effect of a local clock that is ahead.
-    let now_ns = served.map_or(0, |entry| entry.valid_from_ns).min(now_ns);
-    let outdated = view
+    let now_ns = served_certificate.map_or(0, |entry| entry.valid_from_ns).min(now_ns);
+    let outdated_records = view
         .records::<WithdrawnKey>()
         .filter(|(key, entry)| after(entry.expires_at_ns, RETENTION) < now_ns && !keys.contains_key(*key))
         .map(|(key, _)| remove_record::<WithdrawnKey>(key));
-    let mut actions = Vec::from_iter(outdated.take(TRANSACTION_ACTIONS_MAX / 2));
+    let mut actions = Vec::from_iter(outdated_records.take(TRANSACTION_ACTIONS_MAX / 2));
     for (key, expires_at_ns) in keys {
         if view.record::<WithdrawnKey>(&key).is_none_or(|entry| entry.expires_at_ns < expires_at_ns) {
             actions.push(view.put_record(&key, WithdrawnKey { expires_at_ns }));

@@ -41,7 +41,8 @@ pub(super) fn new_root(now_ns: i64) -> Result<RouteAuthority, Error> {
     params.distinguished_name = common_name(&format!("skep routes CA {:08x}", rand::random::<u32>()));
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-    // Clients check a root's dates, and skep cannot replace it for them. So a wrong clock must not make it invalid.
+    // Clients check a root certificate's validity dates, and skep cannot replace the root in their trust stores. So a wrong clock must not
+    // make it invalid.
     set_validity(&mut params, now_ns.max(EARLIEST_PLAUSIBLE_NS), ROOT_VALIDITY);
     params.not_before = rcgen::date_time_ymd(2020, 1, 1);
     Ok(RouteAuthority {

@@ -25,7 +25,7 @@ calls! {
     test_alert_target(AlertObjectRequest) -> AlertResponse;
     /// Suppresses matching alerts for a period.
     create_alert_silence(CreateAlertSilenceRequest) -> AlertResponse;
-    /// Ends a silence.
+    /// Removes an alert silence.
     remove_alert_silence(AlertObjectRequest) -> AlertResponse;
     /// Changes the alert settings that are set in the request.
     update_alert_settings(AlertSettings) -> AlertResponse;

@@ -34,7 +34,7 @@ const RESPONSE_LIMIT_TICKS: u32 = 300;
 
 /// The gRPC method used to probe whether the agent responds. It does not exist, so an agent of any release refuses it at once.
 const PROBE_PATH: &str = "/skep.v1.Liveness/Probe";
-/// Calls whose length depends on the amount of data, and which the agent or the caller limits.
+/// RPCs whose duration depends on the amount of data, and whose timeout the agent or the caller enforces.
 const LONG_CALLS: [&str; 11] = [
     "Local/Init",
     "Local/Join",
@@ -69,7 +69,7 @@ impl AgentChannel {
     async fn answers_probe(&self) -> bool {
         let mut request = Request::new(Body::empty());
         *request.uri_mut() = Uri::from_static(PROBE_PATH);
-        // A failure counts as an answer: the call itself reports a broken connection.
+        // A failed probe counts as a response from the agent: the pending call itself reports a broken connection.
         let mut probe = pin!(self.inner.clone().oneshot(request));
         if self.is_silent.load(Ordering::Relaxed) {
             return ends_within(1, &mut probe).await;
@@ -86,9 +86,9 @@ impl AgentChannel {
             if !self.is_silent.load(Ordering::Relaxed) {
                 sleep(PROBE_TICKS).await;
             }
-            let is_silent = !self.answers_probe().await;
-            self.is_silent.store(is_silent, Ordering::Relaxed);
-            if is_silent {
+            let is_unresponsive = !self.answers_probe().await;
+            self.is_silent.store(is_unresponsive, Ordering::Relaxed);
+            if is_unresponsive {
                 let remedy = "Save the output of \"skep system dump\", and restart the agent; containers keep running";
                 return no_answer(ErrorKind::Unavailable, &self.agent_name(), AGENT_LIMIT_TICKS, remedy);
             }
@@ -97,13 +97,13 @@ impl AgentChannel {
 
     async fn wait_until_overdue(&self, uri: Uri) -> Status {
         let method = uri.path().trim_start_matches("/skep.v1.");
-        if LONG_CALLS.iter().any(|call| method.starts_with(call)) {
+        if LONG_CALLS.iter().any(|method_prefix| method.starts_with(method_prefix)) {
             return std::future::pending().await;
         }
         sleep(RESPONSE_NOTICE_TICKS).await;
         // Do not attribute the delay to the leader while the agent hangs or is starting.
-        let mut local = super::LocalClient::new(self.inner.clone());
-        let has_agent = ends_within(AGENT_NOTICE_TICKS, local.info(super::InfoRequest::default())).await;
+        let mut local_client = super::LocalClient::new(self.inner.clone());
+        let has_agent = ends_within(AGENT_NOTICE_TICKS, local_client.info(super::InfoRequest::default())).await;
         let is_for_leader = has_agent && !method.starts_with("Local/");
         let peer = if is_for_leader { "the swarm's leader".to_owned() } else { self.agent_name() };
         waiting::announce(&peer);

@@ -10,8 +10,8 @@ use crate::error::Error;
 
 calls! {
     TraefikImportClient:
-    /// The imported configuration, and what else routes depend on besides the services.
+    /// The imported Traefik configuration, and everything else that routes depend on besides the services.
     get_route_context(GetRouteContextRequest) -> RouteContext;
-    /// Replaces the imported configuration, unless a route would regress.
+    /// Replaces the imported Traefik configuration, unless a route would regress.
     set_traefik_config(SetTraefikConfigRequest) -> SetTraefikConfigResponse;
 }

@@ -30,8 +30,8 @@ impl Client {
     pub async fn upgrade_status(&self, node_id: &str) -> Result<Option<(BinaryStatus, Rollback)>, Error> {
         match self.upgrade_client().get_binary(request_targeting_node(node_id, GetBinaryRequest {})?).await {
             Ok(response) => {
-                let rollback = Rollback::read_from(response.metadata());
-                Ok(Some((response.into_inner(), rollback)))
+                let rollback_state = Rollback::read_from(response.metadata());
+                Ok(Some((response.into_inner(), rollback_state)))
             }
             Err(status) if status.code() == Code::Unimplemented => Ok(None),
             Err(status) => Err(status.into()),
@@ -44,8 +44,8 @@ impl Client {
     /// The node is unreachable, or rejects the request. In either case its binary is unchanged.
     pub async fn install_binary(&self, node_id: &str, sha256: &str, binary: Bytes) -> Result<(), Error> {
         let mut sha256 = sha256.to_owned();
-        let chunks = (0..binary.len()).step_by(CHUNK_BYTES).map(move |start| BinaryChunk {
-            data: binary.slice(start..binary.len().min(start + CHUNK_BYTES)).into(),
+        let chunks = (0..binary.len()).step_by(CHUNK_BYTES).map(move |start_offset| BinaryChunk {
+            data: binary.slice(start_offset..binary.len().min(start_offset + CHUNK_BYTES)).into(),
             sha256: std::mem::take(&mut sha256),
         });
         self.upgrade_client().install_binary(request_targeting_node(node_id, stream::iter(chunks))?).await?;
@@ -64,7 +64,7 @@ impl Client {
     /// As [`Self::restart_agent`]. A node that supports it returns to its old binary unless the new agent connects within `limit`.
     ///
     /// # Errors
-    /// As [`Self::restart_agent`].
+    /// Same errors as [`Self::restart_agent`].
     pub async fn restart_agent_within(&self, node_id: &str, limit: Duration) -> Result<(), Error> {
         let mut request = request_targeting_node(node_id, RestartAgentRequest {})?;
         request.metadata_mut().insert(Rollback::LIMIT_KEY, u64::try_from(limit.as_millis()).unwrap_or(u64::MAX).into());

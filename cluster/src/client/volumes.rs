@@ -41,7 +41,7 @@ calls! {
     start_operation(StartOperationRequest) -> StartOperationResponse;
     /// The current state of a volume operation.
     get_operation(OperationRequest) -> VolumeOperation;
-    /// Cancels an operation, without waiting for it to end.
+    /// Cancels a volume operation, without waiting for it to end.
     cancel_operation(OperationRequest) -> CancelOperationResponse;
     /// Creates or replaces a backup target.
     put_backup_target(PutBackupTargetRequest) -> BackupTargetResponse;
@@ -61,11 +61,11 @@ calls! {
     start_check(StartCheckRequest) -> StartOperationResponse;
     /// Queues a restore into scratch volumes, and a command that tests them.
     start_verification(StartVerificationRequest) -> StartOperationResponse;
-    /// An operation with its snapshots, report and output.
+    /// Returns a volume operation with its snapshots, report and output.
     describe_operation(OperationRequest) -> DescribeOperationResponse;
     /// Removes sets of snapshots from a target's repository.
     remove_snapshots(RemoveSnapshotsRequest) -> RemoveSnapshotsResponse;
-    /// Lets a restored swarm write to its repositories.
+    /// Lets a swarm that was restored from a snapshot write to its backup repositories again.
     resume_backups(ResumeBackupsRequest) -> BackupRole;
     /// Lets the tasks that wait for missing or outdated data start without it.
     accept_loss(AcceptLossRequest) -> AcceptLossResponse;

@@ -38,7 +38,7 @@ struct Delivery {
 pub(crate) struct AlertDriver {
     control: ControlService,
     problems: Monitor,
-    /// The origin of the monotonic times.
+    /// The instant from which this driver's monotonic timestamps are measured.
     epoch: Instant,
     /// The alert tracker, loaded by the first evaluation pass that has a quorum.
     tracker: Option<Tracker>,
@@ -52,10 +52,10 @@ pub(crate) struct AlertDriver {
 }
 
 impl ControlService {
-    pub(crate) fn alert_driver(&self, problems: Monitor) -> AlertDriver {
+    pub(crate) fn alert_driver(&self, problem_monitor: Monitor) -> AlertDriver {
         AlertDriver {
             control: self.clone(),
-            problems,
+            problems: problem_monitor,
             epoch: self.env.clock.instant(),
             tracker: None,
             schedules: BTreeMap::new(),
@@ -74,42 +74,42 @@ impl AlertDriver {
 
     async fn run_passes(&mut self) {
         let clock = self.control.env.clock.clone();
-        let mut views = self.control.store.watch();
-        let mut requests = FuturesUnordered::new();
+        let mut view_rx = self.control.store.watch();
+        let mut pending_deliveries = FuturesUnordered::new();
         loop {
-            views.mark_unchanged();
-            if requests.is_empty() && !has_work(&self.control.store.view()) {
+            view_rx.mark_unchanged();
+            if pending_deliveries.is_empty() && !has_work(&self.control.store.view()) {
                 self.tracker = None;
                 clock.sleep(IDLE_INTERVAL).await;
-                if views.changed().await.is_err() {
+                if view_rx.changed().await.is_err() {
                     return;
                 }
                 continue;
             }
-            let mut finished = Vec::new();
-            let started = {
+            let mut finished_deliveries = Vec::new();
+            let new_deliveries = {
                 // Keep polling the webhook requests while the evaluation pass waits for Raft, or they would time out. Cancel safe: the pass
                 // is pinned.
-                let mut pass = std::pin::pin!(waiting("the managers to confirm its changes", self.pass()));
+                let mut evaluation_pass = std::pin::pin!(waiting("the managers to confirm its changes", self.pass()));
                 loop {
                     tokio::select! {
                         biased;
-                        started = &mut pass => break started,
-                        Some(delivery) = requests.next() => finished.push(delivery),
+                        new_deliveries = &mut evaluation_pass => break new_deliveries,
+                        Some(delivery) = pending_deliveries.next() => finished_deliveries.push(delivery),
                     }
                 }
             };
-            requests.extend(started);
-            if finished.is_empty() {
+            pending_deliveries.extend(new_deliveries);
+            if finished_deliveries.is_empty() {
                 let delay = positive_duration(self.next_pass_ns - self.now().monotonic_ns).unwrap_or_default();
-                // Cancel safe: the requests stay in their set.
+                // Cancel safe: unfinished webhook requests stay in the `FuturesUnordered`.
                 tokio::select! {
                     biased;
-                    Some(delivery) = requests.next() => finished.push(delivery),
+                    Some(delivery) = pending_deliveries.next() => finished_deliveries.push(delivery),
                     () = clock.sleep(delay) => {}
                 }
             }
-            finished.into_iter().for_each(|delivery| self.finish(delivery));
+            finished_deliveries.into_iter().for_each(|delivery| self.finish(delivery));
         }
     }
 
@@ -145,14 +145,14 @@ impl AlertDriver {
     }
 
     async fn observe_and_save(&mut self, view: &View) -> Result<(), Error> {
-        let problems = view.alert_targets().next().map(|_| self.problems.clone());
-        let evaluate = move || problems.map(|problems| problems.evaluate()).unwrap_or_default();
+        let problem_monitor = view.alert_targets().next().map(|_| self.problems.clone());
+        let evaluate = move || problem_monitor.map(|problem_monitor| problem_monitor.evaluate()).unwrap_or_default();
         let evaluation = self.control.env.run_blocking(evaluate).await;
         let evaluation =
             evaluation.map_err(|_| Error::new(ErrorKind::Internal, "the evaluation of problems failed"))?;
         let now = self.now();
-        let tracker = self.tracker.get_or_insert_with(|| Tracker::load(view, now));
-        tracker.observe(view, &evaluation.problems, |problem| evaluation.is_unknown(problem), now);
+        let alert_tracker = self.tracker.get_or_insert_with(|| Tracker::load(view, now));
+        alert_tracker.observe(view, &evaluation.problems, |problem| evaluation.is_unknown(problem), now);
         while !self.unsaved_changes(&self.control.store.view()).is_empty() {
             self.control.decide_and_commit(|view| Ok((self.unsaved_changes(view), ()))).await?;
         }
@@ -163,54 +163,59 @@ impl AlertDriver {
     /// Returns as many unsaved changes as fit into one transaction.
     fn unsaved_changes(&self, view: &View) -> Vec<StoreAction> {
         let now_ns = self.now().wall_ns;
-        let outcomes = self.unsaved_outcomes.iter().filter_map(|(id, outcome)| outcome.to_action(view, id));
-        let expired = view.records::<AlertSilence>().filter(|(_, silence)| !is_silence_active(silence, now_ns));
-        let expired = expired.map(|(id, _)| remove_record::<AlertSilence>(id));
-        let alerts = self.tracker.iter().flat_map(|tracker| tracker.unsaved_changes(view));
-        outcomes.chain(expired).chain(alerts).take(TRANSACTION_ACTIONS_MAX).collect()
+        let outcome_actions = self.unsaved_outcomes.iter().filter_map(|(id, outcome)| outcome.to_action(view, id));
+        let expired_silences =
+            view.records::<AlertSilence>().filter(|(_, silence)| !is_silence_active(silence, now_ns));
+        let expired_silences = expired_silences.map(|(id, _)| remove_record::<AlertSilence>(id));
+        let alert_actions = self.tracker.iter().flat_map(|tracker| tracker.unsaved_changes(view));
+        outcome_actions.chain(expired_silences).chain(alert_actions).take(TRANSACTION_ACTIONS_MAX).collect()
     }
 
     fn start_if_due(&mut self, view: &View, target: &AlertTarget) -> Option<BoxFuture<'static, Delivery>> {
         let now = self.now();
-        let schedule = self.schedules.entry(target.id.clone()).or_default();
+        let delivery_schedule = self.schedules.entry(target.id.clone()).or_default();
         let is_failing =
             self.unsaved_outcomes.get(&target.id).map_or(!target.error.is_empty(), |it| it.error.is_some());
-        schedule.review_backoff(url::version(view, target), is_failing);
+        delivery_schedule.review_backoff(url::version(view, target), is_failing);
         let heartbeat_ns = is_heartbeat(target).then_some(target.heartbeat_ns);
-        let mut notices = Vec::new();
+        let mut alert_notices = Vec::new();
         let due_ns = match heartbeat_ns {
             Some(_) if !self.is_working || are_alerts_undeliverable(view) => return None,
-            Some(interval_ns) => schedule.heartbeat_due_ns(interval_ns)?,
+            Some(interval_ns) => delivery_schedule.heartbeat_due_ns(interval_ns)?,
             None => {
-                notices = self.tracker.as_ref()?.notices(view, &target.id, now.wall_ns);
-                schedule.message_due_ns(!notices.is_empty(), Settings::of(view).group_interval_ns, now.monotonic_ns)?
+                alert_notices = self.tracker.as_ref()?.notices(view, &target.id, now.wall_ns);
+                delivery_schedule.message_due_ns(
+                    !alert_notices.is_empty(),
+                    Settings::of(view).group_interval_ns,
+                    now.monotonic_ns,
+                )?
             }
         };
         if due_ns > now.monotonic_ns {
             self.next_pass_ns = self.next_pass_ns.min(due_ns);
             return None;
         }
-        schedule.start(now.monotonic_ns);
+        delivery_schedule.start(now.monotonic_ns);
         if target.format() == AlertFormat::Json {
-            notices.truncate(JSON_NOTICES_MAX);
+            alert_notices.truncate(JSON_NOTICES_MAX);
         }
         let (request, target_id) =
-            (self.control.send_alert(view, target, &Message::Alerts(&notices)), target.id.clone());
-        Some(request.map(move |outcome| Delivery { target_id, heartbeat_ns, notices, outcome }).boxed())
+            (self.control.send_alert(view, target, &Message::Alerts(&alert_notices)), target.id.clone());
+        Some(request.map(move |outcome| Delivery { target_id, heartbeat_ns, notices: alert_notices, outcome }).boxed())
     }
 
-    fn finish(&mut self, Delivery { target_id, heartbeat_ns, notices, outcome }: Delivery) {
+    fn finish(&mut self, Delivery { target_id, heartbeat_ns, notices, outcome: delivery_outcome }: Delivery) {
         let (now, view) = (self.now(), self.control.store.view());
         let Some(target) = view.record::<AlertTarget>(&target_id) else { return };
-        self.schedules.entry(target_id.clone()).or_default().finish(&outcome, heartbeat_ns, now.monotonic_ns);
-        match (&outcome.error, &mut self.tracker) {
+        self.schedules.entry(target_id.clone()).or_default().finish(&delivery_outcome, heartbeat_ns, now.monotonic_ns);
+        match (&delivery_outcome.error, &mut self.tracker) {
             (None, Some(tracker)) => tracker.acknowledge(&target_id, &notices, now.wall_ns),
             (Some(error), _) if *error != target.error => {
                 tracing::warn!(name = target.name, error, "cannot deliver to an alert target; retrying");
             }
             _ => {}
         }
-        self.unsaved_outcomes.insert(target_id, outcome);
+        self.unsaved_outcomes.insert(target_id, delivery_outcome);
     }
 }
 

@@ -61,17 +61,17 @@ impl ControlService {
         delivery::send(self.webhooks.clone(), self.env.clock.clone(), view, target, message)
     }
 
-    /// Commits a change to the alert configuration. `decide` returns the change, and the ID for the response.
+    /// Commits a change to the alert configuration. `build_action` returns the change, and the ID for the response.
     async fn commit_alert_change(
         &self,
-        decide: impl Fn(&View) -> Result<(StoreAction, String), Error> + Send + Sync,
+        build_action: impl Fn(&View) -> Result<(StoreAction, String), Error> + Send + Sync,
     ) -> Result<AlertResponse, Error> {
-        let decide = |view: &View| {
+        let build_action = |view: &View| {
             require_min_schema_level(view, RECORDS_SINCE, "alerting")
                 .map_err(|error| Error::conflict(error.to_string()))?;
-            decide(view).map(|(action, id)| (vec![action], id))
+            build_action(view).map(|(action, id)| (vec![action], id))
         };
-        Ok(AlertResponse { id: self.decide_and_commit(decide).await? })
+        Ok(AlertResponse { id: self.decide_and_commit(build_action).await? })
     }
 
     async fn get_alert_config(&self, _: GetAlertConfigRequest) -> Result<AlertConfig, Error> {
@@ -102,7 +102,7 @@ impl ControlService {
         }
         let id = self.env.chance.id();
         self.commit_alert_change(|view| {
-            if view.alert_targets().any(|target| target.name == name) {
+            if view.alert_targets().any(|alert_target| alert_target.name == name) {
                 return Err(Error::conflict(format!(
                     "alert target {name} already exists: remove it, or use another name"
                 )));
@@ -114,7 +114,7 @@ impl ControlService {
             }
             let secret = refs::resolve_secret_or_config(view, BlobKind::Secret, &secret)?;
             url::read(&secret, format).map_err(Error::bad_argument)?;
-            let target = AlertTarget {
+            let alert_target = AlertTarget {
                 id: id.clone(),
                 name: name.clone(),
                 secret_id: secret.id.to_string(),
@@ -122,7 +122,7 @@ impl ControlService {
                 heartbeat_ns: heartbeat_ns.unwrap_or_default(),
                 ..AlertTarget::default()
             };
-            Ok((view.put_record(&id, target), id.clone()))
+            Ok((view.put_record(&id, alert_target), id.clone()))
         })
         .await
     }
@@ -137,8 +137,11 @@ impl ControlService {
 
     async fn resume_alert_target(&self, request: AlertObjectRequest) -> Result<AlertResponse, Error> {
         self.commit_alert_change(|view| {
-            let target = find_target(view, &request.r#ref)?;
-            Ok((view.put_record(&target.id, AlertTarget { is_paused: false, ..target.clone() }), target.id.clone()))
+            let alert_target = find_target(view, &request.r#ref)?;
+            Ok((
+                view.put_record(&alert_target.id, AlertTarget { is_paused: false, ..alert_target.clone() }),
+                alert_target.id.clone(),
+            ))
         })
         .await
     }
@@ -149,20 +152,20 @@ impl ControlService {
         if target.is_paused {
             return Err(Error::conflict(format!("alert target {name} is paused: {}", pause_reason(name))));
         }
-        let outcome = self.send_alert(&view, target, &Message::Test).await;
+        let delivery_outcome = self.send_alert(&view, target, &Message::Test).await;
         // Commit without the idempotency key: a repeated call sends the alert again, and may have another outcome.
-        let decide = |view: &View| Ok((Vec::from_iter(outcome.to_action(view, id)), ()));
-        idempotency::without_key(self.decide_and_commit(decide)).await?;
-        match outcome.error {
+        let build_actions = |view: &View| Ok((Vec::from_iter(delivery_outcome.to_action(view, id)), ()));
+        idempotency::without_key(self.decide_and_commit(build_actions)).await?;
+        match delivery_outcome.error {
             Some(error) => Err(Error::conflict(format!("cannot deliver to alert target {name}: {error}"))),
             None => Ok(AlertResponse { id: id.clone() }),
         }
     }
 
     async fn create_alert_silence(&self, request: CreateAlertSilenceRequest) -> Result<AlertResponse, Error> {
-        let CreateAlertSilenceRequest { kind, node, stack, service, all, duration_ns, comment } = request;
+        let CreateAlertSilenceRequest { kind, node, stack, service, all: matches_all, duration_ns, comment } = request;
         let selectors = Vec::from_iter([&kind, &node, &stack, &service].into_iter().flatten());
-        if all != selectors.is_empty() || selectors.iter().any(|selector| selector.is_empty()) {
+        if matches_all != selectors.is_empty() || selectors.iter().any(|selector| selector.is_empty()) {
             return Err(Error::bad_argument("a silence needs either --all, or a --kind, --node, --service or --stack"));
         }
         kind.as_deref().map(str::parse::<Kind>).transpose().map_err(Error::bad_argument)?;
@@ -204,21 +207,21 @@ impl ControlService {
         .await
     }
 
-    async fn update_alert_settings(&self, change: AlertSettings) -> Result<AlertResponse, Error> {
-        self.commit_alert_change(|view| Ok((settings::update(view, &change)?, String::new()))).await
+    async fn update_alert_settings(&self, settings_update: AlertSettings) -> Result<AlertResponse, Error> {
+        self.commit_alert_change(|view| Ok((settings::update(view, &settings_update)?, String::new()))).await
     }
 
     async fn update_alert_kind(&self, request: UpdateAlertKindRequest) -> Result<AlertResponse, Error> {
-        let kind: Kind = request.kind.parse().map_err(Error::bad_argument)?;
+        let problem_kind: Kind = request.kind.parse().map_err(Error::bad_argument)?;
         check_duration("delay", request.delay_ns, 0..=7 * DAY_NS)?;
-        request.threshold.map(|value| kind.check_threshold(value)).transpose().map_err(Error::bad_argument)?;
+        request.threshold.map(|value| problem_kind.check_threshold(value)).transpose().map_err(Error::bad_argument)?;
         self.commit_alert_change(|view| {
-            let stored = view.record::<ProblemSettings>(kind.name()).filter(|_| !request.reset);
+            let stored_settings = view.record::<ProblemSettings>(problem_kind.name()).filter(|_| !request.reset);
             let settings = ProblemSettings {
-                delay_ns: request.delay_ns.or(stored.and_then(|stored| stored.delay_ns)),
-                threshold: request.threshold.or(stored.and_then(|stored| stored.threshold)),
+                delay_ns: request.delay_ns.or(stored_settings.and_then(|stored_settings| stored_settings.delay_ns)),
+                threshold: request.threshold.or(stored_settings.and_then(|stored_settings| stored_settings.threshold)),
             };
-            Ok((view.put_record(kind.name(), settings), String::new()))
+            Ok((view.put_record(problem_kind.name(), settings), String::new()))
         })
         .await
     }
@@ -231,8 +234,9 @@ fn parse_format(name: &str) -> Result<AlertFormat, Error> {
 }
 
 fn find_target<'a>(view: &'a View, reference: &str) -> Result<&'a AlertTarget, Error> {
-    let found = view.record(reference).or_else(|| view.alert_targets().find(|target| target.name == reference));
-    found.ok_or_else(|| Error::not_found(format!("alert target {reference:.64} not found: see `skep alert target ls`")))
+    let alert_target = view.record(reference).or_else(|| view.alert_targets().find(|target| target.name == reference));
+    alert_target
+        .ok_or_else(|| Error::not_found(format!("alert target {reference:.64} not found: see `skep alert target ls`")))
 }
 
 fn check_stack_exists(view: &View, stack: &str) -> Result<(), Error> {
@@ -288,12 +292,12 @@ fn list_silence(view: &View, silence: &AlertSilence, now_ns: i64) -> ListedAlert
     }
 }
 
-fn list_kind(view: &View, kind: Kind) -> ListedAlertKind {
-    let unit = kind.default_threshold().map(|(_, unit)| unit.name());
+fn list_kind(view: &View, problem_kind: Kind) -> ListedAlertKind {
+    let threshold_unit = problem_kind.default_threshold().map(|(_, threshold_unit)| threshold_unit.name());
     ListedAlertKind {
-        name: kind.name().to_owned(),
-        delay_ns: kind.delay_ns(view),
-        threshold: unit.map(|_| kind.threshold(view)),
-        unit: unit.unwrap_or_default().to_owned(),
+        name: problem_kind.name().to_owned(),
+        delay_ns: problem_kind.delay_ns(view),
+        threshold: threshold_unit.map(|_| problem_kind.threshold(view)),
+        unit: threshold_unit.unwrap_or_default().to_owned(),
     }
 }

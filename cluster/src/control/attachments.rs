@@ -34,19 +34,26 @@ impl ControlService {
                     let name = network.name();
                     return Err(Error::forbidden(format!("network {name} not manually attachable")));
                 }
-                let is_on_request_node = |stored: &Attachment| stored.node_id == *request.node_id;
+                let is_on_request_node = |stored_attachment: &Attachment| stored_attachment.node_id == *request.node_id;
                 // A manager restored from a snapshot has a new node ID, so it may take over attachments of a node that is gone or not
                 // ready. Workers are not trusted to do that.
-                let can_take_over = |stored: &Attachment| {
+                let can_take_over = |stored_attachment: &Attachment| {
                     caller.as_ref().is_some_and(Caller::is_manager)
-                        && view.nodes().get(&stored.node_id).is_none_or(|node| node.status.state != NodeState::Ready)
+                        && view
+                            .nodes()
+                            .get(&stored_attachment.node_id)
+                            .is_none_or(|node| node.status.state != NodeState::Ready)
                 };
-                let mut existing = container_attachments(view, &request.container_id, &network.id).into_iter();
-                if let Some(stored) = existing.find(|stored| is_on_request_node(stored) || can_take_over(stored)) {
-                    let moved = Attachment { node_id: request.node_id.as_str().into(), ..stored.clone() };
+                let mut existing_attachments =
+                    container_attachments(view, &request.container_id, &network.id).into_iter();
+                if let Some(stored_attachment) = existing_attachments
+                    .find(|stored_attachment| is_on_request_node(stored_attachment) || can_take_over(stored_attachment))
+                {
+                    let moved_attachment =
+                        Attachment { node_id: request.node_id.as_str().into(), ..stored_attachment.clone() };
                     return Ok((
-                        Vec::from_iter((!is_on_request_node(stored)).then(|| update(moved))),
-                        stored.id.clone(),
+                        Vec::from_iter((!is_on_request_node(stored_attachment)).then(|| update(moved_attachment))),
+                        stored_attachment.id.clone(),
                     ));
                 }
                 let attachment = Attachment {
@@ -75,13 +82,13 @@ impl ControlService {
         spec::check_encoded_size("a container's names", &request)?;
         self.decide_and_commit(|view| {
             let mut actions = Vec::new();
-            for stored in attachments_caller_may_change(
+            for stored_attachment in attachments_caller_may_change(
                 caller.as_ref(),
                 container_attachments(view, &request.container_id, &request.network_id),
             )? {
                 let UpdateAttachmentRequest { container_name, aliases, resting, .. } = request.clone();
-                let changed = Attachment { container_name, aliases, resting, ..stored.clone() };
-                actions.extend((changed != *stored).then(|| update(changed)));
+                let updated_attachment = Attachment { container_name, aliases, resting, ..stored_attachment.clone() };
+                actions.extend((updated_attachment != *stored_attachment).then(|| update(updated_attachment)));
             }
             Ok((actions, ()))
         })
@@ -110,7 +117,7 @@ impl ControlService {
     }
 
     async fn wait_for_attachment_address(&self, id: &str) -> Result<CreateAttachmentResponse, Error> {
-        let mut views = self.store.watch();
+        let mut view_rx = self.store.watch();
         let is_allocation_done = |view: &View| {
             // On non-overlay networks, the container's node allocates the address.
             let needs_address = |a: &Attachment| view.networks().get(&a.network_id).is_none_or(|it| it.is_overlay());
@@ -118,7 +125,7 @@ impl ControlService {
                 .get(id)
                 .is_none_or(|a| a.is_allocated() || !a.allocation_error.is_empty() || !needs_address(a))
         };
-        let allocation_wait = views.wait_for(|view| is_allocation_done(view));
+        let allocation_wait = view_rx.wait_for(|view| is_allocation_done(view));
         let timed_out = self.env.clock.timeout(self.timing.proposal_timeout(), allocation_wait).await.is_err();
         let view = self.store.view();
         let attachment = view.attachments().get(id).cloned();
@@ -161,12 +168,12 @@ fn attachments_caller_may_change<'a>(
     caller: Option<&Caller>,
     attachments: Vec<&'a Attachment>,
 ) -> Result<Vec<&'a Attachment>, Error> {
-    let (authorized, unauthorized): (Vec<_>, Vec<_>) =
+    let (allowed_attachments, denied_attachments): (Vec<_>, Vec<_>) =
         attachments.into_iter().partition(|attachment| authorize_caller_for_node(caller, &attachment.node_id).is_ok());
-    if let Some(other) = unauthorized.first().filter(|_| authorized.is_empty()) {
-        authorize_caller_for_node(caller, &other.node_id)?;
+    if let Some(denied_attachment) = denied_attachments.first().filter(|_| allowed_attachments.is_empty()) {
+        authorize_caller_for_node(caller, &denied_attachment.node_id)?;
     }
-    Ok(authorized)
+    Ok(allowed_attachments)
 }
 
 /// The node that the request is for. A worker may act only for itself.

@@ -40,10 +40,10 @@ delegate_unary! {
 
 impl ControlService {
     async fn list_catalog(&self, request: BackupTargetRequest) -> Result<ListCatalogResponse, Error> {
-        let listing = self.list_snapshots(&request.name).await?;
+        let snapshot_listing = self.list_snapshots(&request.name).await?;
         let view = self.store.view();
         Ok(ListCatalogResponse {
-            entries: listing.entries,
+            entries: snapshot_listing.entries,
             writer: backup_role(&view).writer,
             damaged_snapshots: damaged_snapshots(&view, &request.name).to_vec(),
         })
@@ -51,20 +51,20 @@ impl ControlService {
 
     pub(super) async fn start_restore(&self, request: StartRestoreRequest) -> Result<StartRestoreResponse, Error> {
         check_encoded_size("a restore", &request)?;
-        let restore = request.restore.clone().unwrap_or_default();
-        let name = restore.backup.clone().unwrap_or_default().target;
-        let listing = self.list_snapshots(&name).await?;
-        let plan = |view: &View| {
+        let restore_request = request.restore.clone().unwrap_or_default();
+        let name = restore_request.backup.clone().unwrap_or_default().target;
+        let snapshot_listing = self.list_snapshots(&name).await?;
+        let build_restore_plan = |view: &View| {
             require_level(view, VOLUMES_SINCE, "a restore")?;
             let view = with_current_copies(view);
-            let replica = find_replica(&view, &restore.volume, &restore.from, &restore.to)?;
-            plan_restore(&replica, &request, &listing, self.env.clock.now_ns())
+            let replica = find_replica(&view, &restore_request.volume, &restore_request.from, &restore_request.to)?;
+            plan_restore(&replica, &request, &snapshot_listing, self.env.clock.now_ns())
         };
         if request.is_dry_run {
-            return Ok(plan(&self.store.view())?.1);
+            return Ok(build_restore_plan(&self.store.view())?.1);
         }
         self.commit_and_respond(|view| {
-            let (operation, response) = plan(view)?;
+            let (operation, response) = build_restore_plan(view)?;
             let details = OperationDetails { items: response.items.clone(), ..OperationDetails::default() };
             let (actions, id) = self.create_operation(view, operation, details);
             Ok((actions, StartRestoreResponse { id, ..response }))
@@ -75,25 +75,26 @@ impl ControlService {
     async fn start_check(&self, request: StartCheckRequest) -> Result<StartOperationResponse, Error> {
         let id = self.decide_and_commit(|view| {
             require_level(view, RECORDS_SINCE, "a check")?;
-            let check = VolumeOperation {
+            let check_operation = VolumeOperation {
                 timeout_ns: request.timeout_ns,
                 due_ns: self.env.clock.now_ns(),
                 ..repository_operation(OperationPurpose::Check, &find_target(view, &request.target)?.name, "")
             };
             let details = OperationDetails { reads_data: request.reads_data, ..OperationDetails::default() };
-            Ok(self.create_operation(view, check, details))
+            Ok(self.create_operation(view, check_operation, details))
         });
         Ok(StartOperationResponse { ids: vec![id.await?] })
     }
 
     async fn start_verification(&self, request: StartVerificationRequest) -> Result<StartOperationResponse, Error> {
         check_encoded_size("a verification", &request)?;
-        let listing = self.list_snapshots(&request.target).await?;
+        let snapshot_listing = self.list_snapshots(&request.target).await?;
         let id = self.decide_and_commit(|view| {
             require_level(view, RECORDS_SINCE, "a verification")?;
             let view = with_current_copies(view);
             let replica = find_replica(&view, &request.volume, &request.from, &request.node)?;
-            let (operation, details) = plan_verification(&replica, &request, &listing, self.env.clock.now_ns())?;
+            let (operation, details) =
+                plan_verification(&replica, &request, &snapshot_listing, self.env.clock.now_ns())?;
             Ok(self.create_operation(&view, operation, details))
         });
         Ok(StartOperationResponse { ids: vec![id.await?] })
@@ -116,9 +117,9 @@ impl ControlService {
         let BackupRole { writer, is_undecided: false, .. } = backup_role(&view) else {
             return Err(Error::conflict(UNDECIDED));
         };
-        let step = VolumeStep { writer, removal, ..VolumeStep::default() };
+        let volume_step = VolumeStep { writer, removal, ..VolumeStep::default() };
         let result =
-            self.run_repository_step(find_target(&view, &target)?, VolumeAction::RemoveSnapshots, step).await?;
+            self.run_repository_step(find_target(&view, &target)?, VolumeAction::RemoveSnapshots, volume_step).await?;
         // Start a repository check, to update which backups count as good and which snapshots as damaged.
         self.start_check(StartCheckRequest { target, ..StartCheckRequest::default() }).await?;
         Ok(RemoveSnapshotsResponse { removed: result.entries })
@@ -135,7 +136,7 @@ impl ControlService {
         self.commit_and_respond(|view| loss::accept(view, &request)).await
     }
 
-    /// The actions that store a new operation, and its ID.
+    /// Returns the store actions that create a volume operation, and the operation's ID.
     fn create_operation(
         &self,
         view: &View,
@@ -150,12 +151,14 @@ impl ControlService {
     /// Like `decide_and_commit`, for a response that is a protobuf message.
     async fn commit_and_respond<T: Message + Default>(
         &self,
-        mut decide: impl FnMut(&View) -> Result<(Vec<StoreAction>, T), Error> + Send,
+        mut build_actions: impl FnMut(&View) -> Result<(Vec<StoreAction>, T), Error> + Send,
     ) -> Result<T, Error> {
-        let encoded = self
-            .decide_and_commit(|view| decide(view).map(|(actions, response)| (actions, response.encode_to_vec())))
+        let encoded_response = self
+            .decide_and_commit(|view| {
+                build_actions(view).map(|(actions, response)| (actions, response.encode_to_vec()))
+            })
             .await?;
-        T::decode(encoded.as_slice())
+        T::decode(encoded_response.as_slice())
             .map_err(|error| Error::new(ErrorKind::Internal, format!("cannot decode the stored response: {error}")))
     }
 }

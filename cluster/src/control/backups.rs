@@ -25,17 +25,19 @@ impl ControlService {
         &self,
         request: PutBackupTargetRequest,
     ) -> Result<BackupTargetResponse, Error> {
-        let target = request.target.unwrap_or_default();
-        super::spec::check_encoded_size("a backup target", &target)?;
-        let name = &target.name;
+        let backup_target = request.target.unwrap_or_default();
+        super::spec::check_encoded_size("a backup target", &backup_target)?;
+        let name = &backup_target.name;
         check_swarm_name(name)
             .map_err(|error| Error::bad_argument(format!("invalid backup target name {name:?}: {error}")))?;
-        target.swarm_snapshots.iter().try_for_each(check_schedule)?;
+        backup_target.swarm_snapshots.iter().try_for_each(check_schedule)?;
         let view = self.read_linearizable_view().await?;
-        let stored = find_target(&view, name).ok();
-        let access = repository_access(&view, &target)?;
-        if stored.is_none_or(|stored| request.replace && repository_access(&view, stored).ok() != Some(access)) {
-            self.run_repository_step(&target, VolumeAction::OpenRepository, VolumeStep::default()).await?;
+        let stored_target = find_target(&view, name).ok();
+        let access = repository_access(&view, &backup_target)?;
+        if stored_target
+            .is_none_or(|stored_target| request.replace && repository_access(&view, stored_target).ok() != Some(access))
+        {
+            self.run_repository_step(&backup_target, VolumeAction::OpenRepository, VolumeStep::default()).await?;
         }
         self.decide_and_commit(|view| {
             if request.replace {
@@ -45,18 +47,20 @@ impl ControlService {
                     "backup target {name} already exists: use `skep backup target update`"
                 )));
             }
-            repository_access(view, &target)?;
+            repository_access(view, &backup_target)?;
             let mut cluster = cluster_without_target(view, name)?;
             // Two targets must not share a URL, because a prune blocks concurrent backups only for its own target.
-            if let Some(other) = cluster.backup_targets.iter().find(|other| other.url == target.url) {
+            if let Some(other_target) =
+                cluster.backup_targets.iter().find(|other_target| other_target.url == backup_target.url)
+            {
                 return Err(Error::conflict(format!(
                     "backup target {} already has this URL: use that one",
-                    other.name
+                    other_target.name
                 )));
             }
-            cluster.backup_targets.push(target.clone());
+            cluster.backup_targets.push(backup_target.clone());
             let mut actions = vec![update(cluster)];
-            if !find_target(view, name).is_ok_and(|stored| stored.url == target.url) {
+            if !find_target(view, name).is_ok_and(|stored_target| stored_target.url == backup_target.url) {
                 actions.extend(doubt_saved_backups(view, name, self.env.chance.id(), self.env.clock.now_ns()));
             }
             Ok((actions, ()))
@@ -73,11 +77,12 @@ impl ControlService {
         self.decide_and_commit(|view| {
             find_target(view, name)?;
             let services = view.services().values().filter(|service| !service.pending_delete);
-            let users = services.filter(|service| service.spec.backups.iter().any(|policy| policy.target == *name));
-            let users = users.map(|service| service.name()).join(", ");
-            if !users.is_empty() {
+            let using_services =
+                services.filter(|service| service.spec.backups.iter().any(|policy| policy.target == *name));
+            let using_services = using_services.map(|service| service.name()).join(", ");
+            if !using_services.is_empty() {
                 return Err(Error::in_use(format!(
-                    "backup target {name} is in use by {users}: use `service update --volume-backup-rm`"
+                    "backup target {name} is in use by {using_services}: use `service update --volume-backup-rm`"
                 )));
             }
             let unfinished_operations =
@@ -87,9 +92,9 @@ impl ControlService {
                     "backup target {name} is in use by a running operation: see `skep volume ps`"
                 )));
             }
-            let maintenance = unfinished_operations().filter(|operation| operation.volumes.is_empty());
-            let removals = maintenance.flat_map(|operation| remove_operation(view, &operation.id));
-            Ok((removals.chain([update(cluster_without_target(view, name)?)]).collect(), ()))
+            let maintenance_operations = unfinished_operations().filter(|operation| operation.volumes.is_empty());
+            let remove_actions = maintenance_operations.flat_map(|operation| remove_operation(view, &operation.id));
+            Ok((remove_actions.chain([update(cluster_without_target(view, name)?)]).collect(), ()))
         })
         .await?;
         Ok(BackupTargetResponse {})
@@ -112,17 +117,17 @@ impl ControlService {
         action: VolumeAction,
         arguments: VolumeStep,
     ) -> Result<VolumeStepResult, Error> {
-        let transport = self
+        let step_transport = self
             .volume_steps
             .as_ref()
             .ok_or_else(|| Error::not_supported("this manager was started without backup support"))?;
-        let step = VolumeStep {
+        let volume_step = VolumeStep {
             action: action.into(),
             operation: Some(VolumeOperation { id: self.env.chance.id(), ..VolumeOperation::default() }),
             repository: Some(repository_access(&self.store.view(), target)?),
             ..arguments
         };
-        let result = transport.run_step(LEADER, step, &AtomicU64::new(0)).await;
+        let result = step_transport.run_step(LEADER, volume_step, &AtomicU64::new(0)).await;
         if result.error.is_empty() { Ok(result) } else { Err(Error::new(ErrorKind::Conflict, result.error)) }
     }
 }

@@ -99,7 +99,8 @@ pub(super) fn validate_service_networks(spec: &ServiceSpec) -> Result<(), Error>
             ));
         }
     }
-    let Some(exclusive) = networks.iter().find(|network| NETWORKS_WITHOUT_INTERFACE.contains(&network.target.as_str()))
+    let Some(exclusive_network) =
+        networks.iter().find(|network| NETWORKS_WITHOUT_INTERFACE.contains(&network.target.as_str()))
     else {
         return Ok(());
     };
@@ -107,12 +108,12 @@ pub(super) fn validate_service_networks(spec: &ServiceSpec) -> Result<(), Error>
         return invalid_argument_error(format!(
             "conflicting options: cannot attach both user-defined and non-user-defined network-modes: {} must be \
              the only network",
-            exclusive.target
+            exclusive_network.target
         ));
     }
     // Host-mode ports are not checked: Docker accepts them.
     if spec.endpoint.ports.iter().any(PortConfig::is_ingress) {
-        let name = &exclusive.target;
+        let name = &exclusive_network.target;
         return invalid_argument_error(format!(
             "conflicting options: the routing mesh does not reach the network {name}: publish no port, or with mode=host"
         ));

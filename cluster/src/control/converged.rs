@@ -28,7 +28,7 @@ impl ConvergenceTracker {
 
     /// Appends an event for each service that has converged through `events`.
     pub(super) fn append_converged_events(&mut self, view: &View, events: &mut Vec<SwarmEvent>) {
-        let (mut affected, mut last_event_ns) = (BTreeMap::new(), BTreeMap::new());
+        let (mut affected_services, mut last_event_ns) = (BTreeMap::new(), BTreeMap::new());
         for event in events.iter() {
             let (id, starts_converging) = match event.now.as_ref().and_then(|facts| facts.object.as_ref()) {
                 Some(Object::Service(_)) => (ServiceId::from(event.id.as_str()), true),
@@ -39,17 +39,19 @@ impl ConvergenceTracker {
                 }
                 _ => continue,
             };
-            *affected.entry(id.clone()).or_insert(self.0.contains_key(&id)) |= starts_converging;
+            *affected_services.entry(id.clone()).or_insert(self.0.contains_key(&id)) |= starts_converging;
             self.0.entry(id).or_insert_with(|| change_start_time_ns(view, event));
         }
-        for (id, was_converging) in affected {
+        for (id, was_converging) in affected_services {
             let service = view.services().get(&id).filter(|service| !service.pending_delete);
             if service.is_some_and(|service| !service.spec.mode.is_job() && !is_converged(view, service)) {
                 continue;
             }
             // A change that touches no task, or only removes a surplus one, leaves the service converged: no event.
-            let times = self.0.remove(&id).zip(last_event_ns.get(&id)).filter(|_| was_converging);
-            if let (Some(service), Some((started_at, now))) = (service.filter(|it| !it.spec.mode.is_job()), times) {
+            let start_and_end = self.0.remove(&id).zip(last_event_ns.get(&id)).filter(|_| was_converging);
+            if let (Some(service), Some((started_at, now))) =
+                (service.filter(|it| !it.spec.mode.is_job()), start_and_end)
+            {
                 events.push(converged_event(service, *now, now.saturating_sub(started_at).max(0)));
             }
         }
@@ -57,7 +59,8 @@ impl ConvergenceTracker {
     }
 }
 
-/// The start time of the change whose first event this is; a running task was created before the event.
+/// When the service change that begins with this event started. For a running task that is earlier than the event, because the task was
+/// created first.
 fn change_start_time_ns(view: &View, event: &SwarmEvent) -> i64 {
     let task = view.tasks().get(event.id.as_str()).filter(|task| task.state() <= TaskState::Running);
     task.map_or(event.time_ns, |task| task.meta.created_at_ns)

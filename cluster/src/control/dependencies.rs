@@ -45,34 +45,36 @@ pub(super) fn resolve_dependencies(view: &View, spec: &mut ServiceSpec, service_
     }
 }
 
-fn check_dependency(found: &Service, before: &mut Dependency) -> Result<(), Error> {
-    if before.condition() == DependencyCondition::Completed && !found.spec.mode.is_job() {
+fn check_dependency(required_service: &Service, dependency: &mut Dependency) -> Result<(), Error> {
+    if dependency.condition() == DependencyCondition::Completed && !required_service.spec.mode.is_job() {
         return Err(Error::bad_argument(format!(
             "service {} is not a job and never completes: wait until it is started or healthy",
-            found.name()
+            required_service.name()
         )));
     }
-    found.name().clone_into(&mut before.service);
+    required_service.name().clone_into(&mut dependency.service);
     Ok(())
 }
 
 /// The dependency path from one of these services back to `name`, if any depends on it transitively.
-fn find_dependency_cycle<'a>(view: &'a View, name: &'a str, after: &'a [Dependency]) -> Option<Vec<&'a str>> {
+fn find_dependency_cycle<'a>(view: &'a View, name: &'a str, dependencies: &'a [Dependency]) -> Option<Vec<&'a str>> {
     let dependencies_of = |name: &'a str| {
         let service = view.services_named(name).find(|service| !service.pending_delete);
         service.map_or(&[][..], |service| service.spec.after.as_slice())
     };
-    let mut paths: Vec<Vec<&str>> = after.iter().map(|dependency| vec![dependency.service.as_str()]).collect();
-    let mut visited = BTreeSet::new();
+    let mut paths: Vec<Vec<&str>> = dependencies.iter().map(|dependency| vec![dependency.service.as_str()]).collect();
+    let mut visited_services = BTreeSet::new();
     while let Some(path) = paths.pop() {
-        let last = path.last().copied().unwrap_or_default();
-        if last == name {
+        let last_service = path.last().copied().unwrap_or_default();
+        if last_service == name {
             return Some(path);
         }
-        if visited.insert(last) {
-            let next = dependencies_of(last);
+        if visited_services.insert(last_service) {
+            let next_dependencies = dependencies_of(last_service);
             paths.extend(
-                next.iter().map(|dependency| path.iter().copied().chain([dependency.service.as_str()]).collect()),
+                next_dependencies
+                    .iter()
+                    .map(|dependency| path.iter().copied().chain([dependency.service.as_str()]).collect()),
             );
         }
     }

@@ -16,9 +16,10 @@ const TRIALS_MAX: usize = 10_000;
 
 impl ControlService {
     pub(super) async fn try_changes(&self, request: Request<TryChangesRequest>) -> Result<TryChangesResponse, Error> {
-        let trials = request.into_inner().trials;
-        if trials.len() > TRIALS_MAX {
-            let message = format!("{} changes are too many to be tried at once: {TRIALS_MAX} at most", trials.len());
+        let proposed_changes = request.into_inner().trials;
+        if proposed_changes.len() > TRIALS_MAX {
+            let message =
+                format!("{} changes are too many to be tried at once: {TRIALS_MAX} at most", proposed_changes.len());
             return Err(Error::bad_argument(message));
         }
         let view = self.read_linearizable_view().await?;
@@ -38,11 +39,11 @@ impl ControlService {
             ..self.clone()
         };
         let mut response = TryChangesResponse::default();
-        for trial in trials {
+        for proposed_change in proposed_changes {
             // Nothing here blocks, so yield to other tasks on this thread.
             tokio::task::yield_now().await;
-            let creates_service = matches!(trial.change, Some(Change::CreateService(_)));
-            let trial_result = dry_run_service.dry_run_change(trial).await;
+            let creates_service = matches!(proposed_change.change, Some(Change::CreateService(_)));
+            let trial_result = dry_run_service.dry_run_change(proposed_change).await;
             if !creates_service || trial_result.is_err() {
                 dry_run_service.trial_addresses = Some(Arc::default());
             }
@@ -52,10 +53,10 @@ impl ControlService {
         Ok(response)
     }
 
-    /// Returns the result for a secret or config. That reveals nothing new: a caller that may try the change may also
-    /// make it.
-    async fn dry_run_change(&self, trial: Trial) -> Result<SetBlobVersionResponse, Error> {
-        let result = match trial.change {
+    /// Applies one change in a dry run, and returns the resulting version if it is to a secret or config. This leaks nothing: a caller that
+    /// may dry-run the change may also apply it.
+    async fn dry_run_change(&self, proposed_change: Trial) -> Result<SetBlobVersionResponse, Error> {
+        let result = match proposed_change.change {
             Some(Change::UpdateBlob(request)) => return self.update_blob(Request::new(request)).await,
             Some(Change::CreateNetwork(request)) => self.store_new_network(request).await.map(drop),
             Some(Change::CreateBlob(request)) => self.create_blob(Request::new(request)).await.map(drop),

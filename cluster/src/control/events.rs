@@ -38,18 +38,18 @@ impl ControlService {
 }
 
 async fn stream_events(control: ControlService, filter: EventFilter, request: WatchEventsRequest, sender: Sender) {
-    let mut views = control.store.watch();
-    let mut view = views.borrow_and_update().clone();
-    let mut tracker = (filter.scope == EventScope::All).then(|| ConvergenceTracker::from_view(&view));
+    let mut view_rx = control.store.watch();
+    let mut view = view_rx.borrow_and_update().clone();
+    let mut convergence_tracker = (filter.scope == EventScope::All).then(|| ConvergenceTracker::from_view(&view));
     let mut batch = match request.after_version {
         0 => filter.initial_batch(&view, request.since_ns),
-        version => filter.event_batch_after_version(&view, version, tracker.as_mut()),
+        version => filter.event_batch_after_version(&view, version, convergence_tracker.as_mut()),
     };
     let mut sent_version = view.version();
     // The first response is always sent: it completes the requested history.
-    let mut is_due = true;
+    let mut must_send = true;
     loop {
-        if (is_due || !batch.is_empty()) && !batch.send_in_chunks(&sender, sent_version, &filter.ids).await {
+        if (must_send || !batch.is_empty()) && !batch.send_in_chunks(&sender, sent_version, &filter.ids).await {
             return;
         }
         if !filter.any_watched_object_exists(&view) {
@@ -62,11 +62,11 @@ async fn stream_events(control: ControlService, filter: EventFilter, request: Wa
                 let _ = sender.send(Err(super::propose_error_to_api(&ProposeError::NoQuorum))).await;
                 return;
             }
-            changed = views.changed() => if changed.is_err() { return },
+            changed = view_rx.changed() => if changed.is_err() { return },
         }
-        is_due = false;
-        view = views.borrow_and_update().clone();
-        batch = filter.event_batch_after_version(&view, sent_version, tracker.as_mut());
+        must_send = false;
+        view = view_rx.borrow_and_update().clone();
+        batch = filter.event_batch_after_version(&view, sent_version, convergence_tracker.as_mut());
         sent_version = view.version();
     }
 }
@@ -87,12 +87,12 @@ impl EventBatch {
     async fn send_in_chunks(self, sender: &Sender, version: u64, ids: &BTreeSet<String>) -> bool {
         let mut events = self.events;
         while events.len() > EVENTS_PER_RESPONSE_MAX {
-            let rest = events.split_off(EVENTS_PER_RESPONSE_MAX);
+            let remaining_events = events.split_off(EVENTS_PER_RESPONSE_MAX);
             let chunk = WatchEventsResponse { events, ..WatchEventsResponse::default() };
             if sender.send(Ok(chunk)).await.is_err() {
                 return false;
             }
-            events = rest;
+            events = remaining_events;
         }
         let ids = ids.iter().cloned().collect();
         sender.send(Ok(WatchEventsResponse { events, version, notice: self.notice, ids })).await.is_ok()
@@ -111,14 +111,14 @@ impl EventFilter {
     /// There is no such service or node.
     fn from_request(view: &View, request: &WatchEventsRequest) -> Result<Self, Error> {
         let scope = request.scope();
-        let id = |reference: &String| match scope {
+        let resolve_id = |reference: &String| match scope {
             EventScope::Nodes => refs::resolve_node(view, reference).map(|node| node.id.to_string()),
             EventScope::Services => refs::resolve_service(view, reference).map(|service| service.id.to_string()),
             EventScope::Objects | EventScope::All => {
                 Err(Error::bad_argument("events of all objects cannot be filtered by reference"))
             }
         };
-        let resolved_ids: Result<BTreeSet<String>, Error> = request.refs.iter().map(id).collect();
+        let resolved_ids: Result<BTreeSet<String>, Error> = request.refs.iter().map(resolve_id).collect();
         // A client that resumes from another leader may name objects that were removed meanwhile.
         match resolved_ids {
             Err(_) if request.after_version != 0 => Ok(Self { scope, ids: request.refs.iter().cloned().collect() }),
@@ -168,11 +168,11 @@ impl EventFilter {
         tracker: Option<&mut ConvergenceTracker>,
     ) -> EventBatch {
         let mut events = Vec::new();
-        for recent in self.event_logs(view) {
-            let Some(recent) = recent.keys_changed_since(version) else {
+        for recent_events in self.event_logs(view) {
+            let Some(recent_events) = recent_events.keys_changed_since(version) else {
                 return EventBatch { events: Vec::new(), notice: EVENTS_LOST_NOTICE.to_owned() };
             };
-            events.extend(recent.filter(|event| self.matches_event(view, event)).cloned());
+            events.extend(recent_events.filter(|event| self.matches_event(view, event)).cloned());
         }
         let mut events = sort_and_name_nodes(view, events);
         if let Some(tracker) = tracker {
@@ -191,8 +191,8 @@ impl EventFilter {
             let task_state_key =
                 |event: &SwarmEvent| task_facts_of_event(event).map(|task| (event.id.clone(), task.state));
             let logged_states: BTreeSet<_> = events.iter().filter_map(task_state_key).collect();
-            let older = view.tasks().values().flat_map(reconstruct_task_events);
-            events.extend(older.filter(|event| {
+            let reconstructed_events = view.tasks().values().flat_map(reconstruct_task_events);
+            events.extend(reconstructed_events.filter(|event| {
                 task_state_key(event).is_some_and(|task_state_key| !logged_states.contains(&task_state_key))
             }));
         }
@@ -208,17 +208,17 @@ impl EventFilter {
 
     /// Whether any requested service or node can still produce events.
     fn any_watched_object_exists(&self, view: &View) -> bool {
-        let exists = |id: &String| match self.scope {
+        let object_exists = |id: &String| match self.scope {
             EventScope::Objects | EventScope::All => true,
             EventScope::Services => view.services().contains_key(&**id) || view.tasks_of_service(id).next().is_some(),
             EventScope::Nodes => view.nodes().contains_key(&**id),
         };
-        self.ids.is_empty() || self.ids.iter().any(exists)
+        self.ids.is_empty() || self.ids.iter().any(object_exists)
     }
 }
 
-fn nodes_down_notice<'a>(away: impl Iterator<Item = &'a str>) -> String {
-    match away.collect::<Vec<_>>().as_slice() {
+fn nodes_down_notice<'a>(down_node_names: impl Iterator<Item = &'a str>) -> String {
+    match down_node_names.collect::<Vec<_>>().as_slice() {
         [] => String::new(),
         [name] => format!("node {name} is down: its events are reported when it is back"),
         names => format!("nodes {} are down: their events are reported when they are back", names.join(", ")),
@@ -227,11 +227,12 @@ fn nodes_down_notice<'a>(away: impl Iterator<Item = &'a str>) -> String {
 
 /// The node's name, if this event marks a node as down.
 fn name_of_node_gone_down(event: &SwarmEvent) -> Option<&str> {
-    let state = |facts: &Option<ObjectFacts>| match facts.as_ref()?.object.as_ref()? {
+    let node_state_of = |facts: &Option<ObjectFacts>| match facts.as_ref()?.object.as_ref()? {
         Object::Node(node) => Some(node.state()),
         _ => None,
     };
-    let was_lost = state(&event.now) == Some(NodeState::Down) && state(&event.before) != Some(NodeState::Down);
+    let was_lost =
+        node_state_of(&event.now) == Some(NodeState::Down) && node_state_of(&event.before) != Some(NodeState::Down);
     event.now.as_ref().filter(|_| was_lost).map(|node| node.name.as_str())
 }
 
@@ -245,8 +246,8 @@ fn task_facts_of_event(event: &SwarmEvent) -> Option<&TaskFacts> {
 /// Prepares events for sending: sorts them by time and fills in node names.
 fn sort_and_name_nodes(view: &View, mut events: Vec<SwarmEvent>) -> Vec<SwarmEvent> {
     events.sort_by_key(|event| event.time_ns);
-    for facts in events.iter_mut().filter_map(|event| event.now.as_mut()) {
-        if let Some(Object::Task(task)) = &mut facts.object
+    for object_facts in events.iter_mut().filter_map(|event| event.now.as_mut()) {
+        if let Some(Object::Task(task)) = &mut object_facts.object
             && let Some(node) = view.nodes().get(&*task.node_id)
         {
             task.node_name = node.hostname().to_owned();

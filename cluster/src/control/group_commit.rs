@@ -41,10 +41,10 @@ pub(super) struct WriteState {
 struct RecentRejections(VecDeque<(String, Error)>);
 
 impl RecentRejections {
-    fn record_rejection(&mut self, request_id: String, refusal: Error) {
+    fn record_rejection(&mut self, request_id: String, rejection: Error) {
         if !request_id.is_empty() {
             self.0.truncate(REJECTIONS_MAX - 1);
-            self.0.push_front((request_id, refusal));
+            self.0.push_front((request_id, rejection));
         }
     }
 
@@ -58,8 +58,8 @@ struct AbandonGuard<'a>(Option<&'a Notify>);
 
 impl Drop for AbandonGuard<'_> {
     fn drop(&mut self) {
-        if let Some(abandoned) = self.0 {
-            abandoned.notify_one();
+        if let Some(abandon_notify) = self.0 {
+            abandon_notify.notify_one();
         }
     }
 }
@@ -75,7 +75,7 @@ struct WriteBatch {
     transaction: StoreTransaction,
     bytes: usize,
     changed: BTreeSet<ObjectId>,
-    /// Dropped with the last waiter; the batch is then abandoned.
+    /// The API calls that wait for this batch. When the last one is gone, the batch is abandoned.
     members: Weak<BatchWaiters>,
 }
 
@@ -88,25 +88,25 @@ struct BatchWaiters {
     allocation: Mutex<Option<OwnedMutexGuard<()>>>,
 }
 
-/// The state and locks that a call needs for its decision.
+/// The cluster state and locks that an API call needs to compute its changes.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum WriteScope<'a> {
     /// Only the secrets and configs with this name.
     BlobsCalled(&'a str),
-    /// Any part of the state.
+    /// The call may read any part of the cluster state.
     State,
-    /// Any state, and the allocation lock.
+    /// The call may read any part of the cluster state, and needs the lock for allocating addresses and ports.
     Allocation,
 }
 
 impl WriteScope<'_> {
-    /// Whether the decision is the same before and after `action`.
+    /// Whether a call with this write scope computes the same changes before and after `action` is applied.
     fn is_unaffected_by_action(self, action: &StoreAction) -> bool {
         match (self, &action.action) {
             (
                 Self::BlobsCalled(name),
-                Some(Action::Create(Object { object: Some(object::Object::Blob(created)), .. })),
-            ) => created.annotations.as_ref().is_some_and(|annotations| annotations.name != name),
+                Some(Action::Create(Object { object: Some(object::Object::Blob(created_object)), .. })),
+            ) => created_object.annotations.as_ref().is_some_and(|annotations| annotations.name != name),
             _ => false,
         }
     }
@@ -122,26 +122,26 @@ impl ControlService {
     /// Computes a change from a fresh store view and commits it. Computes it again if an object was changed in between.
     pub(super) async fn decide_and_commit<T: Serialize + DeserializeOwned + Send>(
         &self,
-        decide: impl FnMut(&View) -> Result<(Vec<StoreAction>, T), Error> + Send,
+        build_actions: impl FnMut(&View) -> Result<(Vec<StoreAction>, T), Error> + Send,
     ) -> Result<T, Error> {
-        self.decide_and_commit_in_scope(WriteScope::State, decide).await
+        self.decide_and_commit_in_scope(WriteScope::State, build_actions).await
     }
 
     /// Like `decide_and_commit`, for a call that reads only the secrets and configs of one name.
     pub(super) async fn commit_named_secret_change<T: Serialize + DeserializeOwned + Send>(
         &self,
         name: &str,
-        decide: impl FnMut(&View) -> Result<(Vec<StoreAction>, T), Error> + Send,
+        build_actions: impl FnMut(&View) -> Result<(Vec<StoreAction>, T), Error> + Send,
     ) -> Result<T, Error> {
-        self.decide_and_commit_in_scope(WriteScope::BlobsCalled(name), decide).await
+        self.decide_and_commit_in_scope(WriteScope::BlobsCalled(name), build_actions).await
     }
 
     /// Like `decide_and_commit`, for a call that allocates addresses or ports. The allocator is locked out meanwhile.
     pub(super) async fn commit_with_allocation_lock<T: Serialize + DeserializeOwned + Send>(
         &self,
-        decide: impl FnMut(&View) -> Result<(Vec<StoreAction>, T), Error> + Send,
+        build_actions: impl FnMut(&View) -> Result<(Vec<StoreAction>, T), Error> + Send,
     ) -> Result<T, Error> {
-        self.decide_and_commit_in_scope(WriteScope::Allocation, decide).await
+        self.decide_and_commit_in_scope(WriteScope::Allocation, build_actions).await
     }
 
     async fn decide_and_commit_in_scope<T: Serialize + DeserializeOwned + Send>(
@@ -149,7 +149,7 @@ impl ControlService {
         scope: WriteScope<'_>,
         mut decide: impl FnMut(&View) -> Result<(Vec<StoreAction>, T), Error> + Send,
     ) -> Result<T, Error> {
-        let allocates = scope == WriteScope::Allocation;
+        let needs_allocation_lock = scope == WriteScope::Allocation;
         let request_id = idempotency::next_idempotency_key();
         let mut decide = |view: &View| {
             if let Some(response) = view.cached_response(&request_id).and_then(idempotency::decode_response) {
@@ -167,19 +167,21 @@ impl ControlService {
             }
         };
         for _ in 0..ATTEMPTS {
-            let (mut write_state, allocation) = self.lock_write_state(allocates).await?;
+            let (mut write_state, allocation_guard) = self.lock_write_state(needs_allocation_lock).await?;
             if let Some(rejection) = write_state.refused.find_rejection(&request_id) {
                 return Err(rejection.clone());
             }
             let Some((mut batch, mut waiters)) =
-                self.join_or_open_batch(&mut write_state, allocates, allocation).await?
+                self.join_or_open_batch(&mut write_state, needs_allocation_lock, allocation_guard).await?
             else {
                 continue;
             };
             let mut decision = decide(batch.view_with_pending_actions(scope, self.env.clock.now_ns()));
             if !batch.can_accept_decision(&decision) {
-                let allocation = self.commit_open_batch(&mut write_state).await.filter(|_| allocates);
-                let Some(next_batch) = self.join_or_open_batch(&mut write_state, allocates, allocation).await? else {
+                let allocation_guard = self.commit_open_batch(&mut write_state).await.filter(|_| needs_allocation_lock);
+                let Some(next_batch) =
+                    self.join_or_open_batch(&mut write_state, needs_allocation_lock, allocation_guard).await?
+                else {
                     continue;
                 };
                 (batch, waiters) = next_batch;
@@ -228,9 +230,9 @@ impl ControlService {
     /// never waits for the allocation lock while holding the write lock, which would block other writers.
     async fn lock_write_state(
         &self,
-        allocates: bool,
+        needs_allocation_lock: bool,
     ) -> Result<(MutexGuard<'_, WriteState>, Option<OwnedMutexGuard<()>>), Error> {
-        let mut allocation = None;
+        let mut allocation_guard = None;
         loop {
             let write_state = self.writing.lock().await;
             if self.stop.is_cancelled() {
@@ -239,21 +241,21 @@ impl ControlService {
             }
             let has_allocation_lock =
                 |batch: &WriteBatch| batch.members.upgrade().is_some_and(|waiters| waiters.allocates);
-            if allocates
-                && allocation.is_none()
+            if needs_allocation_lock
+                && allocation_guard.is_none()
                 && write_state.allocation.is_none()
                 && !write_state.batch.as_ref().is_some_and(has_allocation_lock)
             {
-                allocation = self.allocation_lock.clone().try_lock_owned().ok();
-                if allocation.is_none() {
+                allocation_guard = self.allocation_lock.clone().try_lock_owned().ok();
+                if allocation_guard.is_none() {
                     drop(write_state);
                     // The wait must be cancellable, because an unresolved proposal keeps the allocation lock and nothing resolves it once
                     // leadership is lost.
-                    allocation = self.stop.run_until_cancelled(self.allocation_lock.clone().lock_owned()).await;
+                    allocation_guard = self.stop.run_until_cancelled(self.allocation_lock.clone().lock_owned()).await;
                     continue;
                 }
             }
-            return Ok((write_state, allocation));
+            return Ok((write_state, allocation_guard));
         }
     }
 
@@ -262,22 +264,25 @@ impl ControlService {
     async fn join_or_open_batch<'a>(
         &self,
         write_state: &'a mut WriteState,
-        allocates: bool,
-        allocation: Option<OwnedMutexGuard<()>>,
+        needs_allocation_lock: bool,
+        allocation_guard: Option<OwnedMutexGuard<()>>,
     ) -> Result<Option<(&'a mut WriteBatch, Arc<BatchWaiters>)>, Error> {
         // A batch that was submitted by a call that has since ended accepts no more writers.
         let open_batch = write_state.batch.as_ref().filter(|batch| batch.view.is_some());
-        let waiters = open_batch.and_then(|batch| batch.members.upgrade());
-        let waiters = waiters.filter(|waiters| write_state.unresolved.is_none() && (!allocates || waiters.allocates));
-        let (waiters, view) = match waiters {
-            Some(waiters) => (waiters, self.store.view()),
+        let batch_waiters = open_batch.and_then(|batch| batch.members.upgrade());
+        let batch_waiters = batch_waiters.filter(|batch_waiters| {
+            write_state.unresolved.is_none() && (!needs_allocation_lock || batch_waiters.allocates)
+        });
+        let (batch_waiters, view) = match batch_waiters {
+            Some(batch_waiters) => (batch_waiters, self.store.view()),
             None => {
-                let allocation = allocation.or(self.commit_open_batch(write_state).await);
+                let allocation_guard = allocation_guard.or(self.commit_open_batch(write_state).await);
                 self.resolve_pending_proposal(&mut write_state.unresolved).await?;
-                let allocation = match allocation.or(write_state.allocation.take()).filter(|_| allocates) {
-                    None if allocates => return Ok(None),
-                    allocation => allocation,
-                };
+                let allocation_guard =
+                    match allocation_guard.or(write_state.allocation.take()).filter(|_| needs_allocation_lock) {
+                        None if needs_allocation_lock => return Ok(None),
+                        allocation_guard => allocation_guard,
+                    };
                 // Without a quorum, submit nothing that could be committed once the quorum returns. A decision based on older state than
                 // another leader's is never committed.
                 let view = if self.raft.as_ref().is_some_and(|raft| raft.is_leader()) {
@@ -286,7 +291,11 @@ impl ControlService {
                     self.read_linearizable_view().await?
                 };
                 (
-                    Arc::new(BatchWaiters { outcome: OnceLock::new(), allocates, allocation: Mutex::new(allocation) }),
+                    Arc::new(BatchWaiters {
+                        outcome: OnceLock::new(),
+                        allocates: needs_allocation_lock,
+                        allocation: Mutex::new(allocation_guard),
+                    }),
                     view,
                 )
             }
@@ -297,12 +306,12 @@ impl ControlService {
             transaction: StoreTransaction::default(),
             bytes: 0,
             changed: BTreeSet::new(),
-            members: Arc::downgrade(&waiters),
+            members: Arc::downgrade(&batch_waiters),
         });
-        Ok(Some((batch, waiters)))
+        Ok(Some((batch, batch_waiters)))
     }
 
-    /// The outcome of the batch. The first member that calls this commits it.
+    /// Returns the commit result of the write batch. The first waiting call that gets here commits the batch.
     async fn wait_for_batch(&self, waiters: &BatchWaiters) -> Result<u64, ProposeError> {
         if waiters.outcome.get().is_none() {
             let mut write_state = self.writing.lock().await;
@@ -316,16 +325,16 @@ impl ControlService {
     /// Commits the batch, if there is one and a call waits for it. Returns the allocation lock, if the batch held it
     /// and its outcome is known.
     async fn commit_open_batch(&self, write_state: &mut WriteState) -> Option<OwnedMutexGuard<()>> {
-        let waiters = write_state.batch.as_ref()?.members.upgrade();
-        if let (Some(waiters), Some(batch)) = (waiters, &mut write_state.batch) {
+        let batch_waiters = write_state.batch.as_ref()?.members.upgrade();
+        if let (Some(batch_waiters), Some(batch)) = (batch_waiters, &mut write_state.batch) {
             batch.view = None;
-            let allocation = waiters.allocation.lock().unwrap_or_else(PoisonError::into_inner).take();
-            write_state.allocation = allocation.or(write_state.allocation.take());
+            let allocation_guard = batch_waiters.allocation.lock().unwrap_or_else(PoisonError::into_inner).take();
+            write_state.allocation = allocation_guard.or(write_state.allocation.take());
             let transaction = batch.transaction.clone();
-            // If this call is cancelled here, another member submits the batch again; it is applied once.
-            let outcome = self.submit_transaction(&mut write_state.unresolved, transaction).await;
-            // No other outcome can be set: setting one requires the lock.
-            let _ = waiters.outcome.set(outcome);
+            // If this call is cancelled here, another call in the batch submits the transaction again; it is applied only once.
+            let commit_result = self.submit_transaction(&mut write_state.unresolved, transaction).await;
+            // This cannot fail: setting the batch's result requires the write lock, which this call holds.
+            let _ = batch_waiters.outcome.set(commit_result);
         }
         write_state.batch = None;
         if write_state.unresolved.is_none() { write_state.allocation.take() } else { None }
@@ -349,38 +358,40 @@ impl ControlService {
 
     /// Determines the outcome of an earlier transaction that may still be committed, because its objects must be visible before any check
     /// that a name is free.
-    async fn resolve_pending_proposal(&self, unresolved: &mut Option<StoreTransaction>) -> Result<(), Error> {
-        let Some(pending_transaction) = unresolved.clone() else { return Ok(()) };
-        match self.submit_transaction(unresolved, pending_transaction).await {
+    async fn resolve_pending_proposal(
+        &self,
+        unresolved_transaction: &mut Option<StoreTransaction>,
+    ) -> Result<(), Error> {
+        let Some(pending_transaction) = unresolved_transaction.clone() else { return Ok(()) };
+        match self.submit_transaction(unresolved_transaction, pending_transaction).await {
             Ok(_) | Err(ProposeError::Conflict(_) | ProposeError::TooLarge { .. } | ProposeError::NotYet(_)) => Ok(()),
             Err(error) => Err(propose_error_to_api(&error)),
         }
     }
 
-    /// Submits a transaction, keeping it in `unresolved` while it may still be committed, even if the caller
-    /// disconnects.
+    /// Submits a transaction, keeping it in `unresolved_transaction` while it may still be committed, even if the caller disconnects.
     async fn submit_transaction(
         &self,
-        unresolved: &mut Option<StoreTransaction>,
+        unresolved_transaction: &mut Option<StoreTransaction>,
         transaction: StoreTransaction,
     ) -> Result<u64, ProposeError> {
-        let previous_unresolved = unresolved.replace(transaction.clone());
+        let previous_unresolved = unresolved_transaction.replace(transaction.clone());
         let mut abandon_guard = AbandonGuard(Some(&self.abandoned));
-        let outcome = self.store.submit(transaction).await;
-        match &outcome {
+        let commit_result = self.store.submit(transaction).await;
+        match &commit_result {
             Ok(_) | Err(ProposeError::Conflict(_) | ProposeError::TooLarge { .. } | ProposeError::NotYet(_)) => {
-                *unresolved = None;
+                *unresolved_transaction = None;
             }
             Err(ProposeError::NoQuorum) => {}
             // This attempt was not submitted, but an earlier one may still be committed.
             Err(ProposeError::Full(_) | ProposeError::NotLeader { .. } | ProposeError::Stopped(_)) => {
-                *unresolved = previous_unresolved
+                *unresolved_transaction = previous_unresolved
             }
         }
-        if unresolved.is_none() {
+        if unresolved_transaction.is_none() {
             abandon_guard.0 = None;
         }
-        outcome
+        commit_result
     }
 }
 

@@ -23,13 +23,13 @@ pub(super) struct IdempotencyKey {
 }
 
 impl IdempotencyKey {
-    /// Reads the key from the request's metadata.
+    /// Reads the idempotency key from the request's gRPC metadata.
     pub(super) fn from_request<T>(request: &Request<T>) -> Self {
         let name = request.metadata().get(REQUEST_METADATA).and_then(|name| name.to_str().ok()).map(str::to_owned);
         Self { name, changes: AtomicU32::new(0) }
     }
 
-    /// Runs `work`; its changes use this key.
+    /// Runs `work` so that the changes it commits use this idempotency key.
     pub(super) async fn run_with_key<W: Future>(self, work: W) -> W::Output {
         CALL.scope(self, work).await
     }
@@ -37,17 +37,17 @@ impl IdempotencyKey {
 
 /// The idempotency key of the next change; "" if the call has none.
 pub(super) fn next_idempotency_key() -> String {
-    let next_key = |call: &IdempotencyKey| {
-        let number = call.changes.fetch_add(1, Ordering::Relaxed);
-        call.name.as_ref().map(|name| format!("{name}/{number}"))
+    let next_key = |call_key: &IdempotencyKey| {
+        let change_number = call_key.changes.fetch_add(1, Ordering::Relaxed);
+        call_key.name.as_ref().map(|name| format!("{name}/{change_number}"))
     };
     CALL.try_with(next_key).ok().flatten().unwrap_or_default()
 }
 
 /// Whether an earlier attempt of this call has committed its first change.
 pub(super) fn was_committed(view: &View) -> bool {
-    let name = CALL.try_with(|call| call.name.clone()).ok().flatten();
-    name.is_some_and(|name| view.cached_response(&format!("{name}/0")).is_some())
+    let request_id = CALL.try_with(|call| call.name.clone()).ok().flatten();
+    request_id.is_some_and(|request_id| view.cached_response(&format!("{request_id}/0")).is_some())
 }
 
 /// Runs `work` without an idempotency key. Use it if the number of changes may differ in a retry, which would shift the keys of later

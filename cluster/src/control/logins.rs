@@ -40,9 +40,9 @@ pub(super) fn store_credentials(
         return Ok(None);
     }
     let name = registry_account_name(&header, spec)?;
-    let existing = refs::blob_by_name(view, BlobKind::Login, &name);
-    let login = match existing {
-        Some(existing) => Blob::clone(existing),
+    let existing_login = refs::blob_by_name(view, BlobKind::Login, &name);
+    let login = match existing_login {
+        Some(existing_login) => Blob::clone(existing_login),
         None => Blob {
             id: id().into(),
             kind: BlobKind::Login,
@@ -52,15 +52,15 @@ pub(super) fn store_credentials(
     };
     login.id.as_str().clone_into(&mut spec.task.container.registry_login);
     let login = with_new_credentials(login, header.as_bytes(), now_ns);
-    Ok(login.map(|login| if existing.is_some() { update(login) } else { create(login) }))
+    Ok(login.map(|login| if existing_login.is_some() { update(login) } else { create(login) }))
 }
 
 /// Clears a reference to credentials that are gone, or are for another registry.
 pub(super) fn forget_unusable_login(view: &View, spec: &mut ServiceSpec) {
     let ContainerSpec { image, registry_login, .. } = &mut spec.task.container;
-    let stored = view.blobs().get(registry_login.as_str()).filter(|login| login.kind == BlobKind::Login);
+    let stored_login = view.blobs().get(registry_login.as_str()).filter(|login| login.kind == BlobKind::Login);
     // The password must not be sent to another registry.
-    if stored
+    if stored_login
         .and_then(|login| login.name().rsplit_once('@'))
         .is_none_or(|(_, registry)| registry != registry_host(image))
     {
@@ -103,34 +103,37 @@ pub(super) fn update_registry_password(
     Ok(logins.filter_map(|login| with_new_credentials(Blob::clone(login), header, now_ns)).map(update).collect())
 }
 
-/// Removes the credentials that are unused once `changed` is applied: by any service or release, and by any task that
+/// Removes the credentials that are unused once `changed_service` is applied: by any service or release, and by any task that
 /// still has an earlier spec.
 pub(super) fn remove_unused_credentials<'a>(
     view: &'a View,
-    changed: Option<&'a Service>,
+    changed_service: Option<&'a Service>,
 ) -> impl Iterator<Item = StoreAction> + 'a {
-    let is_changed = move |service: &Service| changed.is_some_and(|changed| changed.id == service.id);
+    let is_changed =
+        move |service: &Service| changed_service.is_some_and(|changed_service| changed_service.id == service.id);
     let services = move || {
         let other_services =
             view.services().values().map(AsRef::as_ref).filter(move |other: &&Service| !is_changed(other));
-        other_services.chain(changed).filter(|service| !service.pending_delete)
+        other_services.chain(changed_service).filter(|service| !service.pending_delete)
     };
     let pulls_with_login = |task: &Task, id: &str| {
         task.is_desired_to_run() && !task.has_completed() && task.spec.container.registry_login == id
     };
     // Unchanged services have tasks with old credentials only during an update.
     let is_updating = move |service: &&Service| is_changed(service) || service.phase() != Phase::Idle;
-    let is_used = move |id: &str| {
+    let is_login_used = move |id: &str| {
         let has_task = |service: &Service| view.tasks_of_service(&service.id).any(|task| pulls_with_login(task, id));
         services().any(|service| service.uses_registry_login(id))
             || services().filter(is_updating).any(has_task)
             || !view.versions_kept_by_releases(id).is_empty()
     };
-    let unused_logins = refs::list_secrets_or_configs(view, BlobKind::Login).filter(move |login| !is_used(&login.id));
+    let unused_logins =
+        refs::list_secrets_or_configs(view, BlobKind::Login).filter(move |login| !is_login_used(&login.id));
     unused_logins.map(|login| remove(ObjectKind::Blob, login.id.clone()))
 }
 
-/// `ACCOUNT@REGISTRY`. Tokens without an account, and passwords that may be outdated, are stored per service.
+/// The name under which a registry login is stored: `ACCOUNT@REGISTRY`. Tokens without an account, and passwords that may be outdated, are
+/// stored per service.
 fn registry_account_name(header: &str, spec: &ServiceSpec) -> Result<String, Error> {
     let config = GeneralPurposeConfig::new().with_decode_padding_mode(DecodePaddingMode::Indifferent);
     let json = GeneralPurpose::new(&base64::alphabet::URL_SAFE, config).decode(header.trim()).ok();

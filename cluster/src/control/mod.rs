@@ -152,8 +152,8 @@ impl ControlService {
     }
 
     /// Sets the client for external CAs.
-    pub(crate) fn with_external_ca(self, outside: ExternalCaClient) -> Self {
-        Self { outside: Some(outside), ..self }
+    pub(crate) fn with_external_ca(self, external_ca: ExternalCaClient) -> Self {
+        Self { outside: Some(external_ca), ..self }
     }
 
     /// Sets the transport that is used to reach backup repositories.

@@ -79,7 +79,10 @@ fn check_multiple_subnets(view: &View, spec: &NetworkSpec) -> Result<(), Error> 
 }
 
 /// An overlay's IPv6 subnet must have room for the IPv4 addresses and overlap no other.
-fn check_ipv6_subnet<'a>(live: impl Iterator<Item = &'a Arc<Network>>, spec: &NetworkSpec) -> Result<(), Error> {
+fn check_ipv6_subnet<'a>(
+    live_networks: impl Iterator<Item = &'a Arc<Network>>,
+    spec: &NetworkSpec,
+) -> Result<(), Error> {
     if spec.ipv6_subnet.is_empty() {
         return Ok(());
     }
@@ -91,12 +94,14 @@ fn check_ipv6_subnet<'a>(live: impl Iterator<Item = &'a Arc<Network>>, spec: &Ne
             spec.ipv6_subnet
         )));
     };
-    for network in live {
-        let other: Option<Ipv6Net> = network.spec.ipv6_subnet.parse().ok();
-        if other.is_some_and(|other| other.contains(&subnet.network()) || subnet.contains(&other.network())) {
-            let (name, other) = (network.name(), &network.spec.ipv6_subnet);
+    for network in live_networks {
+        let other_subnet: Option<Ipv6Net> = network.spec.ipv6_subnet.parse().ok();
+        if other_subnet.is_some_and(|other_subnet| {
+            other_subnet.contains(&subnet.network()) || subnet.contains(&other_subnet.network())
+        }) {
+            let (name, other_subnet) = (network.name(), &network.spec.ipv6_subnet);
             return Err(Error::conflict(format!(
-                "invalid pool request: subnet {subnet} overlaps with {other} of network {name}"
+                "invalid pool request: subnet {subnet} overlaps with {other_subnet} of network {name}"
             )));
         }
     }

@@ -30,17 +30,20 @@ impl ControlService {
     /// Waits a while for networks that are being removed and overlap this one: they keep their addresses until their
     /// last task is gone. Also waits for the previous ingress network, as no node can have two.
     pub(super) async fn wait_for_conflicting_removals(&self, spec: &NetworkSpec) -> Result<(), Error> {
-        let requested = subnet::subnets_with_network_names(std::iter::once((spec.ipam.as_slice(), "")));
+        let requested_subnets = subnet::subnets_with_network_names(std::iter::once((spec.ipam.as_slice(), "")));
         let find_conflict = |view: &View| {
             let deleting_networks = view.networks().values().filter(|network| network.pending_delete);
-            let mut occupied = subnet::subnets_with_network_names(
+            let mut occupied_subnets = subnet::subnets_with_network_names(
                 deleting_networks.map(|network| (network.ipam.as_slice(), network.name())),
             )
             .into_iter();
-            let overlap = occupied.find(|(occupied, _)| {
-                requested.iter().any(|(requested, _)| subnet::subnets_overlap(occupied, requested))
+            let overlapping_subnet = occupied_subnets.find(|(occupied_subnets, _)| {
+                requested_subnets
+                    .iter()
+                    .any(|(requested_subnets, _)| subnet::subnets_overlap(occupied_subnets, requested_subnets))
             });
-            let conflict_message = overlap.map(|(subnet, name)| format!("subnet {subnet} is in use by network {name}"));
+            let conflict_message =
+                overlapping_subnet.map(|(subnet, name)| format!("subnet {subnet} is in use by network {name}"));
             conflict_message.or_else(|| {
                 Some(format!(
                     "the routing mesh has network {}",
@@ -48,8 +51,8 @@ impl ControlService {
                 ))
             })
         };
-        let mut views = self.store.watch();
-        let wait_for_removal = views.wait_for(|view| find_conflict(view).is_none());
+        let mut view_rx = self.store.watch();
+        let wait_for_removal = view_rx.wait_for(|view| find_conflict(view).is_none());
         let _ = self.env.clock.timeout(self.timing.proposal_timeout(), wait_for_removal).await;
         let Some(conflict_message) = find_conflict(&self.store.view()) else { return Ok(()) };
         Err(Error::in_use(format!("{conflict_message}, which is being removed: try again when its tasks have stopped")))
@@ -58,9 +61,10 @@ impl ControlService {
     /// Stores the network and returns its ID. The allocator assigns its addresses.
     pub(super) async fn store_new_network(&self, request: CreateNetworkRequest) -> Result<String, Error> {
         let id = self.env.chance.id();
-        let commit = self.decide_and_commit(|view| Ok((vec![create(new_network(view, &id, &request)?)], id.clone())));
+        let commit_future =
+            self.decide_and_commit(|view| Ok((vec![create(new_network(view, &id, &request)?)], id.clone())));
         // The returned ID differs from `id` if the request is a retry.
-        commit.await
+        commit_future.await
     }
 
     pub(super) async fn list_networks(&self, _: Request<ListNetworksRequest>) -> Result<ListNetworksResponse, Error> {
@@ -111,12 +115,12 @@ impl ControlService {
 
     /// Waits for the allocator. If allocation fails, the network is removed, so that the error leaves nothing behind.
     async fn wait_for_network_allocation(&self, id: &str) -> Result<Network, Error> {
-        let mut views = self.store.watch();
+        let mut view_rx = self.store.watch();
         let is_allocation_done = |view: &View| {
-            let is_decided = |network: &Network| network.vni != 0 || !network.allocation_error.is_empty();
-            view.networks().get(id).is_none_or(|network| !network.is_overlay() || is_decided(network))
+            let has_allocation_result = |network: &Network| network.vni != 0 || !network.allocation_error.is_empty();
+            view.networks().get(id).is_none_or(|network| !network.is_overlay() || has_allocation_result(network))
         };
-        let wait_for_allocation = views.wait_for(|view| is_allocation_done(view));
+        let wait_for_allocation = view_rx.wait_for(|view| is_allocation_done(view));
         let _ = self.env.clock.timeout(self.timing.proposal_timeout(), wait_for_allocation).await;
         let view = self.store.view();
         let Some(network) = view.networks().get(id) else {
@@ -139,9 +143,9 @@ impl ControlService {
 
 /// Validates a network that is to be created.
 pub(super) fn new_network(view: &View, id: &str, request: &CreateNetworkRequest) -> Result<Network, Error> {
-    let requested = request.spec.clone().ok_or_else(|| Error::bad_argument("no specification given"))?;
-    spec::check_encoded_size("a network", &requested)?;
-    let mut spec = NetworkSpec::from(requested);
+    let requested_spec = request.spec.clone().ok_or_else(|| Error::bad_argument("no specification given"))?;
+    spec::check_encoded_size("a network", &requested_spec)?;
+    let mut spec = NetworkSpec::from(requested_spec);
     network_spec::check_network(view, &mut spec)?;
     Ok(Network { id: id.into(), spec, ..Network::default() })
 }

@@ -97,7 +97,7 @@ impl ControlService {
                     let mut cluster = Cluster::clone(cluster);
                     let now_ns = self.env.clock.now_ns();
                     let now = now_ns / SECOND_NS;
-                    cluster.blacklisted_nodes.retain(|_, until| *until > now);
+                    cluster.blacklisted_nodes.retain(|_, expiry_time| *expiry_time > now);
                     cluster.blacklisted_nodes.insert(node.id.clone(), certificate_blacklist_expiry(&cluster, now_ns));
                     actions.push(update(cluster));
                 }
@@ -109,13 +109,13 @@ impl ControlService {
 
     /// Waits until a node that is being demoted is a worker, or the timeout passes.
     async fn wait_for_demotion(&self, reference: &str) {
-        let mut views = self.store.watch();
+        let mut view_rx = self.store.watch();
         let is_demotion_done =
             |view: &Arc<View>| !refs::resolve_node(view, reference).is_ok_and(|node| is_being_demoted(&node));
         // Cancel safe: both arms only wait. If this manager loses leadership, perhaps through this demotion, the next leader waits instead.
         tokio::select! {
             () = self.stop.cancelled() => {}
-            _ = self.env.clock.timeout(self.timing.request_timeout(), views.wait_for(is_demotion_done)) => {}
+            _ = self.env.clock.timeout(self.timing.request_timeout(), view_rx.wait_for(is_demotion_done)) => {}
         }
     }
 
@@ -126,14 +126,16 @@ impl ControlService {
         if self.check_demotion(&self.store.view(), node).is_ok() {
             return;
         }
-        let is_promoted = |other: &Node| {
-            let is_pending_manager = other.spec.desired_role == NodeRole::Manager && other.manager_status.is_none();
-            is_pending_manager && other.status.state == NodeState::Ready
+        let is_promoted = |other_node: &Node| {
+            let is_pending_manager =
+                other_node.spec.desired_role == NodeRole::Manager && other_node.manager_status.is_none();
+            is_pending_manager && other_node.status.state == NodeState::Ready
         };
-        let mut views = self.store.watch();
-        let all_vote = views.wait_for(|view| !view.nodes().values().any(|other| is_promoted(other)));
+        let mut view_rx = self.store.watch();
+        let all_voters_ready =
+            view_rx.wait_for(|view| !view.nodes().values().any(|other_node| is_promoted(other_node)));
         // A manager that does not become a voter in time is not counted.
-        let _ = self.env.clock.timeout(self.timing.request_timeout(), all_vote).await;
+        let _ = self.env.clock.timeout(self.timing.request_timeout(), all_voters_ready).await;
         raft.wait_for_voters().await;
     }
 
@@ -143,8 +145,10 @@ impl ControlService {
 
     fn check_demotion(&self, view: &View, node: &Node) -> Result<(), Error> {
         // A node that never registered, because its `join` was interrupted, does not count as a manager.
-        let can_lead = |other: &Node| other.spec.desired_role == NodeRole::Manager && other.description.is_some();
-        let other_managers = view.nodes().values().filter(|other| other.id != node.id && can_lead(other));
+        let can_lead =
+            |other_node: &Node| other_node.spec.desired_role == NodeRole::Manager && other_node.description.is_some();
+        let other_managers =
+            view.nodes().values().filter(|other_node| other_node.id != node.id && can_lead(other_node));
         if other_managers.count() == 0 {
             return Err(Error::conflict(
                 "attempting to demote the last manager of the swarm: promote another node first (\"skep node promote\")",

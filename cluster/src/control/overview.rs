@@ -19,8 +19,8 @@ impl ControlService {
                 None => full_snapshot(view),
             };
             for node in &mut response.nodes {
-                if let Some(stored) = view.nodes().get(node.id.as_str()) {
-                    *node = control.with_raft_status(stored);
+                if let Some(stored_node) = view.nodes().get(node.id.as_str()) {
+                    *node = control.with_raft_status(stored_node);
                 }
             }
             Some(response)
@@ -44,21 +44,23 @@ fn full_snapshot(view: &View) -> WatchSwarmResponse {
 
 /// The changes since an older state; `None` if nothing reported has changed.
 fn swarm_changes_since(previous_view: &View, view: &View) -> Option<WatchSwarmResponse> {
-    let Some(changed) = view.objects_changed_since(previous_view.version()) else { return Some(full_snapshot(view)) };
+    let Some(changed_objects) = view.objects_changed_since(previous_view.version()) else {
+        return Some(full_snapshot(view));
+    };
     let mut gone_ids = Vec::new();
     let delta = WatchSwarmResponse {
         changes: true,
-        nodes: collect_changed_objects(view.nodes(), &changed.nodes, |_| true, &mut gone_ids),
+        nodes: collect_changed_objects(view.nodes(), &changed_objects.nodes, |_| true, &mut gone_ids),
         services: collect_changed_objects(
             view.services(),
-            &changed.services,
+            &changed_objects.services,
             |service| !service.pending_delete,
             &mut gone_ids,
         ),
-        tasks: collect_changed_objects(view.tasks(), &changed.tasks, |_| true, &mut gone_ids),
+        tasks: collect_changed_objects(view.tasks(), &changed_objects.tasks, |_| true, &mut gone_ids),
         networks: collect_changed_objects(
             view.networks(),
-            &changed.networks,
+            &changed_objects.networks,
             |network| !network.pending_delete,
             &mut gone_ids,
         ),

@@ -26,17 +26,19 @@ pub(super) fn check_published_ports(view: &View, ports: &[PortConfig], service_i
     check_host_port_conflicts(view, ports, service_id)?;
     check_host_addresses(view, ports)?;
     for port in ports.iter().filter(|port| port.published_port != 0) {
-        let mut other_services = view.services().values().filter(|other| Some(other.id.as_str()) != service_id);
-        let Some((other, conflicting)) = other_services.find_map(|other| Some((other, other.conflicting_port(port)?)))
+        let mut other_services =
+            view.services().values().filter(|other_service| Some(other_service.id.as_str()) != service_id);
+        let Some((other_service, conflicting_port)) =
+            other_services.find_map(|other_service| Some((other_service, other_service.conflicting_port(port)?)))
         else {
             continue;
         };
-        let mode = match (port.is_ingress(), conflicting.is_ingress()) {
+        let mode = match (port.is_ingress(), conflicting_port.is_ingress()) {
             (true, true) => "",
             (_, false) => " as a host-published port",
             (false, true) => " as an ingress port",
         };
-        let (number, name, id) = (port.published_port, other.name(), &other.id);
+        let (number, name, id) = (port.published_port, other_service.name(), &other_service.id);
         return Err(Error::bad_argument(format!(
             "port '{number}' is already in use by service '{name}' ({id}){mode}: publish another one, or free it by \
              `service update --publish-rm`"
@@ -49,11 +51,12 @@ impl ControlService {
     /// Waits briefly if a node is reported to use one of the ports: a client that has just removed a container there
     /// may arrive before the node's report. `service_id` names the service on an update.
     pub(super) async fn wait_for_free_ports(&self, ports: &[PortConfig], service_id: Option<&str>) {
-        let is_free = |view: &Arc<View>| check_host_port_conflicts(view, ports, service_id).is_ok();
-        if !is_free(&self.store.view()) {
-            let mut views = self.store.watch();
+        let are_ports_free = |view: &Arc<View>| check_host_port_conflicts(view, ports, service_id).is_ok();
+        if !are_ports_free(&self.store.view()) {
+            let mut view_rx = self.store.watch();
             // If the port is still in use afterwards, the request is rejected.
-            let _ = self.env.clock.timeout(self.timing.scaled_millis(REPORT_MS), views.wait_for(is_free)).await;
+            let _ =
+                self.env.clock.timeout(self.timing.scaled_millis(REPORT_MS), view_rx.wait_for(are_ports_free)).await;
         }
     }
 }
@@ -69,9 +72,10 @@ fn check_reserved_ports(view: &View, ports: &[PortConfig], service_id: Option<&s
     };
     let data_path = view.cluster().map_or(0, |cluster| cluster.data_path_port);
     let data_path = if data_path == 0 { DATA_PATH_PORT_DEFAULT } else { data_path };
-    let stored = service_id.and_then(|id| view.services().get(id));
+    let stored_service = service_id.and_then(|id| view.services().get(id));
     let is_already_published = |port: &PortConfig| {
-        let specs = stored.into_iter().flat_map(|service| std::iter::once(&service.spec).chain(&service.previous_spec));
+        let specs =
+            stored_service.into_iter().flat_map(|service| std::iter::once(&service.spec).chain(&service.previous_spec));
         let mut existing = specs.flat_map(|spec| &spec.endpoint.ports);
         existing
             .any(|existing| !existing.is_ingress() && existing.is_same_port(port) && existing.host_ip == port.host_ip)
@@ -101,7 +105,7 @@ fn check_reserved_ports(view: &View, ports: &[PortConfig], service_id: Option<&s
 fn overlaps_swarm_listen_address(view: &View, port: &PortConfig) -> bool {
     let Some(publish_ip) = port.host_ip.parse::<IpAddr>().ok().filter(|ip| !ip.is_unspecified()) else { return true };
     if port.protocol == PortProtocol::Udp {
-        // The tunnels' socket is bound to all addresses of its family.
+        // The overlay networks' VXLAN socket is bound to all addresses of its IP family.
         return publish_ip.is_ipv4();
     }
     view.nodes().values().any(|node| {
@@ -116,13 +120,14 @@ fn overlaps_swarm_listen_address(view: &View, port: &PortConfig) -> bool {
 /// Rejects a port on which a node's process listens, as the mesh would intercept its traffic. A port that the service
 /// already has is allowed: such a node is skipped.
 fn check_host_port_conflicts(view: &View, ports: &[PortConfig], service_id: Option<&str>) -> Result<(), Error> {
-    let stored = service_id.and_then(|id| view.services().get(id));
-    let is_new =
-        |port: &&PortConfig| stored.is_none_or(|service| !service.ports().any(|existing| existing.is_same_port(port)));
+    let stored_service = service_id.and_then(|id| view.services().get(id));
+    let is_new_port = |port: &&PortConfig| {
+        stored_service.is_none_or(|service| !service.ports().any(|existing_port| existing_port.is_same_port(port)))
+    };
     let is_wildcard = |address: &str| address.parse::<IpAddr>().ok().is_none_or(|address| address.is_unspecified());
     let is_wildcard_ingress =
         |port: &&PortConfig| port.is_ingress() && port.published_port != 0 && is_wildcard(&port.host_ip);
-    for port in ports.iter().filter(is_wildcard_ingress).filter(is_new) {
+    for port in ports.iter().filter(is_wildcard_ingress).filter(is_new_port) {
         let mut nodes = view.nodes().values().filter(|node| !node.is_down());
         if let Some(node) = nodes.find(|node| node.has_host_listener_on_port(port.protocol, port.published_port)) {
             return Err(Error::conflict(format!(

@@ -48,33 +48,33 @@ impl ControlService {
         proxy: Option<&ProxySpec>,
         change: &ProxyOptionsChange,
     ) -> Result<Option<StoreAction>, Error> {
-        let stored = view.proxy_options();
-        let options = change.apply_to(stored).map_err(Error::bad_argument)?;
-        if options == *stored {
+        let stored_options = view.proxy_options();
+        let options = change.apply_to(stored_options).map_err(Error::bad_argument)?;
+        if options == *stored_options {
             return Ok(None);
         }
         require_min_schema_level(view, RECORDS_SINCE, "the settings for fronts, DNS-01 and account binding")
             .map_err(|error| Error::conflict(error.to_string()))?;
-        for (name, usage) in OptionSecret::all(&options) {
-            if !OptionSecret::uses_of(stored, name).contains(&usage) {
-                self.check_new_option_secret(view, name, usage)?;
+        for (name, secret_use) in OptionSecret::all(&options) {
+            if !OptionSecret::uses_of(stored_options, name).contains(&secret_use) {
+                self.check_new_option_secret(view, name, secret_use)?;
             }
         }
         check_may_leave_managers(&options, &options.fallback_cert_secret).map_err(Error::bad_argument)?;
-        if let Some(proxy) = proxy.filter(|proxy| proxy.enabled && !stored.affect_proxies()) {
+        if let Some(proxy) = proxy.filter(|proxy| proxy.enabled && !stored_options.affect_proxies()) {
             check_no_proxy_stops(view, proxy, &options)?;
         }
         let is_default = options == ProxyOptions::default();
         Ok(Some(if is_default { remove_record::<ProxyOptions>("") } else { view.put_record("", options) }))
     }
 
-    fn check_new_option_secret(&self, view: &View, name: &str, usage: OptionSecret) -> Result<(), Error> {
-        let flag = usage.flag();
+    fn check_new_option_secret(&self, view: &View, name: &str, secret_use: OptionSecret) -> Result<(), Error> {
+        let flag = secret_use.flag();
         // The error omits the secret's name, because a user may have passed the credentials instead of a name.
         let secret = find_any_secret(view, name)
             .map_err(|_| Error::bad_argument(format!("secret not found: {flag} takes a name from `skep secret ls`")))?;
-        self.check_option_secret(secret, usage)?;
-        if !usage.is_for_managers_only() {
+        self.check_option_secret(secret, secret_use)?;
+        if !secret_use.is_for_managers_only() {
             return Ok(());
         }
         secrets::check_not_used_by_services(view, secret)
@@ -83,15 +83,15 @@ impl ControlService {
             .map_err(|error| Error::conflict(format!("{flag} needs a secret that no worker gets, but {error}")))
     }
 
-    fn check_option_secret(&self, secret: &Blob, usage: OptionSecret) -> Result<(), Error> {
+    fn check_option_secret(&self, secret: &Blob, secret_use: OptionSecret) -> Result<(), Error> {
         let with_secret_name = |reason: String| format!("secret {}: {reason}", secret.name());
-        let check_result = secret_data(secret).and_then(|data| match (usage, &self.dns) {
+        let check_result = secret_data(secret).and_then(|data| match (secret_use, &self.dns) {
             (OptionSecret::FallbackCertificate, _) => fallback_certificate(secret).map(drop),
             (OptionSecret::AccountBinding, _) => certificates::parse_binding(data).map(drop).map_err(with_secret_name),
             (OptionSecret::DnsProvider, Some(dns)) => dns.validate(data).map(drop).map_err(with_secret_name),
             (OptionSecret::DnsProvider, None) => Err("this manager was started without DNS-01 support".to_owned()),
         });
-        check_result.map_err(|reason| Error::bad_argument(format!("{}: {reason}", usage.flag())))
+        check_result.map_err(|reason| Error::bad_argument(format!("{}: {reason}", secret_use.flag())))
     }
 
     /// Refuses a new version of a secret if a proxy option that names the secret could not use it.
@@ -123,9 +123,9 @@ pub(super) fn check_task_secrets(view: &View, spec: &ServiceSpec) -> Result<(), 
 }
 
 fn check_no_proxy_stops(view: &View, proxy: &ProxySpec, options: &ProxyOptions) -> Result<(), Error> {
-    let is_selected = proxy_node_filter(proxy);
-    let mut proxies = view.nodes().values().filter(|node| !node.is_down() && is_selected(node));
-    proxies.find(|node| node.ignores_proxy_options(options)).map_or(Ok(()), |node| {
+    let is_proxy_node = proxy_node_filter(proxy);
+    let mut proxy_nodes = view.nodes().values().filter(|node| !node.is_down() && is_proxy_node(node));
+    proxy_nodes.find(|node| node.ignores_proxy_options(options)).map_or(Ok(()), |node| {
         Err(Error::conflict(format!(
             "node {} runs an older release of skep, whose proxy cannot serve behind a front: upgrade it, or exclude it \
              with --proxy-constraint",

@@ -11,14 +11,14 @@ use crate::store::{Table, View};
 
 /// Finds an object by ID, then by name, then by ID prefix. `by_name` holds the objects with that name.
 fn resolve_object_reference<K: Ord + Borrow<str>, V>(
-    kind: &str,
+    object_kind: &str,
     reference: &str,
     objects: &Table<K, V>,
     by_name: impl Iterator<Item = Arc<V>>,
     is_eligible: impl Fn(&V) -> bool,
 ) -> Result<Arc<V>, Error> {
     if reference.is_empty() {
-        return Err(Error::bad_argument(format!("no {kind} given")));
+        return Err(Error::bad_argument(format!("no {object_kind} given")));
     }
     if let Some(object) = objects.get(reference).filter(|object| is_eligible(object)) {
         return Ok(object.clone());
@@ -31,11 +31,12 @@ fn resolve_object_reference<K: Ord + Borrow<str>, V>(
         matches.extend(prefix_matches.filter(|object| is_eligible(object)).cloned());
     }
     match matches.as_slice() {
-        [] => Err(Error::not_found(format!("{kind} {reference} not found"))),
+        [] => Err(Error::not_found(format!("{object_kind} {reference} not found"))),
         [only_match] => Ok(only_match.clone()),
-        ambiguous => {
-            Err(Error::bad_argument(format!("{kind} {reference} is ambiguous ({} matches found)", ambiguous.len())))
-        }
+        ambiguous_matches => Err(Error::bad_argument(format!(
+            "{object_kind} {reference} is ambiguous ({} matches found)",
+            ambiguous_matches.len()
+        ))),
     }
 }
 
@@ -90,11 +91,11 @@ pub(super) fn resolve_blob_reference(
     kind: BlobKind,
     reference: &BlobReference,
 ) -> Result<Arc<Blob>, Error> {
-    let referenced = match reference.blob_id.as_str() {
+    let referenced_object = match reference.blob_id.as_str() {
         "" => blob_by_name(view, kind, &reference.name),
         id => view.blobs().get(id).filter(|item| item.kind == kind),
     };
-    referenced.cloned().ok_or_else(|| Error::not_found(format!("{kind} not found: {}", reference.name)))
+    referenced_object.cloned().ok_or_else(|| Error::not_found(format!("{kind} not found: {}", reference.name)))
 }
 
 /// Resolves a node reference, which may also be a hostname. The hostname of a host that has rejoined resolves to its new node.
@@ -150,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn task_lookup_does_not_treat_slot_of_unknown_service_as_id_prefix() {
+    fn task_lookup_does_not_mistake_a_slot_number_for_a_task_id_prefix() {
         let service_annotations = Annotations { name: "db".into(), ..Annotations::default() };
         let actions = vec![create(Task { id: "2abc".into(), slot: 1, service_annotations, ..Task::default() })];
         let mut view = View::default();

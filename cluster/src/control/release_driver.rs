@@ -28,7 +28,7 @@ type ProbeOutcome = (String, (String, u64), ServiceCheck);
 
 pub(crate) struct ReleaseDriver {
     control: ControlService,
-    /// The origin of the monotonic times.
+    /// The instant from which this driver's monotonic timestamps are measured.
     epoch: Instant,
     probes_routes: bool,
     /// The monitors of active releases, by release ID.
@@ -48,12 +48,15 @@ impl ControlService {
         }
     }
 
-    /// Commits the actions that `decide` returns. If there are none, it takes no lock and contacts no other manager.
-    async fn commit_if_needed(&self, decide: impl Fn(&View) -> Vec<StoreAction> + Send + Sync) -> Result<(), Error> {
-        if decide(&self.store.view()).is_empty() {
+    /// Commits the actions that `build_actions` returns. If there are none, it takes no lock and contacts no other manager.
+    async fn commit_if_needed(
+        &self,
+        build_actions: impl Fn(&View) -> Vec<StoreAction> + Send + Sync,
+    ) -> Result<(), Error> {
+        if build_actions(&self.store.view()).is_empty() {
             return Ok(());
         }
-        self.decide_and_commit(|view| Ok((decide(view), ()))).await
+        self.decide_and_commit(|view| Ok((build_actions(view), ()))).await
     }
 }
 
@@ -66,22 +69,22 @@ impl ReleaseDriver {
 
     async fn run_passes(&mut self) {
         let clock = self.control.env.clock.clone();
-        let mut views = self.control.store.watch();
-        let mut probes = FuturesUnordered::new();
+        let mut view_rx = self.control.store.watch();
+        let mut route_probes = FuturesUnordered::new();
         loop {
-            views.mark_unchanged();
-            let started = clock.instant();
+            view_rx.mark_unchanged();
+            let start_time = clock.instant();
             let wake_at_ns = crate::liveness::step("a pass over the releases", self.step()).await;
-            probes.extend(self.start_probes());
+            route_probes.extend(self.start_probes());
             clock
-                .sleep(PASS_INTERVAL.max(clock.instant().saturating_duration_since(started).min(10 * PASS_INTERVAL)))
+                .sleep(PASS_INTERVAL.max(clock.instant().saturating_duration_since(start_time).min(10 * PASS_INTERVAL)))
                 .await;
             let delay = wake_at_ns.map(|at_ns| Duration::from_nanos((at_ns - self.now_ns()).max(0).unsigned_abs()));
             // Cancel safe: unfinished route probes stay in their set.
             let mut finished_probe = tokio::select! {
                 biased;
-                Some(outcome) = probes.next() => Some(outcome),
-                changed = views.changed() => if changed.is_err() { return } else { None },
+                Some(outcome) = route_probes.next() => Some(outcome),
+                changed = view_rx.changed() => if changed.is_err() { return } else { None },
                 () = clock.sleep(delay.unwrap_or_default()), if delay.is_some() => None,
             };
             while let Some((release_id, key, result)) = finished_probe {
@@ -89,7 +92,7 @@ impl ReleaseDriver {
                 if let Some(monitor) = self.monitors.get_mut(&release_id) {
                     monitor.record_probe(&key, result, now_ns);
                 }
-                finished_probe = probes.next().now_or_never().flatten();
+                finished_probe = route_probes.next().now_or_never().flatten();
             }
         }
     }
@@ -101,11 +104,11 @@ impl ReleaseDriver {
     /// Runs one pass over every stack. Returns the time at which the next pass is due if the store does not change.
     pub(crate) async fn step(&mut self) -> Option<i64> {
         let view = self.control.store.view();
-        let (mut monitors, removals) = (std::mem::take(&mut self.monitors), std::mem::take(&mut self.removals));
+        let (mut release_monitors, removals) = (std::mem::take(&mut self.monitors), std::mem::take(&mut self.removals));
         let mut errors = Vec::new();
         for release in Vec::from_iter(view.latest_releases()) {
             if is_active(release) {
-                let existing_monitor = monitors.remove(&release.id).filter(|monitor| monitor.is_for(release));
+                let existing_monitor = release_monitors.remove(&release.id).filter(|monitor| monitor.is_for(release));
                 let mut monitor =
                     existing_monitor.unwrap_or_else(|| Monitor::new(release, self.now_ns(), self.probes_routes));
                 errors.extend(self.advance(release, &mut monitor).await.err());
@@ -136,39 +139,39 @@ impl ReleaseDriver {
         match control.commit_release_pass(stack, monitor).await {
             // Abort the release, because the store will never accept this commit.
             Err(error) if error.kind() == ErrorKind::BadArgument => {
-                let abort = |view: &View| match view.latest_release(stack) == Some(release) {
+                let build_abort_actions = |view: &View| match view.latest_release(stack) == Some(release) {
                     true => history::abort_release(view, release, error.message(), control.env.clock.now_ns()),
                     false => Vec::new(),
                 };
-                control.commit_if_needed(abort).await
+                control.commit_if_needed(build_abort_actions).await
             }
             outcome => outcome.map(drop),
         }
     }
 
-    async fn remove_history(&self, latest: &Release) -> Result<(), Error> {
-        let decide = |view: &View| match view.latest_release(&latest.stack) == Some(latest) {
-            true => self.control.remove_history(view, &latest.stack),
+    async fn remove_history(&self, latest_release: &Release) -> Result<(), Error> {
+        let build_actions = |view: &View| match view.latest_release(&latest_release.stack) == Some(latest_release) {
+            true => self.control.remove_history(view, &latest_release.stack),
             false => Vec::new(),
         };
-        self.control.commit_if_needed(decide).await
+        self.control.commit_if_needed(build_actions).await
     }
 
     fn start_probes(&mut self) -> Vec<BoxFuture<'static, ProbeOutcome>> {
         let view = self.control.store.view();
-        let mut probes = Vec::new();
+        let mut route_probes = Vec::new();
         for release in view.latest_releases() {
             let grace_ns = release.options.as_ref().map_or(0, |options| options.progress_timeout_ns);
             for (key, check) in self.monitors.get_mut(&release.id).into_iter().flat_map(Monitor::take_probe_requests) {
                 let Some(service) = view.services().get(key.0.as_str()).cloned() else { continue };
                 let (control, view, release_id) = (self.control.clone(), view.clone(), release.id.clone());
-                let probe = async move {
+                let probe_future = async move {
                     let clock = control.env.clock.as_ref();
                     (release_id, key, probe::probe_routes(&control.logs, clock, &view, &service, check, grace_ns).await)
                 };
-                probes.push(probe.boxed());
+                route_probes.push(probe_future.boxed());
             }
         }
-        probes
+        route_probes
     }
 }

@@ -75,17 +75,18 @@ impl ControlService {
             self.wait_for_subnets_and_ports(&request).await?;
             previous_view = idempotency::without_key(self.commit_large_blobs(&request)).await?;
         }
-        let decide = |view: &View| {
-            let (draft, number) = self.draft_release(view, &request, previous_view.as_deref())?;
-            let is_full = draft.is_full();
-            Ok((draft.into_actions(), (number, is_full)))
+        let build_actions = |view: &View| {
+            let (transaction_draft, release_number) = self.draft_release(view, &request, previous_view.as_deref())?;
+            let is_draft_full = transaction_draft.is_full();
+            Ok((transaction_draft.into_actions(), (release_number, is_draft_full)))
         };
-        let (number, mut has_more) = self.commit_with_allocation_lock(decide).await?;
+        let (release_number, mut has_more) = self.commit_with_allocation_lock(build_actions).await?;
         while has_more {
-            let mut monitor = Monitor::new(&find_release(&self.store.view(), &request.stack, number)?, 0, true);
-            has_more = idempotency::without_key(self.commit_release_pass(&request.stack, &mut monitor)).await?;
+            let mut release_monitor =
+                Monitor::new(&find_release(&self.store.view(), &request.stack, release_number)?, 0, true);
+            has_more = idempotency::without_key(self.commit_release_pass(&request.stack, &mut release_monitor)).await?;
         }
-        find_release(&self.store.view(), &request.stack, number)
+        find_release(&self.store.view(), &request.stack, release_number)
     }
 
     /// Commits one pass over a release. Returns whether steps remain for the next commit.
@@ -99,10 +100,10 @@ impl ControlService {
         stack: &str,
         monitor: &mut Monitor,
     ) -> (Vec<StoreAction>, bool) {
-        let mut draft = Draft::new(view, self.env.clock.now_ns());
-        releases::advance(self, &mut draft, stack, monitor);
-        let is_full = draft.is_full();
-        (draft.into_actions(), is_full)
+        let mut transaction_draft = Draft::new(view, self.env.clock.now_ns());
+        releases::advance(self, &mut transaction_draft, stack, monitor);
+        let is_draft_full = transaction_draft.is_full();
+        (transaction_draft.into_actions(), is_draft_full)
     }
 
     async fn wait_for_subnets_and_ports(&self, request: &StartReleaseRequest) -> Result<(), Error> {
@@ -125,33 +126,35 @@ impl ControlService {
     /// Returns the state from before those commits.
     async fn commit_large_blobs(&self, request: &StartReleaseRequest) -> Result<Option<Arc<View>>, Error> {
         let view = self.store.view();
-        let blobs = blob_changes(request);
-        let actions = blobs.iter().flat_map(|change| self.decide_blob_change(&view, request, *change)).flatten();
+        let content_changes = blob_changes(request);
+        let actions =
+            content_changes.iter().flat_map(|change| self.decide_blob_change(&view, request, *change)).flatten();
         if actions.map(|action| action.encoded_len()).sum::<usize>() <= BLOB_BYTES_MAX {
             return Ok(None);
         }
         self.draft_release(&view, request, None)?;
-        for change in blobs {
+        for change in content_changes {
             self.decide_and_commit(|view| Ok((self.decide_blob_change(view, request, change)?, ()))).await?;
         }
         Ok(Some(view))
     }
 
-    /// Drafts the commit that starts a release. If its secrets and configs are already committed, `before` is the state from before those
+    /// Drafts the commit that starts a release. If its secrets and configs are already committed, `previous_view` is the state from before those
     /// commits.
     fn draft_release(
         &self,
         view: &View,
         request: &StartReleaseRequest,
-        before: Option<&View>,
+        previous_view: Option<&View>,
     ) -> Result<(Draft, u64), Error> {
-        let mut draft = Draft::new(view, self.env.clock.now_ns());
+        let mut transaction_draft = Draft::new(view, self.env.clock.now_ns());
         let mut services = Vec::new();
         for change in changes(request) {
-            services.extend(self.read_service_change(&mut draft, change)?);
+            services.extend(self.read_service_change(&mut transaction_draft, change)?);
             if let Change::CreateNetwork(request) = change {
                 let name = name_of(request.spec.as_ref().and_then(|spec| spec.annotations.as_ref()));
-                self.draft_network(&mut draft, request).map_err(|error| step_error("create network", name, &error))?;
+                self.draft_network(&mut transaction_draft, request)
+                    .map_err(|error| step_error("create network", name, &error))?;
             }
         }
         for id in &request.unchanged_service_ids {
@@ -160,11 +163,12 @@ impl ControlService {
             let (id, spec) = (service.id.to_string(), service.spec.clone());
             services.push(ServiceChange { id, action: ReleaseAction::Keep, spec });
         }
-        for change in blob_changes(request).into_iter().filter(|_| before.is_none()) {
-            draft.apply(self.decide_blob_change(draft.view(), request, change)?);
+        for change in blob_changes(request).into_iter().filter(|_| previous_view.is_none()) {
+            transaction_draft.apply(self.decide_blob_change(transaction_draft.view(), request, change)?);
         }
-        let start = Start { validator: self, request, before: before.unwrap_or(view), changes: services };
-        start.store(&mut draft).map(|number| (draft, number))
+        let release_start =
+            Start { validator: self, request, before: previous_view.unwrap_or(view), changes: services };
+        release_start.store(&mut transaction_draft).map(|number| (transaction_draft, number))
     }
 
     /// Adds a network to the draft and allocates its subnet, so that the release is rejected if the address pool is exhausted.
@@ -217,14 +221,16 @@ impl ControlService {
                 ("create service", ReleaseAction::Create, &request.spec, Ok(self.new_id()))
             }
             Change::UpdateService(request) => {
-                let stored = refs::resolve_service(draft.view(), &request.r#ref);
-                let id = stored.and_then(|it| check_spec_is_current(&it, request.version).map(|()| it.id.to_string()));
+                let stored_service = refs::resolve_service(draft.view(), &request.r#ref);
+                let id = stored_service
+                    .and_then(|it| check_spec_is_current(&it, request.version).map(|()| it.id.to_string()));
                 ("update service", ReleaseAction::Update, &request.spec, id)
             }
             Change::RemoveService(request) => {
                 // Another client may have removed the service meanwhile.
-                let (stored, action) = (refs::resolve_service(draft.view(), &request.r#ref), ReleaseAction::Remove);
-                return Ok(stored.ok().map(|it| ServiceChange {
+                let (stored_service, action) =
+                    (refs::resolve_service(draft.view(), &request.r#ref), ReleaseAction::Remove);
+                return Ok(stored_service.ok().map(|it| ServiceChange {
                     id: it.id.to_string(),
                     action,
                     spec: it.spec.clone(),
@@ -232,12 +238,13 @@ impl ControlService {
             }
             _ => return Ok(None),
         };
-        let parsed = id.and_then(|id| {
+        let parsed_change = id.and_then(|id| {
             let mut spec = spec::parse_service_spec(spec.clone().unwrap_or_default())?;
             draft.apply(logins::store_credentials(draft.view(), &mut spec, || self.new_id(), draft.now_ns())?);
             Ok(Some(ServiceChange { id, action, spec }))
         });
-        parsed.map_err(|error| step_error(step, name_of(spec.as_ref().and_then(|it| it.annotations.as_ref())), &error))
+        parsed_change
+            .map_err(|error| step_error(step, name_of(spec.as_ref().and_then(|it| it.annotations.as_ref())), &error))
     }
 }
 

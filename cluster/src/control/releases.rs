@@ -44,30 +44,31 @@ impl ControlService {
         let GetReleaseRequest { stack, number, with_document } = request;
         let view = self.read_linearizable_view().await?;
         let release = Some(find_release(&view, &stack, number)?);
-        let document =
+        let stack_document =
             if with_document { history::read_data(&view, &release_key(&stack, number))? } else { Vec::new() };
-        Ok(GetReleaseResponse { release, document })
+        Ok(GetReleaseResponse { release, document: stack_document })
     }
 
     async fn list_releases(&self, request: ListReleasesRequest) -> Result<ListReleasesResponse, Error> {
         let view = self.read_linearizable_view().await?;
         let all_releases = view.records::<Release>().map(|(_, release)| release);
-        let selected = all_releases.filter(|release| request.stack.is_empty() || release.stack == request.stack);
-        Ok(ListReleasesResponse { releases: selected.cloned().collect() })
+        let selected_releases =
+            all_releases.filter(|release| request.stack.is_empty() || release.stack == request.stack);
+        Ok(ListReleasesResponse { releases: selected_releases.cloned().collect() })
     }
 
     async fn remove_releases(&self, request: RemoveReleasesRequest) -> Result<RemoveReleasesResponse, Error> {
         let stack = &request.stack;
-        let decide = |view: &View| Ok((self.remove_history(view, stack), view.releases_of(stack).len() as u64));
-        Ok(RemoveReleasesResponse { count: self.decide_and_commit(decide).await? })
+        let build_actions = |view: &View| Ok((self.remove_history(view, stack), view.releases_of(stack).len() as u64));
+        Ok(RemoveReleasesResponse { count: self.decide_and_commit(build_actions).await? })
     }
 
     /// Removes a stack's releases, and the registry logins that only those releases used.
     pub(super) fn remove_history(&self, view: &View, stack: &str) -> Vec<StoreAction> {
-        let mut draft = Draft::new(view, self.env.clock.now_ns());
-        draft.apply(history::remove_history(view, stack));
-        draft.apply(self.remove_unused_logins(draft.view()));
-        draft.into_actions()
+        let mut transaction_draft = Draft::new(view, self.env.clock.now_ns());
+        transaction_draft.apply(history::remove_history(view, stack));
+        transaction_draft.apply(self.remove_unused_logins(transaction_draft.view()));
+        transaction_draft.into_actions()
     }
 
     async fn list_release_images(&self, _: ListReleaseImagesRequest) -> Result<ListReleaseImagesResponse, Error> {
@@ -91,18 +92,25 @@ impl Validator for ControlService {
         view: &View,
         id: &str,
         mut spec: ServiceSpec,
-        peers: &BTreeSet<String>,
+        peer_services: &BTreeSet<String>,
     ) -> Result<Service, Error> {
         logins::forget_unusable_login(view, &mut spec);
-        let Some(stored) = view.services().get(id) else { return self.new_service(view, id, spec, peers) };
-        let updated = super::services::apply_spec_update(view, stored, spec, self.env.clock.now_ns())?;
-        self.finish_update(view, stored, updated, &UpdateServiceRequest::default(), peers)
+        let Some(stored_service) = view.services().get(id) else {
+            return self.new_service(view, id, spec, peer_services);
+        };
+        let updated_service = super::services::apply_spec_update(view, stored_service, spec, self.env.clock.now_ns())?;
+        self.finish_update(view, stored_service, updated_service, &UpdateServiceRequest::default(), peer_services)
     }
 
-    fn restore_blob(&self, view: &View, blob: &ReleaseBlob, except: &[String]) -> Result<Vec<StoreAction>, Error> {
+    fn restore_blob(
+        &self,
+        view: &View,
+        blob: &ReleaseBlob,
+        excluded_services: &[String],
+    ) -> Result<Vec<StoreAction>, Error> {
         let kind = if blob.is_secret { BlobKind::Secret } else { BlobKind::Config };
         let request = RollBackBlobRequest { kind: kind.into(), r#ref: blob.id.clone(), version: blob.version };
-        Ok(self.decide_blob_rollback(view, &request, except)?.0)
+        Ok(self.decide_blob_rollback(view, &request, excluded_services)?.0)
     }
 
     fn remove_unused_logins(&self, view: &View) -> Vec<StoreAction> {

@@ -24,42 +24,49 @@ impl ControlService {
         self.routes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Validates the routes of a service that is created, updated or rolled back, and returns its route ports. Conflicts with `peers`, the
+    /// Validates the routes of a service that is created, updated or rolled back, and returns its route ports. Conflicts with `peer_services`, the
     /// services of the same stack release, are allowed because their final routes are validated together.
     pub(super) fn check_routes(
         &self,
         view: &View,
         service: &Service,
-        peers: &BTreeSet<String>,
+        peer_services: &BTreeSet<String>,
     ) -> Result<Vec<RoutePort>, Error> {
         let id = service.id.as_str();
         let mut resolver = self.route_resolver();
-        let before = resolver.resolve(view);
+        let old_routes = resolver.resolve(view);
         let known_errors = resolver.spec_errors(id).to_vec();
-        let after = resolver.resolve_with(view, service);
+        let new_routes = resolver.resolve_with(view, service);
         if let Some(error) = resolver.spec_errors(id).iter().find(|error| !known_errors.contains(error)) {
             return Err(Error::bad_argument(error.clone()));
         }
         drop(resolver);
         let mut conflicts =
-            after.conflicts.iter().filter(|it| it.service_ids.iter().any(|service_id| service_id == id));
+            new_routes.conflicts.iter().filter(|it| it.service_ids.iter().any(|service_id| service_id == id));
         let involves_peer =
-            |ids: &[String]| ids.iter().any(|service_id| service_id != id && peers.contains(service_id));
-        if let Some(conflict) = conflicts
-            .find(|new_conflict| !before.conflicts.contains(new_conflict) && !involves_peer(&new_conflict.service_ids))
-        {
+            |ids: &[String]| ids.iter().any(|service_id| service_id != id && peer_services.contains(service_id));
+        if let Some(conflict) = conflicts.find(|new_conflict| {
+            !old_routes.conflicts.contains(new_conflict) && !involves_peer(&new_conflict.service_ids)
+        }) {
             return Err(Error::conflict(conflict.message.clone()));
         }
-        check_targets(view, service, &before, &after)?;
-        let known_secrets = secrets_of_service(&before, id);
-        for (key, route) in secrets_of_service(&after, id).iter().filter(|(key, _)| !known_secrets.contains_key(key)) {
+        check_targets(view, service, &old_routes, &new_routes)?;
+        let known_secrets = secrets_of_service(&old_routes, id);
+        for (key, route) in
+            secrets_of_service(&new_routes, id).iter().filter(|(key, _)| !known_secrets.contains_key(key))
+        {
             find_secret(view, key.0)
                 .and_then(|secret| check_secret(secret, &key.1))
                 .map_err(|reason| Error::bad_argument(format!("route {}: {reason}", route.matcher)))?;
         }
         // A service that takes a route over must be reachable before it wins the conflict.
-        let takes_over = after.conflicts.iter().any(|it| it.service_ids[1] == id && involves_peer(&it.service_ids));
-        Ok(if takes_over { target_ports(&after, service) } else { ports_to_open(view, &after, service) })
+        let takes_over_route =
+            new_routes.conflicts.iter().any(|it| it.service_ids[1] == id && involves_peer(&it.service_ids));
+        Ok(if takes_over_route {
+            target_ports(&new_routes, service)
+        } else {
+            ports_to_open(view, &new_routes, service)
+        })
     }
 
     /// Checks that a change of one service breaks no route. A release is checked as a whole instead, because its services may pass
@@ -73,22 +80,29 @@ impl ControlService {
         check_no_route_breaks(view, || [resolver.resolve(view), resolver.resolve_with(view, service)])
     }
 
-    /// Refuses a version of a secret that a route could not use. The services in `except` are about to be updated.
-    pub(super) fn check_secret_fits_routes(&self, view: &View, secret: &Blob, except: &[String]) -> Result<(), Error> {
+    /// Rejects a version of a secret that a route could not use. `excluded_services` lists the services that are about to be updated.
+    pub(super) fn check_secret_fits_routes(
+        &self,
+        view: &View,
+        secret: &Blob,
+        excluded_services: &[String],
+    ) -> Result<(), Error> {
         if secret.kind != BlobKind::Secret {
             return Ok(());
         }
-        let resolved = self.route_resolver().resolve(view);
-        let mut checked = BTreeSet::new();
-        for (service, route) in resolved.services.iter().flat_map(|it| it.routes.iter().map(move |route| (it, route))) {
-            for (_, mut usage) in secret_uses(route).filter(|(name, _)| *name == secret.name()) {
-                if matches!(usage, SecretUse::Certificate(_)) && except.contains(&service.service_id) {
+        let resolved_routes = self.route_resolver().resolve(view);
+        let mut checked_uses = BTreeSet::new();
+        for (service, route) in
+            resolved_routes.services.iter().flat_map(|it| it.routes.iter().map(move |route| (it, route)))
+        {
+            for (_, mut secret_use) in secret_uses(route).filter(|(name, _)| *name == secret.name()) {
+                if matches!(secret_use, SecretUse::Certificate(_)) && excluded_services.contains(&service.service_id) {
                     // Accept a certificate for any host, because this service's update may change the route's host together with the
                     // certificate.
-                    usage = SecretUse::Certificate("*".to_owned());
+                    secret_use = SecretUse::Certificate("*".to_owned());
                 }
-                if checked.insert(usage.clone()) {
-                    check_secret(secret, &usage).map_err(|reason| {
+                if checked_uses.insert(secret_use.clone()) {
+                    check_secret(secret, &secret_use).map_err(|reason| {
                         Error::bad_argument(format!(
                             "route {} of service {}: {reason}",
                             route.matcher, service.service_name
@@ -106,9 +120,11 @@ impl ControlService {
             return Ok(());
         }
         let name = secret.name();
-        let resolved = self.route_resolver().resolve(view);
-        let serving_services =
-            resolved.services.iter().filter(|it| it.routes.iter().flat_map(secret_uses).any(|used| used.0 == name));
+        let resolved_routes = self.route_resolver().resolve(view);
+        let serving_services = resolved_routes
+            .services
+            .iter()
+            .filter(|it| it.routes.iter().flat_map(secret_uses).any(|used| used.0 == name));
         let updating_services =
             view.services().values().filter(|it| !it.pending_delete && it.phase() != Phase::Idle).filter(|service| {
                 let routes = service.previous_spec.iter().flat_map(|spec| &spec.routes);
@@ -117,16 +133,16 @@ impl ControlService {
                     .flat_map(|route| route.secrets())
                     .any(|used| used == name)
             });
-        let users = serving_services
+        let using_services = serving_services
             .map(|it| it.service_name.as_str())
             .chain(updating_services.map(|it| it.name()))
             .unique()
             .join(", ");
-        if users.is_empty() {
+        if using_services.is_empty() {
             return Ok(());
         }
         Err(Error::in_use(format!(
-            "secret '{name}' is in use by the routes of {users}: free it by `service update --route-rm` or `service rm`"
+            "secret '{name}' is in use by the routes of {using_services}: free it by `service update --route-rm` or `service rm`"
         )))
     }
 }
@@ -138,8 +154,8 @@ fn secrets_of_service<'a>(resolved: &'a Resolved, id: &str) -> BTreeMap<(&'a str
     routes.flat_map(|route| secret_uses(route).map(move |key| (key, route))).collect()
 }
 
-fn check_secret(secret: &Blob, usage: &SecretUse) -> Result<(), String> {
-    match usage {
+fn check_secret(secret: &Blob, secret_use: &SecretUse) -> Result<(), String> {
+    match secret_use {
         SecretUse::Users => users_from_secret(secret).map(drop),
         SecretUse::Roots => crate::routes::roots::roots_from_secret(secret).map(drop),
         SecretUse::Certificate(host) => certificates::parse_bundle(secret_data(secret)?, host)
@@ -150,26 +166,27 @@ fn check_secret(secret: &Blob, usage: &SecretUse) -> Result<(), String> {
 
 /// Checks that proxies can reach each service that becomes a route target through the change of `service`, and can still reach `service`
 /// itself.
-fn check_targets(view: &View, service: &Service, before: &Resolved, after: &Resolved) -> Result<(), Error> {
-    for id in after.ports.keys() {
-        let (is_new, is_same_service) = (!before.ports.contains_key(id), id == service.id.as_str());
-        if !is_new && !is_same_service {
+fn check_targets(view: &View, service: &Service, old_routes: &Resolved, new_routes: &Resolved) -> Result<(), Error> {
+    for id in new_routes.ports.keys() {
+        let (is_new_target, is_same_service) = (!old_routes.ports.contains_key(id), id == service.id.as_str());
+        if !is_new_target && !is_same_service {
             continue;
         }
-        let stored = view.services().get(id.as_str()).map(AsRef::as_ref);
-        let Some(target) = is_same_service.then_some(service).or(stored) else { continue };
-        let was_routable = stored.is_none_or(|stored| stored.spec.unroutable_reason().is_none());
-        if let Some(reason) = target.spec.unroutable_reason().filter(|_| is_new || was_routable) {
-            return Err(Error::bad_argument(format!("service {}: {reason}", target.name())));
+        let stored_service = view.services().get(id.as_str()).map(AsRef::as_ref);
+        let Some(target_service) = is_same_service.then_some(service).or(stored_service) else { continue };
+        let was_routable =
+            stored_service.is_none_or(|stored_service| stored_service.spec.unroutable_reason().is_none());
+        if let Some(reason) = target_service.spec.unroutable_reason().filter(|_| is_new_target || was_routable) {
+            return Err(Error::bad_argument(format!("service {}: {reason}", target_service.name())));
         }
-        if is_new && !view.has_ingress_network() {
+        if is_new_target && !view.has_ingress_network() {
             return Err(Error::conflict(NO_INGRESS_NETWORK));
         }
     }
     Ok(())
 }
 
-/// Checks that a proxy which is turned on, or gets other ports, has its network and its ports.
+/// Checks that the HTTP proxy's network and ports are available when the proxy is enabled or its ports change.
 pub(super) fn check_proxy_can_start(view: &View, proxy: &ProxySpec) -> Result<(), Error> {
     if view.enabled_proxy().is_some_and(|current_proxy| current_proxy.ports() == proxy.ports()) {
         return Ok(());

@@ -27,11 +27,11 @@ const NAMES_MAX: usize = 10;
 impl Routes for ControlService {
     async fn list_routes(&self, _: Request<ListRoutesRequest>) -> Result<Response<ListRoutesResponse>, Status> {
         let view = self.read_linearizable_view().await?;
-        let resolved = self.route_resolver().resolve(&view);
+        let resolved_routes = self.route_resolver().resolve(&view);
         let now_ns = self.env.clock.now_ns();
         // Run on a blocking thread, because the listing parses certificates and keys.
-        let listing = self.env.run_blocking(move || list_routes(&view, &resolved, now_ns)).await;
-        listing.map(Response::new).map_err(|error| Status::internal(format!("cannot list the routes: {error}")))
+        let route_listing = self.env.run_blocking(move || list_routes(&view, &resolved_routes, now_ns)).await;
+        route_listing.map(Response::new).map_err(|error| Status::internal(format!("cannot list the routes: {error}")))
     }
 
     async fn get_route_ca(&self, _: Request<GetRouteCaRequest>) -> Result<Response<GetRouteCaResponse>, Status> {
@@ -50,8 +50,8 @@ impl Routes for ControlService {
             skep_routes::route_name(&request.get_ref().host).map_err(|error| Error::bad_argument(error.to_string()))?;
         let host = name.split('/').next().unwrap_or_default();
         let view = self.read_linearizable_view().await?;
-        let resolved = self.route_resolver().resolve(&view);
-        if !matches!(resolved.certificates.get(host), Some(Tls::Acme | Tls::Internal)) {
+        let resolved_routes = self.route_resolver().resolve(&view);
+        if !matches!(resolved_routes.certificates.get(host), Some(Tls::Acme | Tls::Internal)) {
             return Err(Error::not_found(format!(
                 "no route with tls=acme or tls=internal has the host {host}: see `skep route ls`"
             ))
@@ -62,12 +62,12 @@ impl Routes for ControlService {
     }
 }
 
-fn list_routes(view: &View, resolved: &Resolved, now_ns: i64) -> ListRoutesResponse {
-    let served_routes = resolved
+fn list_routes(view: &View, resolved_routes: &Resolved, now_ns: i64) -> ListRoutesResponse {
+    let served_routes = resolved_routes
         .services
         .iter()
         .flat_map(|service| service.routes.iter().map(move |route| route_status(view, service, route, now_ns)));
-    let rejected_routes = resolved.problems.iter().map(|problem| {
+    let rejected_routes = resolved_routes.problems.iter().map(|problem| {
         let service = view.services().get(problem.service_id.as_str());
         let is_this_route = |route: &String| {
             *route == problem.name || skep_routes::route_name(route).is_ok_and(|name| name == problem.name)
@@ -90,11 +90,11 @@ fn list_routes(view: &View, resolved: &Resolved, now_ns: i64) -> ListRoutesRespo
             vec!["the proxy is off, so no route is served: turn it on with `skep swarm update --proxy on`".to_owned()]
         }
     };
-    warnings.extend(newer_options_warning(view, resolved));
+    warnings.extend(newer_options_warning(view, resolved_routes));
     warnings.extend(unread_labels_warning(view));
     warnings.extend(crate::certificates::fallback_warning(view, now_ns));
-    warnings.extend(certificates::warnings(view, &resolved.certificates, now_ns));
-    warnings.extend(difference_warnings(view, resolved));
+    warnings.extend(certificates::warnings(view, &resolved_routes.certificates, now_ns));
+    warnings.extend(difference_warnings(view, resolved_routes));
     ListRoutesResponse { routes, warnings }
 }
 
@@ -104,8 +104,8 @@ fn service_name<'a>(view: &'a View, id: &'a str) -> &'a str {
 }
 
 /// Warnings about where skep behaves differently from Traefik, except for differences that already appear as a route's error.
-fn difference_warnings(view: &View, resolved: &Resolved) -> Vec<String> {
-    let mut differences = resolved.differences.iter().filter_map(|difference| {
+fn difference_warnings(view: &View, resolved_routes: &Resolved) -> Vec<String> {
+    let mut differences = resolved_routes.differences.iter().filter_map(|difference| {
         let origin = match (difference.severity, difference.service_id.as_str()) {
             (Severity::Warning | Severity::Refused, "") => "Traefik's configuration".to_owned(),
             (Severity::Warning, id) => format!("service {}", service_name(view, id)),
@@ -123,7 +123,7 @@ fn difference_warnings(view: &View, resolved: &Resolved) -> Vec<String> {
 fn route_status(view: &View, service: &ServiceRoutes, route: &Route, now_ns: i64) -> RouteStatus {
     let (host, tls) = (route.matcher.host.to_string(), &route.tls);
     let certificate = certificates::status(view, &host, tls, now_ns);
-    let tasks = route.target.as_ref().map_or(Ok(0), |target| count_backends(view, target));
+    let backend_count = route.target.as_ref().map_or(Ok(0), |target| count_backends(view, target));
     let helper_errors = route.middlewares.iter().filter_map(|middleware| match middleware {
         Middleware::ErrorPages(pages) => Some(match &pages.target {
             Some(target) => format!("error-page: {}", count_backends(view, target).err()?),
@@ -136,7 +136,7 @@ fn route_status(view: &View, service: &ServiceRoutes, route: &Route, now_ns: i64
     });
     let errors = configuration_errors(view, route)
         .chain([certificate.error])
-        .chain(tasks.clone().err().filter(|_| route.error.is_none()))
+        .chain(backend_count.clone().err().filter(|_| route.error.is_none()))
         .chain(helper_errors);
     RouteStatus {
         name: route.matcher.to_string(),
@@ -144,7 +144,7 @@ fn route_status(view: &View, service: &ServiceRoutes, route: &Route, now_ns: i64
         service_id: service.service_id.clone(),
         service_name: service.service_name.clone(),
         port: route.target.as_ref().map_or(0, |target| target.port.into()),
-        tasks: tasks.unwrap_or(0),
+        tasks: backend_count.unwrap_or(0),
         tls: tls.to_string(),
         expires_at_ns: certificate.expires_at_ns,
         error: errors.filter(|error| !error.is_empty()).join("; "),
@@ -152,11 +152,11 @@ fn route_status(view: &View, service: &ServiceRoutes, route: &Route, now_ns: i64
     }
 }
 
-/// Why nodes have no working proxy.
+/// Returns warnings that explain why nodes have no working HTTP proxy.
 fn node_warnings(view: &View, is_selected: impl Fn(&Node) -> bool) -> Vec<String> {
-    let nodes = || view.nodes().values().filter(|node| node.has_registered() && !node.is_down());
+    let live_nodes = || view.nodes().values().filter(|node| node.has_registered() && !node.is_down());
     let mut by_reason: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
-    for node in nodes() {
+    for node in live_nodes() {
         let reason = match &node.network_report {
             _ if !node.supports_routes() => {
                 "an older release of skep runs no proxy, and routes do not reach its tasks: upgrade it"
@@ -171,7 +171,7 @@ fn node_warnings(view: &View, is_selected: impl Fn(&Node) -> bool) -> Vec<String
     }
     let mut warnings: Vec<_> =
         by_reason.into_iter().map(|(reason, names)| format!("{}: {reason}", list_names("node", names))).collect();
-    if !nodes().any(|node| is_selected(node)) {
+    if !live_nodes().any(|node| is_selected(node)) {
         warnings.push(
             "no node that is up meets the proxy's constraints: change `skep swarm update --proxy-constraint`"
                 .to_owned(),
@@ -191,15 +191,17 @@ fn node_warnings(view: &View, is_selected: impl Fn(&Node) -> bool) -> Vec<String
 }
 
 /// A warning that names the nodes whose proxy is version 0.2.0, if a route has an option that they do not support.
-fn newer_options_warning(view: &View, resolved: &Resolved) -> Option<String> {
+fn newer_options_warning(view: &View, resolved_routes: &Resolved) -> Option<String> {
     let is_selected = proxy_node_filter(view.enabled_proxy()?);
-    let is_old = |node: &Node| node.description.as_ref().is_some_and(|it| it.level < crate::store::RECORDS_SINCE);
-    let proxies = view.nodes().values().filter(|node| node.supports_routes() && !node.is_down() && is_selected(node));
-    let nodes = proxies.filter(|node| is_old(node)).map(|node| node.hostname()).collect_vec();
+    let runs_old_release =
+        |node: &Node| node.description.as_ref().is_some_and(|it| it.level < crate::store::RECORDS_SINCE);
+    let proxy_nodes =
+        view.nodes().values().filter(|node| node.supports_routes() && !node.is_down() && is_selected(node));
+    let nodes = proxy_nodes.filter(|node| runs_old_release(node)).map(|node| node.hostname()).collect_vec();
     if nodes.is_empty() {
         return None;
     }
-    let routes = resolved.services.iter().flat_map(|service| &service.routes);
+    let routes = resolved_routes.services.iter().flat_map(|service| &service.routes);
     let names = routes.filter(|it| it.is_refused_by_release_0_2()).map(|it| it.matcher.to_string()).collect_vec();
     (!names.is_empty()).then(|| {
         format!(

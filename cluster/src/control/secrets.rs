@@ -19,22 +19,23 @@ const TEMPLATE_DRIVER: &str = "golang";
 
 pub(super) fn check_data_size(kind: BlobKind, name: &str, data: &[u8]) -> Result<(), Error> {
     let limit = kind.bytes_max();
-    let remedy = match data.len() {
+    let size_hint = match data.len() {
         0 => "would be empty: give it some content",
         bytes if bytes >= limit => "would be too large: compress it, or split it into several",
         _ => return Ok(()),
     };
     Err(Error::bad_argument(format!(
-        "{kind} data must be larger than 0 and less than {limit} bytes: '{name:.64}' {remedy}"
+        "{kind} data must be larger than 0 and less than {limit} bytes: '{name:.64}' {size_hint}"
     )))
 }
 
 impl ControlService {
     pub(super) async fn create_blob(&self, request: Request<CreateBlobRequest>) -> Result<CreateBlobResponse, Error> {
-        let blob = self.new_blob(request.into_inner())?;
-        let decide = |view: &View| Ok((create_unique_blob(view, &blob)?, blob.id.to_string()));
+        let secret_or_config = self.new_blob(request.into_inner())?;
+        let plan_creation =
+            |view: &View| Ok((create_unique_blob(view, &secret_or_config)?, secret_or_config.id.to_string()));
         // If the request is a retry, the returned ID is that of the first attempt, not `blob.id`.
-        Ok(CreateBlobResponse { id: self.commit_named_secret_change(blob.name(), decide).await? })
+        Ok(CreateBlobResponse { id: self.commit_named_secret_change(secret_or_config.name(), plan_creation).await? })
     }
 
     /// Validates a secret or config that is to be created.
@@ -63,27 +64,29 @@ impl ControlService {
 
     pub(super) async fn list_blobs(&self, request: Request<ListBlobsRequest>) -> Result<ListBlobsResponse, Error> {
         let view = self.read_linearizable_view().await?;
-        let blobs = refs::list_secrets_or_configs(&view, request.into_inner().kind());
-        Ok(ListBlobsResponse { blobs: blobs.map(|blob| to_redacted_proto(blob, false)).collect() })
+        let secrets_or_configs = refs::list_secrets_or_configs(&view, request.into_inner().kind());
+        Ok(ListBlobsResponse { blobs: secrets_or_configs.map(|blob| to_redacted_proto(blob, false)).collect() })
     }
 
     pub(super) async fn get_blob(&self, request: Request<GetBlobRequest>) -> Result<GetBlobResponse, Error> {
         let request = request.into_inner();
         let view = self.read_linearizable_view().await?;
-        let blob = refs::resolve_secret_or_config(&view, request.kind(), &request.r#ref)?;
-        Ok(GetBlobResponse { blob: Some(to_redacted_proto(&blob, blob.kind == BlobKind::Config)) })
+        let secret_or_config = refs::resolve_secret_or_config(&view, request.kind(), &request.r#ref)?;
+        Ok(GetBlobResponse {
+            blob: Some(to_redacted_proto(&secret_or_config, secret_or_config.kind == BlobKind::Config)),
+        })
     }
 
     pub(super) async fn remove_blob(&self, request: Request<RemoveBlobRequest>) -> Result<RemoveBlobResponse, Error> {
         let request = request.into_inner();
         self.decide_and_commit(|view| {
-            let blob = refs::resolve_secret_or_config(view, request.kind(), &request.r#ref)?;
-            check_not_used_by_services(view, &blob)?;
-            self.check_not_used_by_routes(view, &blob)?;
-            super::proxy_options::check_not_used_by_options(view, &blob)?;
-            super::backups::check_not_used_by_targets(view, &blob)?;
-            crate::alerts::url::check_not_used_by_targets(view, &blob)?;
-            Ok((vec![remove(ObjectKind::Blob, blob.id.clone())], ()))
+            let secret_or_config = refs::resolve_secret_or_config(view, request.kind(), &request.r#ref)?;
+            check_not_used_by_services(view, &secret_or_config)?;
+            self.check_not_used_by_routes(view, &secret_or_config)?;
+            super::proxy_options::check_not_used_by_options(view, &secret_or_config)?;
+            super::backups::check_not_used_by_targets(view, &secret_or_config)?;
+            crate::alerts::url::check_not_used_by_targets(view, &secret_or_config)?;
+            Ok((vec![remove(ObjectKind::Blob, secret_or_config.id.clone())], ()))
         })
         .await?;
         Ok(RemoveBlobResponse {})
@@ -98,30 +101,35 @@ pub(super) fn create_unique_blob(view: &View, blob: &Blob) -> Result<Vec<api::St
 }
 
 /// Converts a secret or config to its API form, either without data or with only the current version's data.
-fn to_redacted_proto(blob: &Blob, with_data: bool) -> api::Blob {
-    let mut blob = blob.clone();
-    for version in blob.versions.iter_mut().filter(|version| !with_data || version.number != blob.version) {
+fn to_redacted_proto(secret_or_config: &Blob, with_data: bool) -> api::Blob {
+    let mut secret_or_config = secret_or_config.clone();
+    for version in
+        secret_or_config.versions.iter_mut().filter(|version| !with_data || version.number != secret_or_config.version)
+    {
         version.data = Bytes::new();
     }
-    blob.into()
+    secret_or_config.into()
 }
 
-pub(super) fn check_not_used_by_services(view: &View, blob: &Blob) -> Result<(), Error> {
+pub(super) fn check_not_used_by_services(view: &View, secret_or_config: &Blob) -> Result<(), Error> {
     let is_used_by = |service: &Service| {
-        service.uses_secret_or_config(&blob.id) || view.secrets_used_by_tasks(service).any(|it| it.blob_id == *blob.id)
+        service.uses_secret_or_config(&secret_or_config.id)
+            || view.secrets_used_by_tasks(service).any(|it| it.blob_id == *secret_or_config.id)
     };
     let dependent_services = view.services().values().filter(|service| !service.pending_delete && is_used_by(service));
-    let users: Vec<&str> = dependent_services.map(|service| Service::name(service)).collect();
-    let (kind, name) = (blob.kind, blob.name());
-    let remedy = format!("free it by `service update --{kind}-rm` or `service rm`");
-    match users.as_slice() {
+    let service_names: Vec<&str> = dependent_services.map(|service| Service::name(service)).collect();
+    let (kind, name) = (secret_or_config.kind, secret_or_config.name());
+    let removal_hint = format!("free it by `service update --{kind}-rm` or `service rm`");
+    match service_names.as_slice() {
         [] => check_not_needed(view, &format!("{kind} '{name}'"), |spec| {
-            blob_references(&spec.task.container).any(|(_, reference)| reference.blob_id == *blob.id)
+            blob_references(&spec.task.container).any(|(_, reference)| reference.blob_id == *secret_or_config.id)
         }),
-        [user] => Err(Error::in_use(format!("{kind} '{name}' is in use by the following service: {user}: {remedy}"))),
-        users => Err(Error::in_use(format!(
-            "{kind} '{name}' is in use by the following services: {}: {remedy}",
-            users.join(", ")
+        [user] => {
+            Err(Error::in_use(format!("{kind} '{name}' is in use by the following service: {user}: {removal_hint}")))
+        }
+        service_names => Err(Error::in_use(format!(
+            "{kind} '{name}' is in use by the following services: {}: {removal_hint}",
+            service_names.join(", ")
         ))),
     }
 }

@@ -44,10 +44,10 @@ impl ControlService {
         let commit = self.commit_with_allocation_lock(|view| {
             let mut new_spec = requested_spec.clone();
             let now_ns = self.env.clock.now_ns();
-            let login = logins::store_credentials(view, &mut new_spec, || self.env.chance.id(), now_ns)?;
+            let registry_login = logins::store_credentials(view, &mut new_spec, || self.env.chance.id(), now_ns)?;
             let service = self.new_service(view, &id, new_spec, &BTreeSet::new())?;
             self.check_breaks_no_route(view, &service)?;
-            Ok((login.into_iter().chain([create(service)]).collect(), id.clone()))
+            Ok((registry_login.into_iter().chain([create(service)]).collect(), id.clone()))
         });
         // The returned ID differs from `id` if the request is a retry.
         let id = commit.await?;
@@ -80,36 +80,45 @@ impl ControlService {
         let request = request.into_inner();
         let new_spec = request.spec.clone().ok_or_else(|| Error::bad_argument("no specification given"));
         let new_spec = new_spec.and_then(spec::parse_service_spec);
-        let stored = refs::resolve_service(&self.store.view(), &request.r#ref);
-        if let (Ok(new_spec), Ok(stored)) = (&new_spec, stored) {
-            self.wait_for_free_ports(&new_spec.endpoint.ports, Some(&stored.id)).await;
+        let stored_service = refs::resolve_service(&self.store.view(), &request.r#ref);
+        if let (Ok(new_spec), Ok(stored_service)) = (&new_spec, stored_service) {
+            self.wait_for_free_ports(&new_spec.endpoint.ports, Some(&stored_service.id)).await;
         }
         let id = self
             .commit_with_allocation_lock(|view| {
-                let stored = refs::resolve_service(view, &request.r#ref)?;
-                check_spec_is_current(&stored, request.version)?;
+                let stored_service = refs::resolve_service(view, &request.r#ref)?;
+                check_spec_is_current(&stored_service, request.version)?;
                 let now_ns = self.env.clock.now_ns();
-                let mut login = None;
-                let updated = if request.promote {
-                    promote_canary(&stored)?
+                let mut registry_login = None;
+                let updated_service = if request.promote {
+                    promote_canary(&stored_service)?
                 } else if request.abort {
-                    abort_update(view, &stored, now_ns)?
+                    abort_update(view, &stored_service, now_ns)?
                 } else if request.rollback {
-                    start_rollback(view, &stored, now_ns, "manually requested rollback")?
+                    start_rollback(view, &stored_service, now_ns, "manually requested rollback")?
                 } else {
                     let mut new_spec = new_spec.clone()?;
-                    login = logins::store_credentials(view, &mut new_spec, || self.env.chance.id(), now_ns)?;
-                    let updated = apply_spec_update(view, &stored, new_spec, now_ns)?;
-                    Service { autoscale: updated.autoscale.filter(|_| !request.scales), ..updated }
+                    registry_login = logins::store_credentials(view, &mut new_spec, || self.env.chance.id(), now_ns)?;
+                    let updated_service = apply_spec_update(view, &stored_service, new_spec, now_ns)?;
+                    Service { autoscale: updated_service.autoscale.filter(|_| !request.scales), ..updated_service }
                 };
-                let updated = self.finish_update(view, &stored, updated, &request, &BTreeSet::new())?;
-                self.check_breaks_no_route(view, &updated).map_err(|error| {
-                    if request.abort || request.rollback { rollback_error(&stored, &error) } else { error }
+                let updated_service =
+                    self.finish_update(view, &stored_service, updated_service, &request, &BTreeSet::new())?;
+                self.check_breaks_no_route(view, &updated_service).map_err(|error| {
+                    if request.abort || request.rollback { rollback_error(&stored_service, &error) } else { error }
                 })?;
-                let admission = view.record_job_rollback(&updated).filter(|_| request.rollback);
-                let id = updated.id.clone();
-                let login_removals: Vec<_> = logins::remove_unused_credentials(view, Some(&updated)).collect();
-                Ok((login.into_iter().chain(login_removals).chain(admission).chain([update(updated)]).collect(), id))
+                let rollback_record = view.record_job_rollback(&updated_service).filter(|_| request.rollback);
+                let id = updated_service.id.clone();
+                let login_removals: Vec<_> = logins::remove_unused_credentials(view, Some(&updated_service)).collect();
+                Ok((
+                    registry_login
+                        .into_iter()
+                        .chain(login_removals)
+                        .chain(rollback_record)
+                        .chain([update(updated_service)])
+                        .collect(),
+                    id,
+                ))
             })
             .await?;
         Ok(UpdateServiceResponse { service: self.stored_service(&id) })
@@ -141,8 +150,8 @@ impl ControlService {
         let request = request.into_inner();
         let id = self
             .decide_and_commit(|view| {
-                let stored = refs::resolve_service(view, &request.r#ref)?;
-                let mut service = Service::clone(&stored);
+                let stored_service = refs::resolve_service(view, &request.r#ref)?;
+                let mut service = Service::clone(&stored_service);
                 if !matches!(service.spec.mode, Mode::Replicated(_)) {
                     return Err(Error::bad_argument(format!(
                         "service {}: only tasks of replicated services can be moved",
@@ -204,50 +213,54 @@ impl ControlService {
             }
             LogOutput::Notice(notice) => ServiceLogsResponse { notice, ..ServiceLogsResponse::default() },
         };
-        let resolved = resolve_service_or_task(&view, &request.r#ref);
+        let resolved_id = resolve_service_or_task(&view, &request.r#ref);
         let Some(search) = request.search else {
-            return Ok(self.logs.service_logs(&resolved?, options, last_timestamps)?.map_ok(to_response).boxed());
+            return Ok(self.logs.service_logs(&resolved_id?, options, last_timestamps)?.map_ok(to_response).boxed());
         };
-        let target = match (&search.stack, resolved) {
+        let log_target = match (&search.stack, resolved_id) {
             (Some(stack), _) if stack.is_empty() => return Err(Error::bad_argument("the stack's name is empty")),
             (Some(stack), _) => LogTarget::Stack(stack.clone()),
             (None, Err(error)) if error.kind() == ErrorKind::NotFound => LogTarget::Removed(request.r#ref),
-            (None, resolved) => LogTarget::Id(resolved?),
+            (None, resolved_id) => LogTarget::Id(resolved_id?),
         };
         let first_response =
             futures::stream::iter([Ok(ServiceLogsResponse { searches: true, ..ServiceLogsResponse::default() })]);
         Ok(first_response
-            .chain(self.logs.search_logs(target, options, last_timestamps, search).map_ok(to_response))
+            .chain(self.logs.search_logs(log_target, options, last_timestamps, search).map_ok(to_response))
             .boxed())
     }
 
-    /// Validates a service that is to be created, and allocates its endpoint. For `peers`, see [`Self::check_routes`].
+    /// Validates a service that is to be created, and allocates its endpoint. Its routes may conflict with `release_services`, the services
+    /// of the same stack release; see [`Self::check_routes`].
     pub(super) fn new_service(
         &self,
         view: &View,
         id: &str,
         mut spec: ServiceSpec,
-        peers: &BTreeSet<String>,
+        release_services: &BTreeSet<String>,
     ) -> Result<Service, Error> {
         spec::check_service(view, &mut spec, None)?;
         check_name_unused(view, &spec)?;
         let now_ns = self.env.clock.now_ns();
         // The default maximum restart delay is stored explicitly, so that services created by an older release keep their behaviour.
         if self.store.level() >= BACK_OFF_SINCE {
-            let restart = spec.task.restart.get_or_insert_default();
-            restart.delay_max_ns.get_or_insert(RESTART_DELAY_MAX_DEFAULT_NS);
+            let restart_policy = spec.task.restart.get_or_insert_default();
+            restart_policy.delay_max_ns.get_or_insert(RESTART_DELAY_MAX_DEFAULT_NS);
         }
         let mut service = Service { id: id.into(), spec, spec_version: view.version() + 1, ..Service::default() };
         start_or_schedule_job(&mut service, None, false, now_ns);
         super::proxy_options::check_task_secrets(view, &service.spec)?;
-        let route_ports = self.check_routes(view, &service, peers)?;
+        let route_ports = self.check_routes(view, &service, release_services)?;
 
-        let mut cache = self.trial_addresses.as_ref().map(|cache| cache.lock().unwrap_or_else(PoisonError::into_inner));
+        let mut address_cache = self
+            .trial_addresses
+            .as_ref()
+            .map(|address_cache| address_cache.lock().unwrap_or_else(PoisonError::into_inner));
         with_allocated_endpoint(
             view,
             service,
             route_ports,
-            cache.as_deref_mut().unwrap_or(&mut AddressCache::default()),
+            address_cache.as_deref_mut().unwrap_or(&mut AddressCache::default()),
         )
     }
 
@@ -255,34 +268,36 @@ impl ControlService {
     pub(super) fn finish_update(
         &self,
         view: &View,
-        stored: &Service,
-        updated: Service,
+        stored_service: &Service,
+        updated_service: Service,
         request: &UpdateServiceRequest,
-        peers: &BTreeSet<String>,
+        release_services: &BTreeSet<String>,
     ) -> Result<Service, Error> {
         let now_ns = self.env.clock.now_ns();
-        let is_endpoint_unchanged = stored.endpoint.is_some()
-            && stored.spec.endpoint == updated.spec.endpoint
-            && stored.spec.task.networks == updated.spec.task.networks;
+        let is_endpoint_unchanged = stored_service.endpoint.is_some()
+            && stored_service.spec.endpoint == updated_service.spec.endpoint
+            && stored_service.spec.task.networks == updated_service.spec.task.networks;
         let wrap_error = |error: Error| {
-            if request.abort || request.rollback { rollback_error(stored, &error) } else { error }
+            if request.abort || request.rollback { rollback_error(stored_service, &error) } else { error }
         };
-        super::proxy_options::check_task_secrets(view, &updated.spec).map_err(wrap_error)?;
-        let route_ports = self.check_routes(view, &updated, peers).map_err(wrap_error)?;
-        let mut updated = if is_endpoint_unchanged && route_ports == stored.route_ports() {
-            updated
+        super::proxy_options::check_task_secrets(view, &updated_service.spec).map_err(wrap_error)?;
+        let route_ports = self.check_routes(view, &updated_service, release_services).map_err(wrap_error)?;
+        let mut updated_service = if is_endpoint_unchanged && route_ports == stored_service.route_ports() {
+            updated_service
         } else {
-            with_allocated_endpoint(view, updated, route_ports, &mut AddressCache::default()).map_err(wrap_error)?
+            with_allocated_endpoint(view, updated_service, route_ports, &mut AddressCache::default())
+                .map_err(wrap_error)?
         };
         // A rollback to a spec that was forced earlier does not count as a forced update.
-        let is_forced = !request.rollback && stored.spec.task.force_update < updated.spec.task.force_update;
+        let is_forced =
+            !request.rollback && stored_service.spec.task.force_update < updated_service.spec.task.force_update;
         if is_forced {
-            check_job_overlap_policy(view, &updated)?;
+            check_job_overlap_policy(view, &updated_service)?;
         }
-        if !request.only_logs_in || updated.spec != stored.spec {
-            start_or_schedule_job(&mut updated, Some(stored), is_forced, now_ns);
+        if !request.only_logs_in || updated_service.spec != stored_service.spec {
+            start_or_schedule_job(&mut updated_service, Some(stored_service), is_forced, now_ns);
         }
-        Ok(updated)
+        Ok(updated_service)
     }
 
     fn stored_service(&self, id: &str) -> Option<api::Service> {
@@ -303,12 +318,12 @@ fn with_allocated_endpoint(
 }
 
 /// Refuses a change that was planned against an earlier spec.
-pub(super) fn check_spec_is_current(stored: &Service, version: u64) -> Result<(), Error> {
+pub(super) fn check_spec_is_current(stored_service: &Service, version: u64) -> Result<(), Error> {
     // Writes by reconcilers are not a conflict, because the spec is still the one that the client read. If an earlier skep version carried
     // the service into a new Raft log, its `spec_version` comes from the old log and is above all current versions.
-    let read_since = stored.spec_version.min(stored.meta.version)..=stored.meta.version;
+    let read_since = stored_service.spec_version.min(stored_service.meta.version)..=stored_service.meta.version;
     if !read_since.contains(&version) {
-        return Err(out_of_sequence_error(&format!("service {}", stored.name())));
+        return Err(out_of_sequence_error(&format!("service {}", stored_service.name())));
     }
     Ok(())
 }
@@ -326,8 +341,8 @@ fn check_name_unused(view: &View, new_spec: &ServiceSpec) -> Result<(), Error> {
 
 /// Enforces `--overlap forbid` by refusing a forced job run that would end the run in progress.
 fn check_job_overlap_policy(view: &View, service: &Service) -> Result<(), Error> {
-    let is_forbidden = service.spec.schedule.as_ref().is_some_and(|schedule| schedule.overlap == Overlap::Forbid);
-    if is_forbidden && view.has_job_run_in_progress(service) {
+    let forbids_overlap = service.spec.schedule.as_ref().is_some_and(|schedule| schedule.overlap == Overlap::Forbid);
+    if forbids_overlap && view.has_job_run_in_progress(service) {
         return Err(Error::conflict(format!(
             "service {}: its last run is not over, and it has --overlap forbid: wait for it, or add --overlap replace",
             service.name()
@@ -337,7 +352,7 @@ fn check_job_overlap_policy(view: &View, service: &Service) -> Result<(), Error>
 }
 
 /// A job starts on creation and on every change; a scheduled job starts when it is due or forced.
-fn start_or_schedule_job(service: &mut Service, previous: Option<&Service>, is_forced: bool, now_ns: i64) {
+fn start_or_schedule_job(service: &mut Service, previous_service: Option<&Service>, is_forced: bool, now_ns: i64) {
     if !service.spec.mode.is_job() {
         return;
     }
@@ -345,7 +360,7 @@ fn start_or_schedule_job(service: &mut Service, previous: Option<&Service>, is_f
     service.update_status = None;
     let Some(schedule) = service.spec.schedule.clone() else { return service.start_job(now_ns) };
     let cron_and_zone = |schedule: &Schedule| (schedule.cron.clone(), schedule.time_zone.clone());
-    let previous_schedule = previous.and_then(|previous| previous.spec.schedule.as_ref());
+    let previous_schedule = previous_service.and_then(|previous_service| previous_service.spec.schedule.as_ref());
     if previous_schedule.map(cron_and_zone) != Some(cron_and_zone(&schedule)) {
         let next_run = Timetable::from_schedule(&schedule).map(|timetable| timetable.next_run_after(now_ns));
         service.job_status.get_or_insert_default().next_execution_ns = next_run.unwrap_or(i64::MAX);
@@ -360,8 +375,9 @@ fn latest_task_in_slot(view: &View, reference: &str) -> Option<String> {
     let (name, slot) = reference.rsplit_once('.')?;
     let service = refs::resolve_service(view, name).ok()?;
     let tasks = view.tasks_of_service(&service.id).filter(|task| super::tunnels::is_in_slot_or_node(view, task, slot));
-    let latest = tasks.max_by_key(|task| (task.state() >= crate::api::TaskState::Running, task.meta.created_at_ns))?;
-    Some(latest.id.to_string())
+    let latest_task =
+        tasks.max_by_key(|task| (task.state() >= crate::api::TaskState::Running, task.meta.created_at_ns))?;
+    Some(latest_task.id.to_string())
 }
 
 /// The ID of the service or task whose logs `reference` names.
@@ -384,45 +400,47 @@ fn resolve_service_or_task(view: &View, reference: &str) -> Result<String, Error
 
 pub(super) fn apply_spec_update(
     view: &View,
-    stored: &Service,
+    stored_service: &Service,
     mut new_spec: ServiceSpec,
     now_ns: i64,
 ) -> Result<Service, Error> {
-    spec::check_service(view, &mut new_spec, Some(&stored.id))?;
-    let previous = &stored.spec;
+    spec::check_service(view, &mut new_spec, Some(&stored_service.id))?;
+    let previous_spec = &stored_service.spec;
     let mode_kind = |spec: &ServiceSpec| (discriminant(&spec.mode), spec.schedule.is_some());
-    if mode_kind(previous) != mode_kind(&new_spec) {
+    if mode_kind(previous_spec) != mode_kind(&new_spec) {
         return Err(Error::not_supported(format!(
             "service mode change is not allowed: remove service {} and create it again",
-            stored.name()
+            stored_service.name()
         )));
     }
-    if previous.annotations.name != new_spec.annotations.name {
+    if previous_spec.annotations.name != new_spec.annotations.name {
         return Err(Error::not_supported(format!(
             "renaming services is not supported: create service {}, and remove {}",
             new_spec.annotations.name,
-            stored.name()
+            stored_service.name()
         )));
     }
-    view.force_update_to_change_egress(previous, &mut new_spec);
-    Ok(with_new_spec(view, stored, new_spec, now_ns))
+    view.force_update_to_change_egress(previous_spec, &mut new_spec);
+    Ok(with_new_spec(view, stored_service, new_spec, now_ns))
 }
 
 /// Counts a service's running and desired tasks.
 pub(crate) fn count_service_tasks(view: &View, service: &Service) -> ServiceCounts {
-    let tasks = || view.tasks_of_service(&service.id).filter(|task| task.job_iteration == service.job_iteration());
-    let completed = tasks().filter(|task| task.has_completed()).map(|task| task.task_slot()).collect::<BTreeSet<_>>();
-    let running = tasks().filter(|task| task.is_running_as_desired()).count() as u64;
+    let current_tasks =
+        || view.tasks_of_service(&service.id).filter(|task| task.job_iteration == service.job_iteration());
+    let completed_slots =
+        current_tasks().filter(|task| task.has_completed()).map(|task| task.task_slot()).collect::<BTreeSet<_>>();
+    let running_count = current_tasks().filter(|task| task.is_running_as_desired()).count() as u64;
     let desired = match service.spec.mode {
         Mode::Replicated(replicas) => service.effective_replicas(replicas),
         Mode::ReplicatedJob(job) => job.max_concurrent,
         // Count nodes, so that a task and its pending replacement on the same node count once.
         Mode::Global | Mode::GlobalJob => {
-            let active_tasks = tasks().filter(|task| task.is_desired_to_run() && !task.has_completed());
+            let active_tasks = current_tasks().filter(|task| task.is_desired_to_run() && !task.has_completed());
             active_tasks.map(|task| &task.node_id).collect::<BTreeSet<_>>().len() as u64
         }
     };
-    ServiceCounts { running, desired, completed: completed.len() as u64 }
+    ServiceCounts { running: running_count, desired, completed: completed_slots.len() as u64 }
 }
 
 /// The service's routing mesh ports that a node does not forward because a local process listens on them.
@@ -432,9 +450,9 @@ fn blocked_ingress_ports(view: &View, service: &Service) -> impl Iterator<Item =
         ingress_ports.map(|port| (port.protocol, port.published_port)).collect();
     view.nodes().values().flat_map(move |node| {
         let listening_ports = node.network_report.iter().flat_map(|report| &report.listened);
-        let blocked: Vec<_> =
+        let blocked_ports: Vec<_> =
             listening_ports.filter(|port| ingress_ports.contains(&(port.protocol(), port.port))).collect();
-        blocked.into_iter().map(move |port| KeptPort {
+        blocked_ports.into_iter().map(move |port| KeptPort {
             node_id: node.id.to_string(),
             hostname: node.hostname().to_owned(),
             port: Some(*port),

@@ -6,12 +6,12 @@ use super::{ControlService, Stream};
 use crate::api::{SaveSnapshotRequest, SaveSnapshotResponse};
 use crate::error::Error;
 
-/// Bytes per message.
+/// The maximum number of snapshot bytes in one streamed message.
 const PART_BYTES: usize = 1 << 20;
 
 impl ControlService {
-    /// Streams everything committed before the call, encrypted with the caller's key, as it includes the swarm's own
-    /// keys.
+    /// Streams a snapshot of all state committed before the call. The snapshot includes the swarm's keys, so it is encrypted with a key
+    /// that the caller provides.
     pub(super) async fn save_snapshot(
         &self,
         request: SaveSnapshotRequest,

@@ -46,21 +46,21 @@ pub(super) fn check_name(annotations: &Annotations) -> Result<(), Error> {
 ///
 /// # Errors
 /// If a field is missing or unknown, or the spec is too large.
-pub(super) fn parse_service_spec(requested: api::ServiceSpec) -> Result<ServiceSpec, Error> {
-    check_name(requested.annotations.as_ref().unwrap_or(&Annotations::default()))?;
-    if requested.task.as_ref().is_none_or(|task| task.container.is_none()) {
+pub(super) fn parse_service_spec(requested_spec: api::ServiceSpec) -> Result<ServiceSpec, Error> {
+    check_name(requested_spec.annotations.as_ref().unwrap_or(&Annotations::default()))?;
+    if requested_spec.task.as_ref().is_none_or(|task| task.container.is_none()) {
         return Err(invalid_argument_error("TaskSpec: missing runtime"));
     }
-    if requested.mode.is_none() {
+    if requested_spec.mode.is_none() {
         return Err(invalid_argument_error("the mode of the service is missing"));
     }
-    let bytes = requested.encoded_len() as u64;
-    let requested = ServiceSpec::from(requested);
-    check_service_spec_size(bytes, &requested)?;
-    Ok(requested)
+    let bytes = requested_spec.encoded_len() as u64;
+    let requested_spec = ServiceSpec::from(requested_spec);
+    check_service_spec_size(bytes, &requested_spec)?;
+    Ok(requested_spec)
 }
 
-fn check_service_spec_size(bytes: u64, spec: &ServiceSpec) -> Result<(), Error> {
+fn check_service_spec_size(spec_bytes: u64, spec: &ServiceSpec) -> Result<(), Error> {
     let tasks = match spec.mode {
         Mode::Replicated(replicas) => {
             spec.autoscale.as_ref().map_or(replicas, |it| it.max_replicas).clamp(1, REPLICAS_MAX)
@@ -69,11 +69,11 @@ fn check_service_spec_size(bytes: u64, spec: &ServiceSpec) -> Result<(), Error> 
         Mode::Global | Mode::GlobalJob => 1,
     };
     let limit = SPEC_BYTES_MAX.min(COPIES_BYTES_MAX / tasks);
-    if bytes <= limit {
+    if spec_bytes <= limit {
         return Ok(());
     }
     Err(invalid_argument_error(format!(
-        "the specification has {bytes} bytes, and with {tasks} tasks may have at most {limit}: put large data in a \
+        "the specification has {spec_bytes} bytes, and with {tasks} tasks may have at most {limit}: put large data in a \
          config"
     )))
 }
@@ -84,12 +84,12 @@ fn check_service_spec_size(bytes: u64, spec: &ServiceSpec) -> Result<(), Error> 
 /// # Errors
 /// If the encoded message exceeds the size limit.
 pub(super) fn check_encoded_size(subject: &str, message: &impl Message) -> Result<(), Error> {
-    let bytes = message.encoded_len() as u64;
-    if bytes <= SPEC_BYTES_MAX {
+    let encoded_size = message.encoded_len() as u64;
+    if encoded_size <= SPEC_BYTES_MAX {
         return Ok(());
     }
     Err(invalid_argument_error(format!(
-        "the labels and options of {subject} have {bytes} bytes, and may have at most {SPEC_BYTES_MAX}: put large data \
+        "the labels and options of {subject} have {encoded_size} bytes, and may have at most {SPEC_BYTES_MAX}: put large data \
          in a config"
     )))
 }
@@ -201,24 +201,24 @@ fn check_task_spec(view: &View, task: &mut TaskSpec) -> Result<(), Error> {
             container.image
         )));
     }
-    let targets = || container.mounts.iter().map(|mount| mount.target.as_str());
-    if let Some(target) = targets().find(|target| !target.starts_with('/')) {
+    let mount_targets = || container.mounts.iter().map(|mount| mount.target.as_str());
+    if let Some(target) = mount_targets().find(|target| !target.starts_with('/')) {
         return Err(invalid_argument_error(format!("invalid mount target {target:?}: it must be an absolute path")));
     }
-    if let Some(target) = mount_point::duplicate(targets()) {
+    if let Some(target) = mount_point::duplicate(mount_targets()) {
         return Err(invalid_argument_error(format!("ContainerSpec: duplicate mount point: {target}")));
     }
     container::validate_container_spec(container)?;
     resolve_blob_references(view, &mut task.container)?;
     check_resources(&task.resources)?;
-    if let Some(restart) = &task.restart {
-        if restart.delay_ns.is_some_and(|delay| delay < 0) {
+    if let Some(restart_policy) = &task.restart {
+        if restart_policy.delay_ns.is_some_and(|delay| delay < 0) {
             return Err(invalid_argument_error("TaskSpec: restart-delay cannot be negative"));
         }
-        if restart.delay_max_ns.is_some_and(|delay| delay < 0) {
+        if restart_policy.delay_max_ns.is_some_and(|delay| delay < 0) {
             return Err(invalid_argument_error("TaskSpec: restart-max-delay cannot be negative"));
         }
-        if restart.window_ns < 0 {
+        if restart_policy.window_ns < 0 {
             return Err(invalid_argument_error("TaskSpec: restart-window cannot be negative"));
         }
     }
@@ -272,21 +272,21 @@ fn resolve_blob_references(view: &View, container: &mut ContainerSpec) -> Result
     let secrets = container.secrets.iter_mut().map(|reference| (BlobKind::Secret, reference));
     for (kind, reference) in secrets.chain(container.configs.iter_mut().map(|reference| (BlobKind::Config, reference)))
     {
-        let stored = resolve_blob_reference(view, kind, reference)?;
+        let stored_object = resolve_blob_reference(view, kind, reference)?;
         reference.version = match reference.version {
             _ if reference.updates_in_running_task() => 0,
-            0 => stored.version,
+            0 => stored_object.version,
             version => version,
         };
-        if stored.to_node_assignment(reference.version).is_none() {
-            let (name, version) = (stored.name(), reference.version);
+        if stored_object.to_node_assignment(reference.version).is_none() {
+            let (name, version) = (stored_object.name(), reference.version);
             return Err(Error::conflict(format!("version {version} of {kind} {name} is no longer kept")));
         }
         if reference.is_env {
-            stored.check_env_value(reference.version).map_err(invalid_argument_error)?;
+            stored_object.check_env_value(reference.version).map_err(invalid_argument_error)?;
         }
-        reference.blob_id = stored.id.to_string();
-        stored.name().clone_into(&mut reference.name);
+        reference.blob_id = stored_object.id.to_string();
+        stored_object.name().clone_into(&mut reference.name);
     }
     view.restrict_in_place_updates(container);
     Ok(())
@@ -297,31 +297,33 @@ fn check_resources(requirements: &ResourceRequirements) -> Result<(), Error> {
     let check_cpus = |resources: &Resources| {
         if resources.nano_cpus != 0 && resources.nano_cpus < NANO_CPUS_MIN {
             #[allow(clippy::cast_precision_loss)]
-            let (cpus, minimum) = (resources.nano_cpus as f64 / 1e9, NANO_CPUS_MIN as f64 / 1e9);
-            return Err(invalid_argument_error(format!("invalid cpu value {cpus}: Must be at least {minimum}")));
+            let (cpus, min_cpus) = (resources.nano_cpus as f64 / 1e9, NANO_CPUS_MIN as f64 / 1e9);
+            return Err(invalid_argument_error(format!("invalid cpu value {cpus}: Must be at least {min_cpus}")));
         }
         Ok(())
     };
     if !requirements.limits.generic.is_empty() || !requirements.limits.named.is_empty() {
         return Err(invalid_argument_error("generic resources can be reserved, not limited"));
     }
-    if let Some(kind) = requirements.reservations.named.keys().next() {
-        return Err(invalid_argument_error(format!("generic resources are reserved by number: use {kind}=NUMBER")));
-    }
-    if let Some((kind, count)) = requirements.reservations.generic.iter().find(|(_, count)| **count < 1) {
+    if let Some(resource_kind) = requirements.reservations.named.keys().next() {
         return Err(invalid_argument_error(format!(
-            "invalid generic resource {kind}={count}: the number must be at least 1"
+            "generic resources are reserved by number: use {resource_kind}=NUMBER"
+        )));
+    }
+    if let Some((resource_kind, count)) = requirements.reservations.generic.iter().find(|(_, count)| **count < 1) {
+        return Err(invalid_argument_error(format!(
+            "invalid generic resource {resource_kind}={count}: the number must be at least 1"
         )));
     }
     check_cpus(&requirements.limits)?;
     check_cpus(&requirements.reservations)?;
-    let (memory, reserved) = (requirements.limits.memory_bytes, requirements.reservations.memory_bytes);
-    limits::check_memory(Some(memory)).map_err(limit_error)?;
-    limits::check_reservation(Some(memory), Some(reserved)).map_err(limit_error)?;
-    if reserved < 0 {
+    let (memory_limit, reserved_memory) = (requirements.limits.memory_bytes, requirements.reservations.memory_bytes);
+    limits::check_memory(Some(memory_limit)).map_err(limit_error)?;
+    limits::check_reservation(Some(memory_limit), Some(reserved_memory)).map_err(limit_error)?;
+    if reserved_memory < 0 {
         return Err(limit_error(limits::LimitError::ReservationTooSmall));
     }
-    if memory == 0 && requirements.swap_bytes.is_some_and(|swap| swap > 0) {
+    if memory_limit == 0 && requirements.swap_bytes.is_some_and(|swap| swap > 0) {
         return Err(limit_error(limits::LimitError::SwapWithoutMemory));
     }
     if requirements.swap_bytes.is_some_and(|swap| swap < -1) {
@@ -334,18 +336,18 @@ fn check_resources(requirements: &ResourceRequirements) -> Result<(), Error> {
     Ok(())
 }
 
-fn check_update_config(update: Option<&UpdateConfig>) -> Result<(), Error> {
-    let Some(update) = update else { return Ok(()) };
-    if update.delay_ns < 0 {
+fn check_update_config(update_config: Option<&UpdateConfig>) -> Result<(), Error> {
+    let Some(update_config) = update_config else { return Ok(()) };
+    if update_config.delay_ns < 0 {
         return Err(invalid_argument_error("TaskSpec: update-delay cannot be negative"));
     }
-    if update.progress_deadline_ns < 0 {
+    if update_config.progress_deadline_ns < 0 {
         return Err(invalid_argument_error("TaskSpec: update-progress-deadline cannot be negative"));
     }
-    if update.monitor_ns.is_some_and(|monitor| monitor < 0) {
+    if update_config.monitor_ns.is_some_and(|monitor_ns| monitor_ns < 0) {
         return Err(invalid_argument_error("TaskSpec: update-monitor cannot be negative"));
     }
-    if !(0.0..=1.0).contains(&update.max_failure_ratio) {
+    if !(0.0..=1.0).contains(&update_config.max_failure_ratio) {
         return Err(invalid_argument_error("TaskSpec: update-maxfailureratio cannot be less than 0 or bigger than 1"));
     }
     Ok(())
@@ -358,7 +360,7 @@ fn check_endpoint(endpoint: &EndpointSpec) -> Result<(), Error> {
         ));
     }
     check_idle_timeout(endpoint)?;
-    let mut published = BTreeSet::new();
+    let mut published_ports = BTreeSet::new();
     for port in &endpoint.ports {
         if port.target_port == 0 || port.target_port > 65535 || port.published_port > 65535 {
             return Err(invalid_argument_error(format!(
@@ -380,12 +382,12 @@ fn check_endpoint(endpoint: &EndpointSpec) -> Result<(), Error> {
                 port.target_port
             )));
         }
-        if port.published_port != 0 && !published.insert((port.published_port, port.protocol)) {
+        if port.published_port != 0 && !published_ports.insert((port.published_port, port.protocol)) {
             let number = port.published_port;
-            let remedy =
+            let address_hint =
                 if port.host_ip.is_empty() { "" } else { ": without an address, it is on all of both families" };
             return Err(invalid_argument_error(format!(
-                "EndpointSpec: duplicate published ports provided: {number} is listed twice{remedy}"
+                "EndpointSpec: duplicate published ports provided: {number} is listed twice{address_hint}"
             )));
         }
     }

@@ -24,18 +24,19 @@ impl StatusControl for StatusService {
         // A leader that has lost its quorum must not report that all is well.
         self.control.read_linearizable_view().await?;
         let (env, monitor) = (&self.control.env, self.monitor.clone());
-        let evaluation = env.run_blocking(move || monitor.evaluate()).await;
-        let evaluation = evaluation.map_err(|error| Status::internal(format!("cannot list the problems: {error}")))?;
+        let health_evaluation = env.run_blocking(move || monitor.evaluate()).await;
+        let health_evaluation =
+            health_evaluation.map_err(|error| Status::internal(format!("cannot list the problems: {error}")))?;
         let mut response = GetStatusResponse {
-            problems: evaluation.problems,
-            unchecked: evaluation.unchecked,
-            has_pending_checks: evaluation.has_pending_checks,
+            problems: health_evaluation.problems,
+            unchecked: health_evaluation.unchecked,
+            has_pending_checks: health_evaluation.has_pending_checks,
             time_ns: env.clock.now_ns(),
             ..GetStatusResponse::default()
         };
         if request.get_ref().with_details {
             response.services =
-                evaluation.services.into_iter().map(|(id, summary)| (id.into(), summary.into())).collect();
+                health_evaluation.services.into_iter().map(|(id, summary)| (id.into(), summary.into())).collect();
             let reports = self.monitor.node_reports().snapshot().into_iter();
             response.nodes = reports.filter_map(|(id, report)| Some((id.into(), report.health.clone()?))).collect();
         }

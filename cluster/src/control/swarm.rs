@@ -53,7 +53,7 @@ impl ControlService {
             spec.external_cas.iter().try_for_each(ca::validate_external_ca).map_err(Error::bad_argument)?;
             spec.proxy.iter().try_for_each(check_proxy_spec).map_err(Error::bad_argument)?;
         }
-        let secrets = (
+        let new_token_secrets = (
             request.rotate_worker_token.then(generate_token_secret),
             request.rotate_manager_token.then(generate_token_secret),
         );
@@ -66,10 +66,10 @@ impl ControlService {
             None => ExternalSignatures::default(),
         };
         let proxy = request.spec.as_ref().and_then(|spec| spec.proxy.as_ref()).filter(|proxy| proxy.enabled);
-        let decide = |view: &View| {
+        let plan_update = |view: &View| {
             let mut cluster = Cluster::clone(view.cluster().ok_or_else(|| Error::not_found("cluster not found"))?);
             let stored_version = cluster.meta.version;
-            // A rotation alone overwrites nothing that a client may have read, so it needs no version check.
+            // A request that only rotates credentials overwrites no spec that a client may have read, so it needs no version check.
             if request.spec.is_some() && request.version != stored_version {
                 return Err(out_of_sequence_error("the swarm"));
             }
@@ -92,21 +92,21 @@ impl ControlService {
             let digest = root.cert_digest.clone();
             let format_token =
                 |secret: &String| JoinToken { digest: digest.clone(), secret: secret.clone() }.to_string();
-            let tokens = root.join_tokens.get_or_insert_default();
-            if let Some(secret) = &secrets.0 {
-                tokens.worker = format_token(secret);
+            let join_tokens = root.join_tokens.get_or_insert_default();
+            if let Some(secret) = &new_token_secrets.0 {
+                join_tokens.worker = format_token(secret);
             }
-            if let Some(secret) = &secrets.1 {
-                tokens.manager = format_token(secret);
+            if let Some(secret) = &new_token_secrets.1 {
+                join_tokens.manager = format_token(secret);
             }
             let record =
                 options.map_or(Ok(None), |it| self.decide_proxy_options(view, cluster.spec.proxy.as_ref(), it))?;
             Ok((Vec::from_iter(record.into_iter().chain([update(cluster)])), ()))
         };
         match proxy {
-            // The allocator must not give away the proxy's ports meanwhile.
-            Some(_) => self.commit_with_allocation_lock(decide).await?,
-            None => self.decide_and_commit(decide).await?,
+            // Hold the allocation lock, so that the allocator cannot assign the proxy's ports to a service during this commit.
+            Some(_) => self.commit_with_allocation_lock(plan_update).await?,
+            None => self.decide_and_commit(plan_update).await?,
         }
         let view = self.store.view();
         Ok(UpdateClusterResponse { cluster: view.cluster().map(|cluster| without_keys(cluster).into()) })
@@ -133,14 +133,14 @@ fn ca_error_to_api(error: CaError) -> Error {
 }
 
 /// Creates or removes the swarm's unlock key, according to its settings.
-fn update_unlock_key(cluster: &mut Cluster, rotate: bool, new_key: &UnlockKey) -> Result<(), Error> {
-    if rotate && !cluster.spec.autolock {
+fn update_unlock_key(cluster: &mut Cluster, should_rotate: bool, new_key: &UnlockKey) -> Result<(), Error> {
+    if should_rotate && !cluster.spec.autolock {
         return Err(Error::conflict(
             "cannot rotate because autolock is not turned on: \"skep swarm update --autolock\" does it",
         ));
     }
-    let is_locked = !cluster.unlock_key.is_empty();
-    if is_locked != cluster.spec.autolock || rotate {
+    let has_unlock_key = !cluster.unlock_key.is_empty();
+    if has_unlock_key != cluster.spec.autolock || should_rotate {
         cluster.unlock_key = if cluster.spec.autolock { new_key.to_string() } else { String::new() };
         cluster.unlock_version += 1;
     }

@@ -371,7 +371,7 @@ async fn new_secret_version_updates_only_services_that_pin_a_version() {
 }
 
 #[tokio::test]
-async fn secret_update_on_change_overrides_the_setting_of_services() {
+async fn on_change_option_of_secret_update_overrides_the_setting_of_each_service() {
     let (control, store) = with_users_of_a_secret().await;
     let change = async |data: &'static str, on_change: &str| {
         let (kind, data) = (BlobKind::Secret.into(), data.as_bytes().into());

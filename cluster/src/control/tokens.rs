@@ -10,7 +10,7 @@ use crate::error::Error;
 use crate::model::{Cluster, LimitedToken};
 use crate::store::{View, update};
 
-/// Tokens are limited because they are stored in the cluster object, which every settings change rewrites.
+/// The number of join tokens is capped because they are stored in the cluster object, which every settings change rewrites.
 const TOKENS_MAX: usize = 500;
 
 impl ControlService {

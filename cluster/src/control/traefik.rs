@@ -49,7 +49,7 @@ impl ControlService {
             return Ok(SetTraefikConfigResponse { is_stored: false, regressions: find_regressions(&view, &config) });
         }
         let record = Some(&config).filter(|config| config.encoded_len() > 0);
-        let decide = |view: &View| {
+        let plan_update = |view: &View| {
             if view.record("") == record {
                 return Ok((Vec::new(), (true, Default::default())));
             }
@@ -59,13 +59,13 @@ impl ControlService {
                 return Err(out_of_sequence_error("the imported configuration"));
             }
             let regressions = find_regressions(view, &config);
-            let is_stored = request.force || regressions.is_empty();
+            let should_store = request.force || regressions.is_empty();
             let action =
                 record.map_or_else(|| remove_record::<TraefikConfig>(""), |it| view.put_record("", it.clone()));
-            Ok((Vec::from_iter(is_stored.then_some(action)), (is_stored, regressions)))
+            Ok((Vec::from_iter(should_store.then_some(action)), (should_store, regressions)))
         };
-        let (is_stored, regressions) = self.decide_and_commit(decide).await?;
-        Ok(SetTraefikConfigResponse { is_stored, regressions })
+        let (should_store, regressions) = self.decide_and_commit(plan_update).await?;
+        Ok(SetTraefikConfigResponse { is_stored: should_store, regressions })
     }
 }
 

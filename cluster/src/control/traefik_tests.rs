@@ -32,7 +32,7 @@ async fn request(control: &ControlService, static_options: &str, dynamic_options
 }
 
 #[tokio::test]
-async fn traefik_import_that_opens_or_stops_a_route_needs_force() {
+async fn traefik_import_requires_force_if_it_would_expose_or_disable_a_route() {
     let (control, _) = control().await;
     for (name, more) in [("shop", "traefik.enable=true"), ("hidden", "")] {
         let mut spec = spec(name, &[]);

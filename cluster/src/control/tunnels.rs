@@ -20,8 +20,9 @@ impl ControlService {
     ///
     /// # Errors
     /// If no such task runs, or its node cannot be reached.
-    pub(super) async fn open_tunnel(&self, mut parts: Streaming<TunnelPart>) -> Result<Parts, Error> {
-        let Some(Part::Open(target)) = parts.message().await?.and_then(|first| first.part) else {
+    pub(super) async fn open_tunnel(&self, mut tunnel_messages: Streaming<TunnelPart>) -> Result<Parts, Error> {
+        let Some(Part::Open(target)) = tunnel_messages.message().await?.and_then(|first_message| first_message.part)
+        else {
             return Err(Error::bad_argument("the tunnel request has no target"));
         };
         if let Some(End::Examination(_)) = &target.end {
@@ -32,11 +33,13 @@ impl ControlService {
             }
             return self
                 .logs
-                .open_tunnel(&node.id, TaskId::default(), TunnelEnd::from_target(target), parts.boxed())
+                .open_tunnel(&node.id, TaskId::default(), TunnelEnd::from_target(target), tunnel_messages.boxed())
                 .await;
         }
         let task = resolve_running_task(&*self.read_linearizable_view().await?, &target.r#ref)?;
-        self.logs.open_tunnel(&task.node_id, task.id.clone(), TunnelEnd::from_target(target), parts.boxed()).await
+        self.logs
+            .open_tunnel(&task.node_id, task.id.clone(), TunnelEnd::from_target(target), tunnel_messages.boxed())
+            .await
     }
 }
 

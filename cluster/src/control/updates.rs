@@ -15,41 +15,41 @@ use crate::model::{
 use crate::store::{AdmissionState, View};
 
 /// The service with a new, already validated specification; `now_ns` is in nanoseconds since the epoch.
-pub(super) fn with_new_spec(view: &View, stored: &Service, new_spec: ServiceSpec, now_ns: i64) -> Service {
-    let has_failed = view.has_failed_update(stored, now_ns);
-    let mut service = Service { spec: new_spec, spec_version: view.version() + 1, ..stored.clone() };
-    let (current_spec, new_spec) = (&stored.spec, &service.spec);
-    let redeploys = starts_new_update(view, stored, &service);
-    let is_failed_or_held = has_failed || is_held_back(view, stored);
-    match &stored.previous_spec {
+pub(super) fn with_new_spec(view: &View, stored_service: &Service, new_spec: ServiceSpec, now_ns: i64) -> Service {
+    let has_failed = view.has_failed_update(stored_service, now_ns);
+    let mut service = Service { spec: new_spec, spec_version: view.version() + 1, ..stored_service.clone() };
+    let (current_spec, new_spec) = (&stored_service.spec, &service.spec);
+    let is_redeploy = starts_new_update(view, stored_service, &service);
+    let is_failed_or_held = has_failed || is_held_back(view, stored_service);
+    match &stored_service.previous_spec {
         // A rollback undoes the unfinished update, not other changes made meanwhile.
-        Some(prior_spec) if is_failed_or_held || stored.phase() != Phase::Idle && !redeploys => {
+        Some(prior_spec) if is_failed_or_held || stored_service.phase() != Phase::Idle && !is_redeploy => {
             let mut rollback_spec = prior_spec.clone();
             copy_if_changed(&mut rollback_spec.mode, &current_spec.mode, &new_spec.mode);
-            if !redeploys {
+            if !is_redeploy {
                 carry_into_rollback_spec(&mut rollback_spec, current_spec, new_spec);
                 let with_settings = carry_service_settings_into_rollback(rollback_spec.clone(), current_spec, new_spec);
                 // Validate the settings that were copied into the rollback spec, because they may depend on a limit or volume that only the
                 // updated spec has.
                 if with_settings != rollback_spec
-                    && spec::check_service(view, &mut with_settings.clone(), Some(&stored.id)).is_ok()
+                    && spec::check_service(view, &mut with_settings.clone(), Some(&stored_service.id)).is_ok()
                 {
                     rollback_spec = with_settings;
                 }
             }
             service.previous_spec = Some(rollback_spec);
         }
-        None if has_only_held_tasks(view, stored) => {}
+        None if has_only_held_tasks(view, stored_service) => {}
         // Submitting the same spec again must not overwrite the previous spec.
         _ if !current_spec.has_same_settings(new_spec) => {
-            service.previous_spec_version = stored.spec_version;
+            service.previous_spec_version = stored_service.spec_version;
             service.previous_spec = Some(current_spec.clone());
         }
         _ => {}
     }
     // Volume affinity is being turned on, so clear the volume locations that were kept for a rollback. Only the nodes where tasks have
     // written since then count.
-    if service.has_volume_affinity() && !stored.has_volume_affinity() {
+    if service.has_volume_affinity() && !stored_service.has_volume_affinity() {
         service.volume_nodes.clear();
     }
     // A replica count that the user sets holds until the autoscaler's next measurement.
@@ -58,66 +58,72 @@ pub(super) fn with_new_spec(view: &View, stored: &Service, new_spec: ServiceSpec
     } else if current_spec.autoscale != new_spec.autoscale {
         // The load has not changed, so keep the replica count.
         let keep_replicas = |status: AutoscaleStatus| AutoscaleStatus {
-            replicas: stored.effective_replicas(status.replicas),
+            replicas: stored_service.effective_replicas(status.replicas),
             ..status
         };
-        service.autoscale = stored.autoscale.map(keep_replicas);
+        service.autoscale = stored_service.autoscale.map(keep_replicas);
     }
     // Clear the status on a redeploy, or clients would mistake the previous update's completion for the new one's.
     let update_status =
-        if redeploys { None } else { continued_update_status(view, stored, &service, has_failed, now_ns) };
+        if is_redeploy { None } else { continued_update_status(view, stored_service, &service, has_failed, now_ns) };
     Service { update_status, ..service }
 }
 
 /// Whether a change starts a new update. During an unfinished one, a placement change does so only if a task must be
 /// replaced for it.
-fn starts_new_update(view: &View, stored: &Service, changed: &Service) -> bool {
-    if stored.phase() == Phase::Idle {
-        return requires_replacement(&stored.spec, &changed.spec);
+fn starts_new_update(view: &View, stored_service: &Service, updated_service: &Service) -> bool {
+    if stored_service.phase() == Phase::Idle {
+        return requires_replacement(&stored_service.spec, &updated_service.spec);
     }
-    let mut placed_alike = changed.spec.clone();
-    placed_alike.task.placement.clone_from(&stored.spec.task.placement);
+    let mut placed_alike = updated_service.spec.clone();
+    placed_alike.task.placement.clone_from(&stored_service.spec.task.placement);
     let becomes_outdated = |task: &Task| {
-        task.is_desired_to_run() && !view.is_task_outdated(stored, task) && view.is_task_outdated(changed, task)
+        task.is_desired_to_run()
+            && !view.is_task_outdated(stored_service, task)
+            && view.is_task_outdated(updated_service, task)
     };
-    requires_replacement(&stored.spec, &placed_alike)
-        || placed_alike != changed.spec && view.tasks_of_service(&stored.id).any(|task| becomes_outdated(task))
+    requires_replacement(&stored_service.spec, &placed_alike)
+        || placed_alike != updated_service.spec
+            && view.tasks_of_service(&stored_service.id).any(|task| becomes_outdated(task))
 }
 
-/// Copies a setting that changes now into the rollback spec.
-fn copy_if_changed<T: PartialEq + Clone>(rollback: &mut T, present: &T, updated: &T) {
-    if present != updated {
-        rollback.clone_from(updated);
+/// Copies a setting's new value into the rollback spec, if this update changes the setting.
+fn copy_if_changed<T: PartialEq + Clone>(rollback_value: &mut T, current_value: &T, new_value: &T) {
+    if current_value != new_value {
+        rollback_value.clone_from(new_value);
     }
 }
 
 /// Copies the ports that change now into the rollback spec. A port whose target only the update's tasks listen on is part of the update,
 /// and is not copied.
-fn copy_changed_ports(rollback: &mut Vec<PortConfig>, current: &[PortConfig], updated: &[PortConfig]) {
+fn copy_changed_ports(
+    rollback_ports: &mut Vec<PortConfig>,
+    current_ports: &[PortConfig],
+    updated_ports: &[PortConfig],
+) {
     let has_same_target = |ports: &[PortConfig], new_port: &PortConfig| {
         ports.iter().any(|port| (port.protocol, port.target_port) == (new_port.protocol, new_port.target_port))
     };
-    let has_ingress_ports = rollback.iter().any(PortConfig::is_ingress);
+    let has_ingress_ports = rollback_ports.iter().any(PortConfig::is_ingress);
     let should_copy = |new_port: &&PortConfig| {
         has_ingress_ports
-            && !current.contains(new_port)
-            && (has_same_target(rollback, new_port) || !has_same_target(current, new_port))
+            && !current_ports.contains(new_port)
+            && (has_same_target(rollback_ports, new_port) || !has_same_target(current_ports, new_port))
     };
-    let added: Vec<&PortConfig> = updated.iter().filter(should_copy).collect();
-    rollback.retain(|port| updated.contains(port) || !current.contains(port));
-    for new_port in added {
-        if !rollback
-            .iter()
-            .any(|existing| existing == new_port || new_port.published_port != 0 && existing.is_same_port(new_port))
-        {
-            rollback.push(new_port.clone());
+    let added_ports: Vec<&PortConfig> = updated_ports.iter().filter(should_copy).collect();
+    rollback_ports.retain(|port| updated_ports.contains(port) || !current_ports.contains(port));
+    for new_port in added_ports {
+        if !rollback_ports.iter().any(|existing_port| {
+            existing_port == new_port || new_port.published_port != 0 && existing_port.is_same_port(new_port)
+        }) {
+            rollback_ports.push(new_port.clone());
         }
     }
 }
 
 /// Copies the routes that change now into the rollback spec. A route that the update itself added, changed or removed is not copied.
-fn copy_changed_routes(rollback: &mut Vec<String>, current: &[String], updated: &[String]) {
-    if current == updated {
+fn copy_changed_routes(rollback: &mut Vec<String>, current: &[String], updated_routes: &[String]) {
+    if current == updated_routes {
         return;
     }
     let name_of = |route: &String| skep_routes::route_name(route).ok();
@@ -125,37 +131,41 @@ fn copy_changed_routes(rollback: &mut Vec<String>, current: &[String], updated: 
     let changed_by_update: BTreeSet<_> =
         rollback_routes.symmetric_difference(&current_routes).copied().map(name_of).collect();
     rollback.retain(|route| changed_by_update.contains(&name_of(route)));
-    rollback.extend(updated.iter().filter(|route| !changed_by_update.contains(&name_of(route))).cloned());
+    rollback.extend(updated_routes.iter().filter(|route| !changed_by_update.contains(&name_of(route))).cloned());
 }
 
 /// The rollback spec with the service-level settings that were changed during an update. The update's own changes are
 /// still undone.
 fn carry_service_settings_into_rollback(
     mut rollback_spec: ServiceSpec,
-    present: &ServiceSpec,
+    current_spec: &ServiceSpec,
     new_spec: &ServiceSpec,
 ) -> ServiceSpec {
-    copy_if_changed(&mut rollback_spec.update, &present.update, &new_spec.update);
-    copy_if_changed(&mut rollback_spec.rollback, &present.rollback, &new_spec.rollback);
-    copy_if_changed(&mut rollback_spec.autoscale, &present.autoscale, &new_spec.autoscale);
-    copy_if_changed(&mut rollback_spec.rebalance, &present.rebalance, &new_spec.rebalance);
+    copy_if_changed(&mut rollback_spec.update, &current_spec.update, &new_spec.update);
+    copy_if_changed(&mut rollback_spec.rollback, &current_spec.rollback, &new_spec.rollback);
+    copy_if_changed(&mut rollback_spec.autoscale, &current_spec.autoscale, &new_spec.autoscale);
+    copy_if_changed(&mut rollback_spec.rebalance, &current_spec.rebalance, &new_spec.rebalance);
     copy_if_changed(
         &mut rollback_spec.rebalance_parallelism,
-        &present.rebalance_parallelism,
+        &current_spec.rebalance_parallelism,
         &new_spec.rebalance_parallelism,
     );
-    copy_if_changed(&mut rollback_spec.after, &present.after, &new_spec.after);
-    copy_if_changed(&mut rollback_spec.volume_affinity, &present.volume_affinity, &new_spec.volume_affinity);
-    copy_if_changed(&mut rollback_spec.no_volume_affinity, &present.no_volume_affinity, &new_spec.no_volume_affinity);
+    copy_if_changed(&mut rollback_spec.after, &current_spec.after, &new_spec.after);
+    copy_if_changed(&mut rollback_spec.volume_affinity, &current_spec.volume_affinity, &new_spec.volume_affinity);
+    copy_if_changed(
+        &mut rollback_spec.no_volume_affinity,
+        &current_spec.no_volume_affinity,
+        &new_spec.no_volume_affinity,
+    );
     copy_if_changed(
         &mut rollback_spec.move_volumes_on_drain,
-        &present.move_volumes_on_drain,
+        &current_spec.move_volumes_on_drain,
         &new_spec.move_volumes_on_drain,
     );
-    copy_if_changed(&mut rollback_spec.backups, &present.backups, &new_spec.backups);
-    copy_changed_routes(&mut rollback_spec.routes, &present.routes, &new_spec.routes);
-    copy_changed_ports(&mut rollback_spec.endpoint.ports, &present.endpoint.ports, &new_spec.endpoint.ports);
-    let (old_labels, new_labels) = (&present.annotations.labels, &new_spec.annotations.labels);
+    copy_if_changed(&mut rollback_spec.backups, &current_spec.backups, &new_spec.backups);
+    copy_changed_routes(&mut rollback_spec.routes, &current_spec.routes, &new_spec.routes);
+    copy_changed_ports(&mut rollback_spec.endpoint.ports, &current_spec.endpoint.ports, &new_spec.endpoint.ports);
+    let (old_labels, new_labels) = (&current_spec.annotations.labels, &new_spec.annotations.labels);
     let labels = &mut rollback_spec.annotations.labels;
     labels.retain(|key, _| new_labels.contains_key(key) || !old_labels.contains_key(key));
     labels.extend(new_labels.clone().into_iter().filter(|(key, value)| old_labels.get(key) != Some(value)));
@@ -204,21 +214,23 @@ fn carry_into_rollback_spec(rollback_spec: &mut ServiceSpec, current_spec: &Serv
     }
 }
 
-/// The update status of `stored` after a change that replaces no task.
+/// The update status of `stored_service` after a change that replaces no task.
 fn continued_update_status(
     view: &View,
-    stored: &Service,
-    changed: &Service,
+    stored_service: &Service,
+    updated_service: &Service,
     has_failed: bool,
     now_ns: i64,
 ) -> Option<UpdateStatus> {
-    let (status, current_spec, new_spec) = (stored.update_status.clone()?, &stored.spec, &changed.spec);
+    let (status, current_spec, new_spec) =
+        (stored_service.update_status.clone()?, &stored_service.spec, &updated_service.spec);
     let (state, message) = (UpdateState::Updating, UPDATE_IN_PROGRESS.to_owned());
     // Scaling alone does not resume a failed update, because the user needs the added tasks to work.
     let only_scales = current_spec.mode != new_spec.mode
         && ServiceSpec { mode: new_spec.mode, ..current_spec.clone() }.has_same_settings(new_spec);
     let has_old_tasks = || {
-        view.tasks_of_service(&stored.id).any(|task| task.is_desired_to_run() && view.is_task_outdated(changed, task))
+        view.tasks_of_service(&stored_service.id)
+            .any(|task| task.is_desired_to_run() && view.is_task_outdated(updated_service, task))
     };
     match status.state {
         // Existing canary tasks count towards the new canary count.
@@ -230,7 +242,7 @@ fn continued_update_status(
             if only_scales || current_spec.task == new_spec.task && !has_old_tasks() {
                 return Some(status);
             }
-            let since_version = changed.spec_version;
+            let since_version = updated_service.spec_version;
             Some(UpdateStatus { state, message, started_at_ns: now_ns, completed_at_ns: 0, since_version, ..status })
         }
         UpdateState::RollbackPaused if only_scales && has_old_tasks() => Some(status),
@@ -243,29 +255,32 @@ fn canary_count(spec: &ServiceSpec) -> u64 {
 }
 
 /// Returns the service with its update resumed after the canary stage.
-pub(super) fn promote_canary(stored: &Service) -> Result<Service, Error> {
-    let status =
-        stored.update_status.clone().filter(|_| stored.unpromoted_canary_count().is_some()).ok_or_else(|| {
-            let name = stored.name();
-            let remedy = match stored.update_state() {
+pub(super) fn promote_canary(stored_service: &Service) -> Result<Service, Error> {
+    let status = stored_service
+        .update_status
+        .clone()
+        .filter(|_| stored_service.unpromoted_canary_count().is_some())
+        .ok_or_else(|| {
+            let name = stored_service.name();
+            let error_hint = match stored_service.update_state() {
                 UpdateState::Paused => "its update has failed, and `service update` takes it up",
                 _ => "`service update --update-canary` makes one",
             };
-            Error::conflict(format!("service {name} has no canary to promote: {remedy}"))
+            Error::conflict(format!("service {name} has no canary to promote: {error_hint}"))
         })?;
     let (state, message) = (UpdateState::Updating, UPDATE_IN_PROGRESS.into());
     let status = UpdateStatus { state, message, promoted: true, ..status };
-    Ok(Service { update_status: Some(status), ..stored.clone() })
+    Ok(Service { update_status: Some(status), ..stored_service.clone() })
 }
 
 /// The service with its unfinished update rolled back.
-pub(super) fn abort_update(view: &View, stored: &Service, now_ns: i64) -> Result<Service, Error> {
-    match stored.update_state() {
+pub(super) fn abort_update(view: &View, stored_service: &Service, now_ns: i64) -> Result<Service, Error> {
+    match stored_service.update_state() {
         UpdateState::Updating | UpdateState::Paused | UpdateState::Canary => {
-            start_rollback(view, stored, now_ns, "update aborted")
+            start_rollback(view, stored_service, now_ns, "update aborted")
         }
         _ => {
-            let name = stored.name();
+            let name = stored_service.name();
             Err(Error::conflict(format!(
                 "service {name} has no update to abort: `service rollback` reverts the last one"
             )))
@@ -274,26 +289,32 @@ pub(super) fn abort_update(view: &View, stored: &Service, now_ns: i64) -> Result
 }
 
 /// The service with a rollback to its previous spec started.
-pub(super) fn start_rollback(view: &View, stored: &Service, now_ns: i64, message: &str) -> Result<Service, Error> {
-    let Some(mut previous) = stored.previous_spec.clone() else {
+pub(super) fn start_rollback(
+    view: &View,
+    stored_service: &Service,
+    now_ns: i64,
+    message: &str,
+) -> Result<Service, Error> {
+    let Some(mut previous_spec) = stored_service.previous_spec.clone() else {
         return Err(Error::conflict(format!(
             "service {} does not have a previous spec: it was never updated, or its update was rolled back",
-            stored.name()
+            stored_service.name()
         )));
     };
-    spec::check_service(view, &mut previous, Some(&stored.id)).map_err(|error| rollback_error(stored, &error))?;
-    view.force_update_to_change_egress(&stored.spec, &mut previous);
-    let mut service = stored.clone();
+    spec::check_service(view, &mut previous_spec, Some(&stored_service.id))
+        .map_err(|error| rollback_error(stored_service, &error))?;
+    view.force_update_to_change_egress(&stored_service.spec, &mut previous_spec);
+    let mut service = stored_service.clone();
     // Do not keep a held-back spec as the previous one. A second rollback would give it to all tasks, bypassing its canary and its
     // dependencies.
-    (service.previous_spec, service.previous_spec_version) = match is_held_back(view, stored) {
+    (service.previous_spec, service.previous_spec_version) = match is_held_back(view, stored_service) {
         true => (None, 0),
-        false => (Some(stored.spec.clone()), stored.spec_version),
+        false => (Some(stored_service.spec.clone()), stored_service.spec_version),
     };
-    if previous.mode != stored.spec.mode || previous.autoscale.is_none() {
+    if previous_spec.mode != stored_service.spec.mode || previous_spec.autoscale.is_none() {
         service.autoscale = None;
     }
-    service.spec = previous;
+    service.spec = previous_spec;
     service.spec_version = view.version() + 1;
     service.update_status = Some(UpdateStatus {
         state: UpdateState::RollbackStarted,

@@ -15,7 +15,7 @@ use crate::store::{ProposeError, View};
 use crate::timing::usage_sample_intervals;
 use crate::usage::UsageByNode;
 
-/// Responses buffered; a slower client reads stale samples.
+/// The number of usage responses buffered for a client. A client that reads too slowly gets stale samples.
 const QUEUE: usize = 1;
 
 impl ControlService {
@@ -35,8 +35,8 @@ async fn stream_usage(
 ) {
     let subscription = control.usage_hub.subscribe();
     for interval in usage_sample_intervals() {
-        let sums = filter.sum_usage_by_scope(&control.store.view(), &subscription.latest_reports());
-        if sender.send(Ok(WatchUsageResponse { sums })).await.is_err() {
+        let usage_totals = filter.sum_usage_by_scope(&control.store.view(), &subscription.latest_reports());
+        if sender.send(Ok(WatchUsageResponse { sums: usage_totals })).await.is_err() {
             return;
         }
         // Cancel safe: all arms only wait.
@@ -71,26 +71,27 @@ impl UsageFilter {
     }
 
     fn sum_usage_by_scope(&self, view: &View, reports: &UsageByNode) -> Vec<UsageSum> {
-        let mut sums: Vec<UsageSum> = match self.scope {
+        let mut usage_totals: Vec<UsageSum> = match self.scope {
             UsageScope::Services => {
                 let services = view
                     .services()
                     .values()
                     .filter(|it| !it.pending_delete && refs::matches_id_filter(&self.ids, &it.id));
-                let sum = |id: &str, name: &str| sum_usage(view, reports, id, name, view.tasks_of_service(id));
-                services.map(|service| sum(&service.id, service.name())).collect()
+                let compute_total =
+                    |id: &str, name: &str| sum_usage(view, reports, id, name, view.tasks_of_service(id));
+                services.map(|service| compute_total(&service.id, service.name())).collect()
             }
             UsageScope::Nodes => {
                 let nodes = view.nodes().values().filter(|node| refs::matches_id_filter(&self.ids, &node.id));
-                let sum = |node: &Node| UsageSum {
+                let compute_total = |node: &Node| UsageSum {
                     memory_limit_bytes: node_memory_bytes(node),
                     ..sum_usage(view, reports, &node.id, node.hostname(), view.tasks_of_node(&node.id))
                 };
-                nodes.map(|node| sum(node)).collect()
+                nodes.map(|node| compute_total(node)).collect()
             }
         };
-        sums.sort_by(|a, b| (&a.name, &a.id).cmp(&(&b.name, &b.id)));
-        sums
+        usage_totals.sort_by(|a, b| (&a.name, &a.id).cmp(&(&b.name, &b.id)));
+        usage_totals
     }
 }
 
@@ -106,25 +107,26 @@ fn sum_usage<'a>(
     name: &str,
     tasks: impl Iterator<Item = &'a Arc<Task>>,
 ) -> UsageSum {
-    let mut sum = UsageSum { id: id.to_owned(), name: name.to_owned(), ..UsageSum::default() };
+    let mut usage_total = UsageSum { id: id.to_owned(), name: name.to_owned(), ..UsageSum::default() };
     for task in tasks {
         let has_ended = matches!(task.state(), TaskState::Complete | TaskState::Failed | TaskState::Rejected);
-        sum.restarts += u64::from(has_ended && task.job_iteration.is_none());
+        usage_total.restarts += u64::from(has_ended && task.job_iteration.is_none());
         let node = view.nodes().get(&task.node_id).filter(|node| !node.is_down());
         let Some(node) = node.filter(|_| task.state() == TaskState::Running) else { continue };
-        sum.running += 1;
+        usage_total.running += 1;
         let limit = task.spec.resources.limits.memory_bytes.max(0).unsigned_abs();
-        sum.memory_limit_bytes += if limit == 0 { node_memory_bytes(node) } else { limit.min(node_memory_bytes(node)) };
+        usage_total.memory_limit_bytes +=
+            if limit == 0 { node_memory_bytes(node) } else { limit.min(node_memory_bytes(node)) };
         let Some(usage) = reports.get(&task.node_id).and_then(|node_usage| node_usage.get(&task.id)) else { continue };
-        sum.measured += 1;
-        sum.nano_cpus += usage.nano_cpus;
-        sum.memory_bytes += usage.memory_bytes;
-        sum.received_bytes += usage.received_bytes;
-        sum.sent_bytes += usage.sent_bytes;
-        sum.read_bytes += usage.read_bytes;
-        sum.written_bytes += usage.written_bytes;
+        usage_total.measured += 1;
+        usage_total.nano_cpus += usage.nano_cpus;
+        usage_total.memory_bytes += usage.memory_bytes;
+        usage_total.received_bytes += usage.received_bytes;
+        usage_total.sent_bytes += usage.sent_bytes;
+        usage_total.read_bytes += usage.read_bytes;
+        usage_total.written_bytes += usage.written_bytes;
     }
-    sum
+    usage_total
 }
 
 #[cfg(test)]

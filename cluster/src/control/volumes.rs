@@ -68,12 +68,12 @@ impl ControlService {
             require_level(view, VOLUMES_SINCE, "a volume operation")?;
             let view = &with_current_copies(view);
             let nodes = (resolve_current_node(view, &request.from)?, resolve_current_node(view, &request.to)?);
-            let planned = plan_operations(view, &request, nodes, self.env.clock.now_ns())?;
-            let with_id = |operation| {
+            let planned_operations = plan_operations(view, &request, nodes, self.env.clock.now_ns())?;
+            let assign_id = |operation| {
                 let id = self.env.chance.id();
                 (create(VolumeOperation { id: id.clone(), ..operation }), id)
             };
-            Ok(planned.into_iter().map(with_id).unzip())
+            Ok(planned_operations.into_iter().map(assign_id).unzip())
         });
         Ok(StartOperationResponse { ids: ids.await? })
     }
@@ -113,8 +113,8 @@ impl ControlService {
     }
 }
 
-pub(super) fn require_level(view: &View, level: u32, feature: &str) -> Result<(), Error> {
-    require_min_schema_level(view, level, feature).map_err(|error| Error::conflict(error.to_string()))
+pub(super) fn require_level(view: &View, schema_level: u32, feature: &str) -> Result<(), Error> {
+    require_min_schema_level(view, schema_level, feature).map_err(|error| Error::conflict(error.to_string()))
 }
 
 /// Resolves a node reference; `None` if it is empty. A host that has rejoined the swarm has two nodes with its name, and this returns the
@@ -124,15 +124,15 @@ pub(super) fn resolve_current_node<'a>(view: &'a View, reference: &str) -> Resul
         return Ok(None);
     }
     let node = refs::resolve_node(view, reference).or_else(|error| {
-        let ready =
+        let ready_nodes =
             view.nodes().values().filter(|node| node.hostname() == reference && node.status.state == NodeState::Ready);
-        ready.exactly_one().cloned().map_err(|_| error)
+        ready_nodes.exactly_one().cloned().map_err(|_| error)
     })?;
     Ok(view.node(&node.id))
 }
 
 fn volume_status(view: &View, copy: &VolumeCopy) -> VolumeStatus {
-    // A service's copy of this setting may not have been updated yet.
+    // Read the default volume affinity from the cluster spec, because a service's copy of it may not have been updated yet.
     let default_volume_affinity = view.cluster().is_some_and(|cluster| cluster.spec.default_volume_affinity);
     let users = view.recorded_users(copy).into_iter().map(|(service, slot)| VolumeUser {
         service: service.name().to_owned(),

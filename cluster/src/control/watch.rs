@@ -51,10 +51,10 @@ async fn stream_changes<T: Send>(
     build_response: impl Fn(Option<&View>, &View) -> Option<T> + Send,
     is_last: fn(&T) -> bool,
 ) {
-    let mut views = control.store.watch();
+    let mut view_updates = control.store.watch();
     let mut previous_view: Option<Arc<View>> = None;
     loop {
-        let view = views.borrow_and_update().clone();
+        let view = view_updates.borrow_and_update().clone();
         let response = build_response(previous_view.as_deref(), &view);
         previous_view = Some(view);
         if let Some(response) = response {
@@ -70,7 +70,7 @@ async fn stream_changes<T: Send>(
                 let _ = sender.send(Err(super::propose_error_to_api(&ProposeError::NoQuorum))).await;
                 return;
             }
-            changed = views.changed() => if changed.is_err() { return },
+            changed = view_updates.changed() => if changed.is_err() { return },
         }
     }
 }
@@ -82,19 +82,21 @@ fn full_snapshot(view: &View, id: &ServiceId) -> WatchServiceResponse {
 }
 
 /// The changes since an older state; `None` if none concerns the service.
-fn service_changes_since(before: &View, view: &View, id: &ServiceId) -> Option<WatchServiceResponse> {
-    let Some(changed) = view.objects_changed_since(before.version()) else { return Some(full_snapshot(view, id)) };
+fn service_changes_since(previous_view: &View, view: &View, id: &ServiceId) -> Option<WatchServiceResponse> {
+    let Some(changed_objects) = view.objects_changed_since(previous_view.version()) else {
+        return Some(full_snapshot(view, id));
+    };
     let service_task =
         |view: &View, task: &TaskId| view.tasks().get(task).filter(|task| task.service_id == *id).cloned();
-    let tasks: Vec<Arc<Task>> = changed.tasks.iter().filter_map(|task| service_task(view, task)).collect();
-    let is_gone = |task: &&TaskId| service_task(view, task).is_none() && service_task(before, task).is_some();
-    let gone_task_ids: Vec<String> = changed.tasks.iter().filter(is_gone).map(ToString::to_string).collect();
+    let tasks: Vec<Arc<Task>> = changed_objects.tasks.iter().filter_map(|task| service_task(view, task)).collect();
+    let is_gone = |task: &&TaskId| service_task(view, task).is_none() && service_task(previous_view, task).is_some();
+    let gone_task_ids: Vec<String> = changed_objects.tasks.iter().filter(is_gone).map(ToString::to_string).collect();
     let has_task = |node: &&NodeId| view.tasks_of_node(node).any(|task| task.service_id == *id);
-    // A node is sent with its first task.
+    // The watcher receives a node's object together with the service's first task on that node.
     let node_ids: BTreeSet<&NodeId> =
-        changed.nodes.iter().filter(has_task).chain(tasks.iter().map(|task| &task.node_id)).collect();
+        changed_objects.nodes.iter().filter(has_task).chain(tasks.iter().map(|task| &task.node_id)).collect();
     let is_unchanged =
-        !changed.services.contains(id) && tasks.is_empty() && gone_task_ids.is_empty() && node_ids.is_empty();
+        !changed_objects.services.contains(id) && tasks.is_empty() && gone_task_ids.is_empty() && node_ids.is_empty();
     let build_response = || build_watch_response(view, id, tasks.iter(), node_ids);
     (!is_unchanged).then(|| WatchServiceResponse { changes: true, gone_task_ids, ..build_response() })
 }

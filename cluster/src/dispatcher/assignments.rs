@@ -11,12 +11,12 @@ use crate::model::{Assignment, AssignmentKey, Assignments, Batch, Change, Networ
 /// Secret and config contents are sent in chunks of about this many bytes, because message size is limited.
 const BLOB_BYTES_MAX: usize = 16 << 20;
 
-/// One message to a node.
+/// One assignment update message from the leader to a node.
 #[derive(Debug)]
 pub(crate) struct AssignmentUpdate {
     /// The changes specific to this node.
     pub(super) batch: Batch,
-    /// The changes to its networks' tables and its proxy's configuration, sent after the batch.
+    /// The changes to the node's network tables and proxy configuration, sent after the node-specific changes.
     shared: Vec<EncodedChanges>,
 }
 
@@ -86,20 +86,22 @@ impl SentAssignments {
         self.build_update(changes, shared_changes)
     }
 
-    fn diff_node_assignments(&mut self, mut desired: Assignments) -> Vec<Change> {
-        self.defer_excess_secrets(&mut desired);
-        let (mut changes, mut puts) = (Vec::new(), Vec::new());
-        for pair in self.node_assignments.iter().merge_join_by(&desired, |(sent, _), (key, _)| sent.cmp(key)) {
+    fn diff_node_assignments(&mut self, mut desired_assignments: Assignments) -> Vec<Change> {
+        self.defer_excess_secrets(&mut desired_assignments);
+        let (mut changes, mut upserts) = (Vec::new(), Vec::new());
+        for pair in
+            self.node_assignments.iter().merge_join_by(&desired_assignments, |(sent, _), (key, _)| sent.cmp(key))
+        {
             match pair {
                 EitherOrBoth::Left((key, _)) => changes.push(Change::Remove(key.clone())),
                 EitherOrBoth::Both((_, sent), (_, assignment)) if sent.has_same_content(assignment) => {}
                 EitherOrBoth::Both(_, (_, assignment)) | EitherOrBoth::Right((_, assignment)) => {
-                    puts.push(Change::Put(assignment.clone()));
+                    upserts.push(Change::Put(assignment.clone()));
                 }
             }
         }
-        changes.append(&mut puts);
-        self.node_assignments = desired;
+        changes.append(&mut upserts);
+        self.node_assignments = desired_assignments;
         changes
     }
 
@@ -110,39 +112,39 @@ impl SentAssignments {
         tables: BTreeMap<NetworkId, Table>,
         changes: &mut Vec<Change>,
     ) -> Vec<EncodedChanges> {
-        let removed = self.tables.iter().filter(|(network, _)| !tables.contains_key(*network));
-        changes.extend(removed.flat_map(|(_, table)| table.changes_removing_all_entries()));
+        let removed_tables = self.tables.iter().filter(|(network, _)| !tables.contains_key(*network));
+        changes.extend(removed_tables.flat_map(|(_, table)| table.changes_removing_all_entries()));
         let deltas =
             tables.iter().filter_map(|(network, table)| table.changes_since(self.tables.get(network))).collect();
         self.tables = tables;
         deltas
     }
 
-    fn build_update(&mut self, changes: Vec<Change>, shared: Vec<EncodedChanges>) -> Option<AssignmentUpdate> {
-        let is_first = self.is_empty();
-        if changes.is_empty() && shared.is_empty() && !is_first {
+    fn build_update(&mut self, changes: Vec<Change>, shared_changes: Vec<EncodedChanges>) -> Option<AssignmentUpdate> {
+        let is_first_update = self.is_empty();
+        if changes.is_empty() && shared_changes.is_empty() && !is_first_update {
             return None;
         }
         let applies_to = self.sequence.to_string();
         self.sequence += 1;
-        self.shared.clone_from(&shared);
-        let batch = Batch { complete: is_first, applies_to, results_in: self.sequence.to_string(), changes };
-        Some(AssignmentUpdate { batch, shared })
+        self.shared.clone_from(&shared_changes);
+        let batch = Batch { complete: is_first_update, applies_to, results_in: self.sequence.to_string(), changes };
+        Some(AssignmentUpdate { batch, shared: shared_changes })
     }
 
     /// Leaves out secrets and configs that would make the message too large: their tasks wait for them anyway.
-    fn defer_excess_secrets(&mut self, desired: &mut Assignments) {
+    fn defer_excess_secrets(&mut self, desired_assignments: &mut Assignments) {
         let mut bytes = 0;
-        let original_count = desired.len();
-        desired.retain(|key, assignment| match assignment {
+        let original_count = desired_assignments.len();
+        desired_assignments.retain(|key, assignment| match assignment {
             Assignment::Blob(secret) if !self.node_assignments.contains_key(key) => {
-                let fits = bytes == 0 || bytes + secret.data.len() <= BLOB_BYTES_MAX;
-                bytes += if fits { secret.data.len() } else { 0 };
-                fits
+                let fits_in_message = bytes == 0 || bytes + secret.data.len() <= BLOB_BYTES_MAX;
+                bytes += if fits_in_message { secret.data.len() } else { 0 };
+                fits_in_message
             }
             _ => true,
         });
-        self.has_more = desired.len() < original_count;
+        self.has_more = desired_assignments.len() < original_count;
     }
 }
 

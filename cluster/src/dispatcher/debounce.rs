@@ -28,7 +28,8 @@ impl Default for Debouncer {
 impl Debouncer {
     /// How long to wait for more changes, now that one has arrived.
     pub(super) fn next_batch_delay(&mut self, view: &View, now: Instant) -> Duration {
-        let has_paused = self.last.replace(now).is_none_or(|last| now.saturating_duration_since(last) >= PAUSE);
+        let has_paused =
+            self.last.replace(now).is_none_or(|last_change| now.saturating_duration_since(last_change) >= PAUSE);
         if self.haste.try_skip_debounce(view, now, has_paused) { FAST_DELAY } else { BATCH_DELAY }
     }
 

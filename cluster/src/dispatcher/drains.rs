@@ -22,7 +22,7 @@ const PENDING_SETS_MAX: usize = 256;
 /// Milliseconds between checks whether a proxy's agent has a session again.
 const SESSION_POLL_MS: u64 = 100;
 
-/// How much of the network state sent to a node it has applied.
+/// Tracks how much of the network state that the leader sent to a node has been applied there.
 #[derive(Debug, Default)]
 pub(super) struct ApplyProgress {
     /// Whether the node acknowledges the assignment sets that it has applied.
@@ -38,8 +38,8 @@ pub(super) struct ApplyProgress {
 
 impl ApplyProgress {
     /// Progress of a node that has been sent nothing.
-    pub(super) fn new(acknowledges: bool) -> Self {
-        Self { acknowledges, ..Self::default() }
+    pub(super) fn new(sends_acks: bool) -> Self {
+        Self { acknowledges: sends_acks, ..Self::default() }
     }
 
     /// Records that the tables of `version` were sent. `set_number` is the number of the assignment set that changes the node's networks,
@@ -48,7 +48,7 @@ impl ApplyProgress {
         if let Some(set_number) = set_number.filter(|_| self.acknowledges) {
             let is_full = self.pending.len() >= PENDING_SETS_MAX;
             match self.pending.back_mut().filter(|_| is_full) {
-                Some(last) => last.1 = set_number,
+                Some(last_pending) => last_pending.1 = set_number,
                 None => self.pending.push_back((self.sent_version, set_number)),
             }
         }
@@ -63,7 +63,7 @@ impl ApplyProgress {
         }
     }
 
-    /// Whether the node has applied, or at least been sent, the tables of `version`.
+    /// Whether the node has applied, or at least been sent, the network tables of store version `version`.
     fn has_applied_version(&self, version: u64) -> bool {
         self.sent_version >= version
             && self.pending.front().is_none_or(|(applied_version, _)| *applied_version >= version)
@@ -94,9 +94,9 @@ impl Shared {
     /// Waits until no node in session sends new connections to the task, which the store records as stopping. Returns
     /// true if some node does not acknowledge, or not in time.
     pub(super) async fn wait_for_task_drained(&self, task: &Arc<Task>) -> bool {
-        let unconfirmed = self.stop.run_until_cancelled(self.wait_for_acknowledgements(task)).await;
+        let is_unconfirmed = self.stop.run_until_cancelled(self.wait_for_acknowledgements(task)).await;
         // Losing leadership ends every session, although the nodes may still route to the task.
-        unconfirmed.unwrap_or(true) || self.stop.is_cancelled()
+        is_unconfirmed.unwrap_or(true) || self.stop.is_cancelled()
     }
 
     async fn wait_for_acknowledgements(&self, task: &Task) -> bool {
@@ -107,31 +107,31 @@ impl Shared {
         else {
             return true;
         };
-        let (mut is_unconfirmed, mut balancer_waits, mut proxies) = (false, Vec::new(), Vec::new());
+        let (mut is_unconfirmed, mut balancer_waits, mut proxy_acks) = (false, Vec::new(), Vec::new());
         for network in &task.networks {
             let Some(version) = tables.network_table(&network.network_id).map(Table::version) else { continue };
             for node in tables.view().nodes_of_network(&network.network_id) {
                 if !task.endpoint.route_ports.is_empty() && tables.proxy_nodes().contains(&node.id) {
-                    proxies.push(self.wait_for_proxy(&node.id, version));
+                    proxy_acks.push(self.wait_for_proxy(&node.id, version));
                     continue;
                 }
                 let Some(session) = self.sessions.session_of(&node.id) else { continue };
                 is_unconfirmed |= !session.progress.borrow().acknowledges;
-                let acknowledged = async move {
+                let wait_for_ack = async move {
                     let timeout = self.env.clock.sleep(self.timing.drain_timeout()).map(|()| {
                         tracing::warn!(node.id = %node.id, "timed out waiting for the node to update its load \
                          balancer; it may still send connections to stopping tasks");
                     });
                     tokio::select! {
-                        acknowledged = wait_for_applied_version(&session.progress, version, timeout) => acknowledged,
+                        wait_for_ack = wait_for_applied_version(&session.progress, version, timeout) => wait_for_ack,
                         () = session.ended.cancelled() => true,
                     }
                 };
-                balancer_waits.push(acknowledged);
+                balancer_waits.push(wait_for_ack);
             }
         }
-        let (balancers, proxies) = tokio::join!(join_all(balancer_waits), join_all(proxies));
-        balancers.contains(&false) || proxies.contains(&false) || is_unconfirmed
+        let (balancer_acks, proxy_acks) = tokio::join!(join_all(balancer_waits), join_all(proxy_acks));
+        balancer_acks.contains(&false) || proxy_acks.contains(&false) || is_unconfirmed
     }
 
     /// Whether a node with a proxy applies the tables of `version`, or is marked as down, in time. The end of a session does
@@ -163,7 +163,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tables_version_is_applied_once_the_node_acknowledges_all_its_batches() {
+    fn network_tables_count_as_applied_once_the_node_acknowledges_all_their_batches() {
         let mut node = ApplyProgress::new(true);
         node.record_sent(10, Some(1));
         assert!(!node.has_applied_version(10));
@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn pending_acks_are_bounded_and_nodes_without_acks_count_as_applied() {
+    fn dispatcher_bounds_pending_acks_and_does_not_wait_for_nodes_without_ack_support() {
         let (mut stuck, mut silent) = (ApplyProgress::new(true), ApplyProgress::new(false));
         for version in 1..10_000 {
             stuck.record_sent(version, Some(version));

@@ -47,8 +47,8 @@ impl Shared {
         let ip = caller.addr?.ip().to_canonical();
         let source_address = node.display_address(ip);
         let raft_address = node.manager_status.as_ref().and_then(|status| status.addr.parse::<SocketAddr>().ok());
-        let is_known = node.status.addr.parse::<IpAddr>().ok() == Some(source_address)
+        let is_known_address = node.status.addr.parse::<IpAddr>().ok() == Some(source_address)
             || raft_address.is_some_and(|addr| addr.ip() == source_address);
-        (!is_known && self.sessions.has_session_elsewhere(&node.id, ip)).then(|| node.status.addr.clone())
+        (!is_known_address && self.sessions.has_session_elsewhere(&node.id, ip)).then(|| node.status.addr.clone())
     }
 }

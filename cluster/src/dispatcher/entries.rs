@@ -19,7 +19,7 @@ const TEMPLATE_BYTES_MAX: usize = 4096;
 /// The longest DNS name (RFC 1035).
 const NAME_BYTES_MAX: usize = 253;
 
-/// The entries of those `objects` that exist in `view`.
+/// Builds the network table entries for those of `objects` that exist in `view`.
 pub(super) fn build_network_entries(view: &View, objects: &ChangedObjects) -> Assignments {
     let mut entries = EntriesBuilder { view, all: Assignments::new() };
     objects.services.iter().filter_map(|id| view.services().get(id)).for_each(|object| entries.add_service(object));
@@ -109,7 +109,7 @@ impl EntriesBuilder<'_> {
         }
         let (view, name, networks) = (self.view, service.name(), &service.spec.task.networks);
         let endpoint = service.endpoint.clone().unwrap_or_default();
-        let vip_on = |network: &str| {
+        let vip_on_network = |network: &str| {
             let vip = endpoint.virtual_ip_on(network);
             vip.filter(|_| endpoint.mode == EndpointMode::Vip).map(strip_prefix_len).unwrap_or_default()
         };
@@ -118,7 +118,7 @@ impl EntriesBuilder<'_> {
                 network_id: network.clone(),
                 service_id: service.id.clone(),
                 name: name.to_owned(),
-                vip: vip_on(network),
+                vip: vip_on_network(network),
                 aliases,
                 ports,
                 balance: service.spec.endpoint.balance,
@@ -170,7 +170,7 @@ impl EntriesBuilder<'_> {
             return;
         }
         let is_reachable = node_reachability(self.view, &task.node_id).is_some_and(|(_, is_reachable)| is_reachable);
-        let running = task.state() == TaskState::Running && is_reachable;
+        let is_running = task.state() == TaskState::Running && is_reachable;
         let should_serve = task.is_desired_to_run() && !task.status.draining;
         let hostname = task_hostname(self.view, task);
         for network in task.networks.iter().filter(|n| !n.address.is_empty()) {
@@ -185,8 +185,8 @@ impl EntriesBuilder<'_> {
                 node_id: task.node_id.clone(),
                 service_id: task.service_id.clone(),
                 task_id: task.id.clone(),
-                serving: running && should_serve,
-                draining: running && !should_serve,
+                serving: is_running && should_serve,
+                draining: is_running && !should_serve,
                 route_ports,
                 names: names.map(str::to_owned).collect(),
                 ..NetworkEndpoint::default()
@@ -202,8 +202,8 @@ impl EntriesBuilder<'_> {
             return BTreeMap::new();
         }
         let Some(service) = view.services().get(&task.service_id) else { return BTreeMap::new() };
-        let targets = service.route_ports().iter().map(|usage| usage.port).dedup();
-        targets.filter_map(|target| Some((target, serving_port(service, task, target)?))).collect()
+        let target_ports = service.route_ports().iter().map(|usage| usage.port).dedup();
+        target_ports.filter_map(|target| Some((target, serving_port(service, task, target)?))).collect()
     }
 
     fn add_attachment(&mut self, attachment: &Attachment) {

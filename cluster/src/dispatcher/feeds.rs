@@ -31,27 +31,27 @@ impl Shared {
         result.inspect_err(|error| tracing::error!(%error, "{failure_message}")).ok()
     }
 
-    /// Keeps the tables at the newest view and wakes the affected sessions, for as long as it is polled.
+    /// Keeps the tables that are distributed to nodes in sync with the store, and wakes the affected sessions, for as long as it is polled.
     pub(super) async fn sync_tables_with_store(&self) {
-        let mut watch = self.store.watch();
-        let view = watch.borrow_and_update().clone();
+        let mut store_watch = self.store.watch();
+        let view = store_watch.borrow_and_update().clone();
         let Some(mut directory) = self.run_blocking(|| Directory::new(view)).await else { return };
         self.tables.send_replace(Arc::new(directory.tables()));
         self.sessions.notify_affected_sessions(&AffectedNodes::All);
         let (clock, mut debouncer) = (&self.env.clock, Debouncer::default());
-        while watch.changed().await.is_ok() {
-            let delay = debouncer.next_batch_delay(&watch.borrow(), clock.instant());
+        while store_watch.changed().await.is_ok() {
+            let delay = debouncer.next_batch_delay(&store_watch.borrow(), clock.instant());
             clock.sleep(delay).await;
-            let view = watch.borrow_and_update().clone();
-            let advanced = self.run_blocking(move || {
-                let affected = directory.advance_to_view(view);
-                (directory, affected)
+            let view = store_watch.borrow_and_update().clone();
+            let updated_directory = self.run_blocking(move || {
+                let affected_nodes = directory.advance_to_view(view);
+                (directory, affected_nodes)
             });
-            let Some((advanced, affected)) = advanced.await else { return };
-            directory = advanced;
+            let Some((updated_directory, affected_nodes)) = updated_directory.await else { return };
+            directory = updated_directory;
             // Publish the tables before waking their readers.
             self.tables.send_replace(Arc::new(directory.tables()));
-            self.sessions.notify_affected_sessions(&affected);
+            self.sessions.notify_affected_sessions(&affected_nodes);
         }
     }
 
@@ -94,22 +94,30 @@ struct SessionSnapshot {
 }
 
 impl SessionSnapshot {
-    fn new(tables: &Tables, object: &Arc<Node>, is_usage_watched: bool) -> Self {
-        let mut node = api::Node::from(Node::clone(object));
+    fn new(tables: &Tables, stored_node: &Arc<Node>, is_usage_watched: bool) -> Self {
+        let mut node = api::Node::from(Node::clone(stored_node));
         // Omit the fields that change with every registration, which the node does not need.
         node.meta = None;
         node.description = None;
         node.status = None;
         node.authority = None;
-        let attached_networks =
-            object.attachments.iter().filter_map(|attachment| tables.view().networks().get(&attachment.network_id));
-        let encrypts = attached_networks.into_iter().any(|network| network.is_encrypted());
-        Self { object: object.clone(), node, common: tables.cluster_settings().clone(), encrypts, is_usage_watched }
+        let attached_networks = stored_node
+            .attachments
+            .iter()
+            .filter_map(|attachment| tables.view().networks().get(&attachment.network_id));
+        let uses_encryption = attached_networks.into_iter().any(|network| network.is_encrypted());
+        Self {
+            object: stored_node.clone(),
+            node,
+            common: tables.cluster_settings().clone(),
+            encrypts: uses_encryption,
+            is_usage_watched,
+        }
     }
 
     /// Whether the node object, the cluster settings and the usage flag are unchanged since this snapshot was taken.
-    fn is_up_to_date(&self, tables: &Tables, object: &Arc<Node>, is_usage_watched: bool) -> bool {
-        Arc::ptr_eq(&self.object, object)
+    fn is_up_to_date(&self, tables: &Tables, stored_node: &Arc<Node>, is_usage_watched: bool) -> bool {
+        Arc::ptr_eq(&self.object, stored_node)
             && Arc::ptr_eq(&self.common, tables.cluster_settings())
             && self.is_usage_watched == is_usage_watched
     }
@@ -141,17 +149,18 @@ impl SessionSnapshot {
 
 /// Sends session messages: once the tables reach `version`, and whenever the message changes.
 pub(super) async fn stream_session_messages(
-    shared: &Shared,
+    dispatcher_state: &Shared,
     node_id: &NodeId,
     session: &Session,
     version: u64,
     sender: Sender<SessionMessage>,
 ) {
-    let (mut updates, mut usage_watchers) = (session.updates.subscribe(), shared.usage_hub.watch_subscriber_count());
+    let (mut updates, mut usage_watchers) =
+        (session.updates.subscribe(), dispatcher_state.usage_hub.watch_subscriber_count());
     let mut last_sent: Option<SessionSnapshot> = None;
-    while let Some(tables) = shared.wait_for_tables_version(version, session, &sender).await {
+    while let Some(tables) = dispatcher_state.wait_for_tables_version(version, session, &sender).await {
         let Some(node) = tables.view().nodes().get(node_id) else {
-            shared.sessions.remove_node_session(node_id);
+            dispatcher_state.sessions.remove_node_session(node_id);
             // The node may have closed the stream already.
             let _ = sender.send(Err(Status::not_found(crate::error::node_removed_message(node_id)))).await;
             return;
@@ -168,7 +177,7 @@ pub(super) async fn stream_session_messages(
         // Cancel safe: both arms only wait.
         tokio::select! {
             goes_on = wait_for_update(&mut updates, session, &sender) => if !goes_on { return },
-            // This cannot fail, because `shared` holds the sender.
+            // This cannot fail, because `dispatcher_state` holds the sender.
             _ = usage_watchers.changed() => {}
         }
     }
@@ -176,56 +185,56 @@ pub(super) async fn stream_session_messages(
 
 /// Feeds an assignments stream: the complete set, then increments.
 pub(super) async fn send_assignments(
-    shared: Arc<Shared>,
+    dispatcher_state: Arc<Shared>,
     node_id: NodeId,
     session: Session,
     version: u64,
     sender: Sender<SplicedAssignments>,
 ) {
     let mut updates = session.updates.subscribe();
-    let mut sent = SentAssignments::default();
+    let mut sent_assignments = SentAssignments::default();
     loop {
-        let Some(tables) = shared.wait_for_tables_version(version, &session, &sender).await else { return };
-        let message = if sent.is_empty() {
+        let Some(tables) = dispatcher_state.wait_for_tables_version(version, &session, &sender).await else { return };
+        let message = if sent_assignments.is_empty() {
             // The semaphore is never closed.
-            let _permit = shared.complete_sets.acquire().await;
+            let _permit = dispatcher_state.complete_sets.acquire().await;
             // The tables may have changed while this task waited for the permit.
-            let (tables, node_id) = (shared.tables.borrow().clone(), node_id.clone());
+            let (tables, node_id) = (dispatcher_state.tables.borrow().clone(), node_id.clone());
             let session = session.clone();
-            let complete = shared.run_blocking(move || {
-                let message = message(&mut sent, &tables, &node_id, &session);
-                (sent, message)
+            let full_update = dispatcher_state.run_blocking(move || {
+                let message = message(&mut sent_assignments, &tables, &node_id, &session);
+                (sent_assignments, message)
             });
-            let Some((initial_state, message)) = complete.await else { return };
-            sent = initial_state;
+            let Some((initial_state, message)) = full_update.await else { return };
+            sent_assignments = initial_state;
             message
         } else {
-            message(&mut sent, &tables, &node_id, &session)
+            message(&mut sent_assignments, &tables, &node_id, &session)
         };
         if let Some(message) = message
             && sender.send(Ok(message)).await.is_err()
         {
             return;
         }
-        if sent.has_more {
+        if sent_assignments.has_more {
             continue;
         }
         // Cancel safe: both arms only wait.
         tokio::select! {
             goes_on = wait_for_update(&mut updates, &session, &sender) => if !goes_on { return },
-            () = shared.env.clock.sleep(REFRESH_INTERVAL) => sent.invalidate_cached_assignments(),
+            () = dispatcher_state.env.clock.sleep(REFRESH_INTERVAL) => sent_assignments.invalidate_cached_assignments(),
         }
     }
 }
 
 fn message(
-    sent: &mut SentAssignments,
+    sent_assignments: &mut SentAssignments,
     tables: &Tables,
     node_id: &NodeId,
     session: &Session,
 ) -> Option<SplicedAssignments> {
-    let update = sent.compute_next_update(tables, node_id);
-    let set_number = update.as_ref().filter(|update| update.affects_networks()).map(|_| sent.sequence);
+    let update = sent_assignments.compute_next_update(tables, node_id);
+    let set_number = update.as_ref().filter(|update| update.affects_networks()).map(|_| sent_assignments.sequence);
     session.progress.send_modify(|progress| progress.record_sent(tables.view().version(), set_number));
     let update = update?;
     log_sent_tasks(&update.batch);
@@ -234,12 +243,13 @@ fn message(
 
 fn log_sent_tasks(batch: &Batch) {
     for change in &batch.changes {
-        let (task, remove) = match change {
+        let (task, is_removal) = match change {
             Change::Put(Assignment::Task(task)) => (&task.id, false),
             Change::Remove(AssignmentKey::Task(id)) => (id, true),
             _ => continue,
         };
-        tracing::debug_span!("task", task.id = %task).in_scope(|| tracing::debug!(remove, "sent to its node"));
+        tracing::debug_span!("task", task.id = %task)
+            .in_scope(|| tracing::debug!(remove = is_removal, "sent to its node"));
     }
 }
 

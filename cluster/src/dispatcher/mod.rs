@@ -98,13 +98,13 @@ struct Shared {
 }
 
 impl Dispatcher {
-    /// A dispatcher over `store`, for as long as this manager leads (until `stop`).
-    pub(crate) fn new(store: Arc<dyn Store>, timing: Timing, env: AgentEnv, stop: CancellationToken) -> Self {
+    /// A dispatcher over `store`, for as long as this manager leads (until `stop_token`).
+    pub(crate) fn new(store: Arc<dyn Store>, timing: Timing, env: AgentEnv, stop_token: CancellationToken) -> Self {
         Self {
             shared: Arc::new(Shared {
                 store,
                 timing,
-                stop,
+                stop: stop_token,
                 sessions: Arc::new(Sessions::new(env.clone(), timing)),
                 streams: StreamTasks::new(env.clock.clone()),
                 log_throttle: LogThrottle::new(env.clock.clone()),
@@ -146,28 +146,28 @@ impl Dispatcher {
     /// Watches heartbeats and commits the nodes' reports until `stop`. `unreachable_leader` yields the previous leader once it is known to
     /// be unreachable. That node gets no grace period, unlike the others, which have to find this leader first.
     pub(crate) async fn run(&self, unreachable_leader: impl Future<Output = Option<NodeId>>) {
-        let shared = &self.shared;
+        let dispatcher_state = &self.shared;
         let monitor_nodes = async {
-            let restarting = shared.require_nodes_to_reregister().await;
+            let restarting_nodes = dispatcher_state.require_nodes_to_reregister().await;
             let expire_previous_leader = async {
-                if let Some(node) = unreachable_leader.await.filter(|node| !restarting.contains(node)) {
-                    shared.sessions.expire_unregistered_node(&node);
-                    shared.expire_silent_nodes().await;
+                if let Some(node) = unreachable_leader.await.filter(|node| !restarting_nodes.contains(node)) {
+                    dispatcher_state.sessions.expire_unregistered_node(&node);
+                    dispatcher_state.expire_silent_nodes().await;
                 }
             };
-            tokio::join!(expire_previous_leader, shared.watch_heartbeats());
+            tokio::join!(expire_previous_leader, dispatcher_state.watch_heartbeats());
         };
         tokio::select! {
-            () = shared.stop.cancelled() => {}
+            () = dispatcher_state.stop.cancelled() => {}
             () = monitor_nodes => {}
-            () = shared.run_stall_detector() => {}
-            () = shared.nodes.run_commit_loop(shared.store.as_ref()) => {}
-            () = shared.commit_task_status_reports() => {}
-            () = shared.sync_tables_with_store() => {}
-            () = shared.run_autoscaler() => {}
+            () = dispatcher_state.run_stall_detector() => {}
+            () = dispatcher_state.nodes.run_commit_loop(dispatcher_state.store.as_ref()) => {}
+            () = dispatcher_state.commit_task_status_reports() => {}
+            () = dispatcher_state.sync_tables_with_store() => {}
+            () = dispatcher_state.run_autoscaler() => {}
         }
-        shared.nodes.close();
-        shared.streams.wait_or_abort_all().await;
+        dispatcher_state.nodes.close();
+        dispatcher_state.streams.wait_or_abort_all().await;
     }
 }
 
@@ -179,15 +179,15 @@ impl Shared {
         self.timing.scale_duration(configured_period)
     }
 
-    /// Another live node with the data path address that this one claims. A silent one may be the same host, which has
-    /// rejoined.
+    /// Finds another live node that has the data path address `addr`. An unresponsive node does not count, because it may be the same host
+    /// before it rejoined.
     fn find_node_with_same_address(&self, addr: &str, node: &NodeId) -> Option<Arc<Node>> {
         let view = self.store.view();
-        let has_same_address = |other: &&Arc<Node>| {
-            other.id != *node
-                && !other.is_down()
-                && other.data_path() == Some(addr)
-                && self.sessions.is_node_alive(&other.id)
+        let has_same_address = |other_node: &&Arc<Node>| {
+            other_node.id != *node
+                && !other_node.is_down()
+                && other_node.data_path() == Some(addr)
+                && self.sessions.is_node_alive(&other_node.id)
         };
         view.nodes().values().find(has_same_address).cloned()
     }
@@ -196,8 +196,8 @@ impl Shared {
     /// are restarting.
     async fn require_nodes_to_reregister(&self) -> Vec<NodeId> {
         let view = self.store.view();
-        let restarting = view.nodes().values().filter(|node| node.status.message == AGENT_RESTART_MESSAGE);
-        let restarting = restarting.map(|node| node.id.clone()).collect();
+        let restarting_nodes = view.nodes().values().filter(|node| node.status.message == AGENT_RESTART_MESSAGE);
+        let restarting_nodes = restarting_nodes.map(|node| node.id.clone()).collect();
         let is_alive = |node: &&Arc<Node>| !node.is_down() && node.has_registered();
         let ids: Vec<NodeId> = view.nodes().values().filter(is_alive).map(|node| node.id.clone()).collect();
         self.sessions.await_node_registration(ids.iter(), self.heartbeat_period());
@@ -219,7 +219,7 @@ impl Shared {
                 "cannot set the status of nodes to unknown"
             );
         }
-        restarting
+        restarting_nodes
     }
 
     /// Detects stalls of this process. It runs separately from [`Shared::watch_heartbeats`], which waits for its commits, so that a slow
@@ -246,27 +246,27 @@ impl Shared {
     /// Marks the nodes whose heartbeats have timed out. Returns the next deadline.
     async fn expire_silent_nodes(&self) -> Option<Instant> {
         let manager_count = self.store.view().nodes().values().filter(|node| node.manager_status.is_some()).count();
-        let expired = self.sessions.expire_timed_out_nodes(self.heartbeat_period(), manager_count > 2);
-        if !expired.doubted.is_empty() {
-            self.mark_nodes_unknown(&expired.doubted).await;
+        let expired_nodes = self.sessions.expire_timed_out_nodes(self.heartbeat_period(), manager_count > 2);
+        if !expired_nodes.doubted.is_empty() {
+            self.mark_nodes_unknown(&expired_nodes.doubted).await;
         }
-        if !expired.declared_down.is_empty() {
-            self.mark_nodes_down(&expired.declared_down).await;
+        if !expired_nodes.declared_down.is_empty() {
+            self.mark_nodes_down(&expired_nodes.declared_down).await;
         }
         self.node_reports.retain(|node| self.sessions.has_session(node));
-        expired.next
+        expired_nodes.next
     }
 
     /// Sets nodes to the state Unknown, in which they keep their tasks but get no new ones.
-    async fn mark_nodes_unknown(&self, silent: &[NodeId]) {
+    async fn mark_nodes_unknown(&self, silent_nodes: &[NodeId]) {
         tracing::warn!(
-            silent = silent.len(),
+            silent = silent_nodes.len(),
             "more than half of the nodes missed their heartbeats; this manager's own network may be at fault, so \
              they will be marked down later and gradually"
         );
         let now_ns = self.env.clock.now_ns();
         let sessions = self.sessions.clone();
-        let mark_unknown = self.nodes.update_nodes(silent.to_vec(), move |node| {
+        let mark_unknown = self.nodes.update_nodes(silent_nodes.to_vec(), move |node| {
             if sessions.is_node_suspected_down(&node.id) {
                 set_node_state(node, NodeState::Unknown, MASS_FAILURE_MESSAGE, now_ns);
             }
@@ -280,16 +280,16 @@ impl Shared {
     }
 
     /// Marks nodes as down, except those that register meanwhile.
-    async fn mark_nodes_down(&self, expired: &[NodeId]) {
-        if let Some(check) = self.unreachability_check.get()
-            && check().await
+    async fn mark_nodes_down(&self, expired_nodes: &[NodeId]) {
+        if let Some(unreachability_check) = self.unreachability_check.get()
+            && unreachability_check().await
         {
-            self.sessions.await_node_registration(expired.iter(), self.heartbeat_period());
+            self.sessions.await_node_registration(expired_nodes.iter(), self.heartbeat_period());
             return;
         }
         let now_ns = self.env.clock.now_ns();
         let sessions = self.sessions.clone();
-        let node_update = self.nodes.update_nodes(expired.to_vec(), move |node| {
+        let node_update = self.nodes.update_nodes(expired_nodes.to_vec(), move |node| {
             if !sessions.has_session(&node.id) {
                 set_node_state(node, NodeState::Down, "heartbeat failure", now_ns);
             }
@@ -297,7 +297,7 @@ impl Shared {
         match node_update.await {
             Ok(()) => {
                 let view = self.store.view();
-                for id in expired {
+                for id in expired_nodes {
                     match view.nodes().contains_key(id) {
                         true => tracing::info!(node.id = %id, "node is down"),
                         false => self.sessions.remove_node_session(id),
@@ -310,7 +310,7 @@ impl Shared {
                     error = crate::error::format_error_chain(&error),
                     "cannot mark nodes that missed their heartbeats as down"
                 );
-                self.sessions.await_node_registration(expired.iter(), self.heartbeat_period());
+                self.sessions.await_node_registration(expired_nodes.iter(), self.heartbeat_period());
             }
         }
     }
@@ -360,10 +360,10 @@ impl Shared {
         if !is_manager || !view.nodes().values().any(is_other_manager) {
             return;
         }
-        let recorded = self
+        let record_restart = self
             .nodes
             .update_nodes(vec![id.clone()], |node| AGENT_RESTART_MESSAGE.clone_into(&mut node.status.message));
-        if let Err(error) = recorded.await {
+        if let Err(error) = record_restart.await {
             tracing::debug!(node.id = %id, error = crate::error::format_error_chain(&error), "cannot record the agent restart; a new \
                          leader will not wait for the node");
         }
@@ -406,8 +406,8 @@ impl Shared {
     /// The error for a node that reports on another node's task. Also logged, since the node may be compromised.
     fn reject_foreign_task(&self, node: &NodeId, task: &str) -> Status {
         let reason = format!("task {task} is not assigned to node {node}");
-        if let Some(suppressed) = self.log_throttle.should_log(None, node.as_str()) {
-            tracing::warn!(node.id = %node, reason, unsaid = suppressed, "rejected a status report for another node's task");
+        if let Some(suppressed_count) = self.log_throttle.should_log(None, node.as_str()) {
+            tracing::warn!(node.id = %node, reason, unsaid = suppressed_count, "rejected a status report for another node's task");
         }
         Status::permission_denied(reason)
     }
@@ -442,10 +442,10 @@ fn direct_connection_liveness<T>(request: &Request<T>, caller: &Caller) -> Conne
 
 /// Replaces unprintable characters in a node's host name. The kernel allows any bytes there, and Docker's clients print them unescaped. The
 /// node is not refused, because that would stop its tasks.
-fn printable_hostname(reported: &str) -> String {
+fn printable_hostname(reported_hostname: &str) -> String {
     const DNS_NAME_MAX: usize = 253;
     let to_printable = |c: char| if c == ' ' || c.is_ascii_graphic() || c.is_alphanumeric() { c } else { '?' };
-    reported.chars().take(DNS_NAME_MAX).map(to_printable).collect()
+    reported_hostname.chars().take(DNS_NAME_MAX).map(to_printable).collect()
 }
 
 type MessageStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
@@ -478,31 +478,33 @@ impl api::dispatcher_server::Dispatcher for Dispatcher {
         self.shared.reject_duplicate_node(&caller).await?;
         let cluster_version = store.view().cluster().map_or(0, |cluster| cluster.meta.version);
         self.shared.sessions.reset_rate_limit_on_change(&caller.node_id, cluster_version);
-        if let Some(other) = self.shared.find_node_with_same_address(&request.data_path_addr, &caller.node_id) {
+        if let Some(conflicting_node) =
+            self.shared.find_node_with_same_address(&request.data_path_addr, &caller.node_id)
+        {
             return Err(Status::already_exists(format!(
                 "address {} is already used by node {} ({}), and packets for one of the two would reach the other: \
                  join with another --data-path-addr",
                 request.data_path_addr,
-                other.hostname(),
-                other.id
+                conflicting_node.hostname(),
+                conflicting_node.id
             )));
         }
         let progress = ApplyProgress::new(request.acknowledges);
-        let (period, level) = (self.shared.heartbeat_period(), store.level());
+        let (heartbeat_period, schema_level) = (self.shared.heartbeat_period(), store.level());
         let session = self.shared.sessions.register_node_session(
             &caller.node_id,
             &self.shared.stop,
-            period,
+            heartbeat_period,
             progress,
-            level,
+            schema_level,
             line,
         )?;
         let now_ns = self.shared.env.clock.now_ns();
         let addr = caller.addr;
         self.shared.sessions.set_source_address(&caller.node_id, addr.map(|addr| addr.ip().to_canonical()));
         let view = store.view();
-        let registered = self.shared.nodes.update_nodes(vec![caller.node_id.clone()], move |node| {
-            let is_first = node.description.is_none();
+        let registration = self.shared.nodes.update_nodes(vec![caller.node_id.clone()], move |node| {
+            let is_first_registration = node.description.is_none();
             set_node_state(node, NodeState::Ready, &Node::disk_error_message(&request.disk_trouble), now_ns);
             if let Some(addr) = addr {
                 node.status.addr = node.display_address(addr.ip().to_canonical()).to_string();
@@ -517,7 +519,7 @@ impl api::dispatcher_server::Dispatcher for Dispatcher {
                 node.data_path_addr.clone_from(&request.data_path_addr);
             }
             // A machine that joins again keeps its labels.
-            let previous_nodes = is_first
+            let previous_nodes = is_first_registration
                 .then(|| view.previous_node_entries(&node.id, node.hostname(), &node.status.addr))
                 .into_iter()
                 .flatten();
@@ -527,17 +529,17 @@ impl api::dispatcher_server::Dispatcher for Dispatcher {
                 node.spec.annotations.labels.entry(name).or_insert(value);
             }
         });
-        registered.await.map_err(|error| Status::unavailable(error.to_string()))?;
+        registration.await.map_err(|error| Status::unavailable(error.to_string()))?;
         tracing::info!(node.id = %caller.node_id, session.id, "node registered");
         let version = store.view().version();
         let (sender, receiver) = mpsc::channel(STREAM_DEPTH);
         let span = session.span(&caller.node_id);
-        let shared = self.shared.clone();
+        let dispatcher_state = self.shared.clone();
         let send_messages = async move {
-            feeds::stream_session_messages(&shared, &caller.node_id, &session, version, sender).await;
+            feeds::stream_session_messages(&dispatcher_state, &caller.node_id, &session, version, sender).await;
             if !session.ended.is_cancelled() {
-                let timeout = shared.timing.node_reconnect_timeout();
-                shared.sessions.mark_disconnected(&caller.node_id, &session.id, timeout);
+                let timeout = dispatcher_state.timing.node_reconnect_timeout();
+                dispatcher_state.sessions.mark_disconnected(&caller.node_id, &session.id, timeout);
             }
         };
         self.shared.streams.spawn(send_messages.instrument(span));
@@ -546,7 +548,7 @@ impl api::dispatcher_server::Dispatcher for Dispatcher {
 
     async fn heartbeat(&self, request: Request<HeartbeatRequest>) -> Result<Response<HeartbeatResponse>, Status> {
         let caller = authenticated_caller(&request)?;
-        let period = self.shared.heartbeat_period();
+        let heartbeat_period = self.shared.heartbeat_period();
         let HeartbeatRequest {
             session_id,
             returns: is_restarting,
@@ -557,8 +559,12 @@ impl api::dispatcher_server::Dispatcher for Dispatcher {
             restart_pending,
             health,
         } = request.into_inner();
-        let session =
-            self.shared.sessions.record_node_heartbeat(&caller.node_id, &session_id, is_restarting, period)?;
+        let session = self.shared.sessions.record_node_heartbeat(
+            &caller.node_id,
+            &session_id,
+            is_restarting,
+            heartbeat_period,
+        )?;
         let store = self.shared.store.as_ref();
         if store.level() > session.level && !is_restarting {
             // Make the node register again, because the store can now hold fields that the older schema dropped from its registration.
@@ -582,7 +588,7 @@ impl api::dispatcher_server::Dispatcher for Dispatcher {
             self.shared.record_agent_restart(&caller.node_id).await;
         }
         // Add jitter, or all nodes would send heartbeats at once after a leader change.
-        let next_period = period.mul_f64(self.shared.env.chance.within(0.9..1.1));
+        let next_period = heartbeat_period.mul_f64(self.shared.env.chance.within(0.9..1.1));
         Ok(Response::new(HeartbeatResponse { period_ns: nanoseconds(next_period), measured_tasks }))
     }
 
@@ -614,11 +620,11 @@ impl api::dispatcher_server::Dispatcher for Dispatcher {
         });
         let reports = self.shared.validate_task_status_reports(&caller.node_id, updates)?;
         if !reports.is_empty() {
-            let committed = self.shared.reports.enqueue_reports(reports);
+            let commit_receiver = self.shared.reports.enqueue_reports(reports);
             let not_leader_error = || Status::unavailable("this manager lost leadership");
             tokio::select! {
                 () = self.shared.stop.cancelled() => return Err(not_leader_error()),
-                outcome = committed => outcome.map_err(|_| not_leader_error())??,
+                outcome = commit_receiver => outcome.map_err(|_| not_leader_error())??,
             }
         }
         Ok(Response::new(UpdateTaskStatusResponse {}))
@@ -626,11 +632,11 @@ impl api::dispatcher_server::Dispatcher for Dispatcher {
 
     async fn applied(&self, request: Request<AppliedRequest>) -> Result<Response<AppliedResponse>, Status> {
         let caller = authenticated_caller(&request)?;
-        let AppliedRequest { session_id, set } = request.into_inner();
+        let AppliedRequest { session_id, set: assignment_set } = request.into_inner();
         let session = self.shared.sessions.get(&caller.node_id, &session_id)?;
-        let number = set.parse().map_err(|_| {
+        let number = assignment_set.parse().map_err(|_| {
             Status::invalid_argument(format!(
-                "the node acknowledged its task assignments with a non-numeric sequence number: {set:?}"
+                "the node acknowledged its task assignments with a non-numeric sequence number: {assignment_set:?}"
             ))
         })?;
         session.progress.send_modify(|progress| progress.record_applied(number));

@@ -19,7 +19,7 @@ struct Request {
 /// Node changes queued until earlier ones are committed.
 #[derive(Default)]
 pub(super) struct NodeChanges {
-    /// `None` once the commit loop has stopped.
+    /// The queued node updates; `None` once the commit loop has stopped.
     waiting: Mutex<Option<Vec<Request>>>,
     arrived: Notify,
 }
@@ -38,7 +38,7 @@ impl NodeChanges {
         self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Applies `change` to those of the nodes that exist, and waits for the commit. `change` may be called several
+    /// Applies `update_node` to those of the nodes that exist, and waits for the commit. `update_node` may be called several
     /// times.
     ///
     /// # Errors
@@ -46,12 +46,16 @@ impl NodeChanges {
     pub(super) async fn update_nodes(
         &self,
         nodes: Vec<NodeId>,
-        change: impl Fn(&mut Node) + Send + Sync + 'static,
+        update_node: impl Fn(&mut Node) + Send + Sync + 'static,
     ) -> Result<(), ProposeError> {
-        let (reply, committed) = oneshot::channel();
-        self.lock().as_mut().ok_or_else(not_leader_error)?.push(Request { nodes, change: Box::new(change), reply });
+        let (reply, commit_receiver) = oneshot::channel();
+        self.lock().as_mut().ok_or_else(not_leader_error)?.push(Request {
+            nodes,
+            change: Box::new(update_node),
+            reply,
+        });
         self.arrived.notify_one();
-        committed.await.unwrap_or_else(|_| Err(not_leader_error()))
+        commit_receiver.await.unwrap_or_else(|_| Err(not_leader_error()))
     }
 
     /// Commits queued changes for as long as it is polled.
@@ -79,36 +83,37 @@ impl NodeChanges {
 
 /// Commits as many changes as possible; returns the errors of the rest, by node.
 async fn commit_node_changes(store: &dyn Store, requests: &[Request]) -> BTreeMap<NodeId, ProposeError> {
-    let mut remaining: BTreeMap<&NodeId, Vec<&Change>> = BTreeMap::new();
+    let mut pending_changes: BTreeMap<&NodeId, Vec<&Change>> = BTreeMap::new();
     for request in requests {
-        request.nodes.iter().for_each(|id| remaining.entry(id).or_default().push(&request.change));
+        request.nodes.iter().for_each(|id| pending_changes.entry(id).or_default().push(&request.change));
     }
     let mut errors_by_node = BTreeMap::new();
     loop {
         let view = store.view();
-        let changed = remaining.iter().filter_map(|(id, changes)| {
-            let old = view.nodes().get(*id)?;
-            let mut node = Node::clone(old);
+        let changed_nodes = pending_changes.iter().filter_map(|(id, changes)| {
+            let stored_node = view.nodes().get(*id)?;
+            let mut node = Node::clone(stored_node);
             changes.iter().for_each(|change| change(&mut node));
-            (node != **old).then_some((*id, node))
+            (node != **stored_node).then_some((*id, node))
         });
-        let (ids, changed): (Vec<&NodeId>, Vec<Node>) = changed.unzip();
-        let units = changed.into_iter().map(|node| vec![update(node)]);
-        let Some(transaction) = batch_into_transactions(units, TRANSACTION_ACTIONS_MAX).into_iter().next() else {
+        let (ids, changed_nodes): (Vec<&NodeId>, Vec<Node>) = changed_nodes.unzip();
+        let action_groups = changed_nodes.into_iter().map(|node| vec![update(node)]);
+        let Some(transaction) = batch_into_transactions(action_groups, TRANSACTION_ACTIONS_MAX).into_iter().next()
+        else {
             return errors_by_node;
         };
         let ids = ids.into_iter().take(transaction.units);
         match store.propose(transaction.actions).await {
-            Ok(_) => ids.for_each(|id| _ = remaining.remove(id)),
+            Ok(_) => ids.for_each(|id| _ = pending_changes.remove(id)),
             Err(ProposeError::Conflict(_)) => {}
             Err(error @ (ProposeError::TooLarge { .. } | ProposeError::NotYet(_))) if transaction.units == 1 => {
                 for id in ids {
-                    remaining.remove(id);
+                    pending_changes.remove(id);
                     errors_by_node.insert(id.clone(), error.clone());
                 }
             }
             Err(error) => {
-                errors_by_node.extend(remaining.into_keys().map(|id| (id.clone(), error.clone())));
+                errors_by_node.extend(pending_changes.into_keys().map(|id| (id.clone(), error.clone())));
                 return errors_by_node;
             }
         }

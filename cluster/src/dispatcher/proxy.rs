@@ -37,21 +37,22 @@ pub(super) struct ProxyConfig {
 }
 
 impl ProxyConfig {
-    /// Whether the swarm's settings or the proxy's options differ from those of the last entries.
+    /// Whether the swarm's settings or the proxy's options have changed since the proxy configuration was last computed.
     pub(super) fn has_new_settings(&self, view: &View, changed: &ChangedObjects) -> bool {
         changed.cluster || (changed.volumes && self.options != *view.proxy_options())
     }
 
-    /// All entries for `view`; `None` if nothing that they depend on has changed since the last call.
+    /// All proxy configuration entries for `view`; `None` if nothing that they depend on has changed since the last call.
     pub(super) fn entries_if_changed(
         &mut self,
         view: &View,
         spec: &ProxySpec,
         changed: &ChangedObjects,
     ) -> Option<Assignments> {
-        let resolved = self.resolver.resolve(view);
-        let has_same_routes = Arc::ptr_eq(&resolved, &std::mem::replace(&mut self.resolved, resolved.clone()));
-        let uses_no_secret = resolved.services.is_empty() && self.options.fallback_cert_secret.is_empty();
+        let resolved_routes = self.resolver.resolve(view);
+        let has_same_routes =
+            Arc::ptr_eq(&resolved_routes, &std::mem::replace(&mut self.resolved, resolved_routes.clone()));
+        let uses_no_secret = resolved_routes.services.is_empty() && self.options.fallback_cert_secret.is_empty();
         let has_same_secrets = changed.blobs.is_empty() || uses_no_secret;
         if has_same_routes && has_same_secrets && !self.has_new_settings(view, changed) && !changed.certificates {
             return None;
@@ -63,9 +64,10 @@ impl ProxyConfig {
             .and_then(|base_settings| Ok(Settings { front: self.options.front_settings()?, ..base_settings }));
         let mut entries = Vec::from_iter(settings.map(|settings| Arc::new(Entry::Settings(settings))));
         entries.extend(self.fallback_entry(view));
-        entries
-            .extend(resolved.services.iter().map(|service| Arc::new(Entry::Routes(self.with_secrets(view, service)))));
-        for (host, tls) in &resolved.certificates {
+        entries.extend(
+            resolved_routes.services.iter().map(|service| Arc::new(Entry::Routes(self.with_secrets(view, service)))),
+        );
+        for (host, tls) in &resolved_routes.certificates {
             entries.extend(self.certificate_entries(view, host, tls).into_iter().flatten());
         }
         self.users.evict_unused();
@@ -113,8 +115,8 @@ impl ProxyConfig {
             })),
             Tls::Secret(name) => {
                 let entry = self.from_secrets.get(host, find_secret(view, name).ok()?, |secret| {
-                    let bundle = certificates::parse_bundle(secret_data(secret).ok()?, host).ok()?;
-                    Some(Arc::new(Entry::Certificate(bundle.certificate)))
+                    let certificate_bundle = certificates::parse_bundle(secret_data(secret).ok()?, host).ok()?;
+                    Some(Arc::new(Entry::Certificate(certificate_bundle.certificate)))
                 });
                 Some(vec![entry?])
             }
@@ -142,18 +144,18 @@ impl<Source, Value> Default for Cache<Source, Value> {
 
 impl<Source, Value: Clone> Cache<Source, Value> {
     fn get(&mut self, key: &str, source: &Arc<Source>, derive: impl FnOnce(&Source) -> Value) -> Value {
-        if let Some(cached) = self.0.get_mut(key).filter(|cached| Arc::ptr_eq(&cached.source, source)) {
-            cached.is_used = true;
-            return cached.value.clone();
+        if let Some(cache_entry) = self.0.get_mut(key).filter(|cache_entry| Arc::ptr_eq(&cache_entry.source, source)) {
+            cache_entry.is_used = true;
+            return cache_entry.value.clone();
         }
         let value = derive(source);
         self.0.insert(key.to_owned(), Cached { source: source.clone(), value: value.clone(), is_used: true });
         value
     }
 
-    /// Drops what was not requested since the last call.
+    /// Evicts the cache entries that were not requested since the last call.
     fn evict_unused(&mut self) {
-        self.0.retain(|_, cached| std::mem::take(&mut cached.is_used));
+        self.0.retain(|_, cache_entry| std::mem::take(&mut cache_entry.is_used));
     }
 }
 
@@ -162,21 +164,23 @@ impl Proxies for Dispatcher {
     /// Waits until the proxies have applied their configuration as of store `version`. A hung node is skipped after the drain timeout, so
     /// that it cannot block all certificate renewals.
     async fn wait_applied(&self, version: u64) {
-        let shared = &self.shared;
-        let mut tables_receiver = shared.tables.subscribe();
-        // The wait cannot fail, because `shared` holds the channel's sender.
+        let dispatcher_state = &self.shared;
+        let mut tables_receiver = dispatcher_state.tables.subscribe();
+        // The wait cannot fail, because `dispatcher_state` holds the channel's sender.
         while let Ok(tables) = tables_receiver.wait_for(|it| it.view().version() >= version).await.map(|it| it.clone())
         {
             // Sessions are woken only by changes that affect them, so they may never reach the store's version.
             let proxies = tables.proxy_nodes().iter().filter_map(|node| {
                 let version = tables.proxy_table(node)?.version();
-                Some(async move { shared.wait_for_proxy(node, version).await && shared.sessions.has_session(node) })
+                Some(async move {
+                    dispatcher_state.wait_for_proxy(node, version).await && dispatcher_state.sessions.has_session(node)
+                })
             });
             let proxies: Vec<_> = proxies.collect();
             if join_all(proxies).await.contains(&true) {
                 return;
             }
-            shared.env.clock.sleep(shared.timing.scaled_millis(PROXY_POLL_MS)).await;
+            dispatcher_state.env.clock.sleep(dispatcher_state.timing.scaled_millis(PROXY_POLL_MS)).await;
         }
     }
 }

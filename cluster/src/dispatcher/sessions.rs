@@ -72,7 +72,7 @@ impl LastHeartbeat {
         self.at + self.period * self.missed
     }
 
-    /// The expiry time if the node is one of many silent ones.
+    /// When the node's heartbeat expires if many nodes have stopped sending heartbeats at once.
     fn mass_failure_deadline(self) -> Instant {
         self.at + self.period * MISSED_BY_NEW_LEADER
     }
@@ -121,7 +121,8 @@ impl Entry {
     /// longest that a working connection stays idle.
     fn has_missed_heartbeats(&self, now: Instant, idle_timeout: Duration) -> bool {
         let last_seen = || self.line.last_activity().filter(|_| self.session.is_some());
-        let is_idle = || last_seen().is_some_and(|last| now.saturating_duration_since(last) > idle_timeout);
+        let is_idle =
+            || last_seen().is_some_and(|last_activity| now.saturating_duration_since(last_activity) > idle_timeout);
         self.lost.is_some()
             || self.declared_down_at.is_some()
             || self.sign.is_some_and(|heartbeat| heartbeat.is_late(now))
@@ -146,7 +147,7 @@ impl Entry {
     }
 }
 
-/// Counts of silent nodes.
+/// Counts of the nodes that have stopped sending heartbeats.
 #[derive(Debug, Clone, Copy)]
 struct SilentNodeCounts {
     /// The total number of tracked nodes.
@@ -162,8 +163,9 @@ struct SilentNodeCounts {
 impl SilentNodeCounts {
     /// Whether the nodes have failed, as opposed to this manager's own network.
     fn indicates_node_failure(self) -> bool {
-        let half = (self.tracked / 2).max(1);
-        self.silent <= half || self.silent <= SMALL_FAILURE_MAX && (self.vanished <= half || self.managers_respond)
+        let half_of_nodes = (self.tracked / 2).max(1);
+        self.silent <= half_of_nodes
+            || self.silent <= SMALL_FAILURE_MAX && (self.vanished <= half_of_nodes || self.managers_respond)
     }
 }
 
@@ -179,7 +181,7 @@ pub(super) struct ExpiredNodes {
     pub next: Option<Instant>,
 }
 
-/// All sessions.
+/// The sessions of all nodes with this leader.
 #[derive(Debug)]
 pub(super) struct Sessions {
     env: AgentEnv,
@@ -219,10 +221,10 @@ impl Sessions {
     pub(super) fn register_node_session(
         &self,
         node: &NodeId,
-        stop: &CancellationToken,
-        period: Duration,
+        stop_token: &CancellationToken,
+        heartbeat_period: Duration,
         progress: ApplyProgress,
-        level: u32,
+        schema_level: u32,
         line: ConnectionLiveness,
     ) -> Result<Session, Status> {
         let now = self.now();
@@ -247,14 +249,14 @@ impl Sessions {
             }
             let session = Session {
                 id: self.env.chance.id(),
-                ended: stop.child_token(),
+                ended: stop_token.child_token(),
                 updates: watch::Sender::new(()),
                 progress: watch::Sender::new(progress),
-                level,
+                level: schema_level,
             };
             entry.session = Some(session.clone());
             entry.line = line;
-            entry.record_heartbeat(now, period);
+            entry.record_heartbeat(now, heartbeat_period);
             Ok(session)
         })
     }
@@ -294,12 +296,12 @@ impl Sessions {
         node: &NodeId,
         session: &str,
         is_restarting: bool,
-        period: Duration,
+        heartbeat_period: Duration,
     ) -> Result<Session, Status> {
         self.with_entries(|nodes| {
             let entry = nodes.get_mut(node).ok_or_else(invalid_session_error)?;
             let session = entry.session.clone().filter(|s| s.id == session).ok_or_else(invalid_session_error)?;
-            entry.record_heartbeat(self.now(), period);
+            entry.record_heartbeat(self.now(), heartbeat_period);
             entry.returns = is_restarting;
             Ok(session)
         })
@@ -307,13 +309,13 @@ impl Sessions {
 
     /// Records that the node's connection broke or was closed by the node. It must register again within `timeout`.
     pub(super) fn mark_disconnected(&self, node: &NodeId, session: &str, timeout: Duration) {
-        let until = self.now() + timeout;
+        let reconnect_deadline = self.now() + timeout;
         self.with_entries(|nodes| {
             if let Some(entry) = nodes.get_mut(node)
                 && entry.session.as_ref().is_some_and(|s| s.id == session)
                 && !entry.returns
             {
-                entry.lost = Some(until);
+                entry.lost = Some(reconnect_deadline);
             }
         });
     }
@@ -346,14 +348,15 @@ impl Sessions {
     pub(super) fn compensate_for_process_stall(&self) {
         let now = self.now();
         let last_tick = std::mem::replace(&mut *self.turned.lock().unwrap_or_else(PoisonError::into_inner), now);
-        let gap = now.saturating_duration_since(last_tick);
-        if gap > LATE_TICK_THRESHOLD {
-            let until = now + self.timing.node_reconnect_timeout();
-            let extend_reconnect_deadline =
-                |entry: &mut Entry| entry.lost.iter_mut().for_each(|lost| *lost = until.max(*lost));
+        let tick_gap = now.saturating_duration_since(last_tick);
+        if tick_gap > LATE_TICK_THRESHOLD {
+            let reconnect_deadline = now + self.timing.node_reconnect_timeout();
+            let extend_reconnect_deadline = |entry: &mut Entry| {
+                entry.lost.iter_mut().for_each(|node_deadline| *node_deadline = reconnect_deadline.max(*node_deadline))
+            };
             self.with_entries(|nodes| nodes.values_mut().for_each(extend_reconnect_deadline));
         }
-        if gap > STALL_THRESHOLD {
+        if tick_gap > STALL_THRESHOLD {
             let reset_heartbeat = |entry: &mut Entry| entry.sign.iter_mut().for_each(|heartbeat| heartbeat.at = now);
             self.with_entries(|nodes| nodes.values_mut().for_each(reset_heartbeat));
         }
@@ -369,17 +372,23 @@ impl Sessions {
                 entry.declared_down_at =
                     entry.declared_down_at.filter(|at| now.duration_since(*at) < period * MISSED_HEARTBEATS_MAX);
             }
-            let count = |predicate: &dyn Fn(&Entry) -> bool| nodes.values().filter(|entry| predicate(entry)).count();
-            let tracked = count(&Entry::is_tracked);
-            let silent = count(&|entry| entry.has_missed_heartbeats(now, idle_limit));
-            let vanished =
-                count(&|entry| entry.has_missed_heartbeats(now, idle_limit) && !entry.line.is_closed_by_peer());
-            let is_node_failure =
-                SilentNodeCounts { tracked, silent, vanished, managers_respond }.indicates_node_failure();
+            let count_nodes =
+                |predicate: &dyn Fn(&Entry) -> bool| nodes.values().filter(|entry| predicate(entry)).count();
+            let tracked_count = count_nodes(&Entry::is_tracked);
+            let silent_count = count_nodes(&|entry| entry.has_missed_heartbeats(now, idle_limit));
+            let vanished_count =
+                count_nodes(&|entry| entry.has_missed_heartbeats(now, idle_limit) && !entry.line.is_closed_by_peer());
+            let is_node_failure = SilentNodeCounts {
+                tracked: tracked_count,
+                silent: silent_count,
+                vanished: vanished_count,
+                managers_respond,
+            }
+            .indicates_node_failure();
             // If only a few nodes are silent, wait no longer than Docker does. Rescheduling their tasks costs less than losing the requests
             // sent to them.
-            let are_few_silent = silent <= SMALL_FAILURE_MAX;
-            let mut budget = match count(&|entry| entry.declared_down_at.is_some()) {
+            let are_few_silent = silent_count <= SMALL_FAILURE_MAX;
+            let mut mark_down_budget = match count_nodes(&|entry| entry.declared_down_at.is_some()) {
                 _ if is_node_failure || are_few_silent => usize::MAX,
                 0 => (nodes.len() / MASS_FAILURE_STEPS).max(1),
                 _ => 0,
@@ -390,40 +399,40 @@ impl Sessions {
                 nodes.retain(|_, entry| entry.is_tracked());
             }
             let latest_registration = nodes.values().filter_map(|entry| entry.registrations.back().copied()).max();
-            let mut expired = ExpiredNodes::default();
+            let mut expired_nodes = ExpiredNodes::default();
             for (id, entry) in nodes.iter_mut() {
                 let Some(at) = entry.deadline() else { continue };
                 let deadline = entry.sign.map(|heartbeat| {
                     if are_few_silent { heartbeat.expiry_time() } else { heartbeat.mass_failure_deadline() }
                 });
                 let is_long_silent = deadline.is_none_or(|deadline| deadline <= now);
-                expired.next =
-                    [expired.next, deadline.filter(|at| are_few_silent && *at > now)].into_iter().flatten().min();
+                expired_nodes.next =
+                    [expired_nodes.next, deadline.filter(|at| are_few_silent && *at > now)].into_iter().flatten().min();
                 if at > now {
-                    expired.next = [expired.next, Some(at)].into_iter().flatten().min();
+                    expired_nodes.next = [expired_nodes.next, Some(at)].into_iter().flatten().min();
                 } else if is_node_failure && entry.doubted.is_some_and(|since| latest_registration > Some(since)) {
                     // Other nodes have reconnected, so this one may too: give it a new timeout.
                     entry.restart_timeout(now, period);
-                    expired.next = [expired.next, entry.deadline()].into_iter().flatten().min();
-                } else if budget > 0 && (is_node_failure || is_long_silent) {
-                    budget -= 1;
+                    expired_nodes.next = [expired_nodes.next, entry.deadline()].into_iter().flatten().min();
+                } else if mark_down_budget > 0 && (is_node_failure || is_long_silent) {
+                    mark_down_budget -= 1;
                     entry.mark_down(now);
-                    expired.declared_down.push(id.clone());
+                    expired_nodes.declared_down.push(id.clone());
                 } else if entry.doubted.is_none() {
                     entry.doubted = Some(now);
-                    expired.doubted.push(id.clone());
+                    expired_nodes.doubted.push(id.clone());
                 }
             }
-            expired
+            expired_nodes
         })
     }
 
     /// Notifies the affected nodes' sessions of updates.
-    pub(super) fn notify_affected_sessions(&self, affected: &AffectedNodes) {
-        let wake = |entry: &Entry| entry.session.iter().for_each(|session| session.updates.send_replace(()));
-        self.with_entries(|nodes| match affected {
-            AffectedNodes::All => nodes.values().for_each(wake),
-            AffectedNodes::Nodes(ids) => ids.iter().filter_map(|id| nodes.get(id)).for_each(wake),
+    pub(super) fn notify_affected_sessions(&self, affected_nodes: &AffectedNodes) {
+        let wake_session = |entry: &Entry| entry.session.iter().for_each(|session| session.updates.send_replace(()));
+        self.with_entries(|nodes| match affected_nodes {
+            AffectedNodes::All => nodes.values().for_each(wake_session),
+            AffectedNodes::Nodes(ids) => ids.iter().filter_map(|id| nodes.get(id)).for_each(wake_session),
         });
     }
 
@@ -450,17 +459,17 @@ impl Sessions {
     }
 
     /// Records the source address of the node's new registration.
-    pub(super) fn set_source_address(&self, node: &NodeId, from: Option<IpAddr>) {
+    pub(super) fn set_source_address(&self, node: &NodeId, source_ip: Option<IpAddr>) {
         self.with_entries(|nodes| {
             if let Some(entry) = nodes.get_mut(node) {
-                entry.from = from;
+                entry.from = source_ip;
             }
         });
     }
 
-    /// Whether the node has an apparently live session from an address other than `from`.
-    pub(super) fn has_session_elsewhere(&self, node: &NodeId, from: IpAddr) -> bool {
-        let is_elsewhere = |entry: &Entry| entry.session.is_some() && !entry.returns && entry.from != Some(from);
+    /// Whether the node has an apparently live session from an address other than `source_ip`.
+    pub(super) fn has_session_elsewhere(&self, node: &NodeId, source_ip: IpAddr) -> bool {
+        let is_elsewhere = |entry: &Entry| entry.session.is_some() && !entry.returns && entry.from != Some(source_ip);
         self.is_node_alive(node) && self.with_entries(|nodes| nodes.get(node).is_some_and(is_elsewhere))
     }
 
@@ -584,7 +593,7 @@ mod tests {
     }
 
     #[test]
-    fn silent_majority_counts_as_node_failure_only_if_few_and_confirmed() {
+    fn unresponsive_majority_is_declared_down_only_if_it_is_small_and_failure_is_confirmed() {
         let is_node_failure = |tracked, silent, vanished, managers_respond| {
             SilentNodeCounts { tracked, silent, vanished, managers_respond }.indicates_node_failure()
         };
@@ -597,7 +606,7 @@ mod tests {
     }
 
     #[test]
-    fn both_workers_are_declared_down_only_if_they_closed_connections() {
+    fn two_of_three_nodes_are_declared_down_only_if_they_closed_their_connections() {
         for (hung_up, declared_down, suspected) in [(true, 2, 0), (false, 0, 2)] {
             let swarm = Swarm::new(3);
             for number in 1..3 {
@@ -612,7 +621,7 @@ mod tests {
 
     /// Two connections over one broken link do not time out at the same moment.
     #[test]
-    fn first_disconnected_node_is_only_suspected_while_others_are_idle() {
+    fn disconnected_node_is_not_declared_down_while_the_other_worker_is_also_silent() {
         for (is_quiet, declared_down, suspected) in [(true, 0, 1), (false, 1, 0)] {
             let swarm = Swarm::new(3);
             swarm.lines.iter().for_each(|line| line.record_activity(swarm.sessions.now()));

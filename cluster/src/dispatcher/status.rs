@@ -41,40 +41,40 @@ pub(crate) fn apply_report(task: &Task, report: &TaskReport, now_ns: i64) -> Opt
     Some(task)
 }
 
-/// The cause in a node's report, if it has one.
+/// Parses the cause of a task's error from a node's status report, if the report has one.
 pub(super) fn parse_cause(reason: &str, volume: String) -> Option<TaskCause> {
     let volume = if volume.len() <= VOLUME_NAME_BYTES_MAX { volume } else { String::new() };
     (!reason.is_empty()).then(|| TaskCause { reason: TaskReason::from_name(reason), volume })
 }
 
 impl TaskStatusQueue {
-    /// Adds reports; the receiver learns when they are committed.
+    /// Queues task status reports. The returned channel receives the result when they are committed.
     pub(crate) fn enqueue_reports(
         &self,
         reports: impl IntoIterator<Item = (TaskId, TaskReport)>,
     ) -> oneshot::Receiver<Result<(), Status>> {
         let (sender, receiver) = oneshot::channel();
-        let mut waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
-        for (task, report) in reports {
-            let newest = waiting.newest.entry(task).or_insert_with(|| report.clone());
-            if report.status.state >= newest.status.state {
-                *newest = report;
+        let mut pending_reports = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
+        for (task_id, report) in reports {
+            let newest_report = pending_reports.newest.entry(task_id).or_insert_with(|| report.clone());
+            if report.status.state >= newest_report.status.state {
+                *newest_report = report;
             }
         }
-        waiting.waiters.push(sender);
-        drop(waiting);
+        pending_reports.waiters.push(sender);
+        drop(pending_reports);
         self.arrived.notify_one();
         receiver
     }
 
     /// Commits all pending reports and responds to their senders.
     pub(crate) async fn commit_pending_reports(&self, store: &dyn Store, clock: &dyn Clock) {
-        let Waiting { newest, waiters } =
+        let Waiting { newest: newest_reports, waiters } =
             std::mem::take(&mut *self.waiting.lock().unwrap_or_else(PoisonError::into_inner));
-        let outcome = commit_task_statuses(store, clock, newest).await;
+        let commit_result = commit_task_statuses(store, clock, newest_reports).await;
         for waiter in waiters {
-            // A node that no longer listens will report again.
-            let _ = waiter.send(outcome.clone());
+            // Ignore a send failure: a node that no longer waits for the response will send its reports again.
+            let _ = waiter.send(commit_result.clone());
         }
     }
 }
@@ -82,24 +82,24 @@ impl TaskStatusQueue {
 async fn commit_task_statuses(
     store: &dyn Store,
     clock: &dyn Clock,
-    newest: BTreeMap<TaskId, TaskReport>,
+    newest_reports: BTreeMap<TaskId, TaskReport>,
 ) -> Result<(), Status> {
-    let newest: Vec<(TaskId, TaskReport)> = newest.into_iter().collect();
-    for chunk in newest.chunks(BATCH) {
+    let newest_reports: Vec<(TaskId, TaskReport)> = newest_reports.into_iter().collect();
+    for chunk in newest_reports.chunks(BATCH) {
         let mut processed_ids = BTreeSet::new();
         let pending_changes = |view: &View, processed_ids: &BTreeSet<TaskId>| {
             let updated_task =
                 |(id, status): &(TaskId, TaskReport)| apply_report(view.tasks().get(id)?, status, clock.now_ns());
-            let pending = chunk.iter().filter(|(id, _)| !processed_ids.contains(id));
-            pending.filter_map(updated_task).collect::<Vec<_>>()
+            let pending_reports = chunk.iter().filter(|(id, _)| !processed_ids.contains(id));
+            pending_reports.filter_map(updated_task).collect::<Vec<_>>()
         };
         loop {
             let tasks = pending_changes(&store.view(), &processed_ids);
             let ids: Vec<TaskId> = tasks.iter().map(|task| task.id.clone()).collect();
             let Some(first_id) = ids.first().cloned() else { break };
-            let units = tasks.into_iter().map(|task| vec![update(task)]);
-            // Reports that do not fit are picked up by the next iteration.
-            let Some(transaction) = batch_into_transactions(units, BATCH).into_iter().next() else { break };
+            let action_groups = tasks.into_iter().map(|task| vec![update(task)]);
+            // Reports that do not fit in one transaction are committed by the next loop iteration.
+            let Some(transaction) = batch_into_transactions(action_groups, BATCH).into_iter().next() else { break };
             match store.propose(transaction.actions).await {
                 // Mark these reports as processed. Otherwise a field that is dropped for compatibility with an older manager would look
                 // changed forever.

@@ -37,7 +37,7 @@ const RECENT_MIN: usize = 1 << 12;
 /// The endpoints and services of one network, or the proxies' configuration. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct Table {
-    /// The version of the view that last changed the table.
+    /// The store version at which this assignment table last changed.
     version: u64,
     entries: OrdMap<Key, Assignment>,
     recent: ChangeLog<Key>,
@@ -55,14 +55,14 @@ impl DeltaCache {
         version: Option<u64>,
         compute_changes: impl FnOnce() -> Vec<Change>,
     ) -> EncodedChanges {
-        let lock = || self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(cached) = lock().get(&version).and_then(Weak::upgrade) {
-            return cached;
+        let lock_cache = || self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(cached_delta) = lock_cache().get(&version).and_then(Weak::upgrade) {
+            return cached_delta;
         }
         let changes = compute_changes().into_iter().map(Into::into).collect();
-        let encoded = Arc::new(AssignmentsMessage { changes, ..AssignmentsMessage::default() }.encode_to_vec());
-        lock().insert(version, Arc::downgrade(&encoded));
-        encoded
+        let encoded_delta = Arc::new(AssignmentsMessage { changes, ..AssignmentsMessage::default() }.encode_to_vec());
+        lock_cache().insert(version, Arc::downgrade(&encoded_delta));
+        encoded_delta
     }
 }
 
@@ -81,7 +81,7 @@ impl Table {
     fn set_or_remove_entry(&mut self, key: &Key, entry: Option<&Assignment>) -> bool {
         match (self.entries.get(key), entry) {
             (None, None) => false,
-            (Some(existing), Some(entry)) if existing.has_same_content(entry) => false,
+            (Some(existing_entry), Some(entry)) if existing_entry.has_same_content(entry) => false,
             (_, Some(entry)) => {
                 self.entries.insert(key.clone(), entry.clone());
                 true
@@ -92,9 +92,9 @@ impl Table {
 
     /// Replaces all entries; returns whether any changed.
     fn replace_entries(&mut self, entries: &Assignments, version: u64) -> bool {
-        let removed: Vec<Key> = self.entries.keys().filter(|key| !entries.contains_key(key)).cloned().collect();
+        let removed_keys: Vec<Key> = self.entries.keys().filter(|key| !entries.contains_key(key)).cloned().collect();
         let updates =
-            removed.iter().map(|key| (key, None)).chain(entries.iter().map(|(key, entry)| (key, Some(entry))));
+            removed_keys.iter().map(|key| (key, None)).chain(entries.iter().map(|(key, entry)| (key, Some(entry))));
         let changed_keys: Vec<Key> =
             updates.filter(|(key, entry)| self.set_or_remove_entry(key, *entry)).map(|(key, _)| key.clone()).collect();
         if changed_keys.is_empty() {
@@ -105,11 +105,13 @@ impl Table {
         true
     }
 
-    /// The changes for a node that has `previous`, an earlier state or nothing; `None` if nothing differs.
-    pub(crate) fn changes_since(&self, previous: Option<&Self>) -> Option<EncodedChanges> {
-        let changes = match previous {
-            Some(previous) if previous.version == self.version => return None,
-            Some(previous) => self.steps.get_or_encode_delta(Some(previous.version), || self.diff_entries(previous)),
+    /// The changes to send to a node that has `previous_table`, an earlier state of this table, or no table yet; `None` if nothing differs.
+    pub(crate) fn changes_since(&self, previous_table: Option<&Self>) -> Option<EncodedChanges> {
+        let changes = match previous_table {
+            Some(previous_table) if previous_table.version == self.version => return None,
+            Some(previous_table) => {
+                self.steps.get_or_encode_delta(Some(previous_table.version), || self.diff_entries(previous_table))
+            }
             None => self.steps.get_or_encode_delta(None, || self.entries.values().cloned().map(Change::Put).collect()),
         };
         (!changes.is_empty()).then_some(changes)
@@ -192,14 +194,14 @@ pub(crate) struct Tables {
     proxy: Option<Table>,
     /// The nodes that receive the proxy configuration.
     proxy_nodes: OrdSet<NodeId>,
-    /// The version in which each node's own assignments last changed.
+    /// The store version at which each node's node-specific assignments last changed.
     own: OrdMap<NodeId, u64>,
-    /// Nodes missing from `own` last changed in this version or earlier.
+    /// For nodes that are missing from the `own` map, the node-specific assignments last changed at this store version or earlier.
     base_version: u64,
 }
 
 impl Tables {
-    /// The view that the tables were built from.
+    /// The cluster state from which the assignment tables were built.
     pub(crate) fn view(&self) -> &Arc<View> {
         &self.view
     }
@@ -233,25 +235,27 @@ impl Tables {
     /// address.
     pub(crate) fn node_specific_assignments(&self, node_id: &str) -> Assignments {
         let view = &self.view;
-        let tasks = || view.tasks_of_node(node_id).filter(|task| task.state() >= TaskState::Assigned);
-        let node_assignments = tasks()
+        let assigned_tasks = || view.tasks_of_node(node_id).filter(|task| task.state() >= TaskState::Assigned);
+        let node_assignments = assigned_tasks()
             .map(|task| Assignment::Task(task.clone()))
-            .chain(tasks().flat_map(|task| secret_assignments_for_task(view, task)));
+            .chain(assigned_tasks().flat_map(|task| secret_assignments_for_task(view, task)));
         let mut assignments: Assignments = node_assignments.map(|assignment| (assignment.key(), assignment)).collect();
         for attachment in view.nodes().get(node_id).into_iter().flat_map(|node| &node.attachments) {
             if let Some(network) = view.networks().get(&attachment.network_id) {
-                let assigned = to_assigned_network(network, strip_prefix_len(&attachment.address));
-                assignments.entry(Key::Network(network.id.clone())).or_insert(Assignment::Network(Arc::new(assigned)));
+                let assigned_network = to_assigned_network(network, strip_prefix_len(&attachment.address));
+                assignments
+                    .entry(Key::Network(network.id.clone()))
+                    .or_insert(Assignment::Network(Arc::new(assigned_network)));
             }
         }
         assignments
     }
 
     /// Updates the tables from the changed objects; returns the networks whose tables changed.
-    fn update_tables(&mut self, before: &View, changed: &ChangedObjects) -> BTreeSet<NetworkId> {
+    fn update_tables(&mut self, previous_view: &View, changed_objects: &ChangedObjects) -> BTreeSet<NetworkId> {
         let version = self.view.version();
         let (old_entries, new_entries) =
-            (build_network_entries(before, changed), build_network_entries(&self.view, changed));
+            (build_network_entries(previous_view, changed_objects), build_network_entries(&self.view, changed_objects));
         let keys: BTreeSet<&Key> = old_entries.keys().chain(new_entries.keys()).collect();
         let mut by_network: BTreeMap<&NetworkId, Vec<&Key>> = BTreeMap::new();
         for key in keys {
@@ -261,9 +265,9 @@ impl Tables {
         }
         let mut changed_networks = BTreeSet::new();
         for (network, keys) in by_network {
-            let existing = self.by_network.get(network).cloned();
-            let is_new = existing.is_none();
-            let mut table = existing.unwrap_or_else(|| Table::new(version));
+            let existing_table = self.by_network.get(network).cloned();
+            let is_new = existing_table.is_none();
+            let mut table = existing_table.unwrap_or_else(|| Table::new(version));
             let changed_keys: Vec<Key> =
                 keys.into_iter().filter(|key| table.set_or_remove_entry(key, new_entries.get(key))).cloned().collect();
             if changed_keys.is_empty() {
@@ -313,7 +317,7 @@ impl Directory {
         directory
     }
 
-    /// A snapshot for the nodes.
+    /// Returns a snapshot of the assignment tables to send to the nodes.
     pub(crate) fn tables(&self) -> Tables {
         self.tables.clone()
     }
@@ -325,7 +329,7 @@ impl Directory {
             return AffectedNodes::Nodes(BTreeSet::new());
         }
         match view.objects_changed_since(current_version) {
-            Some(changed) => self.apply_changes(view, changed),
+            Some(changed_objects) => self.apply_changes(view, changed_objects),
             None => {
                 *self = Self::new(view);
                 AffectedNodes::All
@@ -333,39 +337,43 @@ impl Directory {
         }
     }
 
-    fn apply_changes(&mut self, view: Arc<View>, mut changed: ChangedObjects) -> AffectedNodes {
+    fn apply_changes(&mut self, view: Arc<View>, mut changed_objects: ChangedObjects) -> AffectedNodes {
         let previous_view = std::mem::replace(&mut self.tables.view, view.clone());
-        self.index_tasks_by_secret(&previous_view, &changed);
-        let mut nodes = changed.nodes.clone();
-        for id in &changed.tasks {
+        self.index_tasks_by_secret(&previous_view, &changed_objects);
+        let mut nodes = changed_objects.nodes.clone();
+        for id in &changed_objects.tasks {
             nodes.extend(
                 tasks_to_resend(previous_view.tasks().get(id), view.tasks().get(id)).map(|task| task.node_id.clone()),
             );
         }
-        for task in changed.blobs.iter().filter_map(|secret| self.users.get(secret)).flatten() {
+        for task in changed_objects.blobs.iter().filter_map(|secret| self.users.get(secret)).flatten() {
             nodes.extend(view.tasks().get(task).map(|task| task.node_id.clone()));
         }
         let manager_status_of =
             |view: &View, id: &NodeId| view.nodes().get(id).and_then(|node| node.manager_status.clone());
-        let other_managers =
-            changed.nodes.iter().any(|id| manager_status_of(&previous_view, id) != manager_status_of(&view, id));
+        let other_managers = changed_objects
+            .nodes
+            .iter()
+            .any(|id| manager_status_of(&previous_view, id) != manager_status_of(&view, id));
         let attached_nodes = |networks: &BTreeSet<NetworkId>| {
             let attached_nodes = networks.iter().flat_map(|network| view.nodes_of_network(network));
             attached_nodes.map(|node| node.id.clone()).collect::<Vec<_>>()
         };
-        let path_settings = |view: &View, id: &NodeId| {
+        let data_path_settings = |view: &View, id: &NodeId| {
             let node = view.nodes().get(id)?;
             Some((requires_source_nat(node), node.description.as_ref().map(|description| description.underlay_mtu)))
         };
-        let paths_changed =
-            changed.nodes.iter().any(|id| path_settings(&previous_view, id) != path_settings(&view, id));
-        nodes.extend(attached_nodes(&changed.networks));
+        let paths_changed = changed_objects
+            .nodes
+            .iter()
+            .any(|id| data_path_settings(&previous_view, id) != data_path_settings(&view, id));
+        nodes.extend(attached_nodes(&changed_objects.networks));
         self.tables.own.extend(nodes.iter().map(|id| (id.clone(), view.version())));
-        include_objects_of_moved_nodes(&previous_view, &view, &mut changed);
-        include_tasks_of_rerouted_services(&previous_view, &view, &mut changed);
-        nodes.extend(self.update_proxy_table(&changed));
-        nodes.extend(attached_nodes(&self.tables.update_tables(&previous_view, &changed)));
-        if changed.cluster || other_managers || paths_changed {
+        include_objects_of_moved_nodes(&previous_view, &view, &mut changed_objects);
+        include_tasks_of_rerouted_services(&previous_view, &view, &mut changed_objects);
+        nodes.extend(self.update_proxy_table(&changed_objects));
+        nodes.extend(attached_nodes(&self.tables.update_tables(&previous_view, &changed_objects)));
+        if changed_objects.cluster || other_managers || paths_changed {
             let settings = ClusterSettings::new(&view);
             if *self.tables.common != settings {
                 self.tables.common = Arc::new(settings);
@@ -376,7 +384,7 @@ impl Directory {
     }
 
     /// Updates the proxies' configuration and its recipients; returns the affected nodes.
-    fn update_proxy_table(&mut self, changed: &ChangedObjects) -> Vec<NodeId> {
+    fn update_proxy_table(&mut self, changed_objects: &ChangedObjects) -> Vec<NodeId> {
         let Tables { view, proxy, proxy_nodes, .. } = &mut self.tables;
         let Some(spec) = view.enabled_proxy() else {
             if proxy.take().is_some() {
@@ -384,31 +392,31 @@ impl Directory {
             }
             return std::mem::take(proxy_nodes).into_iter().collect();
         };
-        let (is_selected, mut affected) = (proxy_node_filter(spec), Vec::new());
-        let is_capable = |node: &Node| node.supports_routes() && !node.ignores_proxy_options(view.proxy_options());
-        let all_nodes = self.proxy.has_new_settings(view, changed).then(|| view.nodes().keys());
-        for id in all_nodes.into_iter().flatten().chain(&changed.nodes) {
-            let has_changed = match view.node(id).is_some_and(|node| is_capable(node) && is_selected(node)) {
+        let (is_selected, mut affected_nodes) = (proxy_node_filter(spec), Vec::new());
+        let can_run_proxy = |node: &Node| node.supports_routes() && !node.ignores_proxy_options(view.proxy_options());
+        let all_nodes = self.proxy.has_new_settings(view, changed_objects).then(|| view.nodes().keys());
+        for id in all_nodes.into_iter().flatten().chain(&changed_objects.nodes) {
+            let has_changed = match view.node(id).is_some_and(|node| can_run_proxy(node) && is_selected(node)) {
                 true => proxy_nodes.insert(id.clone()).is_none(),
                 false => proxy_nodes.remove(id).is_some(),
             };
-            affected.extend(has_changed.then(|| id.clone()));
+            affected_nodes.extend(has_changed.then(|| id.clone()));
         }
-        if let Some(entries) = self.proxy.entries_if_changed(view, spec, changed)
+        if let Some(entries) = self.proxy.entries_if_changed(view, spec, changed_objects)
             && proxy.get_or_insert_with(|| Table::new(view.version())).replace_entries(&entries, view.version())
         {
-            affected.extend(proxy_nodes.iter().cloned());
+            affected_nodes.extend(proxy_nodes.iter().cloned());
         }
-        affected
+        affected_nodes
     }
 
-    fn index_tasks_by_secret(&mut self, before: &View, changed: &ChangedObjects) {
+    fn index_tasks_by_secret(&mut self, previous_view: &View, changed_objects: &ChangedObjects) {
         let secret_ids =
             |task: &Arc<Task>| secret_and_config_references(task).map(|(id, _)| BlobId::from(id)).collect::<Vec<_>>();
-        for id in &changed.tasks {
-            let old = before.tasks().get(id).map(secret_ids).unwrap_or_default();
-            let new = self.tables.view.tasks().get(id).map(secret_ids).unwrap_or_default();
-            update_reverse_index(&mut self.users, id, old, new);
+        for id in &changed_objects.tasks {
+            let old_secret_ids = previous_view.tasks().get(id).map(secret_ids).unwrap_or_default();
+            let new_secret_ids = self.tables.view.tasks().get(id).map(secret_ids).unwrap_or_default();
+            update_reverse_index(&mut self.users, id, old_secret_ids, new_secret_ids);
         }
     }
 }
@@ -426,10 +434,10 @@ fn is_behind_nat(node: &Node) -> bool {
 fn update_reverse_index<K: Ord, V: Ord + Clone>(
     index: &mut BTreeMap<K, BTreeSet<V>>,
     member: &V,
-    old: Vec<K>,
-    new: Vec<K>,
+    old_keys: Vec<K>,
+    new_keys: Vec<K>,
 ) {
-    for key in old.iter().filter(|key| !new.contains(key)) {
+    for key in old_keys.iter().filter(|key| !new_keys.contains(key)) {
         if let Some(members) = index.get_mut(key) {
             members.remove(member);
             if members.is_empty() {
@@ -437,72 +445,75 @@ fn update_reverse_index<K: Ord, V: Ord + Clone>(
             }
         }
     }
-    for key in new {
+    for key in new_keys {
         index.entry(key).or_default().insert(member.clone());
     }
 }
 
 /// When a node's address, liveness, name or skep version changes, marks its tasks and attachments as changed too.
-fn include_objects_of_moved_nodes(before: &View, view: &View, changed: &mut ChangedObjects) {
-    let moved = |id: &&NodeId| {
-        node_reachability(before, id) != node_reachability(view, id)
-            || node_name(before, id) != node_name(view, id)
-            || before.node(id).map(Node::supports_routes) != view.node(id).map(Node::supports_routes)
+fn include_objects_of_moved_nodes(previous_view: &View, view: &View, changed_objects: &mut ChangedObjects) {
+    let moved_nodes = |id: &&NodeId| {
+        node_reachability(previous_view, id) != node_reachability(view, id)
+            || node_name(previous_view, id) != node_name(view, id)
+            || previous_view.node(id).map(Node::supports_routes) != view.node(id).map(Node::supports_routes)
     };
-    let moved: BTreeSet<&NodeId> = changed.nodes.iter().filter(moved).collect();
-    if moved.is_empty() {
+    let moved_nodes: BTreeSet<&NodeId> = changed_objects.nodes.iter().filter(moved_nodes).collect();
+    if moved_nodes.is_empty() {
         return;
     }
-    for id in &moved {
-        changed.tasks.extend(view.tasks_of_node(id).map(|task| task.id.clone()));
+    for id in &moved_nodes {
+        changed_objects.tasks.extend(view.tasks_of_node(id).map(|task| task.id.clone()));
     }
-    let moved_attachments = view.attachments().values().filter(|attachment| moved.contains(&attachment.node_id));
-    changed.attachments.extend(moved_attachments.map(|attachment| attachment.id.clone()));
+    let moved_attachments = view.attachments().values().filter(|attachment| moved_nodes.contains(&attachment.node_id));
+    changed_objects.attachments.extend(moved_attachments.map(|attachment| attachment.id.clone()));
 }
 
 /// When a service's route ports or its spec change, marks its tasks as changed too: their endpoints map the
 /// new ports to their own.
-fn include_tasks_of_rerouted_services(before: &View, view: &View, changed: &mut ChangedObjects) {
-    for id in &changed.services {
-        let [old, new] = [before, view].map(|view| {
-            let routed = view.services().get(id).filter(|service| !service.route_ports().is_empty());
-            routed.map(|service| (service.spec_version, service.route_ports()))
+fn include_tasks_of_rerouted_services(previous_view: &View, view: &View, changed_objects: &mut ChangedObjects) {
+    for id in &changed_objects.services {
+        let [old_routing, new_routing] = [previous_view, view].map(|view| {
+            let routed_service = view.services().get(id).filter(|service| !service.route_ports().is_empty());
+            routed_service.map(|service| (service.spec_version, service.route_ports()))
         });
-        if old != new {
-            changed.tasks.extend(view.tasks_of_service(id).map(|task| task.id.clone()));
+        if old_routing != new_routing {
+            changed_objects.tasks.extend(view.tasks_of_service(id).map(|task| task.id.clone()));
         }
     }
 }
 
 /// The task before and after, if the change must be sent to its nodes. A node's own reports are not sent back.
 fn tasks_to_resend<'a>(
-    before: Option<&'a Arc<Task>>,
-    after: Option<&'a Arc<Task>>,
+    old_task: Option<&'a Arc<Task>>,
+    new_task: Option<&'a Arc<Task>>,
 ) -> impl Iterator<Item = &'a Arc<Task>> {
-    let is_unchanged = before.zip(after).is_some_and(|(before, after)| {
+    let is_unchanged = old_task.zip(new_task).is_some_and(|(old_task, new_task)| {
         let is_assigned = |task: &Task| task.state() >= TaskState::Assigned;
-        is_assigned(before) == is_assigned(after)
-            && needed_secret_references(before).eq(needed_secret_references(after))
-            && before.assignment_fields() == after.assignment_fields()
+        is_assigned(old_task) == is_assigned(new_task)
+            && needed_secret_references(old_task).eq(needed_secret_references(new_task))
+            && old_task.assignment_fields() == new_task.assignment_fields()
     });
     let should_resend = move |task: &&Arc<Task>| !is_unchanged && !task.node_id.is_empty();
-    before.into_iter().chain(after).filter(should_resend)
+    old_task.into_iter().chain(new_task).filter(should_resend)
 }
 
 /// The IDs and versions of a task's secrets, configs and registry credentials.
 fn secret_and_config_references(task: &Task) -> impl Iterator<Item = (&str, u64)> {
     let container = &task.spec.container;
-    let login = Some((container.registry_login.as_str(), 0)).filter(|(id, _)| !id.is_empty());
-    blob_references(container).map(|(_, reference)| (reference.blob_id.as_str(), reference.version)).chain(login)
+    let login_reference = Some((container.registry_login.as_str(), 0)).filter(|(id, _)| !id.is_empty());
+    blob_references(container)
+        .map(|(_, reference)| (reference.blob_id.as_str(), reference.version))
+        .chain(login_reference)
 }
 
 /// The references that a task may still need: secrets and configs while it may be started, and registry credentials
 /// until its image is pulled.
 fn needed_secret_references(task: &Task) -> impl Iterator<Item = (&str, u64)> {
     let may_start = task.is_on_its_node() && task.is_desired_to_run();
-    let is_pulled = task.state() >= TaskState::Ready;
-    let login = task.spec.container.registry_login.as_str();
-    secret_and_config_references(task).filter(move |(id, _)| may_start && !(is_pulled && *id == login))
+    let is_image_pulled = task.state() >= TaskState::Ready;
+    let registry_login_id = task.spec.container.registry_login.as_str();
+    secret_and_config_references(task)
+        .filter(move |(id, _)| may_start && !(is_image_pulled && *id == registry_login_id))
 }
 
 fn secret_assignments_for_task<'a>(view: &'a View, task: &'a Task) -> impl Iterator<Item = Assignment> + 'a {

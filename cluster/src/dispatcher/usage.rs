@@ -11,7 +11,7 @@ use crate::model::{Load, Mode, NodeId, Service, TaskId};
 use crate::store::{ProposeError, ServiceGroup, View, update};
 use crate::usage::filter_usage_by_node;
 
-/// Heartbeat periods between two evaluations.
+/// The number of heartbeat periods between two evaluations of the autoscaler.
 const HEARTBEATS_PER_EVALUATION: u32 = 3;
 
 /// The newest sample of each task reported since the last evaluation.
@@ -20,11 +20,11 @@ pub(super) struct Usages(Mutex<BTreeMap<TaskId, TaskUsage>>);
 
 impl Usages {
     /// Records the usage that a node reports for its own tasks.
-    pub(super) fn record(&self, view: &View, node: &NodeId, reported: Vec<TaskUsage>) {
-        if reported.is_empty() {
+    pub(super) fn record(&self, view: &View, node: &NodeId, reported_usages: Vec<TaskUsage>) {
+        if reported_usages.is_empty() {
             return;
         }
-        let node_usage = filter_usage_by_node(view, node, reported);
+        let node_usage = filter_usage_by_node(view, node, reported_usages);
         self.0.lock().unwrap_or_else(PoisonError::into_inner).extend(node_usage);
     }
 
@@ -39,12 +39,12 @@ impl Usages {
 pub(super) struct Loads(Mutex<Arc<BTreeMap<NodeId, u32>>>);
 
 impl Loads {
-    pub(super) fn record(&self, view: &View, node: &NodeId, quarters: u32) {
-        let mut shared = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let loads = Arc::make_mut(&mut shared);
-        loads.insert(node.clone(), quarters);
-        if loads.len() > view.nodes().len() {
-            loads.retain(|node, _| view.nodes().contains_key(node));
+    pub(super) fn record(&self, view: &View, node: &NodeId, busy_cpu_quarters: u32) {
+        let mut loads_guard = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let node_loads = Arc::make_mut(&mut loads_guard);
+        node_loads.insert(node.clone(), busy_cpu_quarters);
+        if node_loads.len() > view.nodes().len() {
+            node_loads.retain(|node, _| view.nodes().contains_key(node));
         }
     }
 
@@ -69,15 +69,15 @@ impl Shared {
         loop {
             let interval: Duration = self.heartbeat_period() * HEARTBEATS_PER_EVALUATION;
             self.env.clock.sleep(interval).await;
-            let usages = self.usages.take();
-            if usages.is_empty() {
+            let task_usages = self.usages.take();
+            if task_usages.is_empty() {
                 continue;
             }
             let view = self.store.view();
-            for scaled_service in compute_autoscaled_services(&view, &usages, self.env.clock.now_ns()) {
+            for scaled_service in compute_autoscaled_services(&view, &task_usages, self.env.clock.now_ns()) {
                 let id = scaled_service.id.clone();
                 match self.store.propose(vec![update(scaled_service)]).await {
-                    // A concurrent change of the service wins; the next evaluation comes soon.
+                    // On a conflict, a concurrent change of the service takes precedence; the autoscaler evaluates it again soon.
                     Ok(_) | Err(ProposeError::Conflict(_)) => {}
                     Err(error) => {
                         tracing::warn!(
@@ -96,8 +96,9 @@ fn compute_autoscaled_services(view: &View, usages: &BTreeMap<TaskId, TaskUsage>
         let Mode::Replicated(replicas) = service.spec.mode else { return None };
         let tasks = view.tasks_of_service(&service.id).filter(|task| task.is_running_as_desired());
         let to_load = |usage: &TaskUsage, task| Load::from_usage(task, usage.nano_cpus, usage.memory_bytes);
-        let loads: Vec<Load> = tasks.filter_map(|task| Some(to_load(usages.get(&task.id)?, task))).collect();
-        let status = service.next_autoscale_status(replicas, Load::average(&loads)?, loads.len() as u64, now_ns)?;
+        let task_loads: Vec<Load> = tasks.filter_map(|task| Some(to_load(usages.get(&task.id)?, task))).collect();
+        let status =
+            service.next_autoscale_status(replicas, Load::average(&task_loads)?, task_loads.len() as u64, now_ns)?;
         Some(Service { autoscale: Some(status), ..service.clone() })
     };
     let services = view.services_in_group(&ServiceGroup::Autoscaled).filter(|s| !s.pending_delete);
@@ -112,7 +113,7 @@ mod tests {
     use crate::store::create;
 
     #[test]
-    fn load_of_removed_node_is_dropped() {
+    fn dispatcher_ignores_the_cpu_load_reported_by_a_removed_node() {
         let mut view = View::default();
         let actions = vec![create(Node { id: "n".into(), ..Node::default() })];
         view.apply_transaction(&StoreTransaction { actions, ..StoreTransaction::default() }, 1).unwrap();

@@ -9,7 +9,7 @@ use async_trait::async_trait;
 /// Requests to an ACME server. Dropping a future cancels its request.
 #[async_trait]
 pub trait AcmeClient: Send + Sync + 'static {
-    /// Registers a new key, and accepts the terms of service.
+    /// Registers an ACME account with a new key, and accepts the terms of service.
     async fn create_account(&self, server: &AcmeServer, email: &str) -> Result<AcmeAccount, AcmeError>;
 
     /// Creates an account like [`Self::create_account`], bound to a customer of the certificate authority.
@@ -22,13 +22,18 @@ pub trait AcmeClient: Send + Sync + 'static {
         Err(AcmeError::Unreachable("the leader's ACME client has no external account binding".to_owned()))
     }
 
-    /// Replaces the account's contact.
+    /// Replaces the ACME account's contact email address.
     async fn update_email(&self, account: &AcmeAccount, email: &str) -> Result<(), AcmeError>;
 
-    /// Creates an order for one name or IP address, and returns its URL. `replaces` is the PEM chain that it renews.
-    async fn new_order(&self, account: &AcmeAccount, host: &str, replaces: Option<&str>) -> Result<String, AcmeError>;
+    /// Creates an order for one name or IP address, and returns its URL. `replaced_chain_pem` is the PEM chain that it renews.
+    async fn new_order(
+        &self,
+        account: &AcmeAccount,
+        host: &str,
+        replaced_chain_pem: Option<&str>,
+    ) -> Result<String, AcmeError>;
 
-    /// Reads an order.
+    /// Fetches the current state of an ACME order.
     async fn order_state(&self, account: &AcmeAccount, order_url: &str) -> Result<OrderState, AcmeError>;
 
     /// Asks the server to validate a challenge, unless validation has already started.
@@ -81,9 +86,9 @@ pub fn is_staging_directory(url: &str) -> bool {
 #[derive(Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct AccountBinding {
-    /// The ID of the key.
+    /// The ID of the external account binding's key.
     pub key_id: String,
-    /// The decoded key.
+    /// The decoded HMAC key of the external account binding.
     pub hmac_key: Vec<u8>,
 }
 
@@ -93,7 +98,7 @@ impl fmt::Debug for AccountBinding {
     }
 }
 
-/// A registered account.
+/// A registered ACME account.
 #[derive(Clone, PartialEq, Eq)]
 pub struct AcmeAccount {
     /// The server at which the account is registered.
@@ -110,14 +115,14 @@ impl fmt::Debug for AcmeAccount {
     }
 }
 
-/// The state of an order.
+/// The state of an ACME certificate order.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum OrderState {
     /// One of these challenges has to be answered.
     Pending(Vec<OfferedChallenge>),
-    /// The server is validating or issuing.
+    /// The ACME server is validating a challenge or issuing the certificate.
     Processing,
-    /// The order can be finalised.
+    /// The ACME order can be finalised with a certificate signing request.
     Ready,
     /// The issued chain, in PEM.
     Valid(String),
@@ -141,9 +146,9 @@ pub enum ChallengeKind {
 pub struct OfferedChallenge {
     /// The challenge type.
     pub kind: ChallengeKind,
-    /// The server's token.
+    /// The challenge token that the ACME server issued.
     pub token: String,
-    /// The token and the thumbprint of the account's key.
+    /// The ACME key authorization: the challenge token and the thumbprint of the account's key.
     pub key_authorization: String,
 }
 
@@ -178,7 +183,7 @@ pub enum AcmeError {
 pub struct AcmeProblem {
     /// The problem type without `urn:ietf:params:acme:error:`; empty if it has none.
     pub kind: String,
-    /// The server's explanation.
+    /// The ACME server's description of the error.
     pub detail: String,
     /// The HTTP status; 0 if unknown.
     pub status: u16,

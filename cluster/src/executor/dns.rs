@@ -36,7 +36,7 @@ pub struct DnsTiming {
 }
 
 impl DnsTiming {
-    /// A timing with this timeout and delay.
+    /// Creates DNS propagation settings with this timeout and delay.
     pub fn new(timeout: Duration, delay: Duration) -> Self {
         Self { timeout, delay }
     }

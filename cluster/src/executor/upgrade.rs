@@ -18,7 +18,7 @@ const ROLLBACK_KEY: &str = "skep-rollback-bin";
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Rollback {
-    /// The node cannot roll back, as in 0.2.0.
+    /// The node cannot roll back an upgrade, like nodes that run skep 0.2.0.
     Unsupported,
     /// The node can roll back, and no upgrade is in progress.
     Available,

@@ -23,7 +23,7 @@ pub trait VolumeHost: Send + Sync + 'static {
         progress: Arc<AtomicU64>,
     ) -> Result<VolumeStepResult, ExecutorError>;
 
-    /// Starts sending a volume to the node `caller`. Dropping the stream ends the transfer.
+    /// Starts sending a volume to the node `caller_node`. Dropping the stream ends the transfer.
     ///
     /// # Errors
     /// This agent has not run an `Offer` step for that operation, volume and node, or the operation has ended here.
@@ -31,7 +31,7 @@ pub trait VolumeHost: Send + Sync + 'static {
         &self,
         operation_id: &str,
         volume: &str,
-        caller: &str,
+        caller_node: &str,
     ) -> Result<Box<dyn Duplex>, ExecutorError>;
 }
 

@@ -36,7 +36,8 @@ impl Broker {
         Self { store, clock, locations: Arc::default(), raft: None }
     }
 
-    /// Confirms the leadership before each answer that lets a node remove images: a deposed leader may not know all services.
+    /// Makes the broker confirm Raft leadership before each response that lets a node remove images, because a deposed leader may not know
+    /// all services.
     pub(crate) fn with_read_barrier(self, raft: Arc<RaftNode>) -> Self {
         Self { raft: Some(raft), ..self }
     }
@@ -68,8 +69,8 @@ impl Broker {
 
 /// The images that a container is made of, or mounts.
 fn container_image_names(container: &ContainerSpec) -> impl Iterator<Item = &String> {
-    let mounted = container.mounts.iter().filter(|mount| mount.r#type() == MountType::Image);
-    mounted.map(|mount| &mount.source).chain([&container.image])
+    let image_mounts = container.mounts.iter().filter(|mount| mount.r#type() == MountType::Image);
+    image_mounts.map(|mount| &mount.source).chain([&container.image])
 }
 
 /// The digests of those images of a container that are pinned.
@@ -79,8 +80,10 @@ fn container_image_digests(container: &ContainerSpec) -> impl Iterator<Item = &s
 
 /// Whether a node has a task that needs the image, or is receiving the volumes of such a task.
 fn node_needs_image(view: &View, node: &str, image: &str) -> bool {
-    let moves = view.operations().filter(|operation| operation.is_running() && operation.destination == node);
-    let incoming_tasks = moves.flat_map(|operation| view.tasks_using_volumes(&operation.volumes, &operation.source));
+    let incoming_operations =
+        view.operations().filter(|operation| operation.is_running() && operation.destination == node);
+    let incoming_tasks =
+        incoming_operations.flat_map(|operation| view.tasks_using_volumes(&operation.volumes, &operation.source));
     view.tasks_of_node(node)
         .map(AsRef::as_ref)
         .chain(incoming_tasks)
@@ -106,10 +109,10 @@ fn reachable_node_address(node: &Node) -> Option<&str> {
 }
 
 /// Whether two nodes select the same variant of a multi-platform image, as far as is known.
-fn have_same_platform(first: &Node, second: &Node) -> bool {
-    let (Some(first), Some(second)) = (first.platform(), second.platform()) else { return true };
-    first.os.eq_ignore_ascii_case(&second.os)
-        && normalize_architecture(&first.architecture) == normalize_architecture(&second.architecture)
+fn have_same_platform(first_node: &Node, second_node: &Node) -> bool {
+    let (Some(first_node), Some(second_node)) = (first_node.platform(), second_node.platform()) else { return true };
+    first_node.os.eq_ignore_ascii_case(&second_node.os)
+        && normalize_architecture(&first_node.architecture) == normalize_architecture(&second_node.architecture)
 }
 
 /// The node's host name, or its ID if it has reported none.
@@ -148,7 +151,7 @@ impl images_server::Images for Broker {
     async fn tell(&self, request: Request<TellImagesRequest>) -> Result<Response<TellImagesResponse>, Status> {
         let caller = authenticated_caller(&request)?;
         let (view, now) = (self.store.view(), self.clock.instant());
-        let TellImagesRequest { images, more: is_incremental, tagged } =
+        let TellImagesRequest { images, more: is_incremental, tagged: tagged_images } =
             sort_used_images_first(&view, request.into_inner());
         // A worker could fill the leader's memory with images that do not exist.
         if is_incremental && !caller.is_manager() {
@@ -159,7 +162,7 @@ impl images_server::Images for Broker {
         match (is_incremental, images.as_slice()) {
             (false, _) => {
                 locations.set_images(&caller.node_id, images.into_iter());
-                locations.set_tags(&caller.node_id, tagged);
+                locations.set_tags(&caller.node_id, tagged_images);
             }
             (true, [image]) => {
                 let caller_has_image = locations.holders_and_downloaders(image).0.contains(&&caller.node_id);
@@ -184,12 +187,15 @@ impl images_server::Images for Broker {
         }
         let address_of =
             |id: &NodeId| view.nodes().get(id).and_then(|node| reachable_node_address(node).map(str::to_owned));
-        let requester = view.nodes().get(&node);
+        let requesting_node = view.nodes().get(&node);
         let has_same_platform = |id: &NodeId| {
-            requester.zip(view.nodes().get(id)).is_none_or(|(requester, other)| have_same_platform(requester, other))
+            requesting_node
+                .zip(view.nodes().get(id))
+                .is_none_or(|(requesting_node, other_node)| have_same_platform(requesting_node, other_node))
         };
-        let is_usable = |id: &NodeId| address_of(id).is_some() && has_same_platform(id);
-        let source_ids = self.lock_image_locations().choose_sources(&node, &image, is_usable, self.clock.instant());
+        let is_usable_source = |id: &NodeId| address_of(id).is_some() && has_same_platform(id);
+        let source_ids =
+            self.lock_image_locations().choose_sources(&node, &image, is_usable_source, self.clock.instant());
         let to_source = |id: NodeId| {
             let hostname = view.nodes().get(&id)?.hostname().to_owned();
             Some(ImageSource { addr: address_of(&id)?, hostname, node_id: id.into() })
@@ -203,8 +209,8 @@ impl images_server::Images for Broker {
         request: Request<AuthorizeImageRequest>,
     ) -> Result<Response<AuthorizeImageResponse>, Status> {
         let AuthorizeImageRequest { node_id, image } = request.into_inner();
-        let allowed = node_needs_image(&self.store.view(), &node_id, &image);
-        Ok(Response::new(AuthorizeImageResponse { allowed }))
+        let is_authorized = node_needs_image(&self.store.view(), &node_id, &image);
+        Ok(Response::new(AuthorizeImageResponse { allowed: is_authorized }))
     }
 
     async fn list(&self, request: Request<ListImagesRequest>) -> Result<Response<ListImagesResponse>, Status> {
@@ -214,7 +220,7 @@ impl images_server::Images for Broker {
             return Ok(Response::new(ListImagesResponse { found: matching_images, ..ListImagesResponse::default() }));
         }
         let images = view.services().values().map(|service| service.spec.task.container.image.rsplit_once('@'));
-        let pinned: BTreeSet<(&str, &str)> = images.flatten().collect();
+        let pinned_images: BTreeSet<(&str, &str)> = images.flatten().collect();
         let hostname_of = |id: &&NodeId| Some(node_display_name(view.nodes().get(*id)?).to_owned());
         let locations = self.lock_image_locations();
         let locations_of = |(name, digest): &(&str, &str)| {
@@ -232,7 +238,7 @@ impl images_server::Images for Broker {
                 ..ImagePlaces::default()
             }
         };
-        let images = pinned.iter().map(locations_of).collect();
+        let images = pinned_images.iter().map(locations_of).collect();
         Ok(Response::new(ListImagesResponse { images, ..ListImagesResponse::default() }))
     }
 }

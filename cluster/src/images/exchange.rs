@@ -64,7 +64,7 @@ struct Shared {
 }
 
 impl ImageExchange {
-    /// Creates an exchange for the images in `store`, using this node's certificate.
+    /// Creates the peer-to-peer image sharing state for the images in `store`, using this node's certificate.
     pub(crate) fn new(
         store: Arc<dyn ImageShelf>,
         managers: Arc<Managers>,
@@ -72,39 +72,56 @@ impl ImageExchange {
         timing: Timing,
         clock: Arc<dyn Clock>,
     ) -> Self {
-        let (avoided, last_report, sending) =
+        let (avoided_nodes, last_report, upload_permits) =
             (Mutex::default(), Mutex::default(), Arc::new(Semaphore::new(UPLOADS_MAX)));
-        Self { shared: Arc::new(Shared { store, managers, tls, timing, clock, avoided, last_report, sending }) }
+        Self {
+            shared: Arc::new(Shared {
+                store,
+                managers,
+                tls,
+                timing,
+                clock,
+                avoided: avoided_nodes,
+                last_report,
+                sending: upload_permits,
+            }),
+        }
     }
 
-    /// Serves other nodes at the data path address `addr` until `stop`, and reports the local images to each leader.
+    /// Serves other nodes at the data path address `addr` until `stop_token`, and reports the local images to each leader.
     /// The routes in `other_routes` are served on the same port.
     pub(crate) async fn serve_and_report_images(
         self,
         addr: &str,
         other_routes: Routes,
         session: watch::Receiver<Option<SessionMessage>>,
-        stop: CancellationToken,
+        stop_token: CancellationToken,
     ) {
         let Ok(ip) = addr.parse::<IpAddr>() else { return };
         // Cancel safe: no client has connected yet.
         let listener = tokio::select! {
-            () = stop.cancelled() => None,
+            () = stop_token.cancelled() => None,
             listener = bind_with_retry(SocketAddr::new(ip, NODE_PORT), self.shared.clock.as_ref()) => Some(listener),
         };
         let Some(listener) = listener else { return };
         let (tls, timing, clock) = (self.shared.tls.clone(), self.shared.timing, self.shared.clock.clone());
         let routes = other_routes.add_service(LayersServer::new(self.clone())).prepare();
-        let server =
-            transport::serve_grpc_over_tls(listener, tls, timing.with_large_frames(), clock, routes, stop.clone());
-        let reporter = async {
+        let server = transport::serve_grpc_over_tls(
+            listener,
+            tls,
+            timing.with_large_frames(),
+            clock,
+            routes,
+            stop_token.clone(),
+        );
+        let image_reporter = async {
             // Cancel safe: the next agent reports to the leader again.
             tokio::select! {
-                () = stop.cancelled() => {}
+                () = stop_token.cancelled() => {}
                 () = self.run_image_reporter(session) => {}
             }
         };
-        if let (Err(error), ()) = tokio::join!(server, reporter) {
+        if let (Err(error), ()) = tokio::join!(server, image_reporter) {
             tracing::error!(
                 error = crate::error::format_error_chain(&error),
                 "the image server failed; other nodes cannot fetch images from this one"
@@ -130,9 +147,9 @@ impl ImageExchange {
 
     /// Whether the leader accepted the report, or does not support reports.
     async fn report_images(&self, request: TellImagesRequest) -> bool {
-        let report =
+        let send_report =
             async { self.shared.call_with_timeout(self.shared.connect_to_leader().await?.tell(request)).await };
-        match report.await {
+        match send_report.await {
             Ok(_) => true,
             Err(status) => {
                 tracing::debug!(
@@ -151,7 +168,7 @@ async fn wait_for_next_poll(clock: &Arc<dyn Clock>, session: &mut watch::Receive
     if has_peers(&session.borrow()) {
         clock.sleep(POLL_INTERVAL).await;
     } else {
-        // The node keeps the sender for as long as this runs.
+        // The session channel cannot close here, because the node keeps its sender for as long as this function runs.
         let _ = clock.timeout(SINGLE_NODE_POLL_INTERVAL, session.wait_for(has_peers)).await;
     }
 }
@@ -200,7 +217,7 @@ impl Shared {
         timed_out_nodes.contains_key(node)
     }
 
-    /// Connects to one source. The error names the node and the reason.
+    /// Connects to one node that can supply the image. The error names the node and the reason.
     async fn connect_to_image_source(
         &self,
         source: &ImageSource,
@@ -215,9 +232,9 @@ impl Shared {
         if effort == Effort::Quick && self.has_node_timed_out_recently(&node) {
             return Err(failure("a recent connection timed out"));
         }
-        let connecting = transport::channel_to_node(SocketAddr::new(ip, NODE_PORT), &node, &self.tls, self.timing);
-        let channel = match self.clock.timeout(self.timing.scaled_millis(CONNECT_TIMEOUT_MS), connecting).await {
-            Ok(connected) => connected.map_err(|error| failure(&crate::error::format_error_chain(&error)))?,
+        let connect_future = transport::channel_to_node(SocketAddr::new(ip, NODE_PORT), &node, &self.tls, self.timing);
+        let channel = match self.clock.timeout(self.timing.scaled_millis(CONNECT_TIMEOUT_MS), connect_future).await {
+            Ok(connect_result) => connect_result.map_err(|error| failure(&crate::error::format_error_chain(&error)))?,
             Err(timeout) => {
                 self.lock_timed_out_nodes().insert(node, self.clock.instant());
                 return Err(failure(&timeout.to_string()));
@@ -253,8 +270,8 @@ impl ImagePeers for ImageExchange {
 
     async fn list_service_images(&self) -> Result<Vec<String>, ExecutorError> {
         let request = SeekImageRequest { list_service_images: true, ..SeekImageRequest::default() };
-        let call = async { self.shared.connect_to_leader().await?.seek(request).await };
-        let reason = match self.shared.call_with_timeout(call).await.map(|response| response.service_images) {
+        let leader_call = async { self.shared.connect_to_leader().await?.seek(request).await };
+        let reason = match self.shared.call_with_timeout(leader_call).await.map(|response| response.service_images) {
             Ok(Some(images)) => return Ok(images.names),
             Err(status) if !matches!(status.code(), Code::PermissionDenied | Code::Unimplemented) => {
                 transport::describe_status(&status)
@@ -265,28 +282,28 @@ impl ImagePeers for ImageExchange {
     }
 
     async fn sources(&self, image: &str, effort: Effort) -> ImageSources {
-        let shared = &self.shared;
-        let sources = shared.request_image_sources(image).await;
-        let deadline = shared.clock.instant() + shared.timing.scaled_millis(RETRY_MS);
+        let shared_state = &self.shared;
+        let sources = shared_state.request_image_sources(image).await;
+        let deadline = shared_state.clock.instant() + shared_state.timing.scaled_millis(RETRY_MS);
         loop {
             let mut image_sources = ImageSources::default();
-            for connected in
-                join_all(sources.iter().map(|source| shared.connect_to_image_source(source, image, effort))).await
+            for connect_result in
+                join_all(sources.iter().map(|source| shared_state.connect_to_image_source(source, image, effort))).await
             {
-                match connected {
+                match connect_result {
                     Ok(peer) => image_sources.peers.push(peer),
                     Err(reason) => image_sources.unreachable.push(reason),
                 }
             }
             let all_unreachable = image_sources.peers.is_empty() && !image_sources.unreachable.is_empty();
-            if effort == Effort::Quick || !all_unreachable || shared.clock.instant() >= deadline {
+            if effort == Effort::Quick || !all_unreachable || shared_state.clock.instant() >= deadline {
                 image_sources
                     .unreachable
                     .iter()
                     .for_each(|reason| tracing::info!(image, reason, "skipped a source of an image"));
                 return image_sources;
             }
-            shared.clock.sleep(shared.timing.scaled_millis(RETRY_PAUSE_MS)).await;
+            shared_state.clock.sleep(shared_state.timing.scaled_millis(RETRY_PAUSE_MS)).await;
         }
     }
 }
@@ -300,13 +317,13 @@ impl Layers for ImageExchange {
         let caller =
             caller.ok_or_else(|| Status::unauthenticated("a client certificate issued by this swarm is required"))?;
         let FetchLayerRequest { image, digest } = request.into_inner();
-        let permit = self.shared.sending.clone().try_acquire_owned();
-        let permit = permit
+        let upload_permit = self.shared.sending.clone().try_acquire_owned();
+        let upload_permit = upload_permit
             .map_err(|_| Status::resource_exhausted("this node has reached its limit of concurrent image uploads"))?;
-        let authorization = AuthorizeImageRequest { node_id: caller.node_id.to_string(), image: image.clone() };
+        let authorize_request = AuthorizeImageRequest { node_id: caller.node_id.to_string(), image: image.clone() };
         if !self
             .shared
-            .call_with_timeout(self.shared.connect_to_leader().await?.authorize(authorization))
+            .call_with_timeout(self.shared.connect_to_leader().await?.authorize(authorize_request))
             .await?
             .allowed
         {
@@ -314,7 +331,7 @@ impl Layers for ImageExchange {
         }
         let chunks = self.shared.store.part(&image, &digest).map(move |chunk| {
             // Holds the permit for as long as the stream is read.
-            let _permit = &permit;
+            let _permit = &upload_permit;
             chunk.map(|data| LayerPart { data }).map_err(|error| Status::not_found(error.to_string()))
         });
         Ok(Response::new(chunks.boxed()))

@@ -27,7 +27,7 @@ const TAGGED_BYTES_MAX: usize = 2000;
 #[derive(Debug, Default)]
 pub(super) struct ImageLocations {
     images_by_node: BTreeMap<NodeId, BTreeSet<String>>,
-    /// Per node, the images with a tag that no registry is known to have had.
+    /// For each node, the images whose tag is not known to have come from a registry.
     tagged: BTreeMap<NodeId, Vec<ImagePlaces>>,
     /// By image: the nodes that are fetching it, in order of arrival.
     downloads: BTreeMap<String, Vec<Download>>,
@@ -54,11 +54,11 @@ impl ImageLocations {
     }
 
     /// Replaces the tagged images of a node.
-    pub(super) fn set_tags(&mut self, node: &NodeId, mut tagged: Vec<ImagePlaces>) {
-        tagged.retain(|image| image.encoded_len() <= TAGGED_BYTES_MAX);
-        tagged.truncate(IMAGES_MAX);
-        tagged.shrink_to_fit();
-        self.tagged.insert(node.clone(), tagged);
+    pub(super) fn set_tags(&mut self, node: &NodeId, mut tagged_images: Vec<ImagePlaces>) {
+        tagged_images.retain(|image| image.encoded_len() <= TAGGED_BYTES_MAX);
+        tagged_images.truncate(IMAGES_MAX);
+        tagged_images.shrink_to_fit();
+        self.tagged.insert(node.clone(), tagged_images);
     }
 
     /// Looks up an image on a node by tag or digest. Returns the digest and the platforms that the node reported.
@@ -68,10 +68,10 @@ impl ImageLocations {
             Some(digest) => image.digest == digest,
             None => image.name == name,
         };
-        let tagged = self.tagged.get(node).and_then(|images| images.iter().find(is_match));
-        let digest = by_digest.or_else(|| Some(tagged?.digest.as_str()))?;
+        let tagged_image = self.tagged.get(node).and_then(|images| images.iter().find(is_match));
+        let digest = by_digest.or_else(|| Some(tagged_image?.digest.as_str()))?;
         let node_has_image = self.images_by_node.get(node).is_some_and(|images| images.contains(digest));
-        node_has_image.then(|| (digest, tagged.map(|image| image.platforms.as_slice()).unwrap_or_default()))
+        node_has_image.then(|| (digest, tagged_image.map(|image| image.platforms.as_slice()).unwrap_or_default()))
     }
 
     /// Forgets the nodes that are gone.
@@ -97,18 +97,26 @@ impl ImageLocations {
         }
         let index = self.record_download_start(node, image, now);
         let Some(downloads) = self.downloads.get_mut(image) else { return Vec::new() };
-        let load = |other: &NodeId| {
-            downloads.iter().filter(|download| download.node != *node && download.from.first() == Some(other)).count()
+        let downloader_count = |other_node: &NodeId| {
+            downloads
+                .iter()
+                .filter(|download| download.node != *node && download.from.first() == Some(other_node))
+                .count()
         };
         let waiting_nodes = nodes_waiting_for(downloads, node);
-        let holders = self.images_by_node.iter().filter(|(_, images)| images.contains(image)).map(|(other, _)| other);
+        let nodes_with_image =
+            self.images_by_node.iter().filter(|(_, images)| images.contains(image)).map(|(other_node, _)| other_node);
         let downloaders = downloads.iter().take(index).map(|download| &download.node);
-        let candidates = holders.chain(downloaders).filter(|other| is_usable(other) && !waiting_nodes.contains(other));
-        let mut candidates: Vec<(usize, NodeId)> = candidates.map(|other| (load(other), other.clone())).collect();
+        let candidate_sources = nodes_with_image
+            .chain(downloaders)
+            .filter(|other_node| is_usable(other_node) && !waiting_nodes.contains(other_node));
+        let mut candidate_sources: Vec<(usize, NodeId)> =
+            candidate_sources.map(|other_node| (downloader_count(other_node), other_node.clone())).collect();
         // At equal load, nodes that have the image come before those that are fetching it, and earlier downloads before
         // later ones.
-        candidates.sort_by_key(|(load, _)| load / DOWNLOADERS_PER_SOURCE);
-        let sources: Vec<NodeId> = candidates.into_iter().map(|(_, other)| other).take(SOURCES_MAX).collect();
+        candidate_sources.sort_by_key(|(downloader_count, _)| downloader_count / DOWNLOADERS_PER_SOURCE);
+        let sources: Vec<NodeId> =
+            candidate_sources.into_iter().map(|(_, other_node)| other_node).take(SOURCES_MAX).collect();
         if let Some(entry) = downloads.get_mut(index) {
             entry.from.clone_from(&sources);
         }
@@ -117,9 +125,10 @@ impl ImageLocations {
 
     /// The nodes that have an image, and those that are fetching it.
     pub(super) fn holders_and_downloaders(&self, image: &str) -> (Vec<&NodeId>, Vec<&NodeId>) {
-        let holders = self.images_by_node.iter().filter(|(_, images)| images.contains(image)).map(|(node, _)| node);
+        let nodes_with_image =
+            self.images_by_node.iter().filter(|(_, images)| images.contains(image)).map(|(node, _)| node);
         let downloading = self.downloads.get(image).into_iter().flatten().map(|downloading| &downloading.node);
-        (holders.collect(), downloading.collect())
+        (nodes_with_image.collect(), downloading.collect())
     }
 
     /// Records that a node is fetching an image, or is about to report it. Returns its position among the downloaders.
@@ -139,12 +148,12 @@ impl ImageLocations {
 
 /// The nodes that wait for a node, directly or indirectly.
 fn nodes_waiting_for<'a>(downloads: &'a [Download], node: &'a NodeId) -> BTreeSet<&'a NodeId> {
-    let (mut waiting, mut pending) = (BTreeSet::new(), vec![node]);
-    while let Some(source) = pending.pop() {
-        let direct = downloads.iter().filter(|other| other.from.contains(source)).map(|other| &other.node);
-        pending.extend(direct.filter(|other| waiting.insert(*other)));
+    let (mut waiting_nodes, mut nodes_to_visit) = (BTreeSet::new(), vec![node]);
+    while let Some(source) = nodes_to_visit.pop() {
+        let direct_downloaders = downloads.iter().filter(|other| other.from.contains(source)).map(|other| &other.node);
+        nodes_to_visit.extend(direct_downloaders.filter(|other| waiting_nodes.insert(*other)));
     }
-    waiting
+    waiting_nodes
 }
 
 #[cfg(test)]

@@ -9,7 +9,7 @@
 //! - **Image data never passes through the managers**: they only name the nodes to ask.
 //! - **A node serves an image only to nodes with a task that needs it**, which it checks with the leader.
 //! - Peers are not trusted: the receiver verifies digests, and falls back to the registry.
-//! - All of this state may be lost at any time, at the cost of another registry request.
+//! - All image location state may be lost at any time, at the cost of another registry request.
 
 mod broker;
 mod exchange;

@@ -63,12 +63,12 @@ pub(super) struct Shared {
 }
 
 impl LogBroker {
-    /// A broker over `store`, for as long as this manager leads (until `stop`).
-    pub(crate) fn new(store: Arc<dyn Store>, env: AgentEnv, stop: CancellationToken) -> Self {
+    /// A broker over `store`, for as long as this manager leads (until `stop_token`).
+    pub(crate) fn new(store: Arc<dyn Store>, env: AgentEnv, stop_token: CancellationToken) -> Self {
         Self {
             shared: Arc::new(Shared {
                 store,
-                stop,
+                stop: stop_token,
                 streams: StreamTasks::new(env.clock.clone()),
                 env,
                 nodes: Mutex::default(),
@@ -87,7 +87,7 @@ impl LogBroker {
 
     /// Streams the logs of a service or task (by ID): existing lines in time order, then new ones if following. Ends
     /// when all nodes have sent their lines or, if following, when the reader drops the stream or the service is
-    /// removed. `last` has, per task, the timestamp of the last line received from a previous leader.
+    /// removed. `last_line_times` has, per task, the timestamp of the last line received from a previous leader.
     ///
     /// # Errors
     /// If there is no such service or task. The stream yields an error item if a node's logs are missing.
@@ -95,13 +95,13 @@ impl LogBroker {
         &self,
         target: &str,
         options: LogOptions,
-        last: BTreeMap<TaskId, i64>,
+        last_line_times: BTreeMap<TaskId, i64>,
     ) -> Result<Lines, Error> {
         let target = LogTarget::Id(target.to_owned());
         if !target.exists(&self.shared.store.view()) {
             return Err(target.not_found_error());
         }
-        Ok(self.spawn_reader(Reader::new(self.shared.clone(), target, options, last, None)))
+        Ok(self.spawn_reader(Reader::new(self.shared.clone(), target, options, last_line_times, None)))
     }
 
     /// As [`Self::service_logs`], but the nodes filter the lines and add those of removed tasks. If neither the store nor a node knows the
@@ -110,13 +110,13 @@ impl LogBroker {
         &self,
         target: LogTarget,
         options: LogOptions,
-        last: BTreeMap<TaskId, i64>,
+        last_line_times: BTreeMap<TaskId, i64>,
         search: api::LogSearch,
     ) -> Lines {
-        let references = target.references(&self.shared.store.view());
-        let last_ns = last.iter().map(|(task, time)| (task.to_string(), *time)).collect();
-        let search = api::LogSearch { references, last_ns, ..search };
-        self.spawn_reader(Reader::new(self.shared.clone(), target, options, last, Some(search)))
+        let target_references = target.references(&self.shared.store.view());
+        let last_ns = last_line_times.iter().map(|(task, time)| (task.to_string(), *time)).collect();
+        let search = api::LogSearch { references: target_references, last_ns, ..search };
+        self.spawn_reader(Reader::new(self.shared.clone(), target, options, last_line_times, Some(search)))
     }
 
     fn spawn_reader(&self, reader: Reader) -> Lines {
@@ -201,15 +201,15 @@ impl api::log_broker_server::LogBroker for LogBroker {
         let view = self.shared.store.view();
         self.shared
             .lock_node_listeners()
-            .retain(|node, existing| !existing.sender.is_closed() || view.nodes().contains_key(node));
+            .retain(|node, existing_listener| !existing_listener.sender.is_closed() || view.nodes().contains_key(node));
         self.shared.lock_node_listeners().insert(caller.node_id, listener);
-        let stop = self.shared.stop.clone();
+        let stop_token = self.shared.stop.clone();
         self.shared.streams.spawn(async move {
             tokio::select! {
                 () = sender.closed() => {}
                 () = cancel_stream.cancelled() => {}
-                () = stop.cancelled() => {
-                    // A stream that is full or closed ends anyway.
+                () = stop_token.cancelled() => {
+                    // Ignore a send failure: a node's stream whose channel is full or closed ends anyway.
                     let _ = sender.try_send(Err(Status::aborted("this manager lost leadership")));
                 }
             }
@@ -223,13 +223,13 @@ impl api::log_broker_server::LogBroker for LogBroker {
     ) -> Result<Response<PublishLogsResponse>, Status> {
         let caller = authenticated_caller(&request)?;
         let mut stream = request.into_inner();
-        let mut unfinished = None;
-        let outcome = self.relay_node_logs(&caller.node_id, &mut stream, &mut unfinished).await;
-        if let Some(reader) = unfinished {
+        let mut unfinished_reader = None;
+        let relay_result = self.relay_node_logs(&caller.node_id, &mut stream, &mut unfinished_reader).await;
+        if let Some(reader) = unfinished_reader {
             // The reader may have disconnected.
             let _ = reader.send(SubscriptionEvent::Broken).await;
         }
-        outcome.map(|()| Response::new(PublishLogsResponse {}))
+        relay_result.map(|()| Response::new(PublishLogsResponse {}))
     }
 
     async fn serve_tunnel(
@@ -260,13 +260,13 @@ impl LogBroker {
         &self,
         node: &NodeId,
         stream: &mut Streaming<PublishLogsMessage>,
-        unfinished: &mut Option<mpsc::Sender<SubscriptionEvent>>,
+        unfinished_reader: &mut Option<mpsc::Sender<SubscriptionEvent>>,
     ) -> Result<(), Status> {
         let disconnected_error = || Status::cancelled("the log reader has disconnected");
         loop {
             let message = tokio::select! {
                 () = self.shared.stop.cancelled() => return Err(Status::aborted("this manager lost leadership")),
-                () = wait_for_reader_closed(unfinished.as_ref()) => return Err(disconnected_error()),
+                () = wait_for_reader_closed(unfinished_reader.as_ref()) => return Err(disconnected_error()),
                 message = stream.message() => message?,
             };
             let Some(message) = message else { return Ok(()) };
@@ -275,17 +275,17 @@ impl LogBroker {
             self.fail_unsupported_tunnel(node, &subscription);
             let reader =
                 self.shared.lock_subscription_readers().get(&subscription).cloned().ok_or_else(disconnected_error)?;
-            unfinished.get_or_insert_with(|| reader.clone());
+            unfinished_reader.get_or_insert_with(|| reader.clone());
             // A node may send lines only for its own tasks. Removed tasks cannot be checked, because only the node knows them.
             let view = self.shared.store.view();
             lines.retain(|line| {
                 view.tasks().get(&line.task_id).map_or(line.origin.is_some(), |task| task.node_id == *node)
             });
             lines.iter_mut().for_each(|line| line.node_id = node.clone());
-            // An empty batch shows that a search makes progress.
+            // Forward even an empty batch of lines, because it shows that a log search is making progress.
             reader.send(SubscriptionEvent::Lines(lines)).await.map_err(|_| disconnected_error())?;
             if let Some(error) = end {
-                *unfinished = None;
+                *unfinished_reader = None;
                 reader.send(SubscriptionEvent::Done(error)).await.map_err(|_| disconnected_error())?;
                 return Ok(());
             }

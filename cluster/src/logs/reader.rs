@@ -42,7 +42,7 @@ const BATCH: usize = 512;
 pub(crate) enum LogOutput {
     /// A batch of log lines.
     Lines(Vec<TaskLine>),
-    /// Why lines are missing from here on.
+    /// A message that explains why log lines are missing from this point on.
     Notice(String),
 }
 
@@ -82,7 +82,7 @@ pub(super) struct Reader {
     shared: Arc<Shared>,
     target: LogTarget,
     search: Option<LogSearch>,
-    /// The nodes that a search has yet to ask.
+    /// The nodes that have not been sent the log search request yet.
     unasked_nodes: BTreeSet<NodeId>,
     /// Nodes whose absence is only a warning: a plain read of a service does not depend on nodes without its tasks.
     optional_nodes: BTreeSet<NodeId>,
@@ -95,7 +95,7 @@ pub(super) struct Reader {
     earlier: BTreeSet<TaskId>,
     /// Tasks that have been subscribed to.
     subscribed: BTreeSet<TaskId>,
-    /// Tasks of a search that have not been followed to their end, and their nodes.
+    /// In a log search, the tasks whose logs have not been followed to their end, with their nodes.
     unfinished: BTreeMap<TaskId, NodeId>,
     /// The deadline for waiting for a node that is not connected. A node reconnects shortly after it or its manager has restarted.
     patient_until: Instant,
@@ -138,35 +138,35 @@ impl Reader {
         shared: Arc<Shared>,
         target: LogTarget,
         options: LogOptions,
-        last: BTreeMap<TaskId, i64>,
+        last_line_times: BTreeMap<TaskId, i64>,
         search: Option<LogSearch>,
     ) -> Self {
         let now = shared.env.clock.instant();
         let view = shared.store.view();
         let tasks = target.tasks(&view);
-        let earlier =
+        let started_tasks =
             tasks.iter().filter(|task| task.state() >= TaskState::Starting).map(|task| task.id.clone()).collect();
         let (mut unasked_nodes, mut optional_nodes) = (BTreeSet::new(), BTreeSet::new());
         if let Some(search) = &search {
-            let hosts: BTreeSet<NodeId> =
+            let task_nodes: BTreeSet<NodeId> =
                 tasks.iter().filter(|task| is_assigned(task)).map(|task| task.node_id.clone()).collect();
-            unasked_nodes.clone_from(&hosts);
+            unasked_nodes.clone_from(&task_nodes);
             if !target.is_task(&view) {
                 unasked_nodes.extend(view.nodes().values().map(|node| node.id.clone()));
             }
             if matches!(target, LogTarget::Id(_)) && search.pattern.is_none() {
-                optional_nodes = &unasked_nodes - &hosts;
+                optional_nodes = &unasked_nodes - &task_nodes;
             }
         }
-        let followed = tasks.iter().filter(|task| search.is_some() && is_assigned(task));
+        let followed_tasks = tasks.iter().filter(|task| search.is_some() && is_assigned(task));
         Self {
-            unfinished: followed.map(|task| (task.id.clone(), task.node_id.clone())).collect(),
+            unfinished: followed_tasks.map(|task| (task.id.clone(), task.node_id.clone())).collect(),
             search,
             unasked_nodes,
             optional_nodes,
             is_found: target.exists(&view),
             shared,
-            earlier,
+            earlier: started_tasks,
             patient_until: now + RECONNECT_TIMEOUT,
             awaits: false,
             early: Vec::new(),
@@ -176,18 +176,18 @@ impl Reader {
             live: false,
             subscribed: BTreeSet::new(),
             open: BTreeMap::new(),
-            last,
+            last: last_line_times,
             missing: BTreeMap::new(),
             notices: Vec::new(),
         }
     }
 
     pub(super) async fn stream_merged_logs(mut self, output: Output) {
-        let mut watch = self.shared.store.watch();
+        let mut store_watch = self.shared.store.watch();
         let mut end_reason = None;
         loop {
             self.poll_subscriptions();
-            let view = watch.borrow_and_update().clone();
+            let view = store_watch.borrow_and_update().clone();
             if self.search.is_some() && !self.live {
                 self.ask_nodes_to_search(&view);
             } else {
@@ -217,7 +217,7 @@ impl Reader {
                 }
                 () = output.closed() => break,
                 (id, event) = next_event(&mut self.open) => self.handle_subscription_event(&id, event),
-                changed = watch.changed(), if self.options.follow => if changed.is_err() { break },
+                changed = store_watch.changed(), if self.options.follow => if changed.is_err() { break },
                 () = self.shared.env.clock.sleep(if self.awaits { FAST_POLL_INTERVAL } else { POLL_INTERVAL }) => {}
             }
         }
@@ -268,16 +268,17 @@ impl Reader {
         self.awaits = !self.unasked_nodes.is_empty();
     }
 
-    /// Searches the archives for the rest of tasks that were removed before they were followed to their end.
+    /// Searches the nodes' log archives for the remaining lines of tasks that were removed before their logs were followed to the end.
     fn read_removed_tasks(&mut self, view: &View) {
-        let Some(pattern) = self.pattern_search() else { return };
+        let Some(base_search) = self.pattern_search() else { return };
         self.unfinished.retain(|_, node| view.nodes().get(&*node).is_some());
-        let followed: BTreeSet<_> = self.open.values().flat_map(|subscription| &subscription.task_ids).collect();
+        let followed_tasks: BTreeSet<_> = self.open.values().flat_map(|subscription| &subscription.task_ids).collect();
         let mut by_node: BTreeMap<NodeId, Vec<TaskId>> = BTreeMap::new();
         for (id, node) in &self.unfinished {
             // Without the time of a task's last line, its new lines cannot be distinguished from those that `--tail 0` excluded.
-            let has_start = self.options.tail != Some(0) || self.last.contains_key(id) || !self.earlier.contains(id);
-            if has_start && view.tasks().get(id).is_none() && !followed.contains(id) {
+            let has_start_time =
+                self.options.tail != Some(0) || self.last.contains_key(id) || !self.earlier.contains(id);
+            if has_start_time && view.tasks().get(id).is_none() && !followed_tasks.contains(id) {
                 by_node.entry(node.clone()).or_default().push(id.clone());
             }
         }
@@ -285,22 +286,22 @@ impl Reader {
         by_node.retain(|node, _| {
             self.open.values().all(|subscription| subscription.node != *node || subscription.removed.is_empty())
         });
-        for (node, removed) in by_node {
+        for (node, removed_tasks) in by_node {
             let Some(listener) = self.shared.lock_node_listeners().get(&node).cloned() else { continue };
             let search = LogSearch {
-                references: removed.iter().map(ToString::to_string).collect(),
-                last_ns: removed.iter().filter_map(|id| Some((id.to_string(), *self.last.get(id)?))).collect(),
-                ..pattern.clone()
+                references: removed_tasks.iter().map(ToString::to_string).collect(),
+                last_ns: removed_tasks.iter().filter_map(|id| Some((id.to_string(), *self.last.get(id)?))).collect(),
+                ..base_search.clone()
             };
             let options = LogOptions { follow: false, tail: None, ..self.options.clone() };
             // Pass no task IDs, so that a node that does not support log searches sends nothing.
             if let Some(subscription) = self.open_subscription(view, &node, &listener, &[], options, Some(search)) {
-                subscription.removed = removed;
+                subscription.removed = removed_tasks;
             }
         }
     }
 
-    /// The search with nothing but its pattern.
+    /// Returns a copy of the log search that has only its match pattern.
     fn pattern_search(&self) -> Option<LogSearch> {
         let search = self.search.as_ref()?;
         Some(LogSearch { pattern: search.pattern.clone(), ignore_case: search.ignore_case, ..LogSearch::default() })
@@ -308,14 +309,19 @@ impl Reader {
 
     /// Subscribes to tasks that have no subscription yet.
     fn subscribe_new_tasks(&mut self, view: &View) {
-        let mut groups: BTreeMap<_, Vec<TaskId>> = BTreeMap::new();
+        let mut task_groups: BTreeMap<_, Vec<TaskId>> = BTreeMap::new();
         for task in self.target.tasks(view) {
             if is_assigned(task) && !self.subscribed.contains(&task.id) {
                 // A task that is not running yet gets its own subscription, because it is resubscribed only when that subscription ends.
                 // Another task would keep a shared subscription open.
-                let is_alone = self.live && (task.state() < TaskState::Running || !self.earlier.contains(&task.id));
-                let key = (task.node_id.clone(), self.last.get(&task.id).copied(), is_alone.then(|| task.id.clone()));
-                groups.entry(key).or_default().push(task.id.clone());
+                let needs_separate_subscription =
+                    self.live && (task.state() < TaskState::Running || !self.earlier.contains(&task.id));
+                let key = (
+                    task.node_id.clone(),
+                    self.last.get(&task.id).copied(),
+                    needs_separate_subscription.then(|| task.id.clone()),
+                );
+                task_groups.entry(key).or_default().push(task.id.clone());
                 if self.search.is_some() {
                     self.unfinished.insert(task.id.clone(), task.node_id.clone());
                 }
@@ -323,7 +329,7 @@ impl Reader {
         }
         let may_wait = self.shared.env.clock.instant() < self.patient_until;
         self.awaits = false;
-        for ((node, last_line_ns, _), task_ids) in groups {
+        for ((node, last_line_ns, _), task_ids) in task_groups {
             let listener = self.shared.lock_node_listeners().get(&node).cloned();
             if listener.is_some_and(|listener| self.subscribe_to_node(view, &node, &listener, last_line_ns, &task_ids))
             {
@@ -341,23 +347,23 @@ impl Reader {
         }
     }
 
-    /// Subscribes to one node, resuming after `last` if set. Returns false if the node is not listening.
+    /// Subscribes to one node, resuming after `last_line_ns` if set. Returns false if the node is not listening.
     fn subscribe_to_node(
         &mut self,
         view: &View,
         node: &NodeId,
         listener: &Listener,
-        last: Option<i64>,
+        last_line_ns: Option<i64>,
         task_ids: &[TaskId],
     ) -> bool {
         let mut options = LogOptions { follow: self.live, ..self.options.clone() };
-        if let Some(last) = last {
-            (options.tail, options.since_ns) = (None, last.saturating_add(1).max(options.since_ns));
+        if let Some(last_line_ns) = last_line_ns {
+            (options.tail, options.since_ns) = (None, last_line_ns.saturating_add(1).max(options.since_ns));
         } else if self.live && !task_ids.iter().any(|id| self.earlier.contains(id)) {
             options.tail = None;
         }
         let search = match self.live {
-            // Following needs only the pattern.
+            // When following new log lines, the node needs only the search pattern.
             true => self.pattern_search().filter(|search| search.pattern.is_some()),
             false => self.search.clone(),
         };
@@ -385,11 +391,12 @@ impl Reader {
         if self.live {
             self.missing.remove(node);
         }
-        let is_early = |id: &&TaskId| view.tasks().get(*id).is_some_and(|task| task.state() < TaskState::Running);
+        let is_not_running_yet =
+            |id: &&TaskId| view.tasks().get(*id).is_some_and(|task| task.state() < TaskState::Running);
         let subscription = Subscription {
             node: node.clone(),
             listener: listener.number,
-            early: task_ids.iter().filter(is_early).cloned().collect(),
+            early: task_ids.iter().filter(is_not_running_yet).cloned().collect(),
             task_ids: task_ids.to_vec(),
             events,
             waiting: VecDeque::new(),
@@ -426,12 +433,14 @@ impl Reader {
             }
             let first_timestamp =
                 |subscription: &&mut Subscription| subscription.waiting.front().map(|line| line.line.timestamp_ns);
-            let oldest = self
+            let oldest_subscription = self
                 .open
                 .values_mut()
                 .filter(|subscription| !subscription.waiting.is_empty())
                 .min_by_key(first_timestamp);
-            let Some(line) = oldest.and_then(|subscription| subscription.waiting.pop_front()) else { break };
+            let Some(line) = oldest_subscription.and_then(|subscription| subscription.waiting.pop_front()) else {
+                break;
+            };
             lines.push(line);
         }
         (!lines.is_empty()).then_some(LogOutput::Lines(lines))
@@ -461,8 +470,11 @@ impl Reader {
                 if self.live {
                     // The node may have found no container for a task that was not yet running, or that has been removed since.
                     let view = self.shared.store.view();
-                    let is_read = |id: &TaskId| !subscription.early.contains(id) && view.tasks().get(id).is_some();
-                    for id in subscription.task_ids.drain(..).filter(is_read).chain(subscription.removed.drain(..)) {
+                    let is_fully_read =
+                        |id: &TaskId| !subscription.early.contains(id) && view.tasks().get(id).is_some();
+                    for id in
+                        subscription.task_ids.drain(..).filter(is_fully_read).chain(subscription.removed.drain(..))
+                    {
                         self.unfinished.remove(&id);
                     }
                     self.early.append(&mut subscription.early);
@@ -488,7 +500,7 @@ impl Reader {
         }
     }
 
-    /// Continues without a node's lines, and does not ask again.
+    /// Continues the log stream without a node's lines, and does not subscribe to them again.
     fn abandon_subscription(&mut self, id: &str, reason: &str) {
         let Some(subscription) = self.open.remove(id) else { return };
         self.close_subscription(id, &subscription.node);
@@ -506,7 +518,7 @@ impl Reader {
             self.subscribed.remove(&id);
         }
         if self.search.is_some() && !self.live {
-            let (view, mut unresponsive) = (self.shared.store.view(), Vec::new());
+            let (view, mut unresponsive_subscriptions) = (self.shared.store.view(), Vec::new());
             for (id, subscription) in
                 self.open.iter_mut().filter(|(_, it)| !it.has_ended && it.waiting.is_empty() && it.events.is_empty())
             {
@@ -514,12 +526,12 @@ impl Reader {
                 let is_down = view.nodes().get(&subscription.node).is_none_or(|node| node.is_down());
                 let limit = if is_down { SILENT_POLLS_MAX_IF_DOWN } else { SILENT_POLLS_MAX };
                 if subscription.silent_polls > limit {
-                    unresponsive.push(id.clone());
+                    unresponsive_subscriptions.push(id.clone());
                 }
             }
-            unresponsive.iter().for_each(|id| self.abandon_subscription(id, "does not answer"));
+            unresponsive_subscriptions.iter().for_each(|id| self.abandon_subscription(id, "does not answer"));
         }
-        let lost: Vec<String> = {
+        let lost_subscriptions: Vec<String> = {
             let nodes = self.shared.lock_node_listeners();
             let is_listening = |subscription: &Subscription| {
                 nodes
@@ -532,18 +544,18 @@ impl Reader {
                 .map(|(id, _)| id.clone())
                 .collect()
         };
-        for id in lost {
+        for id in lost_subscriptions {
             self.end_lost_subscription(&id, "is not available");
         }
     }
 
     /// Ends a subscription whose node is no longer sending. Lines already received are still passed on. When following, the tasks are
     /// subscribed to again.
-    fn end_lost_subscription(&mut self, subscription: &str, reason: &str) {
-        self.shared.lock_subscription_readers().remove(subscription);
-        let Some(open) = self.open.get_mut(subscription) else { return };
-        open.has_ended = true;
-        let (node, task_ids) = (open.node.clone(), std::mem::take(&mut open.task_ids));
+    fn end_lost_subscription(&mut self, subscription_id: &str, reason: &str) {
+        self.shared.lock_subscription_readers().remove(subscription_id);
+        let Some(open_subscription) = self.open.get_mut(subscription_id) else { return };
+        open_subscription.has_ended = true;
+        let (node, task_ids) = (open_subscription.node.clone(), std::mem::take(&mut open_subscription.task_ids));
         if self.live {
             self.subscribed.retain(|id| !task_ids.contains(id));
             self.patient_until = self.shared.env.clock.instant() + RECONNECT_TIMEOUT;

@@ -30,7 +30,7 @@ impl LogTarget {
         }
     }
 
-    /// Returns the target's tasks in the store.
+    /// Returns the stored tasks of the service, task or stack whose logs are requested.
     pub(super) fn tasks<'a>(&'a self, view: &'a View) -> Vec<&'a Arc<Task>> {
         match self {
             Self::Id(id) => view.tasks_of_service(id).chain(view.tasks().get(id.as_str())).collect(),

@@ -19,7 +19,7 @@ use crate::api::tunnel_part::Part;
 use crate::error::Error;
 use crate::model::{BrokerRequest, NodeId, TaskId, TunnelEnd};
 
-/// Time for a node to open its end: it starts a process, perhaps on a busy host.
+/// How long a node may take to open its end of a tunnel: it starts a process, perhaps on a busy host.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time for a node to reconnect after a leader change.
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -50,7 +50,7 @@ impl Drop for PendingTunnelGuard<'_> {
 }
 
 impl LogBroker {
-    /// Asks `node` to open its end of a tunnel and connects it to the client stream `parts`. Returns the node's stream.
+    /// Asks `node` to open its end of a tunnel and connects it to the client stream `client_messages`. Returns the node's stream.
     ///
     /// # Errors
     /// [`ErrorKind::Unavailable`]: the node is not listening or does not call back.
@@ -59,42 +59,42 @@ impl LogBroker {
         node: &NodeId,
         task_id: TaskId,
         end: Option<TunnelEnd>,
-        parts: Parts,
+        client_messages: Parts,
     ) -> Result<Parts, Error> {
-        let unavailable = |reason: String| Error::new(ErrorKind::Unavailable, reason);
+        let unavailable_error = |reason: String| Error::new(ErrorKind::Unavailable, reason);
         let name = self.node_display_name(node);
         let unreachable_error =
-            || unavailable(format!("node {name} cannot be reached now: see `skep node ls`, and try again"));
+            || unavailable_error(format!("node {name} cannot be reached now: see `skep node ls`, and try again"));
         let request_tx = self
             .clock()
             .timeout(RECONNECT_TIMEOUT, self.wait_for_node_listener(node))
             .await
             .map_err(|_| unreachable_error())?;
         let (callback_tx, callback_rx) = oneshot::channel();
-        let guard = PendingTunnelGuard { broker: self, id: self.new_id() };
-        let stop = self.stop_token();
-        let pending = PendingTunnel {
+        let pending_guard = PendingTunnelGuard { broker: self, id: self.new_id() };
+        let leadership_token = self.stop_token();
+        let pending_tunnel = PendingTunnel {
             node: node.clone(),
-            parts: stream_until_leadership_lost(parts, stop.clone()),
+            parts: stream_until_leadership_lost(client_messages, leadership_token.clone()),
             called: callback_tx,
         };
-        self.pending_tunnels().insert(guard.id.clone(), pending);
-        let request = BrokerRequest::Tunnel { id: guard.id.clone(), task_id, end };
+        self.pending_tunnels().insert(pending_guard.id.clone(), pending_tunnel);
+        let request = BrokerRequest::Tunnel { id: pending_guard.id.clone(), task_id, end };
         request_tx.try_send(Ok(request.into())).map_err(|_| unreachable_error())?;
         // Cancel safe: a caller that drops this has abandoned the tunnel.
         tokio::select! {
-            () = stop.cancelled() => Err(unavailable(LEADER_CHANGED.to_owned())),
+            () = leadership_token.cancelled() => Err(unavailable_error(LEADER_CHANGED.to_owned())),
             () = request_tx.closed() => Err(unreachable_error()),
             callback_rx = callback_rx => match callback_rx {
                 Ok(answers) => {
                     // The node's stream error never gives a reason.
-                    let interrupted_error = unavailable(format!("node {name} broke off"));
+                    let interrupted_error = unavailable_error(format!("node {name} broke off"));
                     let map_stream_error = move |_: Status| Status::from(interrupted_error.clone());
-                    Ok(stream_until_leadership_lost(answers.map_err(map_stream_error).boxed(), stop.clone()))
+                    Ok(stream_until_leadership_lost(answers.map_err(map_stream_error).boxed(), leadership_token.clone()))
                 }
                 Err(_) => Err(Error::not_supported(format!("node {name} runs a release without tunnels: upgrade it"))),
             },
-            () = self.clock().sleep(OPEN_TIMEOUT) => Err(unavailable(format!("node {name} did not answer in time"))),
+            () = self.clock().sleep(OPEN_TIMEOUT) => Err(unavailable_error(format!("node {name} did not answer in time"))),
         }
     }
 
@@ -115,37 +115,37 @@ impl LogBroker {
     pub(super) async fn accept_tunnel_callback(
         &self,
         node: &NodeId,
-        mut parts: Streaming<TunnelPart>,
+        mut node_messages: Streaming<TunnelPart>,
     ) -> Result<Parts, Status> {
-        let Some(Part::Serves(id)) = parts.message().await?.and_then(|first| first.part) else {
+        let Some(Part::Serves(id)) = node_messages.message().await?.and_then(|first_message| first_message.part) else {
             return Err(Status::invalid_argument("the tunnel request has no ID"));
         };
         let disconnected_error = || Status::cancelled("the tunnel's client has disconnected");
-        let mut pending = self.pending_tunnels();
+        let mut tunnels_by_id = self.pending_tunnels();
         // A node may accept tunnels only for its own tasks.
-        if pending.get(&id).is_none_or(|client| client.node != *node) {
+        if tunnels_by_id.get(&id).is_none_or(|client| client.node != *node) {
             return Err(disconnected_error());
         }
-        let client = pending.remove(&id).ok_or_else(disconnected_error)?;
-        drop(pending);
-        client.called.send(parts.boxed()).map_err(|_| disconnected_error())?;
+        let client = tunnels_by_id.remove(&id).ok_or_else(disconnected_error)?;
+        drop(tunnels_by_id);
+        client.called.send(node_messages.boxed()).map_err(|_| disconnected_error())?;
         Ok(client.parts)
     }
 
     /// Fails a tunnel whose node sent another kind of response because it does not support tunnels.
     pub(super) fn fail_unsupported_tunnel(&self, node: &NodeId, id: &str) {
-        let mut pending = self.pending_tunnels();
-        if pending.get(id).is_some_and(|client| client.node == *node) {
-            pending.remove(id);
+        let mut tunnels_by_id = self.pending_tunnels();
+        if tunnels_by_id.get(id).is_some_and(|client| client.node == *node) {
+            tunnels_by_id.remove(id);
         }
     }
 }
 
 /// Forwards the stream until this manager loses leadership, then ends it with the reason.
-fn stream_until_leadership_lost(parts: Parts, stop: CancellationToken) -> Parts {
+fn stream_until_leadership_lost(messages: Parts, stop: CancellationToken) -> Parts {
     let stopped = stop.clone();
     let final_status = futures::stream::once(async move { stopped.is_cancelled() })
         .filter(|stopped| std::future::ready(*stopped))
         .map(|_| Err(Error::new(ErrorKind::Unavailable, LEADER_CHANGED).into()));
-    parts.take_until(stop.cancelled_owned()).chain(final_status).boxed()
+    messages.take_until(stop.cancelled_owned()).chain(final_status).boxed()
 }

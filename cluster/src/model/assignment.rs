@@ -115,9 +115,9 @@ pub struct NetworkTables {
     pub untranslated: bool,
     /// Networks that have a task, a container or (ingress) a published port here.
     pub networks: Vec<AssignedNetwork>,
-    /// All addresses on those networks. Unchanged entries are shared with the previous tables.
+    /// All endpoints on the networks assigned to the node. Unchanged entries are shared with the previous tables.
     pub endpoints: KeyedSet<NetworkEndpoint>,
-    /// The services on those networks. Unchanged entries are shared with the previous tables.
+    /// The services on the networks assigned to the node. Unchanged entries are shared with the previous tables.
     pub services: KeyedSet<NetworkService>,
 }
 
@@ -213,7 +213,7 @@ impl Change {
 pub(crate) struct Batch {
     /// The batch is the full set; assignments missing from it are removed.
     pub complete: bool,
-    /// For an incremental batch, the set that it applies to.
+    /// For an incremental batch, the ID of the assignment set that it applies to.
     pub applies_to: String,
     /// Identifies the assignment set after these changes.
     pub results_in: String,

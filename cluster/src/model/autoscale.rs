@@ -25,18 +25,18 @@ pub(crate) struct Load {
     pub memory_percent: u32,
 }
 
-fn percent(used: u64, allowed: i64) -> u32 {
-    let allowed = allowed.max(1).unsigned_abs();
-    u32::try_from(used.saturating_mul(100) / allowed).unwrap_or(u32::MAX)
+fn percent(used_amount: u64, allowance: i64) -> u32 {
+    let allowance = allowance.max(1).unsigned_abs();
+    u32::try_from(used_amount.saturating_mul(100) / allowance).unwrap_or(u32::MAX)
 }
 
 impl Load {
     /// Computes a task's load from its usage in nano-CPUs and bytes.
     pub(crate) fn from_usage(task: &Task, nano_cpus: u64, memory_bytes: u64) -> Self {
         let resources = &task.spec.resources;
-        let allowance = |limit: i64, reserved: i64| if limit > 0 { limit } else { reserved };
-        let cpu_allowance = allowance(resources.limits.nano_cpus, resources.reservations.nano_cpus);
-        let memory_allowance = allowance(resources.limits.memory_bytes, resources.reservations.memory_bytes);
+        let limit_or_reservation = |limit: i64, reservation: i64| if limit > 0 { limit } else { reservation };
+        let cpu_allowance = limit_or_reservation(resources.limits.nano_cpus, resources.reservations.nano_cpus);
+        let memory_allowance = limit_or_reservation(resources.limits.memory_bytes, resources.reservations.memory_bytes);
         Self {
             cpu_percent: percent(nano_cpus, if cpu_allowance > 0 { cpu_allowance } else { NANO_CPUS_DEFAULT }),
             memory_percent: if memory_allowance > 0 { percent(memory_bytes, memory_allowance) } else { 0 },
@@ -45,25 +45,25 @@ impl Load {
 
     /// The average load of several tasks; `None` if there are none.
     pub(crate) fn average(loads: &[Self]) -> Option<Self> {
-        let mean = |metric: fn(&Self) -> u32| {
-            let sum: u64 = loads.iter().map(|load| u64::from(metric(load))).sum();
+        let mean_of = |get_metric: fn(&Self) -> u32| {
+            let sum: u64 = loads.iter().map(|load| u64::from(get_metric(load))).sum();
             u32::try_from(sum / loads.len().max(1) as u64).unwrap_or(u32::MAX)
         };
         (!loads.is_empty()).then(|| Self {
-            cpu_percent: mean(|load| load.cpu_percent),
-            memory_percent: mean(|load| load.memory_percent),
+            cpu_percent: mean_of(|load| load.cpu_percent),
+            memory_percent: mean_of(|load| load.memory_percent),
         })
     }
 }
 
 /// The number of tasks that `load` requires, given the number now running.
-fn replicas_for_load(limits: &Autoscale, load: Load, running: u64) -> u64 {
-    let needed_replicas = |load: u32, target: u32| {
-        let (load, target) = (u64::from(load), u64::from(target));
-        match target {
+fn replicas_for_load(limits: &Autoscale, load: Load, running_tasks: u64) -> u64 {
+    let needed_replicas = |load: u32, target_percent: u32| {
+        let (load, target_percent) = (u64::from(load), u64::from(target_percent));
+        match target_percent {
             0 => 0,
-            _ if load.abs_diff(target).saturating_mul(TOLERANCE) <= target => running,
-            _ => running.saturating_mul(load).div_ceil(target),
+            _ if load.abs_diff(target_percent).saturating_mul(TOLERANCE) <= target_percent => running_tasks,
+            _ => running_tasks.saturating_mul(load).div_ceil(target_percent),
         }
     };
     needed_replicas(load.cpu_percent, limits.cpu_percent)
@@ -78,41 +78,43 @@ impl Service {
         desired.min(limits.max_replicas).max(limits.min_replicas)
     }
 
-    /// The autoscale status after `running` tasks had this load; `None` if it is unchanged. `replicas` is the count in
+    /// The autoscale status after `running_tasks` tasks had this load; `None` if it is unchanged. `replicas` is the count in
     /// the spec, `now_ns` is in nanoseconds since the epoch.
     pub(crate) fn next_autoscale_status(
         &self,
         replicas: u64,
         load: Load,
-        running: u64,
+        running_tasks: u64,
         now_ns: i64,
     ) -> Option<AutoscaleStatus> {
         let limits = self.spec.autoscale.as_ref()?;
         let current_replicas = self.effective_replicas(replicas);
-        let previous =
+        let previous_status =
             self.autoscale.unwrap_or(AutoscaleStatus { replicas: current_replicas, ..AutoscaleStatus::default() });
-        let mut status = AutoscaleStatus { replicas: current_replicas, ..previous };
+        let mut status = AutoscaleStatus { replicas: current_replicas, ..previous_status };
         // These timestamps may come from a clock that was ahead.
         status.changed_at_ns = status.changed_at_ns.min(now_ns);
         status.fewer_since_ns = status.fewer_since_ns.min(now_ns);
-        let desired = match replicas_for_load(limits, load, running) {
+        let desired_replicas = match replicas_for_load(limits, load, running_tasks) {
             // The running tasks are overloaded, so do not scale down just because other replicas are missing.
-            needed if needed > running => {
-                replicas_for_load(limits, load, running.min(current_replicas)).max(current_replicas)
+            needed_replicas if needed_replicas > running_tasks => {
+                replicas_for_load(limits, load, running_tasks.min(current_replicas)).max(current_replicas)
             }
             // A task that overlaps with the task that it replaces must not cause a scale-up.
-            enough => enough.min(current_replicas),
+            sufficient_replicas => sufficient_replicas.min(current_replicas),
         };
         // At most double the replicas, because the load of new tasks is not yet representative.
-        let desired = desired.min(current_replicas.saturating_mul(2).max(1));
-        let desired = desired.min(limits.max_replicas).max(limits.min_replicas);
-        if desired >= current_replicas {
+        let desired_replicas = desired_replicas.min(current_replicas.saturating_mul(2).max(1));
+        let desired_replicas = desired_replicas.min(limits.max_replicas).max(limits.min_replicas);
+        if desired_replicas >= current_replicas {
             (status.fewer_since_ns, status.fewer_replicas) = (0, 0);
-            if desired > current_replicas && now_ns >= previous.changed_at_ns.saturating_add(UP_PAUSE_NS) {
-                (status.replicas, status.changed_at_ns) = (desired, now_ns);
+            if desired_replicas > current_replicas
+                && now_ns >= previous_status.changed_at_ns.saturating_add(UP_PAUSE_NS)
+            {
+                (status.replicas, status.changed_at_ns) = (desired_replicas, now_ns);
             }
         } else {
-            status.fewer_replicas = status.fewer_replicas.max(desired);
+            status.fewer_replicas = status.fewer_replicas.max(desired_replicas);
             if status.fewer_since_ns == 0 {
                 status.fewer_since_ns = now_ns;
             } else if now_ns >= status.fewer_since_ns.saturating_add(DOWN_AFTER_NS) {
@@ -120,10 +122,11 @@ impl Service {
                 (status.fewer_since_ns, status.fewer_replicas) = (0, 0);
             }
         }
-        let is_significant = |old: u32, new: u32| old.abs_diff(new) >= MIN_CHANGE_PERCENT;
-        let load_changed = is_significant(previous.cpu_percent, load.cpu_percent)
-            || is_significant(previous.memory_percent, load.memory_percent);
-        if status == previous && !load_changed && self.autoscale.is_some() {
+        let is_significant =
+            |old_percent: u32, new_percent: u32| old_percent.abs_diff(new_percent) >= MIN_CHANGE_PERCENT;
+        let load_changed = is_significant(previous_status.cpu_percent, load.cpu_percent)
+            || is_significant(previous_status.memory_percent, load.memory_percent);
+        if status == previous_status && !load_changed && self.autoscale.is_some() {
             return None;
         }
         (status.cpu_percent, status.memory_percent) = (load.cpu_percent, load.memory_percent);

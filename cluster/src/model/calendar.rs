@@ -71,9 +71,9 @@ impl Calendar {
 
     /// The next run after the given time, both in nanoseconds since the epoch; `None` if there is none.
     pub(crate) fn next_run_after(&self, time_ns: i64) -> Option<i64> {
-        let start = Timestamp::from_nanosecond(time_ns.into()).ok()?.to_zoned(self.zone.clone());
-        let next = self.cron.find_next_occurrence(&CronTime(start), false).ok()?;
-        i64::try_from(next.0.timestamp().as_nanosecond()).ok()
+        let start_time = Timestamp::from_nanosecond(time_ns.into()).ok()?.to_zoned(self.zone.clone());
+        let next_run = self.cron.find_next_occurrence(&CronTime(start_time), false).ok()?;
+        i64::try_from(next_run.0.timestamp().as_nanosecond()).ok()
     }
 
     /// Formats a time (nanoseconds since the epoch) in the schedule's time zone.
@@ -100,20 +100,21 @@ impl CronDateTime for CronTime {
         Weekday::from_days_from_sunday(u32::from(self.0.weekday().to_sunday_zero_offset().unsigned_abs()))
     }
 
-    fn resolve_civil(&self, civil: CivilDateTime) -> Result<Resolution<Self>, CronError> {
-        let invalid_date = |_| CronError::InvalidDate;
+    fn resolve_civil(&self, civil_time: CivilDateTime) -> Result<Resolution<Self>, CronError> {
+        let invalid_date_error = |_| CronError::InvalidDate;
         let to_i8 = |number: u32| i8::try_from(number).map_err(|_| CronError::InvalidDate);
-        let year = i16::try_from(civil.year()).map_err(|_| CronError::InvalidDate)?;
-        let (hour, minute, second) = (to_i8(civil.hour())?, to_i8(civil.minute())?, to_i8(civil.second())?);
-        let time = DateTime::new(year, to_i8(civil.month())?, to_i8(civil.day())?, hour, minute, second, 0);
-        let ambiguous_time = self.0.time_zone().to_ambiguous_zoned(time.map_err(invalid_date)?);
+        let year = i16::try_from(civil_time.year()).map_err(|_| CronError::InvalidDate)?;
+        let (hour, minute, second) =
+            (to_i8(civil_time.hour())?, to_i8(civil_time.minute())?, to_i8(civil_time.second())?);
+        let time = DateTime::new(year, to_i8(civil_time.month())?, to_i8(civil_time.day())?, hour, minute, second, 0);
+        let ambiguous_time = self.0.time_zone().to_ambiguous_zoned(time.map_err(invalid_date_error)?);
         Ok(match ambiguous_time.offset() {
             AmbiguousOffset::Unambiguous { .. } => {
-                Resolution::Single(Self(ambiguous_time.unambiguous().map_err(invalid_date)?))
+                Resolution::Single(Self(ambiguous_time.unambiguous().map_err(invalid_date_error)?))
             }
             AmbiguousOffset::Fold { .. } => {
-                let first = ambiguous_time.clone().earlier().map_err(invalid_date)?;
-                Resolution::Ambiguous(Self(first), Self(ambiguous_time.later().map_err(invalid_date)?))
+                let earlier_time = ambiguous_time.clone().earlier().map_err(invalid_date_error)?;
+                Resolution::Ambiguous(Self(earlier_time), Self(ambiguous_time.later().map_err(invalid_date_error)?))
             }
             AmbiguousOffset::Gap { .. } => Resolution::Gap,
         })

@@ -18,12 +18,12 @@ pub enum ConstraintError {
         "invalid constraint '{0}': use KEY==VALUE or KEY!=VALUE, KEY in (VALUE, ...) or KEY notin (VALUE, ...), or for a label that is a number KEY>=NUMBER (also >, <=, <)"
     )]
     Operator(String),
-    /// The key is not a node attribute.
+    /// The placement constraint's key is not a node attribute.
     #[error(
         "invalid constraint '{0}': the key must be node.id, node.hostname, node.ip, node.role, node.platform.os, node.platform.arch, node.labels.NAME, engine.labels.NAME or service"
     )]
     Key(String),
-    /// The value is empty or contains invalid characters.
+    /// The placement constraint's value is empty or contains invalid characters.
     #[error("invalid constraint '{0}': the value may have letters, digits and -_.:/*, and must not be empty")]
     Value(String),
     /// Ordering operators apply only to labels and numeric values.
@@ -123,7 +123,7 @@ fn parse_constraint(text: &str) -> Result<Constraint, ConstraintError> {
     if key == Key::Ip && !values.iter().all(|value| parse_address_or_subnet(value).is_some()) {
         return Err(ConstraintError::Address(text.into()));
     }
-    let test = match comparison {
+    let predicate = match comparison {
         Comparison::Is(must_match) | Comparison::In(must_match) => ConstraintPredicate::OneOf(must_match, values),
         _ => {
             let number = value.parse().ok().filter(|number: &f64| number.is_finite());
@@ -131,7 +131,7 @@ fn parse_constraint(text: &str) -> Result<Constraint, ConstraintError> {
             ConstraintPredicate::Number(comparison, number.ok_or_else(|| ConstraintError::Number(text.into()))?)
         }
     };
-    Ok(Constraint { text: text.trim().to_owned(), key, test })
+    Ok(Constraint { text: text.trim().to_owned(), key, test: predicate })
 }
 
 /// Splits a constraint into key, operator and value.
@@ -153,8 +153,8 @@ fn split_at_operator(text: &str) -> Option<(&str, Comparison, &str)> {
 }
 
 fn parse_key(key: &str) -> Option<Key> {
-    let lower = key.to_ascii_lowercase();
-    Some(match lower.as_str() {
+    let lowercase_key = key.to_ascii_lowercase();
+    Some(match lowercase_key.as_str() {
         "node.id" => Key::Id,
         "node.hostname" => Key::Hostname,
         "node.ip" => Key::Ip,
@@ -164,7 +164,7 @@ fn parse_key(key: &str) -> Option<Key> {
         "service" => Key::Service,
         _ => {
             let label_after_prefix = |prefix: &str| {
-                (lower.starts_with(prefix) && key.len() > prefix.len()).then(|| key[prefix.len()..].to_owned())
+                (lowercase_key.starts_with(prefix) && key.len() > prefix.len()).then(|| key[prefix.len()..].to_owned())
             };
             match label_after_prefix("node.labels.") {
                 Some(name) => Key::Label(name),
@@ -188,16 +188,16 @@ pub(crate) fn normalize_architecture(name: &str) -> String {
 fn matches_glob(pattern: &str, text: &str) -> bool {
     let (pattern, text) = (pattern.to_lowercase(), text.to_lowercase());
     let mut literals = pattern.split('*');
-    let Some(mut unmatched) = text.strip_prefix(literals.next().unwrap_or_default()) else { return false };
+    let Some(mut remaining_text) = text.strip_prefix(literals.next().unwrap_or_default()) else { return false };
     let mut literals: Vec<&str> = literals.collect();
-    let Some(suffix) = literals.pop() else { return unmatched.is_empty() };
+    let Some(suffix) = literals.pop() else { return remaining_text.is_empty() };
     for literal in literals {
-        match unmatched.find(literal) {
-            Some(index) => unmatched = &unmatched[index + literal.len()..],
+        match remaining_text.find(literal) {
+            Some(index) => remaining_text = &remaining_text[index + literal.len()..],
             None => return false,
         }
     }
-    unmatched.ends_with(suffix)
+    remaining_text.ends_with(suffix)
 }
 
 impl Constraint {
@@ -212,12 +212,12 @@ impl Constraint {
         match &self.test {
             ConstraintPredicate::Never => false,
             ConstraintPredicate::Number(comparison, number) => {
-                let actual: Option<f64> = self.node_attribute(node).trim().parse().ok();
-                actual.is_some_and(|actual| match comparison {
-                    Comparison::Above => actual > *number,
-                    Comparison::AtLeast => actual >= *number,
-                    Comparison::Below => actual < *number,
-                    _ => actual <= *number,
+                let node_value: Option<f64> = self.node_attribute(node).trim().parse().ok();
+                node_value.is_some_and(|node_value| match comparison {
+                    Comparison::Above => node_value > *number,
+                    Comparison::AtLeast => node_value >= *number,
+                    Comparison::Below => node_value < *number,
+                    _ => node_value <= *number,
                 })
             }
             ConstraintPredicate::OneOf(..) if self.key == Key::Service => true,
@@ -228,13 +228,13 @@ impl Constraint {
     }
 
     fn matches_value(&self, node: &Node, value: &str) -> bool {
-        let actual = self.node_attribute(node);
+        let node_value = self.node_attribute(node);
         match self.key {
             Key::Ip => parse_address_or_subnet(value)
-                .zip(actual.parse().ok())
+                .zip(node_value.parse().ok())
                 .is_some_and(|(net, addr): (_, IpAddr)| net.contains(&addr)),
-            Key::Architecture => matches_glob(&normalize_architecture(value), &normalize_architecture(actual)),
-            _ => !actual.is_empty() && matches_glob(value, actual),
+            Key::Architecture => matches_glob(&normalize_architecture(value), &normalize_architecture(node_value)),
+            _ => !node_value.is_empty() && matches_glob(value, node_value),
         }
     }
 
@@ -282,9 +282,9 @@ pub(crate) fn matches_service(service: &Service, name: &str) -> bool {
 ///
 /// # Errors
 /// The descriptor is not a node attribute.
-pub fn check_spread(spread: &[String]) -> Result<(), SpreadError> {
-    match spread.iter().find(|level| node_spread_attribute(&Node::default(), level).is_none()) {
-        Some(unknown) => Err(SpreadError(unknown.clone())),
+pub fn check_spread(descriptors: &[String]) -> Result<(), SpreadError> {
+    match descriptors.iter().find(|descriptor| node_spread_attribute(&Node::default(), descriptor).is_none()) {
+        Some(unknown_descriptor) => Err(SpreadError(unknown_descriptor.clone())),
         None => Ok(()),
     }
 }

@@ -35,82 +35,92 @@ impl<'a> ServiceTasks<'a> {
     /// The current task of each slot: among up-to-date tasks, the one with the lowest desired state, then the newest.
     pub fn newest_per_slot(&self) -> BTreeMap<TaskSlot, &'a Task> {
         let service = self.service;
-        let rank = |task: &'a Task| (Reverse(task.desired_state as i32), task.creation_order_key());
-        let mut newest: BTreeMap<TaskSlot, &Task> = BTreeMap::new();
+        let rank_task = |task: &'a Task| (Reverse(task.desired_state as i32), task.creation_order_key());
+        let mut newest_by_slot: BTreeMap<TaskSlot, &Task> = BTreeMap::new();
         for &(task, node) in &self.tasks {
             // On a drained node, a task runs until its replacement does.
-            let is_leaving = task.slot > 0 && task.is_running_as_desired();
+            let runs_until_replaced = task.slot > 0 && task.is_running_as_desired();
             // On a paused node, a global service gets no replacement for an ended task.
-            let is_final = |node: &Node| task.slot == 0 && !task.is_desired_to_run() && !node.may_take_tasks();
-            let keeps_task = |node: &Node| node.may_keep_tasks() && !is_final(node) || is_leaving && !node.is_down();
+            let gets_no_replacement =
+                |node: &Node| task.slot == 0 && !task.is_desired_to_run() && !node.may_take_tasks();
+            let keeps_task = |node: &Node| {
+                node.may_keep_tasks() && !gets_no_replacement(node) || runs_until_replaced && !node.is_down()
+            };
             let keeps_slot = || task.slot > 0 && self.is_finished_without_restart(task);
-            let is_gone = !task.node_id.is_empty() && !node.is_some_and(keeps_task) && !keeps_slot();
-            let stays_old = is_leaving && node.is_some_and(|node| service.update_skips_slot(&task.task_slot(), node));
-            if is_gone || task.desired_state == TaskState::Remove || is_dirty(service, task, node) && !stays_old {
+            let has_lost_node = !task.node_id.is_empty() && !node.is_some_and(keeps_task) && !keeps_slot();
+            let stays_old =
+                runs_until_replaced && node.is_some_and(|node| service.update_skips_slot(&task.task_slot(), node));
+            if has_lost_node || task.desired_state == TaskState::Remove || is_dirty(service, task, node) && !stays_old {
                 continue;
             }
-            if newest.get(&task.task_slot()).is_none_or(|other| rank(other) <= rank(task)) {
-                newest.insert(task.task_slot(), task);
+            if newest_by_slot.get(&task.task_slot()).is_none_or(|slot_task| rank_task(slot_task) <= rank_task(task)) {
+                newest_by_slot.insert(task.task_slot(), task);
             }
         }
         // Skip a node that no longer meets a global service's constraints: it has only old tasks from the task history.
-        newest.retain(|_, task| task.slot > 0 || task.is_desired_to_run() || self.is_finished_without_restart(task));
-        newest
+        newest_by_slot
+            .retain(|_, task| task.slot > 0 || task.is_desired_to_run() || self.is_finished_without_restart(task));
+        newest_by_slot
     }
 
     /// The task of each slot in a job's current run: the one that completed, or else the newest.
     pub fn job_tasks(&self) -> BTreeMap<TaskSlot, &'a Task> {
-        let rank = |task: &Task| (task.has_completed(), task.made_at_version, task.meta.created_at_ns);
-        let mut slots: BTreeMap<TaskSlot, (&Task, Option<&Node>)> = BTreeMap::new();
+        let rank_task = |task: &Task| (task.has_completed(), task.made_at_version, task.meta.created_at_ns);
+        let mut tasks_by_slot: BTreeMap<TaskSlot, (&Task, Option<&Node>)> = BTreeMap::new();
         for &(task, node) in self.tasks.iter().filter(|(task, _)| task.job_iteration == self.service.job_iteration()) {
-            if slots.get(&task.task_slot()).is_none_or(|(other, _)| rank(other) < rank(task)) {
-                slots.insert(task.task_slot(), (task, node));
+            if tasks_by_slot.get(&task.task_slot()).is_none_or(|(slot_task, _)| rank_task(slot_task) < rank_task(task))
+            {
+                tasks_by_slot.insert(task.task_slot(), (task, node));
             }
         }
         // A global job does not wait for a node that has become unavailable.
-        slots.retain(|_, (task, node)| {
+        tasks_by_slot.retain(|_, (task, node)| {
             task.slot > 0 || node.is_some_and(Node::may_take_tasks) || task.is_desired_to_run() || task.has_exited()
         });
-        slots.into_iter().map(|(slot, (task, _))| (slot, task)).collect()
+        tasks_by_slot.into_iter().map(|(slot, (task, _))| (slot, task)).collect()
     }
 
     /// The filled and the desired number of slots, if the service is scaling up while its canary waits. Old tasks that
     /// keep failing count as filled: the canary may fix them.
     pub fn canary_scale_progress(&self) -> Option<(usize, usize)> {
         let Mode::Replicated(replicas) = self.service.spec.mode else { return None };
-        let expected = usize::try_from(self.service.effective_replicas(replicas)).unwrap_or(usize::MAX);
+        let expected_count = usize::try_from(self.service.effective_replicas(replicas)).unwrap_or(usize::MAX);
         let fills_slot = |task: &&Task| {
             let is_starting = task.state() < TaskState::Running && task.made_at_version >= self.service.spec_version;
             task.desired_state != TaskState::Remove && !is_starting
         };
-        let filled: BTreeSet<_> =
+        let filled_slots: BTreeSet<_> =
             self.tasks.iter().map(|(task, _)| *task).filter(fills_slot).map(Task::task_slot).collect();
-        (filled.len() < expected).then_some((filled.len(), expected))
+        (filled_slots.len() < expected_count).then_some((filled_slots.len(), expected_count))
     }
 
     /// Whether an update had to skip every task.
     pub fn are_all_outdated(&self) -> bool {
-        let newest = self.newest_per_slot();
-        if !newest.is_empty() {
-            let is_newest = |task: &Task| newest.get(&task.task_slot()).is_some_and(|other| other.id == task.id);
+        let newest_by_slot = self.newest_per_slot();
+        if !newest_by_slot.is_empty() {
+            let is_newest =
+                |task: &Task| newest_by_slot.get(&task.task_slot()).is_some_and(|slot_task| slot_task.id == task.id);
             return self.tasks.iter().all(|&(task, node)| !is_newest(task) || is_dirty(self.service, task, node));
         }
         // The skipped tasks of a global service do not count for their slots.
-        let desired = || self.tasks.iter().filter(|(task, _)| task.slot == 0 && task.is_desired_to_run());
-        desired().next().is_some()
-            && desired()
+        let global_tasks = || self.tasks.iter().filter(|(task, _)| task.slot == 0 && task.is_desired_to_run());
+        global_tasks().next().is_some()
+            && global_tasks()
                 .all(|(task, node)| node.is_some_and(|it| self.service.update_skips_slot(&task.task_slot(), it)))
     }
 
     /// Whether the task ended by itself or with its node, and its restart policy will not replace it.
     pub fn is_finished_without_restart(&self, task: &Task) -> bool {
         let policy = task.spec.restart;
-        let is_limited = policy.is_some_and(|it| it.condition != RestartCondition::Any || it.max_attempts > 0);
-        let runs_once = task.slot > 0 && policy.is_some_and(|it| it.condition == RestartCondition::None);
+        let has_restart_limit = policy.is_some_and(|restart_policy| {
+            restart_policy.condition != RestartCondition::Any || restart_policy.max_attempts > 0
+        });
+        let runs_once =
+            task.slot > 0 && policy.is_some_and(|restart_policy| restart_policy.condition == RestartCondition::None);
         // A task that lacks the service's current settings may still be retried.
         (runs_once || task.has_exited())
             && !task.is_desired_to_run()
-            && is_limited
+            && has_restart_limit
             && task.spec == self.service.spec.task
     }
 
@@ -173,8 +183,8 @@ impl StallTimer {
     /// Records a convergence check at the monotonic time `now_ns`. Returns the nanoseconds for which the service has made no progress, or 0
     /// if it is not stalled now.
     pub fn observe(&mut self, check: &ServiceCheck, now_ns: i64) -> i64 {
-        let elapsed = self.stalled_at_ns.take().map_or(0, |since| now_ns.saturating_sub(since).max(0));
-        self.stalled_ns = self.stalled_ns.saturating_add(elapsed);
+        let elapsed_ns = self.stalled_at_ns.take().map_or(0, |since_ns| now_ns.saturating_sub(since_ns).max(0));
+        self.stalled_ns = self.stalled_ns.saturating_add(elapsed_ns);
         if check.progress > self.best_progress {
             (self.best_progress, self.stalled_ns) = (check.progress, 0);
         }
@@ -191,7 +201,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn convergence_stall_timer_pauses_on_work_and_resets_only_on_progress() {
+    fn service_stall_timer_pauses_while_tasks_are_working_and_resets_only_on_progress() {
         use ServiceOutcome::{Stalled, Working};
         let mut timer = StallTimer::default();
         for (now_ns, outcome, progress, expected) in [

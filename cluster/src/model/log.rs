@@ -32,7 +32,7 @@ pub(crate) struct TaskLine {
     pub task_id: TaskId,
     /// The task's node.
     pub node_id: NodeId,
-    /// The line.
+    /// The log line that the task wrote.
     pub line: LogLine,
     /// The name of the line's service and its slot. Set by a node that has applied a log search.
     pub origin: Option<LogOrigin>,

@@ -60,8 +60,8 @@ pub fn is_encrypted(driver_options: &BTreeMap<String, String>) -> Result<bool, S
     match driver_options.get(ENCRYPTED).map(|value| value.to_ascii_lowercase()).as_deref() {
         None | Some("false" | "0") => Ok(false),
         Some("" | "true" | "1") => Ok(true),
-        Some(other) => {
-            Err(format!("invalid value {other:?} for --opt {ENCRYPTED}: leave it out, or use true or false"))
+        Some(invalid_value) => {
+            Err(format!("invalid value {invalid_value:?} for --opt {ENCRYPTED}: leave it out, or use true or false"))
         }
     }
 }

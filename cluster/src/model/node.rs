@@ -85,15 +85,17 @@ impl Node {
         if self.has_network_error() || Self::is_network_error(message) {
             return self.status.message == message;
         }
-        let condition = |message: &str| (message.starts_with(Self::UNREADY_PREFIX), message == Self::RESTART_PENDING);
-        condition(&self.status.message) == condition(message)
+        let classify_message =
+            |message: &str| (message.starts_with(Self::UNREADY_PREFIX), message == Self::RESTART_PENDING);
+        classify_message(&self.status.message) == classify_message(message)
     }
 
     /// The status message of a live node that reports why it is unready. Sanitized and truncated, since every manager
     /// stores it and terminals print it.
     pub(crate) fn disk_error_message(disk_error: &str) -> String {
-        let sanitized: String = disk_error.chars().filter(|character| !character.is_control()).take(400).collect();
-        if sanitized.is_empty() { sanitized } else { format!("{}{sanitized}", Self::UNREADY_PREFIX) }
+        let sanitized_error: String =
+            disk_error.chars().filter(|character| !character.is_control()).take(400).collect();
+        if sanitized_error.is_empty() { sanitized_error } else { format!("{}{sanitized_error}", Self::UNREADY_PREFIX) }
     }
 
     /// Whether the node cannot write to its disk or cannot change its networks. Running tasks may continue, but none can start.
@@ -164,14 +166,16 @@ impl Node {
 
     /// Whether `report` equals the stored network report.
     pub(crate) fn has_same_network_report(&self, report: &NetworkReport) -> bool {
-        self.network_report.as_ref().map_or(*report == NetworkReport::default(), |stored| stored == report)
+        self.network_report
+            .as_ref()
+            .map_or(*report == NetworkReport::default(), |stored_report| stored_report == report)
     }
 
     /// Whether a host process listens on this port for external clients. The node excludes such ports from the routing
     /// mesh.
     pub(crate) fn has_host_listener_on_port(&self, protocol: PortProtocol, port: u32) -> bool {
-        let mut listener = self.network_report.iter().flat_map(|report| &report.listened);
-        listener.any(|listener| (listener.protocol(), listener.port) == (protocol, port))
+        let mut listening_ports = self.network_report.iter().flat_map(|report| &report.listened);
+        listening_ports.any(|listening_ports| (listening_ports.protocol(), listening_ports.port) == (protocol, port))
     }
 
     /// Whether the node has failed to set up an assigned network.
@@ -189,11 +193,14 @@ impl Node {
         self.description.as_ref()?.engine_labels.get(name).map(String::as_str)
     }
 
-    /// The address to display for a node that connects from `from`. For a manager that connects to itself over
+    /// The address to display for a node that connects from `source_ip`. For a manager that connects to itself over
     /// loopback, its advertised address.
-    pub(crate) fn display_address(&self, from: IpAddr) -> IpAddr {
-        let advertised = self.manager_status.as_ref().and_then(|status| status.addr.parse::<SocketAddr>().ok());
-        advertised.map(|addr| addr.ip()).filter(|ip| from.is_loopback() && !ip.is_loopback()).unwrap_or(from)
+    pub(crate) fn display_address(&self, source_ip: IpAddr) -> IpAddr {
+        let advertised_addr = self.manager_status.as_ref().and_then(|status| status.addr.parse::<SocketAddr>().ok());
+        advertised_addr
+            .map(|addr| addr.ip())
+            .filter(|ip| source_ip.is_loopback() && !ip.is_loopback())
+            .unwrap_or(source_ip)
     }
 
     /// The address to which other nodes send VXLAN traffic. `None` if there is no usable one, because one node's wrong address must not

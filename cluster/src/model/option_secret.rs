@@ -21,7 +21,7 @@ impl OptionSecret {
 
     /// What the proxy's options use the secret `name` for.
     pub(crate) fn uses_of(options: &ProxyOptions, name: &str) -> impl Iterator<Item = Self> {
-        Self::all(options).filter(move |(secret_name, _)| *secret_name == name).map(|(_, usage)| usage)
+        Self::all(options).filter(move |(secret_name, _)| *secret_name == name).map(|(_, secret_role)| secret_role)
     }
 
     pub(crate) fn flag(self) -> &'static str {
@@ -39,10 +39,13 @@ impl OptionSecret {
 
 /// Refuses a secret that must not reach a task, a proxy or a worker's backup.
 pub(crate) fn check_may_leave_managers(options: &ProxyOptions, name: &str) -> Result<(), String> {
-    OptionSecret::uses_of(options, name).find(|usage| usage.is_for_managers_only()).map_or(Ok(()), |usage| {
-        Err(format!(
-            "secret {name} holds the credentials of {}, which only managers may have: use another secret",
-            usage.flag()
-        ))
-    })
+    OptionSecret::uses_of(options, name).find(|secret_role| secret_role.is_for_managers_only()).map_or(
+        Ok(()),
+        |secret_role| {
+            Err(format!(
+                "secret {name} holds the credentials of {}, which only managers may have: use another secret",
+                secret_role.flag()
+            ))
+        },
+    )
 }

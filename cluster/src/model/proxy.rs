@@ -33,7 +33,7 @@ pub(crate) fn proxy_node_filter(proxy: &ProxySpec) -> impl Fn(&Node) -> bool + u
 /// as DNAT.
 pub fn dialled_port(task_id: &str, container_port: u16) -> u16 {
     const PORTS: u32 = 65535;
-    // FNV-1a.
+    // Hash the task ID with 32-bit FNV-1a.
     let hash = task_id.bytes().fold(0x811c_9dc5_u32, |hash, byte| (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193));
     u16::try_from((u32::from(container_port) + hash % (PORTS - 1)) % PORTS + 1).unwrap_or(u16::MAX)
 }

@@ -26,21 +26,22 @@ pub(crate) struct FreeResources {
 }
 
 /// The amount of each resource kind in a reservation.
-fn requested_amounts(reserved: &Resources) -> impl Iterator<Item = (ResourceKind, i64)> + '_ {
-    let cpu_and_memory = [(ResourceKind::Cpus, reserved.nano_cpus), (ResourceKind::Memory, reserved.memory_bytes)];
-    let generic = reserved.generic.iter().map(|(kind, count)| (ResourceKind::Generic(kind.clone()), *count));
-    cpu_and_memory.into_iter().chain(generic).filter(|(_, amount)| *amount > 0)
+fn requested_amounts(reservation: &Resources) -> impl Iterator<Item = (ResourceKind, i64)> + '_ {
+    let cpu_and_memory =
+        [(ResourceKind::Cpus, reservation.nano_cpus), (ResourceKind::Memory, reservation.memory_bytes)];
+    let generic_amounts = reservation.generic.iter().map(|(kind, count)| (ResourceKind::Generic(kind.clone()), *count));
+    cpu_and_memory.into_iter().chain(generic_amounts).filter(|(_, amount)| *amount > 0)
 }
 
 impl FreeResources {
     /// Starts with all of a node's resources free.
-    pub(crate) fn from_total(total: &Resources) -> Self {
+    pub(crate) fn from_total(total_resources: &Resources) -> Self {
         let unit_names = |units: &ResourceUnits| units.names.iter().cloned().collect();
         Self {
-            nano_cpus: total.nano_cpus,
-            memory_bytes: total.memory_bytes,
-            counted: total.generic.clone(),
-            named_units: total.named.iter().map(|(kind, units)| (kind.clone(), unit_names(units))).collect(),
+            nano_cpus: total_resources.nano_cpus,
+            memory_bytes: total_resources.memory_bytes,
+            counted: total_resources.generic.clone(),
+            named_units: total_resources.named.iter().map(|(kind, units)| (kind.clone(), unit_names(units))).collect(),
         }
     }
 
@@ -60,14 +61,14 @@ impl FreeResources {
     /// The resource kinds that are insufficient for a reservation, each with the requested amount.
     pub(crate) fn find_resource_shortages<'a>(
         &'a self,
-        reserved: &'a Resources,
+        reservation: &'a Resources,
     ) -> impl Iterator<Item = (ResourceKind, i64)> + 'a {
-        requested_amounts(reserved).filter(|(kind, amount)| self.free_amount(kind) < *amount)
+        requested_amounts(reservation).filter(|(kind, amount)| self.free_amount(kind) < *amount)
     }
 
-    /// The node's utilization in thousandths after removing `removed_count` reservations of size `reserved`. It is computed for the most
+    /// The node's utilization in thousandths after removing `removed_count` reservations of size `reservation`. It is computed for the most
     /// used of the resource kinds that the reservation requests.
-    pub(crate) fn utilization_permille(&self, total: &Self, reserved: &Resources, removed_count: usize) -> i64 {
+    pub(crate) fn utilization_permille(&self, total: &Self, reservation: &Resources, removed_count: usize) -> i64 {
         let removed_count = i64::try_from(removed_count).unwrap_or(i64::MAX);
         let used = |(kind, amount): (ResourceKind, i64)| {
             let total = total.free_amount(&kind).max(1);
@@ -75,54 +76,58 @@ impl FreeResources {
                 total.saturating_sub(self.free_amount(&kind)).saturating_sub(amount.saturating_mul(removed_count));
             used.saturating_mul(1000) / total
         };
-        requested_amounts(reserved).map(used).max().unwrap_or(0)
+        requested_amounts(reservation).map(used).max().unwrap_or(0)
     }
 
     /// Whether the node still has the resources that the task reserves, including the specific units assigned to it.
     pub(crate) fn has_capacity_for(&self, task: &Task) -> bool {
-        let reserved = &task.spec.resources.reservations;
-        let cpu_and_memory_fit = reserved.nano_cpus <= self.nano_cpus && reserved.memory_bytes <= self.memory_bytes;
-        let Some(assigned) = &task.assigned_resources else {
-            return cpu_and_memory_fit && self.find_resource_shortages(reserved).next().is_none();
+        let reservation = &task.spec.resources.reservations;
+        let cpu_and_memory_fit =
+            reservation.nano_cpus <= self.nano_cpus && reservation.memory_bytes <= self.memory_bytes;
+        let Some(assigned_units) = &task.assigned_resources else {
+            return cpu_and_memory_fit && self.find_resource_shortages(reservation).next().is_none();
         };
-        let has_count = |(kind, count): (&String, &i64)| self.counted.get(kind).is_some_and(|free| free >= count);
+        let has_count =
+            |(kind, count): (&String, &i64)| self.counted.get(kind).is_some_and(|free_units| free_units >= count);
         let has_units = |(kind, units): (&String, &ResourceUnits)| {
-            self.named_units.get(kind).is_some_and(|free| units.names.iter().all(|name| free.contains(name)))
+            self.named_units
+                .get(kind)
+                .is_some_and(|free_units| units.names.iter().all(|name| free_units.contains(name)))
         };
-        cpu_and_memory_fit && assigned.generic.iter().all(has_count) && assigned.named.iter().all(has_units)
+        cpu_and_memory_fit && assigned_units.generic.iter().all(has_count) && assigned_units.named.iter().all(has_units)
     }
 
     /// Deducts the reservation of a task that is or will be on the node.
     pub(crate) fn reserve_for_task(&mut self, task: &Task) {
-        let reserved = &task.spec.resources.reservations;
-        self.nano_cpus -= reserved.nano_cpus;
-        self.memory_bytes -= reserved.memory_bytes;
-        let assigned = task.assigned_resources.as_ref().unwrap_or(reserved);
-        for (kind, count) in &assigned.generic {
+        let reservation = &task.spec.resources.reservations;
+        self.nano_cpus -= reservation.nano_cpus;
+        self.memory_bytes -= reservation.memory_bytes;
+        let assigned_units = task.assigned_resources.as_ref().unwrap_or(reservation);
+        for (kind, count) in &assigned_units.generic {
             *self.counted.entry(kind.clone()).or_default() -= count;
         }
-        for (kind, units) in &assigned.named {
-            if let Some(free) = self.named_units.get_mut(kind) {
-                units.names.iter().for_each(|name| _ = free.remove(name));
+        for (kind, units) in &assigned_units.named {
+            if let Some(free_units) = self.named_units.get_mut(kind) {
+                units.names.iter().for_each(|name| _ = free_units.remove(name));
             }
         }
     }
 
     /// The generic resources that a task with this reservation gets: the first names that are free, or a count. `None`
     /// when it reserves none.
-    pub(crate) fn select_generic_resources(&self, reserved: &Resources) -> Option<Resources> {
-        let mut selected = Resources::default();
-        for (kind, count) in reserved.generic.iter().filter(|(_, count)| **count > 0) {
+    pub(crate) fn select_generic_resources(&self, reservation: &Resources) -> Option<Resources> {
+        let mut selected_resources = Resources::default();
+        for (kind, count) in reservation.generic.iter().filter(|(_, count)| **count > 0) {
             match self.named_units.get(kind) {
-                Some(free) => {
+                Some(free_units) => {
                     let count = usize::try_from(*count).unwrap_or(usize::MAX);
-                    let names = free.iter().take(count).cloned().collect();
-                    selected.named.insert(kind.clone(), ResourceUnits { names });
+                    let names = free_units.iter().take(count).cloned().collect();
+                    selected_resources.named.insert(kind.clone(), ResourceUnits { names });
                 }
-                None => _ = selected.generic.insert(kind.clone(), *count),
+                None => _ = selected_resources.generic.insert(kind.clone(), *count),
             }
         }
-        (selected != Resources::default()).then_some(selected)
+        (selected_resources != Resources::default()).then_some(selected_resources)
     }
 }
 

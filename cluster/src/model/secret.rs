@@ -50,7 +50,8 @@ impl Blob {
         self.versions.iter().find(|version| version.number == number)
     }
 
-    /// Checks that a version can be the value of an environment variable. Nodes check a template once it is expanded.
+    /// Checks that a version of this secret or config can be the value of an environment variable. Nodes check a template once it is
+    /// expanded.
     pub(crate) fn check_env_value(&self, number: u64) -> Result<(), String> {
         let version = self.version(number).filter(|_| self.template_driver.is_empty());
         if version.is_none_or(|version| BlobReference::is_valid_env_value(&version.data)) {
@@ -116,7 +117,7 @@ pub enum BlobReferenceError {
         kind: BlobKind,
         /// The name of the secret or config.
         name: String,
-        /// The requested action.
+        /// The requested `on_change` action.
         on_change: String,
     },
     /// The file mode is invalid.
@@ -165,7 +166,7 @@ fn invalid_variable_reason(
     reference: &BlobReference,
 ) -> Option<&'static str> {
     let name = reference.target.as_str();
-    let is_identifier = name.starts_with(|first: char| !first.is_ascii_digit())
+    let is_identifier = name.starts_with(|first_char: char| !first_char.is_ascii_digit())
         && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_');
     if kind != BlobKind::Secret {
         Some("only a secret can be an environment variable")
@@ -192,7 +193,7 @@ fn invalid_target_reason(target: &str, path: &str) -> Option<&'static str> {
     }
     let path = mount_point::normalised(path);
     let is_below =
-        |hidden: &&str| path.strip_prefix(*hidden).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'));
+        |hidden_dir: &&str| path.strip_prefix(*hidden_dir).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'));
     HIDDEN.iter().any(is_below).then_some("nothing can be put below /proc and /sys")
 }
 

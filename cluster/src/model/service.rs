@@ -281,8 +281,8 @@ impl Service {
 
     /// Whether the service's tasks need the secret or config, or will if its update is rolled back.
     pub(crate) fn uses_secret_or_config(&self, id: &str) -> bool {
-        let previous = self.previous_spec.iter().filter(|_| self.phase() != Phase::Idle);
-        let mut containers = previous.chain([&self.spec]).map(|spec| &spec.task.container);
+        let rollback_spec = self.previous_spec.iter().filter(|_| self.phase() != Phase::Idle);
+        let mut containers = rollback_spec.chain([&self.spec]).map(|spec| &spec.task.container);
         containers.any(|container| blob_references(container).any(|(_, reference)| reference.blob_id == id))
     }
 
@@ -301,10 +301,11 @@ impl Service {
         if spec.volume_affinity {
             return spec.task.has_writable_local_volumes();
         }
-        let is_implied = self.default_volume_affinity || spec.move_volumes_on_drain || !spec.backups.is_empty();
+        let is_affinity_implied =
+            self.default_volume_affinity || spec.move_volumes_on_drain || !spec.backups.is_empty();
         !spec.no_volume_affinity
             && matches!(spec.mode, Mode::Replicated(_))
-            && spec.task.data_mounts().any(|mount| self.pinned_by_operation || is_implied && !mount.read_only)
+            && spec.task.data_mounts().any(|mount| self.pinned_by_operation || is_affinity_implied && !mount.read_only)
     }
 
     /// The node that holds a slot's volumes, if volume affinity applies.
@@ -320,7 +321,7 @@ impl Service {
 
     /// Starts a new iteration of a job, with its own tasks. `now_ns` is in nanoseconds since the epoch.
     pub(crate) fn start_job(&mut self, now_ns: i64) {
-        let iteration = self.job_iteration().map_or(0, |last| last + 1);
+        let iteration = self.job_iteration().map_or(0, |last_iteration| last_iteration + 1);
         let status = self.job_status.get_or_insert_default();
         (status.iteration, status.last_execution_ns) = (iteration, now_ns);
         if let Mode::ReplicatedJob(job) = self.spec.mode {
@@ -351,9 +352,10 @@ impl Service {
     /// This service's port that conflicts with another service's `port`. Two host-mode ports do not conflict: the
     /// scheduler keeps them on different nodes.
     pub(crate) fn conflicting_port(&self, port: &PortConfig) -> Option<&PortConfig> {
-        let conflicts =
-            |existing: &&PortConfig| existing.is_same_port(port) && (existing.is_ingress() || port.is_ingress());
-        self.ports().find(conflicts).filter(|_| port.published_port != 0 && !self.pending_delete)
+        let is_conflicting = |existing_port: &&PortConfig| {
+            existing_port.is_same_port(port) && (existing_port.is_ingress() || port.is_ingress())
+        };
+        self.ports().find(is_conflicting).filter(|_| port.published_port != 0 && !self.pending_delete)
     }
 
     /// The allocated virtual IPs; empty until allocated.
@@ -368,7 +370,7 @@ impl Service {
 
     /// The first spec version whose tasks belong to the update. Timestamps are not used because leaders' clocks differ.
     pub(crate) fn update_start_spec_version(&self) -> u64 {
-        let since = self.update_status.as_ref().map_or(0, |status| status.since_version);
-        if since == 0 { self.spec_version } else { since }
+        let start_version = self.update_status.as_ref().map_or(0, |status| status.since_version);
+        if start_version == 0 { self.spec_version } else { start_version }
     }
 }

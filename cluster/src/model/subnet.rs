@@ -27,7 +27,7 @@ pub(crate) enum SubnetError {
     Part {
         /// Which setting: gateway or range.
         what: &'static str,
-        /// The supplied value.
+        /// The gateway or IP range as the user wrote it.
         text: String,
     },
     /// A gateway or IP range is outside the subnet.
@@ -35,7 +35,7 @@ pub(crate) enum SubnetError {
     Outside {
         /// Which setting: gateway or range.
         what: &'static str,
-        /// The supplied value.
+        /// The gateway or IP range as the user wrote it.
         text: String,
         /// The subnet that must contain the gateway or range.
         subnet: Ipv4Net,
@@ -45,7 +45,7 @@ pub(crate) enum SubnetError {
     NoSubnet {
         /// Which setting: gateway or range.
         what: &'static str,
-        /// The supplied value.
+        /// The gateway or IP range as the user wrote it.
         text: String,
     },
     /// The subnet overlaps another network's.
@@ -78,21 +78,25 @@ pub(crate) fn subnets_with_network_names<'a>(
     networks.flat_map(|(ipam, name)| ipam.iter().filter_map(parse_subnet).map(move |subnet| (subnet, name))).collect()
 }
 
-/// Returns `requested` with a normalized subnet and a gateway. The subnet may be empty only if no other setting depends on
+/// Returns `requested_ipam` with a normalized subnet and a gateway. The subnet may be empty only if no other setting depends on
 /// it.
 ///
 /// # Errors
 /// If the subnet is malformed, unusable, or overlaps one in use.
-pub(crate) fn validate_subnet(requested: &IpamConfig, in_use: &[(Ipv4Net, &str)]) -> Result<IpamConfig, SubnetError> {
-    if requested.subnet.is_empty() {
-        let settings = [("gateway", &requested.gateway), ("range", &requested.range)];
-        let reserved = requested.reserved.values().map(|address| ("aux-address", address));
-        return match settings.into_iter().chain(reserved).find(|(_, text)| !text.is_empty()) {
+pub(crate) fn validate_subnet(
+    requested_ipam: &IpamConfig,
+    used_subnets: &[(Ipv4Net, &str)],
+) -> Result<IpamConfig, SubnetError> {
+    if requested_ipam.subnet.is_empty() {
+        let settings = [("gateway", &requested_ipam.gateway), ("range", &requested_ipam.range)];
+        let aux_addresses = requested_ipam.reserved.values().map(|address| ("aux-address", address));
+        return match settings.into_iter().chain(aux_addresses).find(|(_, text)| !text.is_empty()) {
             Some((field, text)) => Err(SubnetError::NoSubnet { what: field, text: text.clone() }),
             None => Ok(IpamConfig::default()),
         };
     }
-    let subnet: Ipv4Net = requested.subnet.parse().map_err(|_| SubnetError::Malformed(requested.subnet.clone()))?;
+    let subnet: Ipv4Net =
+        requested_ipam.subnet.parse().map_err(|_| SubnetError::Malformed(requested_ipam.subnet.clone()))?;
     let subnet = subnet.trunc();
     if subnet.prefix_len() > PREFIX_MAX {
         return Err(SubnetError::TooSmall(subnet));
@@ -102,24 +106,25 @@ pub(crate) fn validate_subnet(requested: &IpamConfig, in_use: &[(Ipv4Net, &str)]
     }
     let outside_error = |field, text: &str| SubnetError::Outside { what: field, text: text.to_owned(), subnet };
     let malformed_error = |field, text: &str| SubnetError::Part { what: field, text: text.to_owned() };
-    let gateway = if requested.gateway.is_empty() {
+    let gateway = if requested_ipam.gateway.is_empty() {
         Ipv4Addr::from(u32::from(subnet.network()).saturating_add(1))
     } else {
-        requested.gateway.parse().map_err(|_| malformed_error("gateway", &requested.gateway))?
+        requested_ipam.gateway.parse().map_err(|_| malformed_error("gateway", &requested_ipam.gateway))?
     };
     if !subnet.contains(&gateway) {
-        return Err(outside_error("gateway", &requested.gateway));
+        return Err(outside_error("gateway", &requested_ipam.gateway));
     }
     if gateway == subnet.network() || gateway == subnet.broadcast() {
-        return Err(malformed_error("gateway", &requested.gateway));
+        return Err(malformed_error("gateway", &requested_ipam.gateway));
     }
-    if !requested.range.is_empty() {
-        let range: Ipv4Net = requested.range.parse().map_err(|_| malformed_error("address range", &requested.range))?;
+    if !requested_ipam.range.is_empty() {
+        let range: Ipv4Net =
+            requested_ipam.range.parse().map_err(|_| malformed_error("address range", &requested_ipam.range))?;
         if !subnet.contains(&range) {
-            return Err(outside_error("address range", &requested.range));
+            return Err(outside_error("address range", &requested_ipam.range));
         }
     }
-    for text in requested.reserved.values() {
+    for text in requested_ipam.reserved.values() {
         let address: Ipv4Addr = text.parse().map_err(|_| malformed_error("aux-address", text))?;
         if !subnet.contains(&address) {
             return Err(outside_error("aux-address", text));
@@ -128,25 +133,27 @@ pub(crate) fn validate_subnet(requested: &IpamConfig, in_use: &[(Ipv4Net, &str)]
             return Err(malformed_error("aux-address", text));
         }
     }
-    if let Some((other, network)) = in_use.iter().find(|(other, _)| subnets_overlap(other, &subnet)) {
-        return Err(SubnetError::Taken { subnet, other: *other, network: (*network).to_owned() });
+    if let Some((other_subnet, network)) =
+        used_subnets.iter().find(|(other_subnet, _)| subnets_overlap(other_subnet, &subnet))
+    {
+        return Err(SubnetError::Taken { subnet, other: *other_subnet, network: (*network).to_owned() });
     }
-    Ok(IpamConfig { subnet: subnet.to_string(), gateway: gateway.to_string(), ..requested.clone() })
+    Ok(IpamConfig { subnet: subnet.to_string(), gateway: gateway.to_string(), ..requested_ipam.clone() })
 }
 
 /// Like `validate_subnet`, for all subnets of the network `name`. They may not overlap with each other either.
 ///
 /// # Errors
-/// As [`validate_subnet`].
+/// Same errors as [`validate_subnet`].
 pub(crate) fn validate_network_subnets<'a>(
-    requested: &[IpamConfig],
+    requested_ipam: &[IpamConfig],
     name: &'a str,
-    mut in_use: Vec<(Ipv4Net, &'a str)>,
+    mut used_subnets: Vec<(Ipv4Net, &'a str)>,
 ) -> Result<Vec<IpamConfig>, SubnetError> {
     let mut validated_configs = Vec::new();
-    for ipam_config in requested {
-        let ipam_config = validate_subnet(ipam_config, &in_use)?;
-        in_use.extend(ipam_config.subnet.parse::<Ipv4Net>().map(|subnet| (subnet, name)));
+    for ipam_config in requested_ipam {
+        let ipam_config = validate_subnet(ipam_config, &used_subnets)?;
+        used_subnets.extend(ipam_config.subnet.parse::<Ipv4Net>().map(|subnet| (subnet, name)));
         validated_configs.push(ipam_config);
     }
     Ok(validated_configs)

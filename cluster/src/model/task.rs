@@ -28,7 +28,7 @@ const STOP_DRAIN_DEFAULT_NS: i64 = 5 * SECOND_NS;
 pub enum TaskSlot {
     /// The slot number in a replicated service or job, starting at 1.
     Slot(u64),
-    /// The node, for a global service.
+    /// A global service has one task per node, so the node ID identifies the slot.
     Node(NodeId),
 }
 
@@ -65,9 +65,9 @@ pub struct RestartPolicy {
 impl RestartPolicy {
     /// Restart backoff: nanoseconds before the next task runs, after this many consecutive failures.
     pub(crate) fn backoff_after_failures(&self, failures: u32) -> i64 {
-        let delay = self.delay_ns.unwrap_or(RESTART_DELAY_DEFAULT_NS).max(0);
-        let max_delay = self.delay_max_ns.unwrap_or(delay).max(delay);
-        delay.saturating_mul(1 << failures.saturating_sub(1).min(62)).min(max_delay)
+        let base_delay_ns = self.delay_ns.unwrap_or(RESTART_DELAY_DEFAULT_NS).max(0);
+        let max_delay = self.delay_max_ns.unwrap_or(base_delay_ns).max(base_delay_ns);
+        base_delay_ns.saturating_mul(1 << failures.saturating_sub(1).min(62)).min(max_delay)
     }
 }
 
@@ -111,12 +111,12 @@ impl TaskSpec {
     /// Whether the task writes to volumes or directories that may be shared. Their backing storage is unknown here, so
     /// two concurrent tasks might write to the same files.
     fn writes_shared_mounts(&self) -> bool {
-        let is_shared = |mount: &Mount| {
+        let is_shared_mount = |mount: &Mount| {
             matches!(mount.r#type(), MountType::Bind | MountType::Volume)
                 && !mount.source.is_empty()
                 && !mount.read_only
         };
-        self.container.mounts.iter().any(is_shared)
+        self.container.mounts.iter().any(is_shared_mount)
     }
 
     /// Whether a task must stop before its replacement starts, even on another node.
@@ -220,9 +220,9 @@ pub struct Task {
     pub status: TaskStatus,
     /// The state that the managers want the task to reach.
     pub desired_state: TaskState,
-    /// The task's networks and addresses.
+    /// The networks that the task is attached to, with its address on each.
     pub networks: Vec<NetworkAttachment>,
-    /// Copy of the service's endpoint when the task was allocated (ports to open).
+    /// A copy of the service's endpoint (its published ports) from when the task's addresses were allocated.
     pub endpoint: Endpoint,
     /// Restarts of this slot within the policy's window (nanoseconds since the epoch).
     pub restarts_ns: Vec<i64>,
@@ -245,8 +245,8 @@ pub struct Task {
     /// Describes why the task's predecessor may still be running; empty if it is not. The task is not set to RUNNING until this is empty.
     /// For a running task, describes why it has not left its drained node.
     pub waits_out: String,
-    /// The service's `spec_version` that enabled `single` after the task was already on its node; 0: enabled from the
-    /// start.
+    /// The service's `spec_version` that turned on `--single` (at most one running task per slot) after this task was assigned to its node;
+    /// 0 if it was on from the start.
     pub single_since: u64,
     /// The swarm's default log driver at task creation, used if the spec sets none.
     pub default_log_driver: Option<LogDriver>,
@@ -278,9 +278,9 @@ impl Task {
     /// The task with its timestamps clamped to `now_ns`; `None` if none is later. After the clock was set back, or a
     /// leader's clock was ahead, delays counted from such a timestamp would last too long.
     pub(crate) fn clamp_timestamps(&self, now_ns: i64) -> Option<Self> {
-        let is_waiting = self.desired_state == TaskState::Ready;
+        let is_desired_ready = self.desired_state == TaskState::Ready;
         let skew_ns = self.waits_since_ns().saturating_sub(now_ns).max(0);
-        let skew_ns = if is_waiting || self.state() < TaskState::Running { skew_ns } else { 0 };
+        let skew_ns = if is_desired_ready || self.state() < TaskState::Running { skew_ns } else { 0 };
         if skew_ns == 0 && self.status.applied_at_ns.max(self.status.running_at_ns) <= now_ns {
             return None;
         }
@@ -402,9 +402,11 @@ impl Task {
 
     /// Whether the task has allocated addresses, and the node has a load balancer on each of their networks.
     pub(crate) fn has_load_balancers_on(&self, node: &super::Node) -> bool {
-        let mut allocated = self.networks.iter().filter(|attachment| !attachment.address.is_empty()).peekable();
-        allocated.peek().is_some()
-            && allocated.all(|attachment| node.attachments.iter().any(|it| it.network_id == attachment.network_id))
+        let mut allocated_attachments =
+            self.networks.iter().filter(|attachment| !attachment.address.is_empty()).peekable();
+        allocated_attachments.peek().is_some()
+            && allocated_attachments
+                .all(|attachment| node.attachments.iter().any(|it| it.network_id == attachment.network_id))
     }
 
     /// When the task's current state was committed, in nanoseconds since the epoch (leader's clock).
@@ -495,22 +497,22 @@ impl TaskStatus {
 
     /// The status with its node's report applied; `None` if nothing changes or a node may not report that state.
     /// `now_ns` is the leader's clock in nanoseconds since the epoch.
-    pub(crate) fn with_node_report(&self, report: &Self, now_ns: i64) -> Option<Self> {
-        if !(TaskState::Accepted..=TaskState::Rejected).contains(&report.state) {
+    pub(crate) fn with_node_report(&self, reported_status: &Self, now_ns: i64) -> Option<Self> {
+        if !(TaskState::Accepted..=TaskState::Rejected).contains(&reported_status.state) {
             return None;
         }
-        let next_status = match self.with_later_state(report.state, &report.message, now_ns) {
+        let next_status = match self.with_later_state(reported_status.state, &reported_status.message, now_ns) {
             Some(next_status) => Self {
                 applied_at_ns: next_status.applied_at_ns,
                 running_at_ns: next_status.running_at_ns,
-                ..report.clone()
+                ..reported_status.clone()
             },
             // A report with an unchanged state only updates details, so keep the time of the state change.
-            None if report.state == self.state && self.state <= TaskState::Running => Self {
+            None if reported_status.state == self.state && self.state <= TaskState::Running => Self {
                 applied_at_ns: self.applied_at_ns,
-                running_at_ns: self.first_running_time_ns(report.state, now_ns),
+                running_at_ns: self.first_running_time_ns(reported_status.state, now_ns),
                 timestamp_ns: self.timestamp_ns,
-                ..report.clone()
+                ..reported_status.clone()
             },
             None => return None,
         };

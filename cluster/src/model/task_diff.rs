@@ -55,16 +55,16 @@ impl TaskSpec {
     }
 }
 
-/// Whether changing the spec from `before` to `desired` may require replacing tasks, regardless of their nodes.
-pub(crate) fn requires_replacement(before: &ServiceSpec, desired: &ServiceSpec) -> bool {
-    let mut task = Task { spec: before.task.clone(), ..Task::default() };
+/// Whether changing a service from `old_spec` to `desired_spec` may require replacing tasks, regardless of their nodes.
+pub(crate) fn requires_replacement(old_spec: &ServiceSpec, desired_spec: &ServiceSpec) -> bool {
+    let mut task = Task { spec: old_spec.task.clone(), ..Task::default() };
     task.status.state = TaskState::Running;
-    let (old_ports, new_ports) = (&before.endpoint.ports, &desired.endpoint.ports);
+    let (old_ports, new_ports) = (&old_spec.endpoint.ports, &desired_spec.endpoint.ports);
     let is_host_mode = |port: &&PortConfig| !port.is_ingress();
-    let gains_routes = before.routes.is_empty() && !desired.routes.is_empty();
+    let gains_routes = old_spec.routes.is_empty() && !desired_spec.routes.is_empty();
     let joins_mesh =
         (gains_routes || new_ports.iter().any(PortConfig::is_ingress)) && !old_ports.iter().any(PortConfig::is_ingress);
-    !spec_matches(&desired.task, &task, None)
+    !spec_matches(&desired_spec.task, &task, None)
         || joins_mesh
         || old_ports.iter().filter(is_host_mode).ne(new_ports.iter().filter(is_host_mode))
 }
@@ -103,12 +103,14 @@ fn with_spec_changes(service: &Service, task: &Task, node: Option<&Node>) -> Opt
     if updated_task.spec.single && !task.spec.single && task.is_on_its_node() {
         updated_task.single_since = service.spec_version;
     }
-    let allocated =
-        service.endpoint.as_ref().filter(|allocated| ports_match(&service.spec.endpoint.ports, &allocated.ports));
-    if let Some(allocated) = allocated
-        .filter(|allocated| is_on_ingress_network(task) || allocated.ports.iter().all(|port| !port.is_ingress()))
-    {
-        updated_task.endpoint.ports.clone_from(&allocated.ports);
+    let allocated_endpoint = service
+        .endpoint
+        .as_ref()
+        .filter(|allocated_endpoint| ports_match(&service.spec.endpoint.ports, &allocated_endpoint.ports));
+    if let Some(allocated_endpoint) = allocated_endpoint.filter(|allocated_endpoint| {
+        is_on_ingress_network(task) || allocated_endpoint.ports.iter().all(|port| !port.is_ingress())
+    }) {
+        updated_task.endpoint.ports.clone_from(&allocated_endpoint.ports);
     }
     if updated_task.spec.resources != task.spec.resources {
         // Reset the backoff: the task may have failed for lack of resources.
@@ -120,9 +122,9 @@ fn with_spec_changes(service: &Service, task: &Task, node: Option<&Node>) -> Opt
 /// Adds the service's new ingress ports to a task, because the routing mesh forwards all of a service's ports to all of its tasks, even
 /// those that an update has not reached. The target ports of the task's existing ports stay unchanged.
 fn with_new_ports(service: &Service, task: &Task, node: Option<&Node>) -> Option<Task> {
-    let was_requested = |existing: &PortConfig| {
-        let matches_existing = |requested: &PortConfig| {
-            (requested.protocol, requested.target_port) == (existing.protocol, existing.target_port)
+    let was_requested = |existing_port: &PortConfig| {
+        let matches_existing = |requested_port: &PortConfig| {
+            (requested_port.protocol, requested_port.target_port) == (existing_port.protocol, existing_port.target_port)
         };
         // The service's previous spec does not apply to a task that was created from an even older spec.
         let previous_spec = service.previous_spec.as_ref();
@@ -131,11 +133,15 @@ fn with_new_ports(service: &Service, task: &Task, node: Option<&Node>) -> Option
         })
     };
     let mut ports = task.endpoint.ports.clone();
-    for allocated in service.allocated_ports().iter().filter(|port| port.is_ingress() && is_on_ingress_network(task)) {
-        match ports.iter_mut().find(|existing| existing.is_same_port(allocated)) {
-            Some(existing) if existing.is_ingress() && !was_requested(existing) => existing.clone_from(allocated),
+    for allocated_port in
+        service.allocated_ports().iter().filter(|port| port.is_ingress() && is_on_ingress_network(task))
+    {
+        match ports.iter_mut().find(|existing_port| existing_port.is_same_port(allocated_port)) {
+            Some(existing_port) if existing_port.is_ingress() && !was_requested(existing_port) => {
+                existing_port.clone_from(allocated_port)
+            }
             Some(_) => {}
-            None => ports.push(allocated.clone()),
+            None => ports.push(allocated_port.clone()),
         }
     }
     (ports != task.endpoint.ports)
@@ -187,13 +193,15 @@ fn spec_updated_in_place(desired: &TaskSpec, task: &Task, node: Option<&Node>) -
     }
     // A task may stay if its node satisfies the new placement as well.
     let is_placement_satisfied = node.is_some_and(|node| {
-        let rules = constraints::parse(&desired.placement.constraints);
-        // The node's other tasks are not checked here, so a new service constraint needs a new task.
-        let is_existing_rule =
-            |rule: &Constraint| spec.placement.constraints.iter().any(|old| old.trim() == rule.text());
+        let placement_constraints = constraints::parse(&desired.placement.constraints);
+        // A new placement constraint that refers to other services requires a new task, because the node's other tasks are not checked
+        // here.
+        let is_existing_rule = |rule: &Constraint| {
+            spec.placement.constraints.iter().any(|old_constraint| old_constraint.trim() == rule.text())
+        };
         let is_satisfied =
             |rule: &Constraint| rule.matches(node) && (!rule.is_service_constraint() || is_existing_rule(rule));
-        rules.is_ok_and(|rules| rules.iter().all(is_satisfied))
+        placement_constraints.is_ok_and(|placement_constraints| placement_constraints.iter().all(is_satisfied))
     });
     if is_placement_satisfied && desired.placement.max_replicas_per_node == spec.placement.max_replicas_per_node {
         spec.placement.clone_from(&desired.placement);
@@ -202,9 +210,11 @@ fn spec_updated_in_place(desired: &TaskSpec, task: &Task, node: Option<&Node>) -
 }
 
 /// Switches a secret or config reference to the desired version, if that version is marked for an in-place update.
-fn update_secret_version(present: &mut BlobReference, desired: &BlobReference) {
-    if desired.in_place && !present.is_env || desired.version == present.version {
-        (present.version, present.in_place) = (desired.version, desired.in_place);
+fn update_secret_version(current_reference: &mut BlobReference, desired_reference: &BlobReference) {
+    if desired_reference.in_place && !current_reference.is_env || desired_reference.version == current_reference.version
+    {
+        (current_reference.version, current_reference.in_place) =
+            (desired_reference.version, desired_reference.in_place);
     }
 }
 
@@ -223,20 +233,20 @@ fn can_serve_routes(service: &Service, task: &Task) -> bool {
     service.route_ports().is_empty() || !task.endpoint.route_ports.is_empty() || is_on_ingress_network(task)
 }
 
-fn endpoint_matches(desired: &EndpointSpec, task: &Task) -> bool {
+fn endpoint_matches(desired_endpoint: &EndpointSpec, task: &Task) -> bool {
     let Endpoint { ports, .. } = &task.endpoint;
     let filter_ports = |ports: &[PortConfig], ingress: bool| -> Vec<PortConfig> {
         ports.iter().filter(|port| port.is_ingress() == ingress).cloned().collect()
     };
-    let ingress_ports = filter_ports(&desired.ports, true);
-    ports_match(&filter_ports(&desired.ports, false), &filter_ports(ports, false))
+    let ingress_ports = filter_ports(&desired_endpoint.ports, true);
+    ports_match(&filter_ports(&desired_endpoint.ports, false), &filter_ports(ports, false))
         && (ingress_ports.is_empty()
             || is_on_ingress_network(task)
             || ports_match(&ingress_ports, &filter_ports(ports, true)))
 }
 
 /// Whether the allocated ports match the requested ones; an unspecified published port matches any number.
-pub(crate) fn ports_match(desired: &[PortConfig], allocated: &[PortConfig]) -> bool {
+pub(crate) fn ports_match(desired_ports: &[PortConfig], allocated_ports: &[PortConfig]) -> bool {
     let port_matches = |desired_port: &PortConfig, allocated_port: &PortConfig| {
         (desired_port.published_port == 0 || desired_port.published_port == allocated_port.published_port)
             && (&desired_port.name, desired_port.protocol, desired_port.target_port, desired_port.publish_mode)
@@ -248,10 +258,10 @@ pub(crate) fn ports_match(desired: &[PortConfig], allocated: &[PortConfig]) -> b
                 )
             && (desired_port.masquerade, &desired_port.host_ip) == (allocated_port.masquerade, &allocated_port.host_ip)
     };
-    desired.len() == allocated.len()
-        && desired
+    desired_ports.len() == allocated_ports.len()
+        && desired_ports
             .iter()
-            .zip(allocated)
+            .zip(allocated_ports)
             .all(|(desired_port, allocated_port)| port_matches(desired_port, allocated_port))
 }
 
@@ -349,7 +359,7 @@ mod tests {
     }
 
     #[test]
-    fn single_flag_is_applied_in_place_only_on_a_reachable_node() {
+    fn single_instance_option_is_applied_in_place_only_to_tasks_on_a_reachable_node() {
         let desired = service(spec(|s| s.single = true));
         let assigned = Task { node_id: "a".into(), ..task(TaskState::Running) };
         let mut updated = updated_in_place(&desired, &assigned, Some(&node())).unwrap();

@@ -19,7 +19,7 @@ macro_rules! task_reasons {
         impl TaskReason {
             const ALL: &[Self] = &[$(Self::$variant),*];
 
-            /// The name that is stored, and that users see.
+            /// The reason's name, such as `no-address`, which is stored and shown to users.
             pub fn name(self) -> &'static str {
                 match self {
                     $(Self::$variant => $name,)*
@@ -38,7 +38,7 @@ task_reasons! {
     DataUnavailable "data-unavailable",
     /// The task waits for a volume move, backup or restore.
     VolumeOperation "volume-operation",
-    /// An earlier task may still run.
+    /// The task waits because the task that it replaces may still be running.
     PreviousTask "previous-task",
     /// The task waits for another service.
     DependencyPending "dependency-pending",
@@ -76,7 +76,7 @@ task_reasons! {
     ContainerLost "container-lost",
     /// The task's host was shut down or has crashed.
     MachineDown "machine-down",
-    /// The task is `--single`, and its node reached no manager.
+    /// The task has `--single`, and its node stopped it because the node could reach no manager.
     LeaseExpired "lease-expired",
     /// A scheduled run did not start.
     RunMissed "run-missed",
@@ -127,7 +127,7 @@ impl From<TaskStatus> for TaskReport {
     }
 }
 
-/// The fields of a task that have a reason.
+/// The task's message fields that each have a `TaskReason`.
 #[derive(Clone, Copy)]
 enum Field {
     Error,
@@ -167,12 +167,12 @@ impl Task {
         self.reason_for(Field::Error)
     }
 
-    /// The reason for `waits_for`; `None` if that is empty.
+    /// The reason code for the task's `waits_for` message; `None` if the message is empty.
     pub fn waits_for_reason(&self) -> Option<TaskReason> {
         self.reason_for(Field::WaitsFor)
     }
 
-    /// The reason for `waits_out`; `None` if that is empty.
+    /// The reason code for the task's `waits_out` message; `None` if the message is empty.
     pub fn waits_out_reason(&self) -> Option<TaskReason> {
         self.reason_for(Field::WaitsOut)
     }
@@ -319,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn task_reasons_cause_no_assignment_and_are_cleared_when_healthy() {
+    fn task_wait_and_error_reasons_do_not_change_the_assignment_and_clear_on_recovery() {
         let healthy = task(TaskState::Preparing, "");
         let waiting = healthy.clone().with_waits_for(TaskReason::DependencyFailed, "db");
         let mut waiting = waiting.with_error(TaskReason::ImageUnavailable, "timeout");

@@ -8,16 +8,16 @@ use super::Task;
 impl Task {
     /// The values available to the task's templates on a node with this hostname and architecture.
     pub fn template_facts(&self, hostname: &str, architecture: &str) -> Value {
-        let service = &self.service_annotations;
+        let service_annotations = &self.service_annotations;
         let slot = if self.slot == 0 { self.node_id.to_string() } else { self.slot.to_string() };
         json!({
-            "Service": {"ID": self.service_id.as_str(), "Name": service.name, "Labels": service.labels},
+            "Service": {"ID": self.service_id.as_str(), "Name": service_annotations.name, "Labels": service_annotations.labels},
             "Node": {
                 "ID": self.node_id.as_str(),
                 "Hostname": hostname,
                 "Platform": {"Architecture": architecture, "OS": "linux"},
             },
-            "Task": {"ID": self.id.as_str(), "Name": format!("{}.{slot}.{}", service.name, self.id), "Slot": slot},
+            "Task": {"ID": self.id.as_str(), "Name": format!("{}.{slot}.{}", service_annotations.name, self.id), "Slot": slot},
         })
     }
 }

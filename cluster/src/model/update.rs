@@ -67,14 +67,14 @@ pub(crate) const UPDATE_IN_PROGRESS: &str = "update in progress";
 impl Service {
     /// The phase of the service's update, as committed.
     pub fn phase(&self) -> Phase {
-        let active_phase = |rollback| {
+        let build_active_phase = |rollback| {
             let sequential_config = || UpdateConfig { parallelism: 1, ..UpdateConfig::default() };
             let config = if rollback { self.spec.rollback } else { self.spec.update };
             Phase::Active { config: config.unwrap_or_else(sequential_config), rollback }
         };
         match self.update_state() {
-            UpdateState::Updating => active_phase(false),
-            UpdateState::RollbackStarted => active_phase(true),
+            UpdateState::Updating => build_active_phase(false),
+            UpdateState::RollbackStarted => build_active_phase(true),
             UpdateState::Paused | UpdateState::RollbackPaused | UpdateState::Canary => Phase::Paused,
             UpdateState::Unknown | UpdateState::Completed | UpdateState::RollbackCompleted => Phase::Idle,
         }
@@ -83,9 +83,9 @@ impl Service {
     /// The number of canary slots in the active or waiting update; `None` if it has no canary or was promoted.
     pub(crate) fn unpromoted_canary_count(&self) -> Option<usize> {
         let is_updating = matches!(self.update_state(), UpdateState::Updating | UpdateState::Canary);
-        let promoted = self.update_status.as_ref().is_some_and(|status| status.promoted);
+        let is_promoted = self.update_status.as_ref().is_some_and(|status| status.promoted);
         let canary_count = self.spec.update.map_or(0, |config| config.canary);
-        (is_updating && !promoted && canary_count > 0).then(|| usize::try_from(canary_count).unwrap_or(usize::MAX))
+        (is_updating && !is_promoted && canary_count > 0).then(|| usize::try_from(canary_count).unwrap_or(usize::MAX))
     }
 
     /// The ID of the node on which a slot's tasks must run, if there is only one.

@@ -52,8 +52,8 @@ impl Task {
 
     /// Whether this task and `other` would write to the same volume if both ran on `node`.
     pub(crate) fn shares_writable_volume(&self, other: &Self, node: Option<&Node>) -> bool {
-        let names = self.writable_volume_names(node);
-        !names.is_empty() && other.writable_volume_names(node).iter().any(|name| names.contains(name))
+        let volume_names = self.writable_volume_names(node);
+        !volume_names.is_empty() && other.writable_volume_names(node).iter().any(|name| volume_names.contains(name))
     }
 
     /// The task's slot, as [`VolumeCopy::slots`] names it.
@@ -66,9 +66,10 @@ impl Service {
     /// Whether the service's tasks wait for their volume data, and never use it at the same time. For a replicated service, this means
     /// volume affinity.
     pub fn guards_data(&self) -> bool {
-        let is_default = self.default_volume_affinity && self.spec.mode == Mode::Global;
-        let is_implied = |mount: &Mount| !self.spec.backups.is_empty() || is_default && !mount.read_only;
-        self.has_volume_affinity() || !self.spec.no_volume_affinity && self.spec.task.data_mounts().any(is_implied)
+        let guards_by_default = self.default_volume_affinity && self.spec.mode == Mode::Global;
+        let implies_data_guard = |mount: &Mount| !self.spec.backups.is_empty() || guards_by_default && !mount.read_only;
+        self.has_volume_affinity()
+            || !self.spec.no_volume_affinity && self.spec.task.data_mounts().any(implies_data_guard)
     }
 
     /// The number of replicas; 0 unless the service is replicated.

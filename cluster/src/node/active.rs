@@ -98,21 +98,27 @@ impl ActiveNode {
         listener: Option<TcpListener>,
     ) -> Result<Arc<Self>, NodeError> {
         files.recover_raft_reset()?;
-        let state = files.load_state()?;
+        let node_state = files.load_state()?;
         let tls = Arc::new(Tls::new(files.load_tls_credentials(&config.surroundings.clock)?));
-        let peers = Arc::new(Peers::new(tls.clone(), config.timing, config.surroundings.clock.clone()));
+        let peer_connections = Arc::new(Peers::new(tls.clone(), config.timing, config.surroundings.clock.clone()));
         let managers = {
             let clock = config.surroundings.clock.clone();
-            let managers = Managers::new(peers.clone(), &state.node_id, state.manager_peers(), config.timing, clock);
-            Arc::new(managers.with_fallback_addrs(state.detours.clone()))
+            let managers = Managers::new(
+                peer_connections.clone(),
+                &node_state.node_id,
+                node_state.manager_peers(),
+                config.timing,
+                clock,
+            );
+            Arc::new(managers.with_fallback_addrs(node_state.detours.clone()))
         };
-        let stop = CancellationToken::new();
-        let active = Arc::new(Self {
+        let stop_token = CancellationToken::new();
+        let active_node = Arc::new(Self {
             config: config.clone(),
             files,
-            state: Mutex::new(state),
+            state: Mutex::new(node_state),
             tls,
-            peers,
+            peers: peer_connections,
             managers,
             manager: watch::Sender::new(None),
             session: watch::Sender::new(None),
@@ -129,28 +135,28 @@ impl ActiveNode {
             replacing: tokio::sync::Mutex::default(),
             worker: Mutex::default(),
             fresh_certificate: Arc::default(),
-            tasks: TaskGroup::new(stop.clone()),
-            stop,
+            tasks: TaskGroup::new(stop_token.clone()),
+            stop: stop_token,
         });
-        active.protect_upgrade_snapshots().await;
-        if let Err(error) = active.self_issue_certificate_if_invalid().await {
+        active_node.protect_upgrade_snapshots().await;
+        if let Err(error) = active_node.self_issue_certificate_if_invalid().await {
             tracing::error!(error = %format_error_chain(&error), "the node's certificate cannot be used");
         }
-        if active.role() == NodeRole::Manager
-            && let Err(error) = active.start_manager(listener).await
+        if active_node.role() == NodeRole::Manager
+            && let Err(error) = active_node.start_manager(listener).await
         {
             // The worker keeps running, and the loop below retries the manager.
             tracing::error!(error = %format_error_chain(&error), "the manager cannot run");
-            active.set_error(format_error_chain(&error));
+            active_node.set_error(format_error_chain(&error));
         }
-        active.publish_trust_status();
-        active.tasks.spawn("worker", active.clone().supervise_worker());
-        active.tasks.spawn("Raft probe", active.clone().run_raft_probe());
-        active.tasks.spawn("role supervisor", active.clone().reconcile_role());
-        active.tasks.spawn("certificate renewal", active.clone().run_certificate_renewal());
-        active.tasks.spawn("address monitor", active.clone().watch_host_address_changes());
-        active.tasks.spawn("upgrade snapshot monitor", active.clone().watch_upgrade_snapshots());
-        Ok(active)
+        active_node.publish_trust_status();
+        active_node.tasks.spawn("worker", active_node.clone().supervise_worker());
+        active_node.tasks.spawn("Raft probe", active_node.clone().run_raft_probe());
+        active_node.tasks.spawn("role supervisor", active_node.clone().reconcile_role());
+        active_node.tasks.spawn("certificate renewal", active_node.clone().run_certificate_renewal());
+        active_node.tasks.spawn("address monitor", active_node.clone().watch_host_address_changes());
+        active_node.tasks.spawn("upgrade snapshot monitor", active_node.clone().watch_upgrade_snapshots());
+        Ok(active_node)
     }
 
     /// Waits until one of the node's background async tasks has failed, and returns the reason. Cancel safe.
@@ -164,7 +170,7 @@ impl ActiveNode {
         self.stop_manager().await;
     }
 
-    /// The proxy to the manager's services, if this node is a manager.
+    /// The proxy that forwards calls to the leader's gRPC services, if this node is a manager.
     pub(super) fn leader_proxy(&self) -> Option<LeaderProxy> {
         self.manager.borrow().as_ref().map(|manager| manager.leader_proxy())
     }
@@ -199,16 +205,16 @@ impl ActiveNode {
 
     /// The swarm's part of `skep info`.
     pub(super) fn swarm_info(&self) -> InfoResponse {
-        let state = self.state().clone();
+        let node_state = self.state().clone();
         let manager = self.manager.borrow().clone();
         let certificate = self.certificate_error().unwrap_or_default();
         let errors = [certificate, get_locked_string(&self.error), get_locked_string(&self.worker_error)];
         let error = errors.into_iter().filter(|error| !error.is_empty()).collect::<Vec<_>>().join("; ");
         let is_raft_member = manager.as_ref().is_none_or(|m| *m.watch_raft_membership().borrow() == Membership::Member);
         let mut info = InfoResponse {
-            node_id: state.node_id.clone(),
-            node_addr: state.data_path_addr.clone(),
-            cluster_id: state.cluster_id.clone(),
+            node_id: node_state.node_id.clone(),
+            node_addr: node_state.data_path_addr.clone(),
+            cluster_id: node_state.cluster_id.clone(),
             control_available: manager.is_some(),
             managers: self.managers.known_managers(),
             unlock_version: self.files.keys().autolock_version(),
@@ -238,10 +244,10 @@ impl ActiveNode {
                 info.error = manager.raft().storage_error().unwrap_or_default();
             }
             let view = manager.raft().view();
-            let managers = view.nodes().values().filter(|node| node.role == NodeRole::Manager).count();
+            let manager_count = view.nodes().values().filter(|node| node.role == NodeRole::Manager).count();
             info.is_leader = manager.raft().leadership().borrow().leading;
             info.node_count = u32::try_from(view.nodes().len()).unwrap_or(u32::MAX);
-            info.manager_count = u32::try_from(managers).unwrap_or(u32::MAX);
+            info.manager_count = u32::try_from(manager_count).unwrap_or(u32::MAX);
             info.external_cas = view.cluster().map(|cluster| cluster.spec.external_cas.clone()).unwrap_or_default();
             info.set_placement_strategy(view.cluster().map(|cluster| cluster.placement_strategy()).unwrap_or_default());
             info.error = match &*manager.watch_raft_membership().borrow() {
@@ -271,11 +277,12 @@ impl ActiveNode {
     async fn wait_for_swarm_init(&self) -> Result<InitResponse, NodeError> {
         let manager = self.manager.borrow().clone();
         let manager = manager.ok_or_else(|| NodeError::refused(ErrorKind::Internal, self.swarm_info().error))?;
-        let mut views = manager.raft().watch();
-        let ready =
-            self.clock().timeout(self.config.timing.request_timeout(), views.wait_for(|view| view.cluster().is_some()));
+        let mut view_rx = manager.raft().watch();
+        let cluster_ready = self
+            .clock()
+            .timeout(self.config.timing.request_timeout(), view_rx.wait_for(|view| view.cluster().is_some()));
         // Clone the view: the guard would keep the watch channel locked during the wait below.
-        let view = match ready.await {
+        let view = match cluster_ready.await {
             Ok(Ok(view)) => view.clone(),
             Ok(Err(_)) | Err(_) => {
                 return Err(NodeError::refused(
@@ -398,7 +405,7 @@ impl ActiveNode {
     /// Notifies the leader, so that no more traffic is sent here before the containers are removed. If that fails, the
     /// others wait for the heartbeat timeout.
     async fn notify_leader_of_leave(&self) {
-        let notify = async {
+        let notify_future = async {
             for _ in self.managers.known_managers() {
                 let channel = self
                     .managers
@@ -418,7 +425,7 @@ impl ActiveNode {
             }
             Err("no manager answers".to_owned())
         };
-        let result = self.clock().timeout(self.config.timing.scaled_millis(3000), notify).await;
+        let result = self.clock().timeout(self.config.timing.scaled_millis(3000), notify_future).await;
         match result.unwrap_or_else(|_| Err("no answer in time".into())) {
             Ok(()) => self.clock().sleep(crate::agent::DRAIN_DEFAULT).await,
             Err(reason) => tracing::info!(reason, "left the swarm without notifying the leader"),
@@ -463,9 +470,9 @@ impl ActiveNode {
             if raft.leadership().borrow().leading {
                 raft.transfer_leadership().await.map_err(|error| error.to_string())?;
             }
-            let mut leadership = raft.leadership();
+            let mut leadership_rx = raft.leadership();
             let new_leadership =
-                leadership.wait_for(|current| current.leader.as_ref().is_some_and(|l| l.raft_id != raft.id()));
+                leadership_rx.wait_for(|current| current.leader.as_ref().is_some_and(|l| l.raft_id != raft.id()));
             let new_leadership = self
                 .clock()
                 .timeout(timing.leader_wait_timeout(), new_leadership)
@@ -483,8 +490,8 @@ impl ActiveNode {
             }
         };
         // Allow time for a leader change, the removal from the voters and the removal from the members.
-        let limit = timing.leader_wait_timeout() + timing.request_timeout() * 2;
-        self.clock().timeout(limit, leave_group).await.unwrap_or_else(|_| Err("no answer in time".into()))
+        let leave_timeout = timing.leader_wait_timeout() + timing.request_timeout() * 2;
+        self.clock().timeout(leave_timeout, leave_group).await.unwrap_or_else(|_| Err("no answer in time".into()))
     }
 
     fn external_ca_client(&self) -> ExternalCaClient {
@@ -510,10 +517,14 @@ impl ActiveNode {
     /// Runs the worker and retries after a delay if it fails, since causes such as a full disk may be temporary.
     async fn supervise_worker(self: Arc<Self>) {
         while !self.stop.is_cancelled() {
-            let stop = self.stop.child_token();
-            *self.worker.lock().unwrap_or_else(PoisonError::into_inner) = stop.clone();
-            join3(self.run_worker(stop.clone()), self.serve_node_port(stop.clone()), self.announce_new_address(stop))
-                .await;
+            let stop_token = self.stop.child_token();
+            *self.worker.lock().unwrap_or_else(PoisonError::into_inner) = stop_token.clone();
+            join3(
+                self.run_worker(stop_token.clone()),
+                self.serve_node_port(stop_token.clone()),
+                self.announce_new_address(stop_token),
+            )
+            .await;
         }
     }
 
@@ -521,26 +532,26 @@ impl ActiveNode {
     async fn serve_node_port(self: &Arc<Self>, stop: CancellationToken) {
         let Some(image_store) = self.config.executor.shelf() else { return };
         let clock = self.config.surroundings.clock.clone();
-        let exchange =
+        let image_exchange =
             ImageExchange::new(image_store, self.managers.clone(), self.tls.clone(), self.config.timing, clock);
-        self.config.executor.meet(Arc::new(exchange.clone()));
+        self.config.executor.meet(Arc::new(image_exchange.clone()));
         let addr = super::addresses::node_port_address(&self.state());
         let services = self
             .address_change_routes()
             .add_service(api::upgrade_server::UpgradeServer::from_arc(Arc::clone(self)))
             .add_service(api::node_volumes_server::NodeVolumesServer::from_arc(Arc::clone(self)));
-        exchange.serve_and_report_images(&addr, services, self.session.subscribe(), stop).await;
+        image_exchange.serve_and_report_images(&addr, services, self.session.subscribe(), stop).await;
     }
 
     async fn run_worker(&self, stop: CancellationToken) {
-        let state = self.state().clone();
+        let node_state = self.state().clone();
         let config = AgentConfig {
-            node_id: state.node_id.into(),
+            node_id: node_state.node_id.into(),
             state_dir: self.files.worker_dir(),
             run_dir: self.config.run_root.join("swarm"),
             executor: self.config.executor.clone(),
             managers: self.managers.clone(),
-            data_path_addr: state.data_path_addr,
+            data_path_addr: node_state.data_path_addr,
             session: self.session.clone(),
             authority: self.authority.clone(),
             session_error: self.session_error.clone(),
@@ -564,15 +575,15 @@ impl ActiveNode {
     }
 
     async fn start_manager(&self, listener: Option<TcpListener>) -> Result<(), NodeError> {
-        let state = self.state().clone();
+        let node_state = self.state().clone();
         let listener = match listener {
             Some(listener) => listener,
-            None => bind_manager_port(&state.listen_addr).await?,
+            None => bind_manager_port(&node_state.listen_addr).await?,
         };
-        self.peers.set_address_override(super::addresses::hairpin_nat_bypass_address(&state));
+        self.peers.set_address_override(super::addresses::hairpin_nat_bypass_address(&node_state));
         let deps = ManagerDeps {
             files: self.files.clone(),
-            state,
+            state: node_state,
             tls: self.tls.clone(),
             peers: self.peers.clone(),
             managers: self.managers.clone(),
@@ -601,7 +612,7 @@ impl ActiveNode {
     /// Applies the leader's session messages: this node's role and the list of managers.
     async fn reconcile_role(self: Arc<Self>) {
         let mut session = self.session.subscribe();
-        let mut delay = self.config.timing.scaled_millis(100);
+        let mut retry_delay = self.config.timing.scaled_millis(100);
         loop {
             let message = session.borrow_and_update().clone();
             let apply_result = match message {
@@ -611,7 +622,7 @@ impl ActiveNode {
             match apply_result.and(self.reload_stale_credentials()).and(self.supervise_manager().await) {
                 Ok(()) => {
                     self.set_error(String::new());
-                    delay = self.config.timing.scaled_millis(100);
+                    retry_delay = self.config.timing.scaled_millis(100);
                 }
                 Err(error) => {
                     tracing::error!(
@@ -619,14 +630,14 @@ impl ActiveNode {
                         "cannot run this node in its assigned swarm role; retrying"
                     );
                     self.set_error(format_error_chain(&error));
-                    delay = (delay * 2).min(self.config.timing.scaled_millis(30_000));
+                    retry_delay = (retry_delay * 2).min(self.config.timing.scaled_millis(30_000));
                 }
             }
             // Cancel safe: all arms only wait.
             tokio::select! {
                 () = self.stop.cancelled() => return,
                 changed = session.changed() => if changed.is_err() { return },
-                () = self.clock().sleep(delay.max(self.config.timing.scaled_millis(1000))) => {}
+                () = self.clock().sleep(retry_delay.max(self.config.timing.scaled_millis(1000))) => {}
             }
         }
     }
@@ -659,23 +670,23 @@ impl ActiveNode {
 
     /// Uses these managers from now on, and persists them.
     fn update_managers(&self, managers: Vec<api::ManagerPeer>) -> Result<(), NodeError> {
-        let updated: Vec<KnownManager> =
+        let new_managers: Vec<KnownManager> =
             managers.iter().map(|m| KnownManager { node_id: m.node_id.clone(), addr: m.addr.clone() }).collect();
         self.managers.set_managers(managers);
-        let changed = {
+        let managers_changed = {
             let mut state = self.state();
-            let changed = state.managers != updated;
-            state.managers = updated;
+            let managers_changed = state.managers != new_managers;
+            state.managers = new_managers;
             state.detours = self.managers.fallback_addrs();
-            changed
+            managers_changed
         };
-        if changed { self.save_state() } else { Ok(()) }
+        if managers_changed { self.save_state() } else { Ok(()) }
     }
 
     /// Saves the node's state to its file. After a failure, the address monitor calls this again until it succeeds.
     fn save_state(&self) -> Result<(), NodeError> {
-        let state = self.state().clone();
-        self.files.save_state(&state).inspect_err(|_| self.has_unsaved_state.store(true, Ordering::SeqCst))
+        let node_state = self.state().clone();
+        self.files.save_state(&node_state).inspect_err(|_| self.has_unsaved_state.store(true, Ordering::SeqCst))
     }
 
     /// Starts or stops the manager to match the certificate's role, and restarts it after a failure.
@@ -756,8 +767,10 @@ fn manager_leave_error(raft: &RaftNode) -> String {
     let voters = members.iter().filter(|member| member.voter);
     let voter_count = voters.clone().count();
     let reachable_count = voters.filter(|member| raft.is_member_reachable(member.raft_id)).count();
-    if let Some(refusal) = raft.refusal_message().filter(|_| !raft.leadership().borrow().leading) {
-        return format!("{text}{refusal} Use `--force` to leave, which erases this node's copy of the swarm's state.");
+    if let Some(rejection_message) = raft.refusal_message().filter(|_| !raft.leadership().borrow().leading) {
+        return format!(
+            "{text}{rejection_message} Use `--force` to leave, which erases this node's copy of the swarm's state."
+        );
     }
     if raft.leadership().borrow().leader.is_none() {
         text.push_str("Doing so may lose the consensus of your cluster. ");

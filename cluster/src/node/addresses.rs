@@ -40,8 +40,9 @@ impl AddressChange {
 /// Compares the stored addresses with the host's current ones.
 pub(super) fn detect_address_change(state: &State) -> AddressChange {
     let other_managers = state.managers.iter().filter(|manager| manager.addr != state.advertise_addr);
-    let target = other_managers.filter_map(|manager| manager.addr.parse().ok()).next().unwrap_or(ROUTE_PROBE_ADDR);
-    let outbound_ip = address_towards(target).ok();
+    let route_probe_addr =
+        other_managers.filter_map(|manager| manager.addr.parse().ok()).next().unwrap_or(ROUTE_PROBE_ADDR);
+    let outbound_ip = address_towards(route_probe_addr).ok();
     let to_world = address_towards(ROUTE_PROBE_ADDR).ok();
     compare_with_host_addresses(state, is_local_address, outbound_ip, to_world)
 }
@@ -59,32 +60,33 @@ fn is_local_address(ip: IpAddr) -> bool {
 pub(super) fn node_port_address(state: &State) -> String {
     let is_behind_nat = !state.own.data_path && !state.data_path_addr.parse::<IpAddr>().is_ok_and(is_local_address);
     match state.listen_addr.parse::<SocketAddr>() {
-        Ok(listen) if is_behind_nat => listen.ip().to_string(),
+        Ok(listen_addr) if is_behind_nat => listen_addr.ip().to_string(),
         _ => state.data_path_addr.clone(),
     }
 }
 
-/// The host's address at which traffic for `advertised` arrives.
-pub(super) fn address_behind_nat(advertised: IpAddr, listen: IpAddr) -> IpAddr {
-    if is_local_address(advertised) {
-        advertised
-    } else if listen.is_unspecified() {
-        address_towards(SocketAddr::new(advertised, ROUTE_PROBE_ADDR.port())).unwrap_or(advertised)
+/// The host's address at which traffic for `advertised_ip` arrives.
+pub(super) fn address_behind_nat(advertised_ip: IpAddr, listen_ip: IpAddr) -> IpAddr {
+    if is_local_address(advertised_ip) {
+        advertised_ip
+    } else if listen_ip.is_unspecified() {
+        address_towards(SocketAddr::new(advertised_ip, ROUTE_PROBE_ADDR.port())).unwrap_or(advertised_ip)
     } else {
-        listen
+        listen_ip
     }
 }
 
 /// A manager's advertised address, if the host has never had it, and the local address to use instead: not every NAT
 /// router supports hairpinning.
 pub(super) fn hairpin_nat_bypass_address(state: &State) -> Option<(SocketAddr, SocketAddr)> {
-    let advertise: SocketAddr = state.advertise_addr.parse().ok()?;
-    let mut listen: SocketAddr = state.listen_addr.parse().ok()?;
-    if listen.ip().is_unspecified() {
-        let loopback = if listen.is_ipv4() { IpAddr::V4(Ipv4Addr::LOCALHOST) } else { IpAddr::V6(Ipv6Addr::LOCALHOST) };
-        listen.set_ip(loopback);
+    let advertise_addr: SocketAddr = state.advertise_addr.parse().ok()?;
+    let mut listen_addr: SocketAddr = state.listen_addr.parse().ok()?;
+    if listen_addr.ip().is_unspecified() {
+        let loopback =
+            if listen_addr.is_ipv4() { IpAddr::V4(Ipv4Addr::LOCALHOST) } else { IpAddr::V6(Ipv6Addr::LOCALHOST) };
+        listen_addr.set_ip(loopback);
     }
-    (!state.own.advertise && !is_local_address(advertise.ip())).then_some((advertise, listen))
+    (!state.own.advertise && !is_local_address(advertise_addr.ip())).then_some((advertise_addr, listen_addr))
 }
 
 /// `outbound_ip` is the host's current source address towards other nodes. `default_route_ip` is the source address of its default route.
@@ -94,19 +96,21 @@ fn compare_with_host_addresses(
     outbound_ip: Option<IpAddr>,
     default_route_ip: Option<IpAddr>,
 ) -> AddressChange {
-    let (Ok(advertise), Ok(data_path)) = (state.advertise_addr.parse::<SocketAddr>(), state.data_path_addr.parse())
+    let (Ok(advertise_addr), Ok(data_path_ip)) =
+        (state.advertise_addr.parse::<SocketAddr>(), state.data_path_addr.parse())
     else {
         return AddressChange::Same;
     };
-    let observed = LocalAddressFlags { advertise: is_local(advertise.ip()), data_path: is_local(data_path) };
-    let lost = LocalAddressFlags {
-        advertise: state.own.advertise && !observed.advertise,
-        data_path: state.own.data_path && !observed.data_path,
+    let present_addresses =
+        LocalAddressFlags { advertise: is_local(advertise_addr.ip()), data_path: is_local(data_path_ip) };
+    let lost_addresses = LocalAddressFlags {
+        advertise: state.own.advertise && !present_addresses.advertise,
+        data_path: state.own.data_path && !present_addresses.data_path,
     };
-    if !lost.advertise && !lost.data_path {
+    if !lost_addresses.advertise && !lost_addresses.data_path {
         let local_flags = LocalAddressFlags {
-            advertise: state.own.advertise || observed.advertise,
-            data_path: state.own.data_path || observed.data_path,
+            advertise: state.own.advertise || present_addresses.advertise,
+            data_path: state.own.data_path || present_addresses.data_path,
         };
         let mut other_addresses = state.beside.clone();
         for ip in outbound_ip.into_iter().chain(default_route_ip) {
@@ -128,16 +132,24 @@ fn compare_with_host_addresses(
     // A private link or VPN is down, or not up yet. On the public link the node would be cut off, or its traffic
     // exposed.
     if state.beside.contains(&outbound_ip) {
-        return AddressChange::Lost(if lost.advertise { advertise.ip() } else { data_path });
+        return AddressChange::Lost(if lost_addresses.advertise { advertise_addr.ip() } else { data_path_ip });
     }
-    let listen = match state.listen_addr.parse::<SocketAddr>() {
-        Ok(listen) if !is_local(listen.ip()) => join_host_port(outbound_ip, listen.port()),
+    let listen_addr = match state.listen_addr.parse::<SocketAddr>() {
+        Ok(listen_addr) if !is_local(listen_addr.ip()) => join_host_port(outbound_ip, listen_addr.port()),
         _ => state.listen_addr.clone(),
     };
-    let advertise = if lost.advertise { join_host_port(outbound_ip, advertise.port()) } else { advertise.to_string() };
+    let advertise_addr = if lost_addresses.advertise {
+        join_host_port(outbound_ip, advertise_addr.port())
+    } else {
+        advertise_addr.to_string()
+    };
     // VXLAN between the nodes is IPv4.
-    let data_path = if lost.data_path && outbound_ip.is_ipv4() { outbound_ip } else { data_path };
-    AddressChange::Moved(Addresses { listen, advertise, data_path: data_path.to_string() })
+    let data_path_ip = if lost_addresses.data_path && outbound_ip.is_ipv4() { outbound_ip } else { data_path_ip };
+    AddressChange::Moved(Addresses {
+        listen: listen_addr,
+        advertise: advertise_addr,
+        data_path: data_path_ip.to_string(),
+    })
 }
 
 #[cfg(test)]

@@ -44,7 +44,7 @@ impl IncomingCall {
     /// If the method does not exist, or a non-manager sets the caller header.
     pub(super) fn from_request(request: &mut Request<Body>) -> Result<IncomingCall, Status> {
         let path = request.uri().path().to_owned();
-        let (access, handled_by, _) =
+        let (required_access, handled_by, _) =
             access_rule_for_method(&path).ok_or_else(|| Status::unimplemented(format!("unknown method {path}")))?;
         let peer = request.extensions().get::<Peer>().cloned().unwrap_or_default();
         let header = request.headers_mut().remove(CALLER);
@@ -58,7 +58,7 @@ impl IncomingCall {
             Some(value) => parse_caller_header(&value)?,
             None => peer.caller.clone(),
         };
-        Ok(IncomingCall { path, handled_by, caller, passed_on, access, peer })
+        Ok(IncomingCall { path, handled_by, caller, passed_on, access: required_access, peer })
     }
 
     /// Authorizes the call by its certificates. A removed node is rejected, however stale the local state is.
@@ -121,7 +121,7 @@ impl IncomingCall {
 
     /// Logs a rejection, throttled.
     pub(super) fn log_rejection(&self, status: &Status, log_throttle: &LogThrottle) {
-        let Some(suppressed) = log_throttle.should_log(self.peer.addr, status.message()) else { return };
+        let Some(suppressed_count) = log_throttle.should_log(self.peer.addr, status.message()) else { return };
         let peer_address = self.peer.addr.map(|addr| addr.to_string());
         let node = self.peer.caller.as_ref().map(|caller| caller.node_id.as_str());
         tracing::warn!(
@@ -129,7 +129,7 @@ impl IncomingCall {
             from = peer_address,
             node,
             reason = status.message(),
-            unsaid = suppressed,
+            unsaid = suppressed_count,
             "refused a request"
         );
     }

@@ -46,7 +46,7 @@ pub(super) fn check_swarm_settings(request: &InitRequest) -> Result<(), NodeErro
 /// Part of the request is invalid. The error says which.
 pub(super) fn build_bootstrap_transaction(
     node: &Caller,
-    authority: RootCa,
+    root_ca: RootCa,
     request: InitRequest,
     description: NodeDescription,
     env: &AgentEnv,
@@ -68,14 +68,14 @@ pub(super) fn build_bootstrap_transaction(
         ));
     }
     let mut spec = with_cluster_spec_defaults(request.spec.clone().unwrap_or_default());
-    ca::fill_in_ca_certs(&mut spec, &authority);
+    ca::fill_in_ca_certs(&mut spec, &root_ca);
     let unlock_key = if spec.autolock { ca::UnlockKey::generate().to_string() } else { String::new() };
     let cluster = Cluster {
         id: node.cluster_id.as_str().into(),
         unlock_version: spec.autolock.into(),
         unlock_key,
         spec,
-        root_ca: Some(authority),
+        root_ca: Some(root_ca),
         default_address_pool: pools,
         subnet_size,
         data_path_port: port,
@@ -86,7 +86,7 @@ pub(super) fn build_bootstrap_transaction(
     first_node.description = Some(description);
     first_node.manager_status =
         Some(ManagerStatus { addr: node.addr.map(|addr| addr.to_string()).unwrap_or_default(), ..Default::default() });
-    let ingress = Network {
+    let ingress_network = Network {
         id: env.chance.id().into(),
         spec: NetworkSpec {
             annotations: Annotations { name: "ingress".into(), ..Annotations::default() },
@@ -96,7 +96,7 @@ pub(super) fn build_bootstrap_transaction(
         },
         ..Network::default()
     };
-    let actions = vec![create(cluster), create(first_node), create(ingress)];
+    let actions = vec![create(cluster), create(first_node), create(ingress_network)];
     Ok(StoreTransaction { actions, time_ns: env.clock.now_ns(), ..Default::default() })
 }
 
@@ -128,7 +128,7 @@ fn check_address_pools(pools: &[String]) -> Result<Vec<String>, NodeError> {
     if pools.is_empty() {
         return Ok(vec![DEFAULT_POOL.into()]);
     }
-    let mut parsed: Vec<ipnet::Ipv4Net> = Vec::new();
+    let mut parsed_pools: Vec<ipnet::Ipv4Net> = Vec::new();
     for text in pools {
         let pool = text.parse().map_err(|_| {
             NodeError::refused(
@@ -136,13 +136,15 @@ fn check_address_pools(pools: &[String]) -> Result<Vec<String>, NodeError> {
                 format!("invalid default address pool {text:?}: give ADDRESS/LENGTH"),
             )
         })?;
-        if let Some(other) = parsed.iter().find(|other| subnets_overlap(other, &pool)) {
+        if let Some(overlapping_pool) =
+            parsed_pools.iter().find(|overlapping_pool| subnets_overlap(overlapping_pool, &pool))
+        {
             return Err(NodeError::refused(
                 ErrorKind::BadArgument,
-                format!("default address pool {pool} overlaps with {other}"),
+                format!("default address pool {pool} overlaps with {overlapping_pool}"),
             ));
         }
-        parsed.push(pool);
+        parsed_pools.push(pool);
     }
     Ok(pools.to_vec())
 }
@@ -156,10 +158,10 @@ pub(super) fn save_bootstrap_transaction(
     key: &DiskKey,
     transaction: &StoreTransaction,
 ) -> Result<(), NodeError> {
-    let encrypted = key
+    let ciphertext = key
         .encrypt(CONTEXT, transaction.encode_to_vec())
         .map_err(|error| NodeError::Damaged { path: path.to_owned(), reason: error.to_string() })?;
-    write_private_file(path, &encrypted)
+    write_private_file(path, &ciphertext)
 }
 
 /// Loads the bootstrap transaction, if it is not yet committed.
@@ -167,17 +169,17 @@ pub(super) fn save_bootstrap_transaction(
 /// # Errors
 /// If the file exists but cannot be read or decrypted.
 pub(super) fn load_bootstrap_transaction(path: &Path, key: &DiskKey) -> Result<Option<StoreTransaction>, NodeError> {
-    let encrypted = match std::fs::read(path) {
-        Ok(encrypted) => encrypted,
+    let ciphertext = match std::fs::read(path) {
+        Ok(ciphertext) => ciphertext,
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(file_error("read", path)(error)),
     };
     let damaged_error = |reason: String| NodeError::Damaged { path: path.to_owned(), reason };
-    let plaintext = key.decrypt(CONTEXT, &encrypted).map_err(|error| damaged_error(error.to_string()))?;
+    let plaintext = key.decrypt(CONTEXT, &ciphertext).map_err(|error| damaged_error(error.to_string()))?;
     StoreTransaction::decode(plaintext.as_slice()).map(Some).map_err(|error| damaged_error(error.to_string()))
 }
 
-/// Removes the file once the transaction is committed. Called by the leader or by key re-encryption, whichever notices
+/// Removes the bootstrap file once its transaction is committed. Called by the leader or by key re-encryption, whichever notices the commit
 /// first.
 ///
 /// # Errors
@@ -193,10 +195,10 @@ pub(super) fn remove_bootstrap_file(path: &Path) -> Result<(), NodeError> {
 ///
 /// # Errors
 /// If the objects are inconsistent, which means the file is corrupt.
-pub(super) fn view_from_transaction(first: &StoreTransaction) -> Result<View, ApplyError> {
+pub(super) fn view_from_transaction(bootstrap_transaction: &StoreTransaction) -> Result<View, ApplyError> {
     let mut view = View::default();
-    view.raise_version_base(first.version_base);
-    view.apply_transaction(first, view.version_at_log_index(1))?;
+    view.raise_version_base(bootstrap_transaction.version_base);
+    view.apply_transaction(bootstrap_transaction, view.version_at_log_index(1))?;
     Ok(view)
 }
 
@@ -206,14 +208,14 @@ pub(super) fn uncommitted_transactions(view: &View, bootstrap_transaction: Store
     if view.cluster().is_some() {
         return Vec::new();
     }
-    let is_cluster = |action: &StoreAction| matches!(created_object(action), Some(object::Object::Cluster(_)));
+    let creates_cluster = |action: &StoreAction| matches!(created_object(action), Some(object::Object::Cluster(_)));
     let StoreTransaction { actions, version_base, .. } = bootstrap_transaction;
-    let (cluster_actions, mut ordered_actions): (Vec<_>, Vec<_>) = actions.into_iter().partition(is_cluster);
+    let (cluster_actions, mut ordered_actions): (Vec<_>, Vec<_>) = actions.into_iter().partition(creates_cluster);
     // Skip the actions that were committed before the agent was killed.
     ordered_actions.retain(|action| !matches!(view.check_action_conflicts(action), Err(ApplyError::Exists { .. })));
     ordered_actions.extend(cluster_actions);
-    let units = ordered_actions.into_iter().map(|action| vec![action]);
-    let batches = batch_into_transactions(units, TRANSACTION_ACTIONS_MAX).into_iter();
+    let action_groups = ordered_actions.into_iter().map(|action| vec![action]);
+    let batches = batch_into_transactions(action_groups, TRANSACTION_ACTIONS_MAX).into_iter();
     batches.map(|batch| StoreTransaction { actions: batch.actions, version_base, ..Default::default() }).collect()
 }
 
@@ -228,25 +230,25 @@ fn created_object(action: &StoreAction) -> Option<&object::Object> {
 pub(super) fn build_recovery_transaction(view: &View, node_id: &str, addr: &str, now_ns: i64) -> StoreTransaction {
     let objects = view.to_snapshot().objects.into_iter();
     let actions = objects
-        .map(|mut stored| {
-            if let Some(object::Object::Node(node)) = &mut stored.object {
-                let is_local = node.id == node_id;
+        .map(|mut stored_object| {
+            if let Some(object::Object::Node(node)) = &mut stored_object.object {
+                let is_this_node = node.id == node_id;
                 node.manager_status =
-                    is_local.then(|| ManagerStatus { addr: addr.to_owned(), ..ManagerStatus::default() });
+                    is_this_node.then(|| ManagerStatus { addr: addr.to_owned(), ..ManagerStatus::default() });
                 // The other managers were dropped from Raft without notice, so they return as workers. This node's promotion may be missing
                 // from its log.
-                let role = if is_local { crate::api::NodeRole::Manager } else { crate::api::NodeRole::Worker };
+                let role = if is_this_node { crate::api::NodeRole::Manager } else { crate::api::NodeRole::Worker };
                 node.set_role(role);
                 node.spec.get_or_insert_default().set_desired_role(role);
             }
-            if let Some(object::Object::Cluster(cluster)) = &mut stored.object {
+            if let Some(object::Object::Cluster(cluster)) = &mut stored_object.object {
                 // A former manager that is promoted before it learns of the recovery must not rejoin with its old log.
                 let other_nodes = view.nodes().values().filter(|node| node.id != node_id);
                 cluster
                     .removed_raft_ids
                     .extend(other_nodes.filter_map(|node| Some(node.manager_status.as_ref()?.raft_id)));
             }
-            StoreAction { action: Some(store_action::Action::Create(stored)) }
+            StoreAction { action: Some(store_action::Action::Create(stored_object)) }
         })
         .collect();
     // The recovered objects carry versions from the old log, and a new log restarts its indexes.

@@ -38,8 +38,8 @@ impl Vitals {
 
     /// `None` unless the node is an active member of a swarm.
     pub fn member_addresses(&self) -> Option<MemberAddresses> {
-        let Some(SwarmStatus::Member(active)) = self.0.borrow().clone() else { return None };
-        active.member_addresses()
+        let Some(SwarmStatus::Member(active_node)) = self.0.borrow().clone() else { return None };
+        active_node.member_addresses()
     }
 
     /// Why this node is not fully functional in a swarm; `None` if it is.
@@ -50,15 +50,17 @@ impl Vitals {
             Some(SwarmStatus::Outside) => Some("this node is in no swarm".to_owned()),
             Some(SwarmStatus::Locked) => Some(super::NodeError::Locked.to_string()),
             Some(SwarmStatus::Damaged(reason)) => Some(reason),
-            Some(SwarmStatus::Member(active)) => active.health_error().or_else(|| active.health.serving_error()),
+            Some(SwarmStatus::Member(active_node)) => {
+                active_node.health_error().or_else(|| active_node.health.serving_error())
+            }
         }
     }
 
     /// Registers the current metrics: Raft's on a manager, and the whole swarm's on the leader.
     pub fn register_metrics(&self, registry: &mut Registry) {
         let status = self.0.borrow().clone();
-        if let Some(SwarmStatus::Member(active)) = status {
-            active.register_metrics(registry);
+        if let Some(SwarmStatus::Member(active_node)) = status {
+            active_node.register_metrics(registry);
         }
     }
 }

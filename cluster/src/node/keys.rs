@@ -32,7 +32,7 @@ struct KeyFile {
     lock: u64,
     /// Whether `keys` is encrypted with the unlock key.
     sealed: bool,
-    /// The keys, base64-encoded.
+    /// The disk encryption keys, base64-encoded.
     keys: String,
 }
 
@@ -102,12 +102,12 @@ impl Keys {
         Self::new(path, &bytes, Autolock { key: Some(unlock_key.clone()), version: content.lock })
     }
 
-    fn new(path: PathBuf, bytes: &[u8], lock: Autolock) -> Result<Self, NodeError> {
-        let disk = DiskKey::new(bytes).map_err(|error| damaged_file_error(&path, &error))?;
-        Ok(Self { path, disk: Arc::new(disk), lock: watch::Sender::new(lock), rewriting: Mutex::default() })
+    fn new(path: PathBuf, bytes: &[u8], autolock: Autolock) -> Result<Self, NodeError> {
+        let disk_key = DiskKey::new(bytes).map_err(|error| damaged_file_error(&path, &error))?;
+        Ok(Self { path, disk: Arc::new(disk_key), lock: watch::Sender::new(autolock), rewriting: Mutex::default() })
     }
 
-    /// The keys that encrypt the other files.
+    /// The keys that encrypt the node's state files on disk.
     pub(super) fn disk_encryption_key(&self) -> Arc<DiskKey> {
         self.disk.clone()
     }
@@ -121,7 +121,7 @@ impl Keys {
         self.autolock_setting().key.is_some()
     }
 
-    /// The version of the autolock setting that the file reflects.
+    /// The version of the swarm's autolock setting with which the key file was written.
     pub(super) fn autolock_version(&self) -> u64 {
         self.autolock_setting().version
     }
@@ -135,7 +135,8 @@ impl Keys {
     /// Encrypts the keys with another unlock key, or with none. If they were in plaintext before, the other files must
     /// be re-encrypted: a fresh key is added, and [`DiskKey::has_older_keys`] holds until [`Keys::drop_older_keys`].
     ///
-    /// After a crash at any step, the unlock key that opens this file also opens the keys of `snapshots`.
+    /// Rewrites the key file for a new autolock setting. After a crash at any step, the unlock key that opens the key file also opens the
+    /// keys of `snapshots`.
     ///
     /// # Errors
     /// If a file cannot be written.
@@ -197,19 +198,23 @@ impl Keys {
     }
 
     /// Writes the file before using the keys: data encrypted with an unsaved key would be lost.
-    fn write_key_file(&self, bytes: &[u8], lock: &Autolock) -> Result<(), NodeError> {
-        let file_content = match (&lock.key, lock.version) {
+    fn write_key_file(&self, bytes: &[u8], autolock: &Autolock) -> Result<(), NodeError> {
+        let file_content = match (&autolock.key, autolock.version) {
             (None, 0) if bytes.len() == PLAIN_BYTES => bytes.to_vec(),
             (key, version) => {
-                let stored = match key {
+                let stored_keys = match key {
                     Some(key) => DiskKey::new(key.bytes())
                         .and_then(|wrapping_key| wrapping_key.encrypt(&associated_data(version), bytes.to_vec()))
                         .map_err(|error| damaged_file_error(&self.path, &error))?,
                     None => bytes.to_vec(),
                 };
                 let is_encrypted = key.is_some();
-                let content =
-                    KeyFile { version: VERSION, lock: version, sealed: is_encrypted, keys: STANDARD.encode(stored) };
+                let content = KeyFile {
+                    version: VERSION,
+                    lock: version,
+                    sealed: is_encrypted,
+                    keys: STANDARD.encode(stored_keys),
+                };
                 serde_json::to_vec(&content).map_err(|error| damaged_file_error(&self.path, &error))?
             }
         };

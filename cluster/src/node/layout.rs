@@ -9,7 +9,7 @@ use tokio::runtime::{Handle, RuntimeFlavor};
 
 use super::NodeError;
 
-/// How long to wait for the lock: a killed agent holds it until the kernel has freed its memory.
+/// How long to wait for the agent's file lock: a killed agent holds it until the kernel has freed the agent's memory.
 const LOCK_RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// `RUN_ROOT/swarm/control.sock`: where the agent listens.
@@ -22,7 +22,7 @@ pub fn is_joined(root: &Path) -> bool {
     root.join("swarm/state.json").exists()
 }
 
-/// The paths of a node.
+/// The paths of a node's state and runtime directories.
 #[derive(Debug, Clone)]
 pub(super) struct Layout {
     root: PathBuf,
@@ -91,9 +91,9 @@ impl Layout {
     /// # Errors
     /// If the directory cannot be renamed or synced.
     pub(super) fn commit_staging_dir(&self) -> Result<(), NodeError> {
-        let (from, to) = (self.staging_dir(), self.swarm_dir());
-        files::sync_directory(&from)?;
-        std::fs::rename(&from, &to).map_err(file_error("make", &to))?;
+        let (staging_path, swarm_path) = (self.staging_dir(), self.swarm_dir());
+        files::sync_directory(&staging_path)?;
+        std::fs::rename(&staging_path, &swarm_path).map_err(file_error("make", &swarm_path))?;
         Ok(files::sync_directory(&self.root)?)
     }
 
@@ -102,14 +102,14 @@ impl Layout {
     /// # Errors
     /// If the directory cannot be renamed, synced or removed.
     pub(super) fn remove_swarm_state(&self) -> Result<(), NodeError> {
-        let (from, to) = (self.swarm_dir(), self.removal_dir());
-        remove_dir(&to)?;
-        match std::fs::rename(&from, &to) {
+        let (swarm_path, removal_path) = (self.swarm_dir(), self.removal_dir());
+        remove_dir(&removal_path)?;
+        match std::fs::rename(&swarm_path, &removal_path) {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(()),
-            result => result.map_err(file_error("remove", &from))?,
+            result => result.map_err(file_error("remove", &swarm_path))?,
         }
         files::sync_directory(&self.root)?;
-        remove_dir(&to)
+        remove_dir(&removal_path)
     }
 
     fn removal_dir(&self) -> PathBuf {
@@ -138,11 +138,11 @@ pub(super) fn create_private_dir(path: &Path) -> Result<(), NodeError> {
 /// # Errors
 /// If the file cannot be written, synced or renamed. The old file then remains.
 pub(super) fn write_private_file(path: &Path, content: &[u8]) -> Result<(), NodeError> {
-    let write = || files::replace(path, content, 0o600, Durability::Durable);
+    let replace_file = || files::replace(path, content, 0o600, Durability::Durable);
     // Do not block the runtime: heartbeats may depend on this thread, and a busy disk takes seconds.
     match Handle::try_current().map(|runtime| runtime.runtime_flavor()) {
-        Ok(RuntimeFlavor::MultiThread) => Ok(tokio::task::block_in_place(write)?),
-        _ => Ok(write()?),
+        Ok(RuntimeFlavor::MultiThread) => Ok(tokio::task::block_in_place(replace_file)?),
+        _ => Ok(replace_file()?),
     }
 }
 

@@ -83,14 +83,24 @@ impl LeaderProxy {
         raft: Arc<RaftNode>,
         deps: &ManagerDeps,
         local_routes: Routes,
-        leading: watch::Receiver<Option<Routes>>,
+        leader_routes: watch::Receiver<Option<Routes>>,
     ) -> Self {
         let leadership = raft.leadership();
-        let anonymous = EvictingLimiter::new(ANONYMOUS_MAX);
+        let anonymous_limiter = EvictingLimiter::new(ANONYMOUS_MAX);
         let (peers, timing, AgentEnv { clock, chance: rng, .. }) = (deps.peers.clone(), deps.timing, deps.env.clone());
         let log_throttle = LogThrottle::new(clock.clone());
-        let inner =
-            Inner { raft, peers, timing, clock, rng, local_routes, leading, leadership, anonymous, log_throttle };
+        let inner = Inner {
+            raft,
+            peers,
+            timing,
+            clock,
+            rng,
+            local_routes,
+            leading: leader_routes,
+            leadership,
+            anonymous: anonymous_limiter,
+            log_throttle,
+        };
         Self { inner: Arc::new(inner) }
     }
 }
@@ -137,27 +147,30 @@ pub(super) fn request_span(request: &Request<Body>) -> tracing::Span {
 
 impl Inner {
     async fn authorize_and_route_request(&self, mut request: Request<Body>) -> Result<Response<Body>, Status> {
-        let call = IncomingCall::from_request(&mut request)?;
-        if let Some(caller) = &call.caller {
+        let incoming_call = IncomingCall::from_request(&mut request)?;
+        if let Some(caller) = &incoming_call.caller {
             tracing::Span::current().record("node.id", caller.node_id.as_str());
         }
-        call.authorize_by_certificate(&self.raft)
-            .inspect_err(|status| call.log_rejection(status, &self.log_throttle))?;
-        if let Some(caller) = &call.caller {
+        incoming_call
+            .authorize_by_certificate(&self.raft)
+            .inspect_err(|status| incoming_call.log_rejection(status, &self.log_throttle))?;
+        if let Some(caller) = &incoming_call.caller {
             request.extensions_mut().insert(caller.clone());
             return self
-                .route_request(request, &call)
+                .route_request(request, &incoming_call)
                 .await
-                .inspect(|response| self.log_malformed_request(response, &call));
+                .inspect(|response| self.log_malformed_request(response, &incoming_call));
         }
         let response = async {
             let (parts, body) = request.into_parts();
             let body = self.read_body(body, ANONYMOUS_BYTES_MAX).await?;
             let request = Request::from_parts(parts, Body::new(Full::new(body)));
-            self.route_request(request, &call).await.inspect(|response| self.log_malformed_request(response, &call))
+            self.route_request(request, &incoming_call)
+                .await
+                .inspect(|response| self.log_malformed_request(response, &incoming_call))
         };
         // A forwarded request was already counted against the forwarding manager's limit on unauthenticated requests.
-        let Some(addr) = call.unauthenticated_source_ip() else { return response.await };
+        let Some(addr) = incoming_call.unauthenticated_source_ip() else { return response.await };
         let permit = self.anonymous.acquire(addr);
         // Cancel safe: a client without a certificate retries.
         tokio::select! {
@@ -170,7 +183,7 @@ impl Inner {
     fn log_malformed_request(&self, response: &Response<Body>, call: &IncomingCall) {
         let status = Status::from_header_map(response.headers()).filter(|status| status.code() == Code::Internal);
         if let Some(status) = status.filter(|_| !response.headers().contains_key(KIND_METADATA)) {
-            // Drop the details, which may differ on every request and would defeat the throttle.
+            // Drop the error's details, which may differ on every request and would defeat the log throttle.
             let reason = status.message().split(':').next().unwrap_or_default();
             call.log_rejection(&Status::internal(reason), &self.log_throttle);
         }
@@ -229,7 +242,7 @@ impl Inner {
                 .map_err(|status| clear_safe_to_resend_marker(status, may_have_executed))?;
             let body = Body::new(Full::new(message.clone()));
             let mut tried_addr = None;
-            let outcome = match leader_result {
+            let attempt_result = match leader_result {
                 // The request may since have been retried under another leader, and handled there.
                 Leader::Here(_) if self.is_from_other_term(&parts.headers) => {
                     return Err(missing_leader_error().mark_safe_to_resend().into());
@@ -243,17 +256,17 @@ impl Inner {
                 Leader::There(addr, term) => {
                     parts.headers.insert(TERM_METADATA, term.into());
                     parts.headers.insert(CALLER, call.encode_caller_header()?);
-                    let outcome =
+                    let attempt_result =
                         self.forward_to_leader(Request::from_parts(parts.clone(), body), &addr, deadline).await;
                     tried_addr = Some(addr);
                     parts.headers.remove(CALLER);
                     parts.headers.remove(TERM_METADATA);
-                    outcome
+                    attempt_result
                 }
             };
             // Only the manager that first received the request retries it.
             let may_retry = !call.passed_on && self.clock.instant() < deadline;
-            match outcome {
+            match attempt_result {
                 Ok(response) if may_retry && response.headers().contains_key(UNTOUCHED_METADATA) => {}
                 // Treated as a lost response: the next leader finds the outcome by the request ID.
                 Ok(response)
@@ -308,48 +321,50 @@ impl Inner {
     }
 
     /// Reads the whole request body, with a timeout because it is buffered in memory.
-    async fn read_body(&self, body: Body, limit: usize) -> Result<Bytes, Status> {
-        let collected = self.clock.timeout(self.timing.request_timeout(), Limited::new(body, limit).collect()).await;
-        let collected = collected.map_err(|_| Status::deadline_exceeded("the request did not arrive in time"))?;
-        collected.map(Collected::to_bytes).map_err(|error| Status::resource_exhausted(error.to_string()))
+    async fn read_body(&self, body: Body, max_bytes: usize) -> Result<Bytes, Status> {
+        let collected_body =
+            self.clock.timeout(self.timing.request_timeout(), Limited::new(body, max_bytes).collect()).await;
+        let collected_body =
+            collected_body.map_err(|_| Status::deadline_exceeded("the request did not arrive in time"))?;
+        collected_body.map(Collected::to_bytes).map_err(|error| Status::resource_exhausted(error.to_string()))
     }
 
     /// Waits for a leader. An already forwarded request is never forwarded again.
     async fn wait_for_leader(&self, local_only: bool, deadline: Instant) -> Result<Leader, Status> {
-        let (mut leading, mut leadership) = (self.leading.clone(), self.leadership.clone());
-        let wait = async {
+        let (mut leader_routes, mut leadership) = (self.leading.clone(), self.leadership.clone());
+        let find_leader = async {
             loop {
-                if let Some(routes) = leading.borrow_and_update().clone() {
+                if let Some(routes) = leader_routes.borrow_and_update().clone() {
                     return Some(Leader::Here(routes));
                 }
-                let current = leadership.borrow_and_update().clone();
-                match current.leader.filter(|_| !current.leading) {
+                let current_leadership = leadership.borrow_and_update().clone();
+                match current_leadership.leader.filter(|_| !current_leadership.leading) {
                     // The forwarding manager will learn of the new leader too, and retry there.
                     Some(_) if local_only => return None,
-                    Some(leader) => return Some(Leader::There(leader.addr, current.term)),
+                    Some(leader) => return Some(Leader::There(leader.addr, current_leadership.term)),
                     None if self.raft.unavailable_reason().is_some() => return None,
                     None => {}
                 }
                 // Cancel safe: both arms only wait.
-                let changed = tokio::select! {
-                    changed = leading.changed() => changed,
-                    changed = leadership.changed() => changed,
+                let change_result = tokio::select! {
+                    change_result = leader_routes.changed() => change_result,
+                    change_result = leadership.changed() => change_result,
                 };
-                changed.ok()?;
+                change_result.ok()?;
             }
         };
-        let remaining = deadline.saturating_duration_since(self.clock.instant());
-        let wait_result = self.clock.timeout(remaining, wait).await;
+        let time_left = deadline.saturating_duration_since(self.clock.instant());
+        let wait_result = self.clock.timeout(time_left, find_leader).await;
         wait_result.ok().flatten().ok_or_else(|| self.no_leader_error(None).mark_safe_to_resend().into())
     }
 
     /// The error for a missing leader. It avoids advising swarm recovery when the cause is only a closed port, a
     /// refused certificate or one bad disk.
-    fn no_leader_error(&self, tried: Option<&str>) -> Error {
+    fn no_leader_error(&self, tried_address: Option<&str>) -> Error {
         let message = self
             .raft
             .unavailable_reason()
-            .or_else(|| self.raft.blocked_port_message(tried))
+            .or_else(|| self.raft.blocked_port_message(tried_address))
             .or_else(|| self.raft.refusal_message())
             .or_else(|| Some(format!("{NO_LEADER} {}", self.raft.moved_address_message()?)));
         message.map_or_else(missing_leader_error, |message| Error::new(ErrorKind::NoQuorum, message))
@@ -357,8 +372,8 @@ impl Inner {
 
     /// The missing-leader error for requests from nodes. Nodes reconnect as soon as a leader dies, while that leader still counts as
     /// reachable.
-    fn no_session_error(&self, tried: &str) -> Error {
-        let message = self.raft.leader_unreachable_message(tried);
+    fn no_session_error(&self, tried_address: &str) -> Error {
+        let message = self.raft.leader_unreachable_message(tried_address);
         message.map_or_else(|| self.no_leader_error(None), |message| Error::new(ErrorKind::NoQuorum, message))
     }
 
@@ -387,8 +402,9 @@ impl Inner {
             .map_err(|_| ForwardFailure::Never)?;
         let mut leadership = self.leadership.clone();
         let leader_changed = async {
-            let has_new_leader =
-                |current: &Leadership| current.leading || current.leader.as_ref().is_some_and(|l| l.addr != addr);
+            let has_new_leader = |current_leadership: &Leadership| {
+                current_leadership.leading || current_leadership.leader.as_ref().is_some_and(|l| l.addr != addr)
+            };
             // If the sender is gone, Raft has stopped too.
             let _ = leadership.wait_for(has_new_leader).await;
             // If the old leader is alive, give it time to report the request's outcome.
@@ -418,8 +434,8 @@ impl Inner {
 }
 
 /// Removes the "nothing was changed" marker from an error if an earlier attempt may have been executed.
-fn clear_safe_to_resend_marker(mut status: Status, touched: bool) -> Status {
-    if touched {
+fn clear_safe_to_resend_marker(mut status: Status, may_have_executed: bool) -> Status {
+    if may_have_executed {
         status.metadata_mut().remove(UNTOUCHED_METADATA);
     }
     status
@@ -465,7 +481,7 @@ fn is_streaming_method(path: &str) -> bool {
 
 /// Whether a mutating request has fields from a later release, which would be dropped silently. Read-only requests and
 /// requests that nodes make themselves are not checked.
-fn uses_unknown_fields(path: &str, framed: &Bytes) -> bool {
+fn uses_unknown_fields(path: &str, grpc_frame: &Bytes) -> bool {
     let services = [
         "/skep.v1.Control/",
         "/skep.v1.VolumeControl/",
@@ -475,46 +491,46 @@ fn uses_unknown_fields(path: &str, framed: &Bytes) -> bool {
         "/skep.v1.RouteSettings/",
     ];
     match services.iter().find_map(|service| path.strip_prefix(service)).unwrap_or_default() {
-        "AcceptLoss" => has_unknown_fields::<api::AcceptLossRequest>(framed),
-        "CreateAlertSilence" => has_unknown_fields::<api::CreateAlertSilenceRequest>(framed),
-        "CreateAlertTarget" => has_unknown_fields::<api::CreateAlertTargetRequest>(framed),
-        "UpdateProxyOptions" => has_unknown_fields::<api::UpdateProxyOptionsRequest>(framed),
-        "UpdateAlertKind" => has_unknown_fields::<api::UpdateAlertKindRequest>(framed),
-        "UpdateAlertSettings" => has_unknown_fields::<api::AlertSettings>(framed),
-        "RemoveSnapshots" => has_unknown_fields::<api::RemoveSnapshotsRequest>(framed),
-        "ResumeBackups" => has_unknown_fields::<api::ResumeBackupsRequest>(framed),
-        "StartCheck" => has_unknown_fields::<api::StartCheckRequest>(framed),
-        "StartRelease" => has_unknown_fields::<api::StartReleaseRequest>(framed),
-        "RemoveReleases" => has_unknown_fields::<api::RemoveReleasesRequest>(framed),
-        "StartRestore" => has_unknown_fields::<api::StartRestoreRequest>(framed),
-        "StartVerification" => has_unknown_fields::<api::StartVerificationRequest>(framed),
-        "PutBackupTarget" => has_unknown_fields::<api::PutBackupTargetRequest>(framed),
-        "StartOperation" => has_unknown_fields::<api::StartOperationRequest>(framed),
-        "CreateBlob" => has_unknown_fields::<api::CreateBlobRequest>(framed),
-        "CreateJoinToken" => has_unknown_fields::<api::CreateJoinTokenRequest>(framed),
-        "CreateNetwork" => has_unknown_fields::<api::CreateNetworkRequest>(framed),
-        "CreateService" => has_unknown_fields::<api::CreateServiceRequest>(framed),
-        "RebalanceService" => has_unknown_fields::<api::RebalanceServiceRequest>(framed),
-        "RemoveBlob" => has_unknown_fields::<api::RemoveBlobRequest>(framed),
-        "RemoveJoinToken" => has_unknown_fields::<api::RemoveJoinTokenRequest>(framed),
-        "RemoveNetwork" => has_unknown_fields::<api::RemoveNetworkRequest>(framed),
-        "RemoveNode" => has_unknown_fields::<api::RemoveNodeRequest>(framed),
-        "RemoveService" => has_unknown_fields::<api::RemoveServiceRequest>(framed),
-        "RollBackBlob" => has_unknown_fields::<api::RollBackBlobRequest>(framed),
-        "TryChanges" => has_unknown_fields::<api::TryChangesRequest>(framed),
-        "UpdateBlob" => has_unknown_fields::<api::UpdateBlobRequest>(framed),
-        "UpdateCluster" => has_unknown_fields::<api::UpdateClusterRequest>(framed),
-        "UpdateNode" => has_unknown_fields::<api::UpdateNodeRequest>(framed),
-        "UpdateService" => has_unknown_fields::<api::UpdateServiceRequest>(framed),
+        "AcceptLoss" => has_unknown_fields::<api::AcceptLossRequest>(grpc_frame),
+        "CreateAlertSilence" => has_unknown_fields::<api::CreateAlertSilenceRequest>(grpc_frame),
+        "CreateAlertTarget" => has_unknown_fields::<api::CreateAlertTargetRequest>(grpc_frame),
+        "UpdateProxyOptions" => has_unknown_fields::<api::UpdateProxyOptionsRequest>(grpc_frame),
+        "UpdateAlertKind" => has_unknown_fields::<api::UpdateAlertKindRequest>(grpc_frame),
+        "UpdateAlertSettings" => has_unknown_fields::<api::AlertSettings>(grpc_frame),
+        "RemoveSnapshots" => has_unknown_fields::<api::RemoveSnapshotsRequest>(grpc_frame),
+        "ResumeBackups" => has_unknown_fields::<api::ResumeBackupsRequest>(grpc_frame),
+        "StartCheck" => has_unknown_fields::<api::StartCheckRequest>(grpc_frame),
+        "StartRelease" => has_unknown_fields::<api::StartReleaseRequest>(grpc_frame),
+        "RemoveReleases" => has_unknown_fields::<api::RemoveReleasesRequest>(grpc_frame),
+        "StartRestore" => has_unknown_fields::<api::StartRestoreRequest>(grpc_frame),
+        "StartVerification" => has_unknown_fields::<api::StartVerificationRequest>(grpc_frame),
+        "PutBackupTarget" => has_unknown_fields::<api::PutBackupTargetRequest>(grpc_frame),
+        "StartOperation" => has_unknown_fields::<api::StartOperationRequest>(grpc_frame),
+        "CreateBlob" => has_unknown_fields::<api::CreateBlobRequest>(grpc_frame),
+        "CreateJoinToken" => has_unknown_fields::<api::CreateJoinTokenRequest>(grpc_frame),
+        "CreateNetwork" => has_unknown_fields::<api::CreateNetworkRequest>(grpc_frame),
+        "CreateService" => has_unknown_fields::<api::CreateServiceRequest>(grpc_frame),
+        "RebalanceService" => has_unknown_fields::<api::RebalanceServiceRequest>(grpc_frame),
+        "RemoveBlob" => has_unknown_fields::<api::RemoveBlobRequest>(grpc_frame),
+        "RemoveJoinToken" => has_unknown_fields::<api::RemoveJoinTokenRequest>(grpc_frame),
+        "RemoveNetwork" => has_unknown_fields::<api::RemoveNetworkRequest>(grpc_frame),
+        "RemoveNode" => has_unknown_fields::<api::RemoveNodeRequest>(grpc_frame),
+        "RemoveService" => has_unknown_fields::<api::RemoveServiceRequest>(grpc_frame),
+        "RollBackBlob" => has_unknown_fields::<api::RollBackBlobRequest>(grpc_frame),
+        "TryChanges" => has_unknown_fields::<api::TryChangesRequest>(grpc_frame),
+        "UpdateBlob" => has_unknown_fields::<api::UpdateBlobRequest>(grpc_frame),
+        "UpdateCluster" => has_unknown_fields::<api::UpdateClusterRequest>(grpc_frame),
+        "UpdateNode" => has_unknown_fields::<api::UpdateNodeRequest>(grpc_frame),
+        "UpdateService" => has_unknown_fields::<api::UpdateServiceRequest>(grpc_frame),
         _ => false,
     }
 }
 
 /// Whether a message shrinks when decoded and re-encoded. An undecodable message is rejected by the handler itself.
-fn has_unknown_fields<M: Message + Default>(framed: &Bytes) -> bool {
-    let message = framed.slice(PREFIX_BYTES.min(framed.len())..);
+fn has_unknown_fields<M: Message + Default>(grpc_frame: &Bytes) -> bool {
+    let message = grpc_frame.slice(PREFIX_BYTES.min(grpc_frame.len())..);
     let length = message.len();
-    M::decode(message).is_ok_and(|decoded| decoded.encoded_len() < length)
+    M::decode(message).is_ok_and(|decoded_message| decoded_message.encoded_len() < length)
 }
 
 /// The kind of connection over which a method is forwarded.
@@ -523,8 +539,8 @@ pub(super) fn connection_kind_for_method(path: &str) -> ConnectionKind {
     if is_user_stream || matches!(path, OPEN_TUNNEL | "/skep.v1.LogBroker/ServeTunnel") {
         return ConnectionKind::Alone;
     }
-    let is_output = path.starts_with("/skep.v1.LogBroker/") || path.starts_with("/skep.v1.Control/Watch");
-    if is_output { ConnectionKind::Output } else { ConnectionKind::Calls }
+    let is_output_stream = path.starts_with("/skep.v1.LogBroker/") || path.starts_with("/skep.v1.Control/Watch");
+    if is_output_stream { ConnectionKind::Output } else { ConnectionKind::Calls }
 }
 
 /// Whether the request was definitely not sent: the connection was missing or already closed.

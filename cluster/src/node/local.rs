@@ -62,8 +62,8 @@ pub(super) struct Responder<T> {
 impl<T> Responder<T> {
     fn new() -> (Self, oneshot::Receiver<Result<T, Status>>) {
         let (sender, receiver) = oneshot::channel();
-        let waiting = Arc::new(Mutex::new(Some(sender)));
-        (Self { waiting, span: tracing::Span::current() }, receiver)
+        let pending_sender = Arc::new(Mutex::new(Some(sender)));
+        (Self { waiting: pending_sender, span: tracing::Span::current() }, receiver)
     }
 
     pub(super) fn send(&self, result: Result<T, NodeError>) {
@@ -164,13 +164,21 @@ impl LocalService {
     async fn swarm_status(&self) -> SwarmStatus {
         let mut status = self.status.subscribe();
         // The sender lives as long as this service.
-        status.wait_for(Option::is_some).await.ok().and_then(|current| current.clone()).unwrap_or_default()
+        status
+            .wait_for(Option::is_some)
+            .await
+            .ok()
+            .and_then(|current_status| current_status.clone())
+            .unwrap_or_default()
     }
 
-    async fn send_command<T>(&self, command: impl FnOnce(Responder<T>) -> Command) -> Result<Response<T>, Status> {
+    async fn send_command<T>(
+        &self,
+        build_command: impl FnOnce(Responder<T>) -> Command,
+    ) -> Result<Response<T>, Status> {
         let (responder, receiver) = Responder::new();
         let stopping_error = || Status::unavailable("the agent is stopping");
-        self.commands.send(command(responder)).await.map_err(|_| stopping_error())?;
+        self.commands.send(build_command(responder)).await.map_err(|_| stopping_error())?;
         receiver.await.map_err(|_| stopping_error())?.map(Response::new)
     }
 }
@@ -197,7 +205,7 @@ impl Local for LocalService {
                 error: NodeError::Locked.to_string(),
                 ..InfoResponse::default()
             },
-            SwarmStatus::Member(active) => active.swarm_info(),
+            SwarmStatus::Member(active_node) => active_node.swarm_info(),
         }))
     }
 
@@ -222,7 +230,7 @@ impl Local for LocalService {
             SwarmStatus::Outside => Err(error_status(ErrorKind::NotInSwarm, NO_SWARM)),
             SwarmStatus::Locked => Err(to_grpc_status(&NodeError::Locked)),
             SwarmStatus::Damaged(reason) => Err(error_status(ErrorKind::Internal, &reason)),
-            SwarmStatus::Member(active) => match active.query_manager_log_positions().await {
+            SwarmStatus::Member(active_node) => match active_node.query_manager_log_positions().await {
                 Some(managers) => Ok(Response::new(QuorumResponse { managers })),
                 None => Err(error_status(ErrorKind::NotAManager, NO_MANAGER)),
             },
@@ -240,7 +248,7 @@ fn rewrite_not_manager_error(response: HttpResponse<Body>) -> Result<HttpRespons
     }
 }
 
-/// Binds the control socket, and returns a future that serves it until `stop`.
+/// Binds the control socket, and returns a future that serves it until `stop_token`.
 ///
 /// # Errors
 /// If the socket cannot be created.
@@ -248,7 +256,7 @@ pub(super) fn serve_control_socket(
     path: PathBuf,
     service: LocalService,
     clock: Arc<dyn Clock>,
-    stop: CancellationToken,
+    stop_token: CancellationToken,
 ) -> Result<impl Future<Output = ()> + Send, NodeError> {
     if let Some(directory) = path.parent() {
         create_private_dir(directory)?;
@@ -265,10 +273,10 @@ pub(super) fn serve_control_socket(
         let server = Server::builder().serve_with_incoming_shutdown(
             router,
             UnixListenerStream::new(listener),
-            stop.clone().cancelled_owned(),
+            stop_token.clone().cancelled_owned(),
         );
         let grace_expired = async {
-            stop.cancelled().await;
+            stop_token.cancelled().await;
             // Let in-flight responses finish; clients with watch streams are then disconnected.
             clock.sleep(SHUTDOWN_GRACE).await;
         };
@@ -318,10 +326,10 @@ impl SocketRouter {
                 Err(never) => match never {},
             };
         }
-        let is_for_workers = ["/CreateAttachment", "/UpdateAttachment", "/RemoveAttachment", "/ListReleaseImages"]
+        let is_worker_method = ["/CreateAttachment", "/UpdateAttachment", "/RemoveAttachment", "/ListReleaseImages"]
             .iter()
-            .any(|call| path.ends_with(call));
-        let is_control = [
+            .any(|method| path.ends_with(method));
+        let is_control_method = [
             "/skep.v1.Control/",
             "/skep.v1.VolumeControl/",
             "/skep.v1.BackupControl/",
@@ -338,32 +346,32 @@ impl SocketRouter {
         .any(|service| path.starts_with(service));
         let is_for_other_node = path.starts_with("/skep.v1.Upgrade/") || path == "/skep.v1.NodeVolumes/Maintain";
         let is_probe = path.starts_with("/skep.v1.Connectivity/");
-        if !is_control && !is_for_other_node && !is_probe {
+        if !is_control_method && !is_for_other_node && !is_probe {
             return Err(Status::unimplemented(format!("unknown method {path}")));
         }
-        let active = match self.service.swarm_status().await {
+        let active_node = match self.service.swarm_status().await {
             SwarmStatus::Outside => return Err(error_status(ErrorKind::NotInSwarm, NO_SWARM)),
             SwarmStatus::Locked => return Err(to_grpc_status(&NodeError::Locked)),
             SwarmStatus::Damaged(reason) => return Err(error_status(ErrorKind::Internal, &reason)),
-            SwarmStatus::Member(active) => active,
+            SwarmStatus::Member(active_node) => active_node,
         };
         if is_probe {
-            let Ok(response) = ConnectivityServer::from_arc(active).oneshot(request).await;
+            let Ok(response) = ConnectivityServer::from_arc(active_node).oneshot(request).await;
             return Ok(response);
         }
         if is_for_other_node {
             let node =
                 request.headers().get(TARGET_NODE).and_then(|id| id.to_str().ok()).unwrap_or_default().to_owned();
-            let reply = active.channel_to_node(&node).await?.oneshot(request).await;
+            let reply = active_node.channel_to_node(&node).await?.oneshot(request).await;
             return Ok(reply
                 .map_err(|error| Status::unavailable(crate::error::format_error_chain(&error)))?
                 .map(Body::new));
         }
         if allows_failover(path)
-            && let Some(fallback_reason) = active.manager_fallback_reason()
+            && let Some(fallback_reason) = active_node.manager_fallback_reason()
         {
             let manager_error = || error_status(ErrorKind::NotAManager, &fallback_reason);
-            let channel = active
+            let channel = active_node
                 .managers()
                 .current_manager_channel(connection_kind_for_method(path))
                 .await
@@ -371,20 +379,20 @@ impl SocketRouter {
             let reply = channel.oneshot(request).await.ok().filter(|reply| !is_no_quorum_response(reply.headers()));
             return rewrite_not_manager_error(reply.ok_or_else(manager_error)?.map(Body::new));
         }
-        if let Some(mut leader_proxy) = active.leader_proxy() {
+        if let Some(mut leader_proxy) = active_node.leader_proxy() {
             // A client that can open this socket is root on a manager.
-            let caller = Caller { role: NodeRole::Manager, addr: None, ..active.identity() };
+            let caller = Caller { role: NodeRole::Manager, addr: None, ..active_node.identity() };
             request.extensions_mut().insert(Peer { caller: Some(caller), ..Peer::default() });
             return match leader_proxy.call(request).await {
                 Ok(response) => rewrite_not_manager_error(response),
                 Err(never) => match never {},
             };
         }
-        if !is_for_workers {
-            let manager_error = active.manager_error();
+        if !is_worker_method {
+            let manager_error = active_node.manager_error();
             return Err(error_status(ErrorKind::NotAManager, manager_error.as_deref().unwrap_or(NO_MANAGER)));
         }
-        let managers = active.managers();
+        let managers = active_node.managers();
         let channel = managers
             .current_manager_channel(ConnectionKind::Calls)
             .await

@@ -17,25 +17,25 @@ use crate::raft::RaftNode;
 use crate::store::{Store, View};
 use crate::timing::STORE_POLL_MIN_INTERVAL;
 
-/// Applies the swarm's autolock setting to this manager's files until `stop`. Only a voting Raft member does so, because the state of one
+/// Applies the swarm's autolock setting to this manager's files until `stop_token`. Only a voting Raft member does so, because the state of one
 /// that is still catching up may be long out of date.
 pub(super) async fn run_autolock_sync(
     raft: Arc<RaftNode>,
     deps: ManagerDeps,
     mut membership: watch::Receiver<Membership>,
-    stop: CancellationToken,
+    stop_token: CancellationToken,
 ) {
     // Cancel safe: both arms only wait.
     tokio::select! {
-        () = stop.cancelled() => return,
+        () = stop_token.cancelled() => return,
         member = membership.wait_for(|now| *now == Membership::Member) => if member.is_err() { return },
     }
-    let mut views = raft.watch();
+    let mut view_updates = raft.watch();
     let mut in_sync = false;
     loop {
-        let view = views.borrow_and_update().clone();
+        let view = view_updates.borrow_and_update().clone();
         let sync_result = sync_autolock(&raft, &deps, &view, &mut in_sync).await;
-        let failed = sync_result.is_err();
+        let sync_failed = sync_result.is_err();
         if let Err(error) = sync_result {
             tracing::error!(
                 error = format_error_chain(&error),
@@ -47,14 +47,14 @@ pub(super) async fn run_autolock_sync(
         let retry_delay = deps.env.clock.sleep(deps.timing.scaled_millis(5000));
         // Cancel safe: all arms only wait.
         tokio::select! {
-            () = stop.cancelled() => return,
-            changed = views.changed(), if !failed => if changed.is_err() { return },
-            () = retry_delay, if failed => {}
+            () = stop_token.cancelled() => return,
+            changed = view_updates.changed(), if !sync_failed => if changed.is_err() { return },
+            () = retry_delay, if sync_failed => {}
         }
     }
 }
 
-/// Applies the setting in `view` and, until `in_sync`, finishes work that a crash interrupted.
+/// Applies the autolock setting in `view`. Until `in_sync` is true, also finishes any work that a crash interrupted.
 async fn sync_autolock(
     raft: &Arc<RaftNode>,
     deps: &ManagerDeps,

@@ -101,7 +101,7 @@ pub(super) struct Manager {
 /// Whether this manager takes part in raft.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Membership {
-    /// The manager is still being added.
+    /// The manager is still being added to the Raft cluster.
     Joining(String),
     /// The manager is a voter.
     Member,
@@ -114,78 +114,95 @@ impl Manager {
     ///
     /// # Errors
     /// If the manager's files cannot be used, or raft does not start.
-    pub(super) async fn start(parts: ManagerDeps) -> Result<Arc<Self>, NodeError> {
-        let key = parts.files.disk_key();
-        let bootstrap_transaction = bootstrap::load_bootstrap_transaction(&parts.files.bootstrap_path(), &key)?;
+    pub(super) async fn start(deps: ManagerDeps) -> Result<Arc<Self>, NodeError> {
+        let disk_key = deps.files.disk_key();
+        let bootstrap_transaction = bootstrap::load_bootstrap_transaction(&deps.files.bootstrap_path(), &disk_key)?;
         let raft = RaftNode::start(RaftSettings {
-            dir: parts.files.raft_dir(),
-            files: parts.disk.clone(),
-            key,
-            node_id: parts.state.node_id.clone(),
-            addr: parts.state.advertise_addr.clone(),
-            peers: parts.peers.clone(),
-            timing: parts.timing,
-            env: parts.env.clone(),
-            snapshot_interval: parts.snapshot_interval,
+            dir: deps.files.raft_dir(),
+            files: deps.disk.clone(),
+            key: disk_key,
+            node_id: deps.state.node_id.clone(),
+            addr: deps.state.advertise_addr.clone(),
+            peers: deps.peers.clone(),
+            timing: deps.timing,
+            env: deps.env.clone(),
+            snapshot_interval: deps.snapshot_interval,
         })
         .await?;
         // Do not reset the autolock version while an old Raft log exists, because its snapshot may predate autolock.
         if bootstrap_transaction.is_none()
             && raft.started_with_empty_log()
-            && parts.files.keys().autolock_version() != 0
-            && let Err(error) = parts.files.keys().reset_lock_version()
+            && deps.files.keys().autolock_version() != 0
+            && let Err(error) = deps.files.keys().reset_lock_version()
         {
             raft.shutdown().await;
             return Err(error);
         }
-        let stop = CancellationToken::new();
-        let tasks = TaskGroup::new(stop.clone());
-        let (leading_sender, leading) = watch::channel(None);
-        let ca = CaService::new(raft.clone(), parts.env.clone(), parts.files.read_root_ca_pem()?);
-        let ca = ca.with_external_ca(parts.outside.clone());
+        let stop_token = CancellationToken::new();
+        let tasks = TaskGroup::new(stop_token.clone());
+        let (leading_sender, leading_receiver) = watch::channel(None);
+        let ca = CaService::new(raft.clone(), deps.env.clone(), deps.files.read_root_ca_pem()?);
+        let ca = ca.with_external_ca(deps.outside.clone());
         let local_routes = Routes::new(CaServer::new(ca))
             .add_service(raft.grpc_service().into_server())
             .add_service(RaftMembershipServer::new(MembershipService::new(raft.clone())));
-        let gate = LeaderProxy::new(raft.clone(), &parts, local_routes.prepare(), leading);
-        let initialized = bootstrap_transaction.is_some();
-        if initialized {
+        let leader_proxy = LeaderProxy::new(raft.clone(), &deps, local_routes.prepare(), leading_receiver);
+        let is_bootstrapping = bootstrap_transaction.is_some();
+        if is_bootstrapping {
             raft.initialize_single_member_cluster().await?;
         }
         let membership = watch::Sender::new(Membership::Joining(String::new()));
-        let has_state = initialized || !raft.started_with_empty_log();
-        let (address_error_sender, unannounced) = watch::channel(String::new());
+        let has_state = is_bootstrapping || !raft.started_with_empty_log();
+        let (address_error_sender, address_error_receiver) = watch::channel(String::new());
         let (term_failure_sender, term_failure) = watch::channel(None);
-        let (monitor_sender, problems) = watch::channel(None);
+        let (monitor_sender, monitor_receiver) = watch::channel(None);
         tasks.spawn_finite(
             "raft membership task",
-            join_raft(raft.clone(), parts.clone(), has_state, membership.clone(), address_error_sender, stop.clone()),
+            join_raft(
+                raft.clone(),
+                deps.clone(),
+                has_state,
+                membership.clone(),
+                address_error_sender,
+                stop_token.clone(),
+            ),
         );
         tasks.spawn(
             "autolock task",
-            lock::run_autolock_sync(raft.clone(), parts.clone(), membership.subscribe(), stop.clone()),
+            lock::run_autolock_sync(raft.clone(), deps.clone(), membership.subscribe(), stop_token.clone()),
         );
         tasks.spawn(
             "leadership loop",
             run_leadership_loop(
                 raft.clone(),
-                parts.clone(),
+                deps.clone(),
                 bootstrap_transaction,
                 leading_sender,
                 term_failure_sender,
                 monitor_sender,
-                stop.clone(),
+                stop_token.clone(),
             ),
         );
-        Ok(Arc::new(Self { raft, gate, stop, tasks, term_failure, problems, parts, membership, unannounced }))
+        Ok(Arc::new(Self {
+            raft,
+            gate: leader_proxy,
+            stop: stop_token,
+            tasks,
+            term_failure,
+            problems: monitor_receiver,
+            parts: deps,
+            membership,
+            unannounced: address_error_receiver,
+        }))
     }
 
     /// Serves the manager's TCP port.
     pub(super) fn serve_manager_port(&self, listener: TcpListener) {
-        let (deps, leader_proxy, stop) = (self.parts.clone(), self.gate.clone(), self.stop.child_token());
+        let (deps, leader_proxy, stop_token) = (self.parts.clone(), self.gate.clone(), self.stop.child_token());
         self.tasks.spawn("server on the manager's port", async move {
             let clock = deps.env.clock;
             if let Err(error) =
-                transport::serve_grpc_over_tls(listener, deps.tls, deps.timing, clock, leader_proxy, stop).await
+                transport::serve_grpc_over_tls(listener, deps.tls, deps.timing, clock, leader_proxy, stop_token).await
             {
                 tracing::error!(
                     error = %crate::error::format_error_chain(&error),
@@ -222,15 +239,15 @@ impl Manager {
 
     /// Asks the leader again if its record of the node does not list this Raft member: the local Raft files may predate
     /// a demotion and re-promotion.
-    pub(super) async fn verify_raft_membership(&self, recorded: Option<&ManagerStatus>) {
-        let needs_verification = recorded.is_none_or(|status| status.raft_id != self.raft.id());
+    pub(super) async fn verify_raft_membership(&self, recorded_status: Option<&ManagerStatus>) {
+        let needs_verification = recorded_status.is_none_or(|status| status.raft_id != self.raft.id());
         if !needs_verification || *self.membership.borrow() != Membership::Member {
             return;
         }
-        let join = request_raft_join(&self.raft, &self.parts);
-        let outcome = self.parts.env.clock.timeout(self.parts.timing.request_timeout(), join).await;
+        let join_request = request_raft_join(&self.raft, &self.parts);
+        let join_result = self.parts.env.clock.timeout(self.parts.timing.request_timeout(), join_request).await;
         let is_leader = self.raft.leadership().borrow().leading;
-        if outcome.is_ok_and(|response| response.is_err_and(|status| must_rejoin_raft(&status, is_leader))) {
+        if join_result.is_ok_and(|response| response.is_err_and(|status| must_rejoin_raft(&status, is_leader))) {
             self.membership.send_replace(Membership::Removed);
         }
     }
@@ -244,8 +261,8 @@ impl Manager {
     pub(super) fn term_error(&self) -> Option<String> {
         let failure = self.term_failure.borrow();
         let TermFailure { reason, time } = failure.as_ref()?;
-        let age = self.parts.env.clock.instant().saturating_duration_since(*time);
-        (age < self.parts.timing.scaled_millis(TERM_FAILURE_REPORT_MS))
+        let error_age = self.parts.env.clock.instant().saturating_duration_since(*time);
+        (error_age < self.parts.timing.scaled_millis(TERM_FAILURE_REPORT_MS))
             .then(|| format!("this manager ended its term as leader because {reason}; see the agent's log"))
     }
 
@@ -256,27 +273,28 @@ impl Manager {
     }
 }
 
-/// Requests to join until this member is a voter. A former member first waits for the others to confirm its membership.
+/// Keeps asking to join the Raft cluster until this member is a voter. A former member first waits for the other managers to confirm its
+/// membership.
 async fn join_raft(
     raft: Arc<RaftNode>,
     deps: ManagerDeps,
     has_state: bool,
     membership: watch::Sender<Membership>,
-    refusal: watch::Sender<String>,
-    stop: CancellationToken,
+    error_sender: watch::Sender<String>,
+    stop_token: CancellationToken,
 ) {
     let is_voter = || raft.members().iter().any(|member| member.raft_id == raft.id() && member.voter);
     let grace_period = if has_state { deps.timing.request_timeout() } else { Duration::ZERO };
     let clock = deps.env.clock.clone();
-    let started = clock.instant();
+    let started_at = clock.instant();
     loop {
         if is_voter() {
             membership.send_replace(Membership::Member);
-            announce_address(&raft, &deps, &refusal, &stop).await;
-            refusal.send_replace(String::new());
-            return report_storage_errors(&raft, &deps, &stop).await;
+            announce_address(&raft, &deps, &error_sender, &stop_token).await;
+            error_sender.send_replace(String::new());
+            return report_storage_errors(&raft, &deps, &stop_token).await;
         }
-        let in_grace_period = clock.instant().saturating_duration_since(started) < grace_period;
+        let in_grace_period = clock.instant().saturating_duration_since(started_at) < grace_period;
         if !in_grace_period && let Err(status) = request_raft_join(&raft, &deps).await {
             if is_member_removed_error(&status) {
                 membership.send_replace(Membership::Removed);
@@ -290,33 +308,33 @@ async fn join_raft(
         let pause_ms = if in_grace_period || is_voter() { 20 } else { 500 };
         // Cancel safe: both arms only wait.
         tokio::select! {
-            () = stop.cancelled() => return,
+            () = stop_token.cancelled() => return,
             () = clock.sleep(deps.timing.scaled_millis(pause_ms)) => {}
         }
     }
 }
 
-/// Announces this member's address to the others, if it changed while the member was down.
+/// Announces this Raft member's address to the other managers, if it changed while the member was down.
 async fn announce_address(
     raft: &Arc<RaftNode>,
     deps: &ManagerDeps,
-    refusal: &watch::Sender<String>,
-    stop: &CancellationToken,
+    error_sender: &watch::Sender<String>,
+    stop_token: &CancellationToken,
 ) {
     let addr = &deps.state.advertise_addr;
     let is_address_known = || raft.members().iter().any(|member| member.raft_id == raft.id() && member.addr == *addr);
     while !is_address_known() {
-        let announced = if raft.leadership().borrow().leading {
+        let announce_result = if raft.leadership().borrow().leading {
             let node = Node { node_id: deps.state.node_id.clone(), addr: addr.clone() };
             raft.add_member(raft.id(), node).await.map_err(|error| error.to_string())
         } else {
             request_raft_join(raft, deps).await.map_err(|status| transport::describe_status(&status))
         };
-        match announced {
+        match announce_result {
             Ok(()) => tracing::info!(addr, "announced this manager's new address"),
             Err(reason) => {
                 tracing::warn!(addr, reason, "cannot announce this manager's new address yet");
-                refusal.send_replace(format!(
+                error_sender.send_replace(format!(
                     "the other managers have not accepted this manager's address {addr}: \
                          {reason}"
                 ));
@@ -325,14 +343,14 @@ async fn announce_address(
         }
         // Cancel safe: both arms only wait.
         tokio::select! {
-            () = stop.cancelled() => return,
+            () = stop_token.cancelled() => return,
             () = deps.env.clock.sleep(deps.timing.scaled_millis(500)) => {}
         }
     }
 }
 
 /// Reports to the leader why this manager cannot write, and when it can again.
-async fn report_storage_errors(raft: &RaftNode, deps: &ManagerDeps, stop: &CancellationToken) {
+async fn report_storage_errors(raft: &RaftNode, deps: &ManagerDeps, stop_token: &CancellationToken) {
     loop {
         let current_error = raft.storage_error().unwrap_or_default();
         let recorded_status =
@@ -348,7 +366,7 @@ async fn report_storage_errors(raft: &RaftNode, deps: &ManagerDeps, stop: &Cance
         }
         // Cancel safe: both arms only wait.
         tokio::select! {
-            () = stop.cancelled() => return,
+            () = stop_token.cancelled() => return,
             () = deps.env.clock.sleep(deps.timing.scaled_millis(2000)) => {}
         }
     }
@@ -360,8 +378,8 @@ fn is_member_removed_error(status: &tonic::Status) -> bool {
 
 /// Whether a rejection means that this manager must rejoin Raft. That never applies to a leader, which was not removed but has formed its
 /// own cluster and is rejected by the managers that it left.
-fn must_rejoin_raft(refusal: &tonic::Status, is_leader: bool) -> bool {
-    !is_leader && is_member_removed_error(refusal)
+fn must_rejoin_raft(join_error: &tonic::Status, is_leader: bool) -> bool {
+    !is_leader && is_member_removed_error(join_error)
 }
 
 async fn request_raft_join(raft: &RaftNode, deps: &ManagerDeps) -> Result<(), tonic::Status> {
@@ -386,29 +404,29 @@ async fn request_raft_join(raft: &RaftNode, deps: &ManagerDeps) -> Result<(), to
 async fn run_leadership_loop(
     raft: Arc<RaftNode>,
     deps: ManagerDeps,
-    mut first: Option<StoreTransaction>,
+    mut bootstrap_transaction: Option<StoreTransaction>,
     routes: watch::Sender<Option<Routes>>,
     failures: watch::Sender<Option<TermFailure>>,
     monitors: watch::Sender<Option<Monitor>>,
-    stop: CancellationToken,
+    stop_token: CancellationToken,
 ) {
     let mut leadership = raft.leadership();
     let port = Arc::new(ReachabilityMonitor::new(raft.clone()));
     loop {
-        let mut predecessor = None;
-        let has_won = |current: &Leadership| {
-            if !current.leading && current.leader.is_some() {
-                predecessor.clone_from(&current.leader);
+        let mut previous_leader = None;
+        let has_won = |current_leadership: &Leadership| {
+            if !current_leadership.leading && current_leadership.leader.is_some() {
+                previous_leader.clone_from(&current_leadership.leader);
             }
-            current.leading
+            current_leadership.leading
         };
         // Cancel safe: both arms only wait. A stopped manager stays leader until Raft stops.
         tokio::select! {
             biased;
-            () = stop.cancelled() => return,
+            () = stop_token.cancelled() => return,
             won = leadership.wait_for(has_won) => if won.is_err() { return },
         }
-        if let Err(error) = prepare_leadership(&raft, &deps, &mut first).await {
+        if let Err(error) = prepare_leadership(&raft, &deps, &mut bootstrap_transaction).await {
             tracing::warn!(
                 error = crate::error::format_error_chain(error.as_ref()),
                 "won the leader election, but cannot act as leader yet"
@@ -417,14 +435,22 @@ async fn run_leadership_loop(
             continue;
         }
         tracing::info!("this manager leads");
-        let term = stop.child_token();
-        let tasks = TaskGroup::new(term.clone());
-        routes.send_replace(Some(start_reconcilers(&raft, &deps, &port, predecessor, &monitors, &tasks, &term)));
+        let term_token = stop_token.child_token();
+        let tasks = TaskGroup::new(term_token.clone());
+        routes.send_replace(Some(start_reconcilers(
+            &raft,
+            &deps,
+            &port,
+            previous_leader,
+            &monitors,
+            &tasks,
+            &term_token,
+        )));
         // Cancel safe: all arms only wait.
         let failure = tokio::select! {
             biased;
-            () = stop.cancelled() => None,
-            _ = leadership.wait_for(|current| !current.leading) => {
+            () = stop_token.cancelled() => None,
+            _ = leadership.wait_for(|current_leadership| !current_leadership.leading) => {
                 tracing::info!("this manager lost leadership");
                 None
             }
@@ -438,23 +464,23 @@ async fn run_leadership_loop(
         }
         tasks.stop().await;
         if failure.is_some() {
-            stop.run_until_cancelled(step_down(&raft, &deps)).await;
+            stop_token.run_until_cancelled(step_down(&raft, &deps)).await;
         }
     }
 }
 
 /// Hands the leadership over after a failed term. If no other manager takes it, this one starts the next term.
-async fn step_down(raft: &RaftNode, parts: &ManagerDeps) {
+async fn step_down(raft: &RaftNode, deps: &ManagerDeps) {
     if raft.is_leader()
         && raft.members().iter().any(|member| member.voter && member.raft_id != raft.id())
         && let Err(error) = raft.transfer_leadership().await
     {
         tracing::warn!(%error, "cannot hand the leadership to another manager");
     }
-    parts.env.clock.sleep(parts.timing.scaled_millis(TERM_RESTART_DELAY_MS)).await;
+    deps.env.clock.sleep(deps.timing.scaled_millis(TERM_RESTART_DELAY_MS)).await;
 }
 
-/// Ensures that the view is complete and contains the swarm's bootstrap objects.
+/// Ensures that the new leader's view of the store is complete and contains the swarm's bootstrap objects.
 ///
 /// Complete means that everything before an entry of the current term is applied. openraft lets a restarted sole leader
 /// continue without an election, and then treats a state as current although none of the log is applied yet.
@@ -482,8 +508,8 @@ async fn prepare_leadership(
 }
 
 fn set_raft_id(action: &mut crate::api::StoreAction, node_id: &str, raft_id: u64) {
-    if let Some(store_action::Action::Create(created)) = &mut action.action
-        && let Some(object::Object::Node(node)) = &mut created.object
+    if let Some(store_action::Action::Create(created_object)) = &mut action.action
+        && let Some(object::Object::Node(node)) = &mut created_object.object
         && node.id == node_id
         && let Some(status) = &mut node.manager_status
     {
@@ -491,11 +517,11 @@ fn set_raft_id(action: &mut crate::api::StoreAction, node_id: &str, raft_id: u64
     }
 }
 
-/// Scheduling hints that nodes report: which have the image, and their load.
-fn placement_hints(images: &Broker, dispatcher: &Dispatcher) -> HintSource {
-    let (images, dispatcher) = (images.clone(), dispatcher.clone());
+/// Scheduling hints from node reports: which nodes have a task's image, and each node's load.
+fn placement_hints(image_broker: &Broker, dispatcher: &Dispatcher) -> HintSource {
+    let (image_broker, dispatcher) = (image_broker.clone(), dispatcher.clone());
     Arc::new(move |image| PlacementHints {
-        nodes_with_image: images.nodes_with_image(image),
+        nodes_with_image: image_broker.nodes_with_image(image),
         busy: dispatcher.node_cpu_loads(),
     })
 }
@@ -511,58 +537,73 @@ fn port_reachability_check(port: Arc<ReachabilityMonitor>) -> UnreachabilityChec
 async fn find_unreachable_previous_leader(
     raft: Arc<RaftNode>,
     deps: ManagerDeps,
-    predecessor: Option<Member>,
+    previous_leader: Option<Member>,
 ) -> Option<NodeId> {
-    let predecessor = predecessor?;
+    let previous_leader = previous_leader?;
     let reconnect_timeout = deps.timing.node_reconnect_timeout();
     deps.env.clock.sleep(reconnect_timeout).await;
     // A demoted manager is no longer contacted, so its silence proves nothing.
-    let is_member = raft.members().iter().any(|member| member.raft_id == predecessor.raft_id);
+    let is_member = raft.members().iter().any(|member| member.raft_id == previous_leader.raft_id);
     // Responses from before this manager became leader, such as while it was starting, prove nothing.
-    let has_responded = raft.has_member_responded_within(predecessor.raft_id, reconnect_timeout)
-        || raft.has_sent_pre_vote(predecessor.raft_id, reconnect_timeout);
-    (is_member && !has_responded).then(|| predecessor.node_id.into())
+    let has_responded = raft.has_member_responded_within(previous_leader.raft_id, reconnect_timeout)
+        || raft.has_sent_pre_vote(previous_leader.raft_id, reconnect_timeout);
+    (is_member && !has_responded).then(|| previous_leader.node_id.into())
 }
 
 fn start_reconcilers(
     raft: &Arc<RaftNode>,
     deps: &ManagerDeps,
     port: &Arc<ReachabilityMonitor>,
-    predecessor: Option<Member>,
+    previous_leader: Option<Member>,
     monitors: &watch::Sender<Option<Monitor>>,
     tasks: &TaskGroup,
-    stop: &CancellationToken,
+    stop_token: &CancellationToken,
 ) -> Routes {
     let store: Arc<dyn Store> = raft.clone();
-    let env = || deps.env.clone();
-    let dispatcher = Dispatcher::new(store.clone(), deps.timing, env(), stop.clone())
+    let clone_env = || deps.env.clone();
+    let dispatcher = Dispatcher::new(store.clone(), deps.timing, clone_env(), stop_token.clone())
         .with_unreachability_check(port_reachability_check(port.clone()));
-    let logs = LogBroker::new(store.clone(), env(), stop.clone());
-    let problems = Monitor::new(store.clone(), env(), deps.timing, dispatcher.node_reports()).with_raft(raft.clone());
-    monitors.send_replace(Some(problems.clone()));
-    tasks.spawn("problem monitor", problems.clone().run(logs.clone(), stop.clone()));
-    let dialer = NodeDialer { tls: deps.tls.clone(), timing: deps.timing, clock: env().clock };
+    let log_broker = LogBroker::new(store.clone(), clone_env(), stop_token.clone());
+    let problem_monitor =
+        Monitor::new(store.clone(), clone_env(), deps.timing, dispatcher.node_reports()).with_raft(raft.clone());
+    monitors.send_replace(Some(problem_monitor.clone()));
+    tasks.spawn("problem monitor", problem_monitor.clone().run(log_broker.clone(), stop_token.clone()));
+    let dialer = NodeDialer { tls: deps.tls.clone(), timing: deps.timing, clock: clone_env().clock };
     let volume_steps =
         Arc::new(GrpcStepTransport { dialer, store: store.clone(), local_node_id: deps.state.node_id.clone() });
     tasks.spawn(
         "volume driver",
-        Driver { store: store.clone(), transport: volume_steps.clone(), clock: env().clock }.run(stop.clone()),
+        Driver { store: store.clone(), transport: volume_steps.clone(), clock: clone_env().clock }
+            .run(stop_token.clone()),
     );
-    let control =
-        ControlService::new(store.clone(), Some(raft.clone()), logs.clone(), deps.timing, env(), stop.clone())
-            .with_external_ca(deps.outside.clone())
-            .with_volume_steps(volume_steps)
-            .with_dns_client(deps.outside.executor.dns_client())
-            .with_webhooks(deps.outside.executor.webhook_sender())
-            .with_usage_watchers(dispatcher.usage_watchers());
-    let images = Broker::new(store.clone(), env().clock).with_read_barrier(raft.clone());
-    let hints = placement_hints(&images, &dispatcher);
+    let control_service = ControlService::new(
+        store.clone(),
+        Some(raft.clone()),
+        log_broker.clone(),
+        deps.timing,
+        clone_env(),
+        stop_token.clone(),
+    )
+    .with_external_ca(deps.outside.clone())
+    .with_volume_steps(volume_steps)
+    .with_dns_client(deps.outside.executor.dns_client())
+    .with_webhooks(deps.outside.executor.webhook_sender())
+    .with_usage_watchers(dispatcher.usage_watchers());
+    let image_broker = Broker::new(store.clone(), clone_env().clock).with_read_barrier(raft.clone());
+    let hints = placement_hints(&image_broker, &dispatcher);
     tasks.spawn(
         "reconciler group",
-        crate::leader::run_leader(store.clone(), control.allocation_lock(), hints, deps.timing, env(), stop.clone()),
+        crate::leader::run_leader(
+            store.clone(),
+            control_service.allocation_lock(),
+            hints,
+            deps.timing,
+            clone_env(),
+            stop_token.clone(),
+        ),
     );
     let acme = deps.outside.executor.acme_client();
-    let route_keys = KeyRotation::new(store.clone(), acme.clone(), Arc::new(dispatcher.clone()), env());
+    let route_keys = KeyRotation::new(store.clone(), acme.clone(), Arc::new(dispatcher.clone()), clone_env());
     tasks.spawn(
         "certificate issuer",
         crate::certificates::run(
@@ -570,47 +611,50 @@ fn start_reconcilers(
             acme,
             deps.outside.executor.dns_client(),
             Arc::new(dispatcher.clone()),
-            env(),
-            stop.clone(),
+            clone_env(),
+            stop_token.clone(),
         ),
     );
-    tasks.spawn("role reconciler", roles::run_role_reconciler(raft.clone(), deps.timing, env().clock, stop.clone()));
+    tasks.spawn(
+        "role reconciler",
+        roles::run_role_reconciler(raft.clone(), deps.timing, clone_env().clock, stop_token.clone()),
+    );
     tasks.spawn_finite("schema upgrade", {
-        let (raft, stop) = (raft.clone(), stop.clone());
-        async move { raft.run_schema_version_upgrade(&stop).await }
+        let (raft, stop_token) = (raft.clone(), stop_token.clone());
+        async move { raft.run_schema_version_upgrade(&stop_token).await }
     });
     tasks.spawn("reachability monitor", {
-        let (port, stop) = (port.clone(), stop.clone());
+        let (port, stop_token) = (port.clone(), stop_token.clone());
         async move {
-            stop.run_until_cancelled(port.run_periodic_checks()).await;
+            stop_token.run_until_cancelled(port.run_periodic_checks()).await;
         }
     });
-    tasks.spawn("control API", control.clone().resolve_proposals_until_stopped());
-    tasks.spawn("alert driver", control.alert_driver(problems.clone()).run());
-    tasks.spawn("release driver", control.release_driver().run());
+    tasks.spawn("control API", control_service.clone().resolve_proposals_until_stopped());
+    tasks.spawn("alert driver", control_service.alert_driver(problem_monitor.clone()).run());
+    tasks.spawn("release driver", control_service.release_driver().run());
     tasks.spawn("log broker", {
-        let logs = logs.clone();
-        async move { logs.wait_for_shutdown().await }
+        let log_broker = log_broker.clone();
+        async move { log_broker.wait_for_shutdown().await }
     });
     tasks.spawn("dispatcher", {
         let (dispatcher, lost_leader) =
-            (dispatcher.clone(), find_unreachable_previous_leader(raft.clone(), deps.clone(), predecessor));
+            (dispatcher.clone(), find_unreachable_previous_leader(raft.clone(), deps.clone(), previous_leader));
         async move { dispatcher.run(lost_leader).await }
     });
-    let ca = CaService::new(store, env(), deps.files.read_root_ca_pem().unwrap_or_default());
-    Routes::new(ControlServer::new(control.clone()).max_decoding_message_size(REQUEST_BYTES_MAX))
-        .add_service(RoutesServer::new(control.clone()))
+    let ca = CaService::new(store, clone_env(), deps.files.read_root_ca_pem().unwrap_or_default());
+    Routes::new(ControlServer::new(control_service.clone()).max_decoding_message_size(REQUEST_BYTES_MAX))
+        .add_service(RoutesServer::new(control_service.clone()))
         .add_service(RouteKeysServer::new(route_keys))
-        .add_service(RouteSettingsServer::new(control.clone()))
-        .add_service(AlertControlServer::new(control.clone()))
-        .add_service(BackupControlServer::new(control.clone()))
-        .add_service(ReleaseControlServer::new(control.clone()).max_decoding_message_size(REQUEST_BYTES_MAX))
-        .add_service(control.status_server(problems))
-        .add_service(TraefikImportServer::new(control.clone()))
-        .add_service(VolumeControlServer::new(control))
+        .add_service(RouteSettingsServer::new(control_service.clone()))
+        .add_service(AlertControlServer::new(control_service.clone()))
+        .add_service(BackupControlServer::new(control_service.clone()))
+        .add_service(ReleaseControlServer::new(control_service.clone()).max_decoding_message_size(REQUEST_BYTES_MAX))
+        .add_service(control_service.status_server(problem_monitor))
+        .add_service(TraefikImportServer::new(control_service.clone()))
+        .add_service(VolumeControlServer::new(control_service))
         .add_service(DispatcherServer::new(dispatcher).max_decoding_message_size(8 << 20))
-        .add_service(LogBrokerServer::new(logs).max_decoding_message_size(8 << 20))
-        .add_service(ImagesServer::new(images))
+        .add_service(LogBrokerServer::new(log_broker).max_decoding_message_size(8 << 20))
+        .add_service(ImagesServer::new(image_broker))
         .add_service(super::active::connectivity::LeaderProbe::server(raft, deps))
         .add_service(CaServer::new(ca.with_external_ca(deps.outside.clone())))
         .add_service(RaftMembershipServer::new(MembershipService::new(raft.clone())))

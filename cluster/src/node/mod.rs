@@ -68,7 +68,7 @@ pub struct NodeConfig {
     pub idle_exit: bool,
     /// Keep running after leaving a swarm, ready for the next one.
     pub stays: bool,
-    /// Time limits.
+    /// The timeouts and intervals that the agent uses.
     pub timing: Timing,
     /// The clock and random number generator.
     pub surroundings: AgentEnv,
@@ -186,52 +186,53 @@ pub async fn run(config: NodeConfig) -> Result<(), NodeError> {
     run_until_signal(config, CancellationToken::new()).await
 }
 
-/// [`run`], ended by `stop` as well as by signals.
+/// [`run`], ended by `stop_token` as well as by signals.
 ///
 /// # Errors
 /// As [`run`].
-pub async fn run_until_signal(config: NodeConfig, stop: CancellationToken) -> Result<(), NodeError> {
-    let stop_on_signal = stop.clone();
+pub async fn run_until_signal(config: NodeConfig, stop_token: CancellationToken) -> Result<(), NodeError> {
+    let stop_on_signal = stop_token.clone();
     #[expect(clippy::disallowed_methods, reason = "aborted below")]
-    let watcher = tokio::spawn(async move {
-        let (Ok(mut terminate), Ok(mut interrupt)) = (signal(SignalKind::terminate()), signal(SignalKind::interrupt()))
+    let signal_watcher = tokio::spawn(async move {
+        let (Ok(mut sigterm), Ok(mut sigint)) = (signal(SignalKind::terminate()), signal(SignalKind::interrupt()))
         else {
             return;
         };
         // Cancel safe: both arms only wait.
         tokio::select! {
-            _ = terminate.recv() => {}
-            _ = interrupt.recv() => {}
+            _ = sigterm.recv() => {}
+            _ = sigint.recv() => {}
         }
         stop_on_signal.cancel();
     });
-    let result = run_until(config, stop).await;
-    watcher.abort();
+    let result = run_until(config, stop_token).await;
+    signal_watcher.abort();
     result
 }
 
-/// [`run`], ended by `stop` instead of by signals.
+/// [`run`], ended by `stop_token` instead of by signals.
 ///
 /// # Errors
 /// As [`run`].
-pub async fn run_until(config: NodeConfig, stop: CancellationToken) -> Result<(), NodeError> {
+pub async fn run_until(config: NodeConfig, stop_token: CancellationToken) -> Result<(), NodeError> {
     let liveness = config.surroundings.liveness().clone();
-    liveness.watch("command loop", run_node(config, stop)).await
+    liveness.watch("command loop", run_node(config, stop_token)).await
 }
 
-async fn run_node(config: NodeConfig, stop: CancellationToken) -> Result<(), NodeError> {
+async fn run_node(config: NodeConfig, stop_token: CancellationToken) -> Result<(), NodeError> {
     let layout = Layout::new(&config.root, &config.run_root);
     let _lock = layout.acquire_agent_lock()?;
     layout.remove_leftover_dirs()?;
-    let (commands, inbox) = mpsc::channel(8);
-    let service = LocalService::new(commands, config.vitals.clone());
+    let (command_sender, command_receiver) = mpsc::channel(8);
+    let service = LocalService::new(command_sender, config.vitals.clone());
     let (stop_server, clock) = (CancellationToken::new(), config.surroundings.clock.clone());
     let server = TaskGroup::new(stop_server.clone());
-    let serve = local::serve_control_socket(layout.control_socket_path(), service.clone(), clock, stop_server)?;
-    server.spawn("control socket server", serve);
-    let outcome = Node { config, layout, service, inbox }.run_command_loop(&server, stop).await;
+    let socket_server = local::serve_control_socket(layout.control_socket_path(), service.clone(), clock, stop_server)?;
+    server.spawn("control socket server", socket_server);
+    let loop_result =
+        Node { config, layout, service, inbox: command_receiver }.run_command_loop(&server, stop_token).await;
     server.stop().await;
-    outcome
+    loop_result
 }
 
 struct Node {
@@ -252,9 +253,9 @@ enum Transition {
 }
 
 impl Node {
-    /// Runs until `stop`. It fails if a task that nothing else restarts has ended, so that the service manager restarts the
+    /// Runs until `stop_token`. It fails if a task that nothing else restarts has ended, so that the service manager restarts the
     /// agent.
-    async fn run_command_loop(mut self, server: &TaskGroup, stop: CancellationToken) -> Result<(), NodeError> {
+    async fn run_command_loop(mut self, server: &TaskGroup, stop_token: CancellationToken) -> Result<(), NodeError> {
         let mut status = match self.layout.is_joined() {
             true => self.resume_membership().await?,
             false => {
@@ -276,7 +277,7 @@ impl Node {
             let is_outside_swarm = matches!(status, SwarmStatus::Outside);
             // Cancel safe: a command is taken only when `recv` returns it, the rest only wait.
             let command = tokio::select! {
-                () = stop.cancelled() => break None,
+                () = stop_token.cancelled() => break None,
                 () = &mut idle_timer, if self.config.idle_exit && is_outside_swarm => break None,
                 reason = server.wait_for_failure() => break Some(reason),
                 reason = node_failure => break Some(reason),
@@ -284,14 +285,20 @@ impl Node {
             };
             let Some(command) = command else { break None };
             let span = command.span();
-            let execution = self.execute_command(command, &status).instrument(span);
-            match crate::liveness::waiting("an init, join, leave or unlock", execution).await {
+            let command_future = self.execute_command(command, &status).instrument(span);
+            match crate::liveness::waiting("an init, join, leave or unlock", command_future).await {
                 Transition::Stay => {}
                 Transition::Resume => status = self.resume_membership().await?,
-                Transition::Become(other) => status = other,
-                Transition::Activate(prepared) => {
-                    let responder = prepared.responder.clone();
-                    match self.start_active_node(prepared.setup.unlock_key.as_ref(), prepared.setup.listener).await {
+                Transition::Become(new_status) => status = new_status,
+                Transition::Activate(pending_activation) => {
+                    let responder = pending_activation.responder.clone();
+                    match self
+                        .start_active_node(
+                            pending_activation.setup.unlock_key.as_ref(),
+                            pending_activation.setup.listener,
+                        )
+                        .await
+                    {
                         Ok(active_node) => {
                             pending_responses.spawn(active_node.clone().respond_when_ready(responder));
                             status = SwarmStatus::Member(active_node);
@@ -328,7 +335,7 @@ impl Node {
     /// Restores the node's earlier role. A locked manager waits for the unlock key; its containers keep running.
     async fn resume_membership(&self) -> Result<SwarmStatus, NodeError> {
         match self.start_active_node(None, None).await {
-            Ok(active) => Ok(SwarmStatus::Member(active)),
+            Ok(active_node) => Ok(SwarmStatus::Member(active_node)),
             Err(NodeError::Locked) => {
                 tracing::warn!("this manager's keys are locked: it takes no part in the swarm until it is unlocked");
                 self.service.set_swarm_status(SwarmStatus::Locked);
@@ -355,16 +362,16 @@ impl Node {
     ) -> Result<Arc<ActiveNode>, NodeError> {
         let files = NodeFiles::open(self.layout.swarm_dir(), unlock)?;
         self.config.executor.enter();
-        let active = ActiveNode::start(&self.config, files, listener).await?;
-        self.service.set_swarm_status(SwarmStatus::Member(active.clone()));
-        Ok(active)
+        let active_node = ActiveNode::start(&self.config, files, listener).await?;
+        self.service.set_swarm_status(SwarmStatus::Member(active_node.clone()));
+        Ok(active_node)
     }
 
     async fn execute_command(&self, command: Command, status: &SwarmStatus) -> Transition {
         match command {
             Command::Init { request, responder } => match status {
-                SwarmStatus::Member(active) if request.force_new_cluster => {
-                    responder.send(active.force_new_cluster(&request).await);
+                SwarmStatus::Member(active_node) if request.force_new_cluster => {
+                    responder.send(active_node.force_new_cluster(&request).await);
                     Transition::Stay
                 }
                 SwarmStatus::Locked if request.force_new_cluster => {
@@ -398,14 +405,14 @@ impl Node {
                 }
                 Err(error) => {
                     responder.send_error(&error);
-                    let is_stopped = matches!(status, SwarmStatus::Member(active) if active.is_stopped());
+                    let is_stopped = matches!(status, SwarmStatus::Member(active_node) if active_node.is_stopped());
                     if is_stopped { Transition::Resume } else { Transition::Stay }
                 }
             },
             Command::Unlock { key, responder } => match self.unlock_manager(&key, status).await {
-                Ok(active) => {
+                Ok(active_node) => {
                     responder.send(Ok(UnlockResponse {}));
-                    Transition::Become(SwarmStatus::Member(active))
+                    Transition::Become(SwarmStatus::Member(active_node))
                 }
                 Err(error) => {
                     responder.send_error(&error);
@@ -419,7 +426,7 @@ impl Node {
     async fn leave_swarm(&self, force: bool, status: &SwarmStatus) -> Result<Option<String>, NodeError> {
         match status {
             SwarmStatus::Outside => Err(not_in_swarm_error()),
-            SwarmStatus::Member(active) => active.leave_swarm(force, &self.layout).await,
+            SwarmStatus::Member(active_node) => active_node.leave_swarm(force, &self.layout).await,
             SwarmStatus::Locked if !force => Err(NodeError::Locked),
             SwarmStatus::Damaged(reason) if !force => Err(NodeError::refused(ErrorKind::Internal, reason)),
             SwarmStatus::Locked | SwarmStatus::Damaged(_) => {
@@ -434,15 +441,15 @@ impl Node {
         }
     }
 
-    async fn unlock_manager(&self, key: &str, status: &SwarmStatus) -> Result<Arc<ActiveNode>, NodeError> {
+    async fn unlock_manager(&self, unlock_key: &str, status: &SwarmStatus) -> Result<Arc<ActiveNode>, NodeError> {
         match status {
             SwarmStatus::Outside => Err(not_in_swarm_error()),
             SwarmStatus::Member(_) => Err(NodeError::refused(ErrorKind::Conflict, "swarm is not locked")),
             SwarmStatus::Damaged(reason) => Err(NodeError::refused(ErrorKind::Internal, reason)),
             SwarmStatus::Locked => {
-                let active = self.start_active_node(Some(&UnlockKey::parse(key)?), None).await?;
+                let active_node = self.start_active_node(Some(&UnlockKey::parse(unlock_key)?), None).await?;
                 tracing::info!("this manager was unlocked");
-                Ok(active)
+                Ok(active_node)
             }
         }
     }

@@ -41,9 +41,9 @@ impl NodeDialer {
             ip.parse().map_err(|_| Status::unavailable(format!("node {id} has not reported an address")))?;
         let (addr, id) = (SocketAddr::new(ip, NODE_PORT), id.into());
         let connect_error = |reason: String| Status::unavailable(format!("cannot connect to {addr}: {reason}"));
-        let connecting = transport::channel_to_node(addr, &id, &self.tls, self.timing);
-        let connected = self.clock.timeout(self.timing.connect_timeout(), connecting).await;
-        connected
+        let connect_future = transport::channel_to_node(addr, &id, &self.tls, self.timing);
+        let connect_result = self.clock.timeout(self.timing.connect_timeout(), connect_future).await;
+        connect_result
             .map_err(|timeout| connect_error(timeout.to_string()))?
             .map_err(|error| connect_error(format_error_chain(&error)))
     }

@@ -27,25 +27,27 @@ pub(super) async fn restore_swarm_from_backup(
     config: &NodeConfig,
     layout: &Layout,
     request: &InitRequest,
-    from: &RestoreFrom,
+    backup_source: &RestoreFrom,
 ) -> Result<SetupOutcome, NodeError> {
     let addresses = parse_addresses(&request.listen_addr, &request.advertise_addr, &request.data_path_addr)?;
-    let path = std::path::Path::new(&from.path);
+    let path = std::path::Path::new(&backup_source.path);
     let file = std::fs::read(path).map_err(file_error("read", path))?;
-    let restore_error = |error: crate::Error| NodeError::refused(error.kind(), format!("{}: {error}", from.path));
-    let mut view = crate::backup::decrypt_snapshot(&file, &from.key).map_err(restore_error)?;
+    let restore_error =
+        |error: crate::Error| NodeError::refused(error.kind(), format!("{}: {error}", backup_source.path));
+    let mut view = crate::backup::decrypt_snapshot(&file, &backup_source.key).map_err(restore_error)?;
     let listener = bind_manager_port(&addresses.listen).await?;
     let env = &config.surroundings;
     let description = config.executor.describe(&addresses.data_path).await?;
-    let advertised: Option<SocketAddr> = addresses.advertise.parse().ok();
-    let previous_node = advertised.and_then(|at| find_own_node(&view, &description.hostname, at.ip()));
+    let advertised_addr: Option<SocketAddr> = addresses.advertise.parse().ok();
+    let previous_node =
+        advertised_addr.and_then(|socket_addr| find_own_node(&view, &description.hostname, socket_addr.ip()));
     let id = previous_node.as_ref().map_or_else(|| env.chance.id(), |node| node.id.to_string());
     let now_ns = env.clock.now_ns();
     let caller = Caller {
         node_id: id.as_str().into(),
         role: NodeRole::Manager,
         cluster_id: view.cluster().map(|cluster| cluster.id.to_string()).unwrap_or_default(),
-        addr: advertised,
+        addr: advertised_addr,
     };
     let local_node =
         Node { description: Some(description), ..ca::new_node(&caller, parse_availability(request.availability)) };
@@ -67,14 +69,22 @@ pub(super) async fn restore_swarm_from_backup(
         ca::self_issue_certificate(&view, &id, &config.external_ca_client(None), env.clock.now()).await?;
     let root = view.cluster().and_then(|cluster| cluster.root_ca.clone()).unwrap_or_default();
     let recovery_transaction = bootstrap::build_recovery_transaction(&view, &id, &addresses.advertise, now_ns);
-    let issued = IssuedCertificate { node_id: id.clone(), role: caller.role, chain_pem, cluster_id: caller.cluster_id };
+    let issued_certificate =
+        IssuedCertificate { node_id: id.clone(), role: caller.role, chain_pem, cluster_id: caller.cluster_id };
     let local_manager = StoredManager { node_id: id, addr: addresses.advertise.clone() };
-    let state = State::new(&issued, addresses, vec![local_manager]);
+    let state = State::new(&issued_certificate, addresses, vec![local_manager]);
     // The secrets of an autolocked swarm must not reach the disk under a plaintext key, however briefly.
     let autolock = view.cluster().map(|cluster| Autolock::from_cluster(cluster)).transpose()?.unwrap_or_default();
     let unlock_key = autolock.key.clone();
     create_state_dir(layout, |dir| {
-        let files = NodeFiles::create_with_autolock(dir, autolock, &root.cert_pem, &key, &issued.chain_pem, &state)?;
+        let files = NodeFiles::create_with_autolock(
+            dir,
+            autolock,
+            &root.cert_pem,
+            &key,
+            &issued_certificate.chain_pem,
+            &state,
+        )?;
         bootstrap::save_bootstrap_transaction(&files.bootstrap_path(), &files.disk_key(), &recovery_transaction)
     })?;
     Ok(SetupOutcome { listener: Some(listener), unlock_key })

@@ -13,35 +13,35 @@ use crate::raft::RaftNode;
 use crate::store::{ProposeError, Store, update};
 use crate::timing::{STORE_POLL_MIN_INTERVAL, Timing};
 
-/// Reconciles node roles until `stop`.
+/// Reconciles node roles until `stop_token`.
 pub(super) async fn run_role_reconciler(
     raft: Arc<RaftNode>,
     timing: Timing,
     clock: Arc<dyn Clock>,
-    stop: CancellationToken,
+    stop_token: CancellationToken,
 ) {
-    let mut views = raft.watch();
+    let mut view_updates = raft.watch();
     loop {
-        let nodes: Vec<Arc<Node>> = views.borrow_and_update().nodes().values().cloned().collect();
-        let mut failed = false;
+        let nodes: Vec<Arc<Node>> = view_updates.borrow_and_update().nodes().values().cloned().collect();
+        let mut has_failed = false;
         for node in nodes.iter().filter(|node| node.role != node.spec.desired_role) {
             if let Err(reason) = reconcile_node_role(&raft, node).await {
                 tracing::warn!(node = %node.id, reason, "cannot change the node's role yet");
-                failed = true;
+                has_failed = true;
             }
-            if stop.is_cancelled() {
+            if stop_token.is_cancelled() {
                 return;
             }
         }
         clock.sleep(STORE_POLL_MIN_INTERVAL).await;
         // Cancel safe: all arms only wait.
         tokio::select! {
-            () = stop.cancelled() => return,
-            changed = views.changed() => if changed.is_err() { return },
-            () = clock.sleep(timing.scaled_millis(2000)), if failed => {}
+            () = stop_token.cancelled() => return,
+            changed = view_updates.changed() => if changed.is_err() { return },
+            () = clock.sleep(timing.scaled_millis(2000)), if has_failed => {}
         }
         // Back off, so that a failing change is not retried on every heartbeat recorded in the store.
-        if failed {
+        if has_failed {
             clock.sleep(timing.scaled_millis(500)).await;
         }
     }
@@ -51,7 +51,7 @@ async fn reconcile_node_role(raft: &RaftNode, node: &Node) -> Result<(), String>
     if node.spec.desired_role == NodeRole::Worker {
         let is_local = raft.members().iter().any(|m| m.raft_id == raft.id() && node.id == m.node_id);
         if is_local {
-            // The next leader demotes us.
+            // Hand over the leadership, so that the next leader demotes this manager.
             return raft.transfer_leadership().await.map_err(|error| error.to_string());
         }
         raft.remove_node(&node.id).await.map_err(|error| error.to_string())?;

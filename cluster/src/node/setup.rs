@@ -71,7 +71,7 @@ pub(super) async fn create_first_manager_state(
     let listener = bind_manager_port(&addresses.listen).await?;
     let description = config.executor.describe(&addresses.data_path).await?;
     let env = &config.surroundings;
-    let authority = ca::generate_root_ca(env.clock.now())?;
+    let root_ca = ca::generate_root_ca(env.clock.now())?;
     let caller = Caller {
         node_id: env.chance.id().into(),
         role: NodeRole::Manager,
@@ -80,22 +80,23 @@ pub(super) async fn create_first_manager_state(
     };
     let key = NodeKey::generate()?;
     let root = ca::RootKey {
-        cert_pem: String::from_utf8_lossy(&authority.cert_pem).into_owned(),
-        key_pem: String::from_utf8_lossy(&authority.key_pem).into_owned(),
+        cert_pem: String::from_utf8_lossy(&root_ca.cert_pem).into_owned(),
+        key_pem: String::from_utf8_lossy(&root_ca.key_pem).into_owned(),
     };
     let validity = bootstrap::node_certificate_validity(request.spec.as_ref());
-    let chain = ca::sign_node(&root, &key.request_pem, &caller, validity, env.clock.now())?;
-    let issued = IssuedCertificate {
+    let cert_chain = ca::sign_node(&root, &key.request_pem, &caller, validity, env.clock.now())?;
+    let issued_certificate = IssuedCertificate {
         node_id: caller.node_id.to_string(),
         role: NodeRole::Manager,
-        chain_pem: chain.into_bytes(),
+        chain_pem: cert_chain.into_bytes(),
         cluster_id: caller.cluster_id.clone(),
     };
-    let local_manager = StoredManager { node_id: issued.node_id.clone(), addr: addresses.advertise.clone() };
-    let state = State::new(&issued, addresses, vec![local_manager]);
-    let transaction = bootstrap::build_bootstrap_transaction(&caller, authority.clone(), request, description, env)?;
+    let local_manager =
+        StoredManager { node_id: issued_certificate.node_id.clone(), addr: addresses.advertise.clone() };
+    let state = State::new(&issued_certificate, addresses, vec![local_manager]);
+    let transaction = bootstrap::build_bootstrap_transaction(&caller, root_ca.clone(), request, description, env)?;
     create_state_dir(layout, |dir| {
-        let files = NodeFiles::create(dir, &authority.cert_pem, &key, &issued.chain_pem, &state)?;
+        let files = NodeFiles::create(dir, &root_ca.cert_pem, &key, &issued_certificate.chain_pem, &state)?;
         bootstrap::save_bootstrap_transaction(&files.bootstrap_path(), &files.disk_key(), &transaction)
     })?;
     Ok(SetupOutcome { listener: Some(listener), unlock_key: None })
@@ -111,8 +112,8 @@ pub(super) async fn create_joining_node_state(
     request: JoinRequest,
 ) -> Result<SetupOutcome, NodeError> {
     let token = JoinToken::parse(&request.token)?;
-    let requested = parse_addresses(&request.listen_addr, &request.advertise_addr, &request.data_path_addr)?;
-    let listener = bind_manager_port(&requested.listen).await;
+    let requested_addresses = parse_addresses(&request.listen_addr, &request.advertise_addr, &request.data_path_addr)?;
+    let listener = bind_manager_port(&requested_addresses.listen).await;
     let join_params = JoinParams {
         token: token.to_string(),
         availability: parse_availability(request.availability),
@@ -123,25 +124,25 @@ pub(super) async fn create_joining_node_state(
             .unwrap_or_default(),
     };
     let mut failure = None;
-    for remote in &request.remote_addrs {
+    for manager_addr in &request.remote_addrs {
         // Issuing the certificate adds a node to the swarm, so do everything that can fail locally first.
-        let addresses = fill_default_addresses(requested.clone(), remote)?;
+        let addresses = fill_default_addresses(requested_addresses.clone(), manager_addr)?;
         let key = NodeKey::generate()?;
-        match request_first_certificate(config, remote, &token, &key, join_params.clone()).await {
-            Ok((root, issued)) => {
-                let listener = match issued.role {
+        match request_first_certificate(config, manager_addr, &token, &key, join_params.clone()).await {
+            Ok((root_pem, issued_certificate)) => {
+                let listener = match issued_certificate.role {
                     NodeRole::Manager => Some(listener?),
                     NodeRole::Worker => None,
                 };
                 let managers = request.remote_addrs.iter();
                 let managers =
                     managers.map(|addr| StoredManager { node_id: String::new(), addr: addr.clone() }).collect();
-                let mut state = State::new(&issued, addresses, managers);
-                if issued.role == NodeRole::Worker {
+                let mut state = State::new(&issued_certificate, addresses, managers);
+                if issued_certificate.role == NodeRole::Worker {
                     state.detours.clone_from(&request.remote_addrs);
                 }
                 create_state_dir(layout, |dir| {
-                    NodeFiles::create(dir, &root, &key, &issued.chain_pem, &state).map(drop)
+                    NodeFiles::create(dir, &root_pem, &key, &issued_certificate.chain_pem, &state).map(drop)
                 })?;
                 return Ok(SetupOutcome { listener, unlock_key: None });
             }
@@ -155,27 +156,31 @@ pub(super) async fn create_joining_node_state(
 
 async fn request_first_certificate(
     config: &NodeConfig,
-    remote: &str,
+    manager_addr: &str,
     token: &JoinToken,
     key: &NodeKey,
     join_params: JoinParams,
 ) -> Result<(Vec<u8>, IssuedCertificate), CaError> {
     let clock = &config.surroundings.clock;
-    let root = ca::fetch_root_certificate(remote, token, config.timing, clock).await?;
-    let channel =
-        transport::channel_with_tls_config(remote, config.timing, clock, transport::pinned_client(&root, clock)?)?;
-    let issued = ca::request_certificate(channel, remote, key, join_params, config.timing).await?;
-    ca::check_certificate_valid_now(&issued.chain_pem, clock.now())?;
-    Ok((root, issued))
+    let root = ca::fetch_root_certificate(manager_addr, token, config.timing, clock).await?;
+    let channel = transport::channel_with_tls_config(
+        manager_addr,
+        config.timing,
+        clock,
+        transport::pinned_client(&root, clock)?,
+    )?;
+    let issued_certificate = ca::request_certificate(channel, manager_addr, key, join_params, config.timing).await?;
+    ca::check_certificate_valid_now(&issued_certificate.chain_pem, clock.now())?;
+    Ok((root, issued_certificate))
 }
 
 /// A node without a configured address uses the one from which it reaches the manager.
-fn fill_default_addresses(mut addresses: Addresses, remote: &str) -> Result<Addresses, NodeError> {
+fn fill_default_addresses(mut addresses: Addresses, manager_addr: &str) -> Result<Addresses, NodeError> {
     let is_unspecified = |addr: &str| addr.parse::<SocketAddr>().is_ok_and(|addr| addr.ip().is_unspecified());
     if addresses.advertise.is_empty() || is_unspecified(&addresses.advertise) {
-        let target = transport::parse_address(remote, DEFAULT_PORT)?;
+        let target = transport::parse_address(manager_addr, DEFAULT_PORT)?;
         let source_ip = transport::address_towards(target)
-            .map_err(|source| WireError::Connect { addr: remote.to_owned(), source })?;
+            .map_err(|source| WireError::Connect { addr: manager_addr.to_owned(), source })?;
         let port = addresses.listen.parse::<SocketAddr>().map_or(DEFAULT_PORT, |addr| addr.port());
         addresses.advertise = transport::join_host_port(source_ip, port);
     }
@@ -190,23 +195,28 @@ fn fill_default_addresses(mut addresses: Addresses, remote: &str) -> Result<Addr
 ///
 /// # Errors
 /// If an address is malformed or unsuitable for its purpose.
-pub(super) fn parse_addresses(listen: &str, advertise: &str, data_path: &str) -> Result<Addresses, NodeError> {
-    let mut listen = transport::parse_address(if listen.is_empty() { "0.0.0.0" } else { listen }, DEFAULT_PORT)?;
-    let advertise = match advertise {
-        "" if listen.ip().is_unspecified() => String::new(),
-        "" => listen.to_string(),
-        text => transport::parse_address(text, listen.port())?.to_string(),
+pub(super) fn parse_addresses(
+    listen_addr: &str,
+    advertise_addr: &str,
+    data_path: &str,
+) -> Result<Addresses, NodeError> {
+    let mut listen_addr =
+        transport::parse_address(if listen_addr.is_empty() { "0.0.0.0" } else { listen_addr }, DEFAULT_PORT)?;
+    let advertise_addr = match advertise_addr {
+        "" if listen_addr.ip().is_unspecified() => String::new(),
+        "" => listen_addr.to_string(),
+        text => transport::parse_address(text, listen_addr.port())?.to_string(),
     };
     // In Docker, 0.0.0.0 means both IPv4 and IPv6.
-    if listen.ip().is_unspecified() && advertise.parse::<SocketAddr>().is_ok_and(|addr| addr.is_ipv6()) {
-        listen.set_ip(Ipv6Addr::UNSPECIFIED.into());
+    if listen_addr.ip().is_unspecified() && advertise_addr.parse::<SocketAddr>().is_ok_and(|addr| addr.is_ipv6()) {
+        listen_addr.set_ip(Ipv6Addr::UNSPECIFIED.into());
     }
     let data_path = match data_path {
-        "" => ip_of_socket_addr(&advertise),
+        "" => ip_of_socket_addr(&advertise_addr),
         text => transport::parse_address(text, DEFAULT_PORT)?.ip().to_string(),
     };
     check_data_path_address(&data_path)?;
-    Ok(Addresses { listen: listen.to_string(), advertise, data_path })
+    Ok(Addresses { listen: listen_addr.to_string(), advertise: advertise_addr, data_path })
 }
 
 /// Validates the data path address: VXLAN between nodes uses IPv4. It is unspecified until the node knows its address.
@@ -228,23 +238,23 @@ fn ip_of_socket_addr(addr: &str) -> String {
 ///
 /// # Errors
 /// If the address is malformed or cannot be bound.
-pub(super) async fn bind_manager_port(listen: &str) -> Result<TcpListener, NodeError> {
-    let addr = transport::parse_address(listen, DEFAULT_PORT)?;
+pub(super) async fn bind_manager_port(listen_addr: &str) -> Result<TcpListener, NodeError> {
+    let addr = transport::parse_address(listen_addr, DEFAULT_PORT)?;
     transport::bind_node_listener(addr).await.map_err(|source| NodeError::Wire(WireError::Listen { addr, source }))
 }
 
-/// Creates the node's state directory, populated by `write`.
+/// Creates the node's state directory, populated by `write_files`.
 ///
 /// # Errors
-/// If `write` or the rename fails. No partial state remains.
+/// If `write_files` or the rename fails. No partial state remains.
 pub(super) fn create_state_dir(
     layout: &Layout,
-    write: impl FnOnce(PathBuf) -> Result<(), NodeError>,
+    write_files: impl FnOnce(PathBuf) -> Result<(), NodeError>,
 ) -> Result<(), NodeError> {
     let dir = layout.staging_dir();
     remove_dir(&dir)?;
     create_private_dir(&dir)?;
-    let result = write(dir.clone()).and_then(|()| layout.commit_staging_dir());
+    let result = write_files(dir.clone()).and_then(|()| layout.commit_staging_dir());
     if result.is_err() {
         remove_dir(&dir)?;
     }

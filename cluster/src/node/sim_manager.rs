@@ -46,25 +46,25 @@ pub(crate) fn bootstrap_managers(
     env: &AgentEnv,
 ) -> Result<(), NodeError> {
     let now = env.clock.now();
-    let authority = ca::generate_root_ca(now)?;
+    let root_ca = ca::generate_root_ca(now)?;
     let pem_to_string = |pem: &[u8]| String::from_utf8_lossy(pem).into_owned();
-    let root = RootKey { cert_pem: pem_to_string(&authority.cert_pem), key_pem: pem_to_string(&authority.key_pem) };
+    let root = RootKey { cert_pem: pem_to_string(&root_ca.cert_pem), key_pem: pem_to_string(&root_ca.key_pem) };
     let addr = |caller: &Caller| caller.addr.map(|addr| addr.to_string()).unwrap_or_default();
     let known_managers =
         managers.iter().map(|(_, it)| KnownManager { node_id: it.node_id.to_string(), addr: addr(it) });
     let known_managers: Vec<KnownManager> = known_managers.collect();
-    for (number, (dir, caller)) in managers.iter().enumerate() {
+    for (index, (dir, caller)) in managers.iter().enumerate() {
         let key = NodeKey::generate()?;
         let chain_pem = ca::sign_node(&root, &key.request_pem, caller, NODE_VALIDITY, now)?.into_bytes();
         let (node_id, cluster_id) = (caller.node_id.to_string(), caller.cluster_id.clone());
-        let issued = IssuedCertificate { node_id, role: caller.role, chain_pem, cluster_id };
-        let state = State::new(&issued, parse_addresses("", &addr(caller), "")?, known_managers.clone());
-        let files = NodeFiles::create(dir.clone(), &authority.cert_pem, &key, &issued.chain_pem, &state)?;
-        if number == 0 {
+        let issued_certificate = IssuedCertificate { node_id, role: caller.role, chain_pem, cluster_id };
+        let state = State::new(&issued_certificate, parse_addresses("", &addr(caller), "")?, known_managers.clone());
+        let files = NodeFiles::create(dir.clone(), &root_ca.cert_pem, &key, &issued_certificate.chain_pem, &state)?;
+        if index == 0 {
             let request = InitRequest { spec: Some(spec.clone()), ..InitRequest::default() };
             let description = NodeDescription::default();
             let mut transaction =
-                bootstrap::build_bootstrap_transaction(caller, authority.clone(), request, description, env)?;
+                bootstrap::build_bootstrap_transaction(caller, root_ca.clone(), request, description, env)?;
             let other_managers = managers.iter().skip(1);
             // Give the nodes a description, as they would have after their first session. Otherwise the first manager could not be demoted.
             let description = Some(NodeDescription::default());

@@ -36,7 +36,7 @@ pub(super) struct State {
     pub data_path_addr: String,
     /// `HOST:PORT` and node ID of the last known managers.
     pub managers: Vec<StoredManager>,
-    /// Which of these addresses were assigned to the host itself. If it loses one of those, a replacement is detected.
+    /// Which of the node's addresses were assigned to the host itself. If the host loses such an address, the agent detects a replacement.
     #[serde(default)]
     pub own: LocalAddressFlags,
     /// Other source addresses that the host used while it had its current addresses, latest first. They are never chosen to replace a lost
@@ -131,11 +131,11 @@ impl NodeFiles {
     /// Opens the files of a node that is in a swarm.
     ///
     /// # Errors
-    /// [`NodeError::Locked`] if a manager's keys are encrypted and `unlock` is not given; also if the key is wrong or
+    /// [`NodeError::Locked`] if a manager's keys are encrypted and `unlock_key` is not given; also if the key is wrong or
     /// the files cannot be read.
-    pub(super) fn open(dir: PathBuf, unlock: Option<&UnlockKey>) -> Result<Self, NodeError> {
+    pub(super) fn open(dir: PathBuf, unlock_key: Option<&UnlockKey>) -> Result<Self, NodeError> {
         let path = dir.join("certificates/raft.key");
-        let keys = match Keys::open(path.clone(), unlock) {
+        let keys = match Keys::open(path.clone(), unlock_key) {
             // The agent was killed during a demotion; a worker has no encrypted files.
             Err(NodeError::Locked)
                 if is_worker_certificate(&std::fs::read(dir.join("certificates/node.pem")).unwrap_or_default()) =>
@@ -180,12 +180,12 @@ impl NodeFiles {
         Ok(files)
     }
 
-    /// The keys that encrypt the other files.
+    /// The keys that encrypt the node's state files.
     pub(super) fn keys(&self) -> &Keys {
         &self.keys
     }
 
-    /// The upgrade snapshots. They are beside the state directory, because a restore replaces that.
+    /// The upgrade snapshots. They are stored next to the state directory, not inside it, because a restore replaces that directory.
     pub(super) fn upgrade_snapshots(&self) -> UpgradeSnapshots {
         UpgradeSnapshots::new(self.dir.parent().unwrap_or(&self.dir))
     }
@@ -202,17 +202,20 @@ impl NodeFiles {
         self.dir.join("bootstrap")
     }
 
-    /// Replaces the Raft files with the first transaction of a new log, which `save` writes. After a crash at any
+    /// Replaces the Raft files with the first transaction of a new log, which `save_bootstrap` writes. After a crash at any
     /// point, [`NodeFiles::recover_raft_reset`] leaves either the old files or the new one.
     ///
     /// # Errors
     /// If a file cannot be written or renamed.
-    pub(super) fn reset_raft_log(&self, save: impl FnOnce(&Path) -> Result<(), NodeError>) -> Result<(), NodeError> {
+    pub(super) fn reset_raft_log(
+        &self,
+        save_bootstrap: impl FnOnce(&Path) -> Result<(), NodeError>,
+    ) -> Result<(), NodeError> {
         self.recover_raft_reset()?;
-        let (raft, pending_bootstrap) = (self.raft_dir(), self.pending_bootstrap_path());
-        save(&pending_bootstrap)?;
-        if raft.exists() {
-            std::fs::rename(&raft, self.old_raft_dir()).map_err(file_error("rename", &raft))?;
+        let (raft_dir, pending_bootstrap) = (self.raft_dir(), self.pending_bootstrap_path());
+        save_bootstrap(&pending_bootstrap)?;
+        if raft_dir.exists() {
+            std::fs::rename(&raft_dir, self.old_raft_dir()).map_err(file_error("rename", &raft_dir))?;
             files::sync_directory(&self.dir)?;
         }
         // The commit point: after this rename, the new log is authoritative.
@@ -297,10 +300,10 @@ impl NodeFiles {
         if !self.keys.is_autolock_enabled() || is_worker_certificate(&pem) {
             return write_private_file(&path, &pem);
         }
-        let encrypted = self.keys.disk_encryption_key().encrypt(CERTIFICATE_CONTEXT, pem);
-        let encrypted =
-            encrypted.map_err(|error| NodeError::Damaged { path: path.clone(), reason: error.to_string() })?;
-        write_private_file(&path, &[ENCRYPTED_PEM_MAGIC, &encrypted].concat())
+        let encrypted_pem = self.keys.disk_encryption_key().encrypt(CERTIFICATE_CONTEXT, pem);
+        let encrypted_pem =
+            encrypted_pem.map_err(|error| NodeError::Damaged { path: path.clone(), reason: error.to_string() })?;
+        write_private_file(&path, &[ENCRYPTED_PEM_MAGIC, &encrypted_pem].concat())
     }
 
     /// Whether the last autolock change has been fully applied.
@@ -338,9 +341,9 @@ impl NodeFiles {
         let path = self.certificate_path("node.pem");
         let file_content = std::fs::read(&path).map_err(file_error("read", &path))?;
         match file_content.strip_prefix(ENCRYPTED_PEM_MAGIC) {
-            Some(encrypted) => {
-                let decrypted = self.keys.disk_encryption_key().decrypt(CERTIFICATE_CONTEXT, encrypted);
-                decrypted.map_err(|error| NodeError::Damaged { path, reason: error.to_string() })
+            Some(encrypted_pem) => {
+                let decrypted_pem = self.keys.disk_encryption_key().decrypt(CERTIFICATE_CONTEXT, encrypted_pem);
+                decrypted_pem.map_err(|error| NodeError::Damaged { path, reason: error.to_string() })
             }
             None => Ok(file_content),
         }

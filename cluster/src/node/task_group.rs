@@ -15,9 +15,9 @@ pub(super) struct TaskGroup {
 }
 
 impl TaskGroup {
-    /// Creates a group whose tasks run until `stop`. A task that may cancel its own token must be given a child token of `stop`.
-    pub(super) fn new(stop: CancellationToken) -> Self {
-        Self { stop, tasks: TaskTracker::new(), failure: watch::Sender::new(None) }
+    /// Creates a group whose tasks run until `stop_token`. A task that may cancel its own token must be given a child token of `stop_token`.
+    pub(super) fn new(stop_token: CancellationToken) -> Self {
+        Self { stop: stop_token, tasks: TaskTracker::new(), failure: watch::Sender::new(None) }
     }
 
     /// Spawns a task that must not end before the group is stopped.
@@ -31,17 +31,17 @@ impl TaskGroup {
     }
 
     fn supervise(&self, name: &'static str, task: futures::future::BoxFuture<'static, ()>, may_end: bool) {
-        let (stop, failure) = (self.stop.clone(), self.failure.clone());
+        let (stop_token, failure_sender) = (self.stop.clone(), self.failure.clone());
         let task = crate::liveness::watch(name, task);
         self.tasks.spawn(async move {
             // The `skep` binary aborts on a panic, but a program that embeds the agent may unwind.
             let reason = match AssertUnwindSafe(task).catch_unwind().await {
-                Ok(()) if may_end || stop.is_cancelled() => return,
+                Ok(()) if may_end || stop_token.is_cancelled() => return,
                 Ok(()) => format!("the {name} ended unexpectedly"),
                 Err(_) => format!("the {name} panicked"),
             };
             tracing::error!("{reason}");
-            failure.send_modify(|first_failure| _ = first_failure.get_or_insert(reason));
+            failure_sender.send_modify(|first_failure| _ = first_failure.get_or_insert(reason));
         });
     }
 

@@ -29,13 +29,19 @@ impl OverCapacity {
         };
         let mut services = BTreeSet::new();
         for node in nodes {
-            let current = tasks_over_capacity(view, node);
-            let previous =
-                if current.is_empty() { self.0.remove(node) } else { self.0.insert(node.clone(), current.clone()) };
-            let previous = previous.unwrap_or_default();
-            let has_changed =
-                |(task, _): &(&TaskId, &ServiceId)| previous.contains_key(*task) != current.contains_key(*task);
-            services.extend(previous.iter().chain(&current).filter(has_changed).map(|(_, service)| service.clone()));
+            let current_excess = tasks_over_capacity(view, node);
+            let previous_excess = if current_excess.is_empty() {
+                self.0.remove(node)
+            } else {
+                self.0.insert(node.clone(), current_excess.clone())
+            };
+            let previous_excess = previous_excess.unwrap_or_default();
+            let has_changed = |(task, _): &(&TaskId, &ServiceId)| {
+                previous_excess.contains_key(*task) != current_excess.contains_key(*task)
+            };
+            services.extend(
+                previous_excess.iter().chain(&current_excess).filter(has_changed).map(|(_, service)| service.clone()),
+            );
         }
         services
     }
@@ -44,27 +50,27 @@ impl OverCapacity {
 /// The tasks that no longer fit; the oldest are kept. A global task still waiting for its node uses none of its
 /// resources.
 fn tasks_over_capacity(view: &View, node: &NodeId) -> BTreeMap<TaskId, ServiceId> {
-    let mut evicted = BTreeMap::new();
-    let Some(total) = view.nodes().get(node).and_then(|node| node.resources()) else { return evicted };
-    let tasks = || view.tasks_of_node(node).filter(|t| t.is_desired_to_run() && t.is_on_its_node());
-    let mut free = FreeResources::from_total(total);
+    let mut evicted_tasks = BTreeMap::new();
+    let Some(total_resources) = view.nodes().get(node).and_then(|node| node.resources()) else { return evicted_tasks };
+    let active_tasks = || view.tasks_of_node(node).filter(|t| t.is_desired_to_run() && t.is_on_its_node());
+    let mut free_resources = FreeResources::from_total(total_resources);
     let mut fits = |task: &Arc<Task>| {
-        let fits = free.has_capacity_for(task);
-        free.reserve_for_task(task);
+        let fits = free_resources.has_capacity_for(task);
+        free_resources.reserve_for_task(task);
         fits
     };
-    if tasks().all(&mut fits) {
-        return evicted;
+    if active_tasks().all(&mut fits) {
+        return evicted_tasks;
     }
-    let mut tasks: Vec<_> = tasks().collect();
-    tasks.sort_by(|a, b| a.creation_order_key().cmp(&b.creation_order_key()));
-    let mut free = FreeResources::from_total(total);
-    for task in tasks {
-        if free.has_capacity_for(task) {
-            free.reserve_for_task(task);
+    let mut active_tasks: Vec<_> = active_tasks().collect();
+    active_tasks.sort_by(|a, b| a.creation_order_key().cmp(&b.creation_order_key()));
+    let mut free_resources = FreeResources::from_total(total_resources);
+    for task in active_tasks {
+        if free_resources.has_capacity_for(task) {
+            free_resources.reserve_for_task(task);
         } else {
-            evicted.insert(task.id.clone(), task.service_id.clone());
+            evicted_tasks.insert(task.id.clone(), task.service_id.clone());
         }
     }
-    evicted
+    evicted_tasks
 }

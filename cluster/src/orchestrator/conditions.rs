@@ -16,7 +16,7 @@ pub(crate) const ANY_VERSION: u64 = u64::MAX;
 /// The prefix of the wait reason of a task whose dependency has failed. The cause follows it.
 pub(crate) const CANNOT_START: &str = "cannot start because ";
 
-/// The state of one dependency.
+/// Whether a service's `--after` dependency is met, may still be met, or has failed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Condition {
     Met,
@@ -42,8 +42,8 @@ pub(crate) fn check_dependency(view: &View, dependency: &Dependency, since_versi
             Phase::Active { .. } => true,
             Phase::Paused => service.meta.version > since_version,
         };
-    let ready = ready_slots(view, service, condition, only_new);
-    if has_enough_slots(view, service, condition, &ready) {
+    let ready_slot_ids = ready_slots(view, service, condition, only_new);
+    if has_enough_slots(view, service, condition, &ready_slot_ids) {
         return match only_new && may_yet_roll_back(view, service, condition) {
             true => Condition::Waiting(format!("{WAITS_FOR_SERVICE} {name} to finish its update")),
             false => Condition::Met,
@@ -52,18 +52,18 @@ pub(crate) fn check_dependency(view: &View, dependency: &Dependency, since_versi
     if only_new && matches!(service.update_state(), UpdateState::Paused | UpdateState::RollbackPaused) {
         return Condition::Failed(format!("the update of service {name} is paused"));
     }
-    if let Some(task) = find_final_failure(view, service, &ready) {
+    if let Some(task) = find_final_failure(view, service, &ready_slot_ids) {
         return Condition::Failed(match task.status.err.as_str() {
             "" => format!("service {name} has stopped and is not restarted"),
             error => format!("service {name} has failed: {error}"),
         });
     }
-    let goal = match condition {
+    let goal_verb = match condition {
         DependencyCondition::Started => "start",
         DependencyCondition::Healthy => "be healthy",
         DependencyCondition::Completed => "complete",
     };
-    Condition::Waiting(format!("{WAITS_FOR_SERVICE} {name} to {goal}"))
+    Condition::Waiting(format!("{WAITS_FOR_SERVICE} {name} to {goal_verb}"))
 }
 
 /// The service that a dependency names, unless it is being removed.
@@ -82,28 +82,34 @@ pub(super) fn rollback_cause(service: &Service) -> String {
 /// Whether all new tasks run, but a failure within the monitor period would still roll them back. A task that has only
 /// started is not awaited, since its health may depend on the waiting service.
 fn may_yet_roll_back(view: &View, service: &Service, condition: DependencyCondition) -> bool {
-    let healthy = DependencyCondition::Healthy;
+    let healthy_condition = DependencyCondition::Healthy;
     service.update_state() == UpdateState::Updating
         && service.spec.update.is_some_and(|config| config.failure_action == UpdateFailureAction::Rollback)
-        && (condition == healthy
+        && (condition == healthy_condition
             || service.spec.task.restart_policy().condition == RestartCondition::Any
-                && has_enough_slots(view, service, healthy, &ready_slots(view, service, healthy, true)))
+                && has_enough_slots(
+                    view,
+                    service,
+                    healthy_condition,
+                    &ready_slots(view, service, healthy_condition, true),
+                ))
 }
 
 /// The slots with a task that meets `condition`. With `only_new`, tasks that an update will replace do not count.
 fn ready_slots(view: &View, service: &Service, condition: DependencyCondition, only_new: bool) -> BTreeSet<TaskSlot> {
-    let tasks = || view.tasks_of_service(&service.id);
+    let service_tasks = || view.tasks_of_service(&service.id);
     let live_slots: BTreeSet<TaskSlot> =
-        tasks().filter(|task| task.state() <= TaskState::Running).map(|task| task.task_slot()).collect();
+        service_tasks().filter(|task| task.state() <= TaskState::Running).map(|task| task.task_slot()).collect();
     let has_one_try = service.spec.task.restart.is_some_and(|policy| policy.condition == RestartCondition::None);
     let has_run = |task: &Task| task.state() == TaskState::Complete || has_one_try && task.state() == TaskState::Failed;
-    let has_new_run = tasks().any(|task| has_run(task) && !view.is_task_outdated(service, task));
+    let has_new_run = service_tasks().any(|task| has_run(task) && !view.is_task_outdated(service, task));
     let awaits_update = |task: &Task| {
-        let is_skipped = view.node_of(task).is_some_and(|node| service.update_skips_slot(&task.task_slot(), node));
+        let update_skips_task =
+            view.node_of(task).is_some_and(|node| service.update_skips_slot(&task.task_slot(), node));
         // A paused update never replaces the other ended tasks, so do not wait for that. For a service whose tasks run once, the update is
         // paused as soon as the first new task ends.
         let is_reached = task.is_desired_to_run() || service.phase() != Phase::Paused || !has_new_run;
-        task.job_iteration.is_none() && is_reached && !is_skipped && view.is_task_outdated(service, task)
+        task.job_iteration.is_none() && is_reached && !update_skips_task && view.is_task_outdated(service, task)
     };
     let meets_condition = |task: &Task| match condition {
         _ if task.has_completed() => true,
@@ -116,41 +122,47 @@ fn ready_slots(view: &View, service: &Service, condition: DependencyCondition, o
         DependencyCondition::Healthy => task.is_running_as_desired(),
         DependencyCondition::Completed => false,
     };
-    let current_tasks = tasks().filter(|task| task.job_iteration == service.job_iteration());
+    let current_tasks = service_tasks().filter(|task| task.job_iteration == service.job_iteration());
     current_tasks.filter(|task| meets_condition(task)).map(|task| task.task_slot()).collect()
 }
 
-/// Whether every desired slot of the service is among the `ready` ones.
+/// Whether every desired slot of the service is in `ready_slots`.
 fn has_enough_slots(
     view: &View,
     service: &Service,
     condition: DependencyCondition,
-    ready: &BTreeSet<TaskSlot>,
+    ready_slots: &BTreeSet<TaskSlot>,
 ) -> bool {
-    let (iteration, count) = (service.job_iteration(), ready.len() as u64);
+    let (iteration, ready_count) = (service.job_iteration(), ready_slots.len() as u64);
     match service.spec.mode {
         mode if mode.is_job() && iteration.is_none() => false,
         _ if view.is_job_run_skipped(service) => true,
-        Mode::Replicated(replicas) => count >= service.effective_replicas(replicas),
+        Mode::Replicated(replicas) => ready_count >= service.effective_replicas(replicas),
         Mode::ReplicatedJob(job) => {
-            let total = service.job_status.map_or(0, |status| status.completions);
-            count >= if condition == DependencyCondition::Completed { total } else { total.min(job.max_concurrent) }
+            let total_completions = service.job_status.map_or(0, |status| status.completions);
+            ready_count
+                >= if condition == DependencyCondition::Completed {
+                    total_completions
+                } else {
+                    total_completions.min(job.max_concurrent)
+                }
         }
         Mode::Global | Mode::GlobalJob => {
-            let is_allowed = service.spec.task.constraint_filter();
-            let nodes = view.nodes().values().filter(|node| node.may_take_tasks() && is_allowed(node));
+            let meets_constraints = service.spec.task.constraint_filter();
+            let nodes = view.nodes().values().filter(|node| node.may_take_tasks() && meets_constraints(node));
             // A paused node finishes the tasks that it has started.
-            let started = view.tasks_of_service(&service.id).filter(|task| {
+            let started_tasks = view.tasks_of_service(&service.id).filter(|task| {
                 task.job_iteration == iteration && task.is_desired_to_run() && task_may_still_run(view, task)
             });
-            let mut desired = nodes.map(|node| TaskSlot::Node(node.id.clone())).chain(started.map(|it| it.task_slot()));
-            count > 0 && desired.all(|slot| ready.contains(&slot))
+            let mut desired =
+                nodes.map(|node| TaskSlot::Node(node.id.clone())).chain(started_tasks.map(|it| it.task_slot()));
+            ready_count > 0 && desired.all(|slot| ready_slots.contains(&slot))
         }
     }
 }
 
-/// The last task of a desired slot that is not `ready`, and that no restart, update or scheduled run will fill.
-fn find_final_failure<'a>(view: &'a View, service: &Service, ready: &BTreeSet<TaskSlot>) -> Option<&'a Task> {
+/// The last task of a desired slot that is not in `ready_slots`, and that no restart, update or scheduled run will fill.
+fn find_final_failure<'a>(view: &'a View, service: &Service, ready_slots: &BTreeSet<TaskSlot>) -> Option<&'a Task> {
     if service.spec.schedule.is_some() {
         return None;
     }
@@ -168,6 +180,6 @@ fn find_final_failure<'a>(view: &'a View, service: &Service, ready: &BTreeSet<Ta
         None => !view.is_task_outdated(service, task) && updated_in_place(service, task, view.node_of(task)).is_none(),
     };
     let slots = service_slots(view, service).into_iter().flat_map(Slot::split_by_iteration);
-    let unfilled_slots = slots.filter(|slot| !ready.contains(&slot.id) && stays_empty(slot));
+    let unfilled_slots = slots.filter(|slot| !ready_slots.contains(&slot.id) && stays_empty(slot));
     unfilled_slots.filter_map(|slot| slot.current_task()).find(|task| !task.is_desired_to_run() && is_current(task))
 }

@@ -19,14 +19,14 @@ pub(super) struct DirtySet {
 }
 
 impl DirtySet {
-    /// The services to reconcile now, including those in `changed` (`None`: all services).
+    /// The services to reconcile now, including those in `changed_services` (`None`: all services).
     pub(super) fn take_services_to_reconcile(
         &mut self,
         view: &View,
         now_ns: i64,
-        changed: Option<BTreeSet<ServiceId>>,
+        changed_services: Option<BTreeSet<ServiceId>>,
     ) -> BTreeSet<ServiceId> {
-        let Some(mut due_services) = changed else {
+        let Some(mut due_services) = changed_services else {
             *self = Self::default();
             return view.services().keys().chain(view.service_ids_with_tasks()).cloned().collect();
         };
@@ -54,7 +54,7 @@ impl DirtySet {
 
     /// When the next service is due, in nanoseconds since the epoch.
     pub(super) fn next_due_ns(&self) -> Option<i64> {
-        self.by_time.first().map(|(at, _)| *at)
+        self.by_time.first().map(|(due_ns, _)| *due_ns)
     }
 }
 
@@ -65,22 +65,22 @@ pub(super) fn services_affected_by_nodes(view: &View, changed_nodes: &BTreeSet<N
         return BTreeSet::new();
     }
     let is_drained = |availability| availability == NodeAvailability::Drain;
-    let drained = view.nodes().values().filter(|node| is_drained(node.spec.availability)).map(|node| &node.id);
-    let mut services = services_with_tasks_on(view, changed_nodes.iter().chain(drained));
+    let drained_nodes = view.nodes().values().filter(|node| is_drained(node.spec.availability)).map(|node| &node.id);
+    let mut services = services_with_tasks_on(view, changed_nodes.iter().chain(drained_nodes));
     let is_global = |service: &Service| matches!(service.spec.mode, Mode::Global | Mode::GlobalJob);
     let has_changed = |node: &String| changed_nodes.contains(node.as_str()) || view.find_rejoined_node(node).is_some();
-    let has_volumes = |service: &Service| service.volume_nodes.values().any(has_changed);
-    let global_or_pinned = view.services().values().filter(|service| is_global(service) || has_volumes(service));
+    let uses_changed_node = |service: &Service| service.volume_nodes.values().any(has_changed);
+    let global_or_pinned = view.services().values().filter(|service| is_global(service) || uses_changed_node(service));
     services.extend(global_or_pinned.map(|service| service.id.clone()));
     services
 }
 
-/// The services that depend on one of these. A removed service's name is unknown, so it matches every dependency.
+/// The services that depend on any of `services`. A removed service's name is unknown, so it matches every dependency.
 pub(super) fn dependent_services(view: &View, services: &BTreeSet<ServiceId>) -> BTreeSet<ServiceId> {
-    let is_named =
+    let matches_service_name =
         |name: &str| services.iter().any(|id| view.services().get(id).is_none_or(|service| service.name() == name));
     let is_dependent =
-        |service: &&Arc<Service>| service.spec.after.iter().any(|dependency| is_named(&dependency.service));
+        |service: &&Arc<Service>| service.spec.after.iter().any(|dependency| matches_service_name(&dependency.service));
     view.services_in_group(&ServiceGroup::Ordered).filter(is_dependent).map(|service| service.id.clone()).collect()
 }
 

@@ -68,7 +68,7 @@ pub(super) fn must_evict_task_now(context: &Context<'_>, task: &Task) -> bool {
 /// How many more of a service's tasks a drain may disrupt in this pass.
 #[derive(Debug)]
 pub(super) struct DisruptionBudget {
-    /// How many more slots may start moving.
+    /// How many more of the service's task slots may start moving off drained nodes.
     moves: usize,
     /// The number of running tasks that may still be stopped before their replacements run.
     stops: usize,
@@ -77,12 +77,17 @@ pub(super) struct DisruptionBudget {
 }
 
 impl DisruptionBudget {
-    /// The budget for a service with these slots and `vacant` unfilled ones.
-    pub(super) fn for_service(context: &Context<'_>, service: &Service, slots: &[Slot<'_>], vacant: usize) -> Self {
+    /// The budget for a service with these slots and `vacant_count` unfilled ones.
+    pub(super) fn for_service(
+        context: &Context<'_>,
+        service: &Service,
+        slots: &[Slot<'_>],
+        vacant_count: usize,
+    ) -> Self {
         let unavailable_limit = usize::try_from(max_unavailable(service)).unwrap_or(usize::MAX);
         let is_moving =
             |slot: &&Slot<'_>| slot.active_tasks().rev().skip(1).any(|task| is_moving_off_drained_node(context, task));
-        let unavailable_count = vacant + slots.iter().filter(|slot| !slot.has_running_task()).count();
+        let unavailable_count = vacant_count + slots.iter().filter(|slot| !slot.has_running_task()).count();
         Self {
             moves: unavailable_limit.max(1).saturating_sub(slots.iter().filter(is_moving).count()),
             stops: unavailable_limit.saturating_sub(unavailable_count),
@@ -90,7 +95,7 @@ impl DisruptionBudget {
         }
     }
 
-    /// Whether one more slot may start moving.
+    /// Takes one move from the disruption budget. Returns whether another task slot may start moving off its drained node.
     pub(super) fn try_reserve_task_move(&mut self) -> bool {
         try_decrement(&mut self.moves)
     }
@@ -132,7 +137,7 @@ pub(super) fn move_off_drained_node(
         .tasks
         .iter()
         .copied()
-        .filter(|other| other.creation_order_key() > task.creation_order_key())
+        .filter(|other_task| other_task.creation_order_key() > task.creation_order_key())
         .max_by(|a, b| a.creation_order_key().cmp(&b.creation_order_key()));
     let is_outdated = |task: &Task| context.view.is_task_outdated(service, task);
     let predecessor = last_attempt
@@ -158,14 +163,14 @@ pub(super) fn move_off_drained_node(
 pub(super) fn report_address_shortage(
     context: &Context<'_>,
     successor: &Task,
-    older: &[&Task],
+    older_tasks: &[&Task],
 ) -> Option<Vec<StoreAction>> {
     let awaits_address = successor.state() == TaskState::New && !successor.status.err.is_empty();
-    let affected = older.iter().filter(|task| {
+    let affected_tasks = older_tasks.iter().filter(|task| {
         (awaits_address || task.waits_out_reason() == Some(TaskReason::NoAddress))
             && is_moving_off_drained_node(context, task)
     });
-    let actions: Vec<_> = affected
+    let actions: Vec<_> = affected_tasks
         .flat_map(|task| {
             set_stay_reason(task, TaskReason::NoAddress, if awaits_address { STAYS_NO_ADDRESS } else { "" })
         })
@@ -175,8 +180,8 @@ pub(super) fn report_address_shortage(
 
 /// Sets or clears the reason why a running task is still on its node.
 pub(super) fn set_stay_reason(task: &Task, reason: TaskReason, text: &str) -> Vec<StoreAction> {
-    let differs = task.waits_out != text;
-    differs.then(|| update(task.clone().with_waits_out(reason, text))).into_iter().collect()
+    let reason_changed = task.waits_out != text;
+    reason_changed.then(|| update(task.clone().with_waits_out(reason, text))).into_iter().collect()
 }
 
 fn try_decrement(remaining: &mut usize) -> bool {

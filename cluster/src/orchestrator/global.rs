@@ -11,32 +11,32 @@ use crate::store::View;
 pub(crate) fn plan_global_slots<'a>(context: &Context<'_>, service: &Service, slots: Vec<Slot<'a>>) -> Plan<'a> {
     let rules = constraints::parse_stored_constraints(&service.spec.task.placement.constraints);
     let meets_constraints = |node: &Node| rules.iter().all(|rule| rule.matches(node));
-    let mut plan = Plan::default();
-    let mut filled = BTreeSet::new();
+    let mut slot_plan = Plan::default();
+    let mut filled_slots = BTreeSet::new();
     for slot in slots {
         let TaskSlot::Node(node_id) = &slot.id else {
-            plan.stop.extend(replicated::remove_slot_tasks(&slot));
+            slot_plan.stop.extend(replicated::remove_slot_tasks(&slot));
             continue;
         };
         match context.view.nodes().get(node_id) {
-            None => plan.stop.extend(replicated::remove_slot_tasks(&slot)),
+            None => slot_plan.stop.extend(replicated::remove_slot_tasks(&slot)),
             Some(node) if node.may_keep_tasks() && meets_constraints(node) => {
                 if is_slot_filled(&slot) {
-                    filled.insert(node_id.clone());
-                    plan.retained.push(slot);
+                    filled_slots.insert(node_id.clone());
+                    slot_plan.retained.push(slot);
                 }
             }
             Some(_) => {
-                plan.stop.extend(slot.active_tasks().map(|task| vec![shutdown_task_action(task, context.now_ns)]))
+                slot_plan.stop.extend(slot.active_tasks().map(|task| vec![shutdown_task_action(task, context.now_ns)]))
             }
         }
     }
     for node in context.view.nodes().values().filter(|node| node.may_take_tasks() && meets_constraints(node)) {
-        if !filled.contains(&node.id) {
-            plan.create.push(TaskSlot::Node(node.id.clone()));
+        if !filled_slots.contains(&node.id) {
+            slot_plan.create.push(TaskSlot::Node(node.id.clone()));
         }
     }
-    plan
+    slot_plan
 }
 
 /// Whether the service's constraints allow a task in this slot. A numbered slot names no node and always passes.
@@ -49,8 +49,8 @@ pub(super) fn constraints_allow_slot(view: &View, service: &Service, slot_id: &T
 /// Whether the slot has a task, or its task exited and the restart policy allows no replacement.
 pub(super) fn is_slot_filled(slot: &Slot<'_>) -> bool {
     slot.active_tasks().next().is_some()
-        || slot.tasks.last().is_some_and(|last| {
-            matches!(last.state(), TaskState::Complete | TaskState::Failed | TaskState::Rejected)
-                && !restart::restart_policy_allows_restart(last)
+        || slot.tasks.last().is_some_and(|last_task| {
+            matches!(last_task.state(), TaskState::Complete | TaskState::Failed | TaskState::Rejected)
+                && !restart::restart_policy_allows_restart(last_task)
         })
 }

@@ -16,8 +16,8 @@ use crate::model::{Mode, Node, Service, Task, TaskSlot, TaskState, constraints};
 pub(crate) fn plan_job_slots<'a>(context: &Context<'_>, service: &Service, slots: Vec<Slot<'a>>) -> Plan<'a> {
     let rules = constraints::parse_stored_constraints(&service.spec.task.placement.constraints);
     let meets_constraints = |node: &Node| rules.iter().all(|rule| rule.matches(node));
-    let mut plan = Plan::default();
-    let Some(iteration) = service.job_iteration() else { return plan };
+    let mut slot_plan = Plan::default();
+    let Some(iteration) = service.job_iteration() else { return slot_plan };
     let mut started_slots = BTreeSet::new();
     let mut active_count = 0;
     for slot in slots.into_iter().flat_map(Slot::split_by_iteration) {
@@ -26,70 +26,70 @@ pub(crate) fn plan_job_slots<'a>(context: &Context<'_>, service: &Service, slots
             TaskSlot::Node(id) => match context.view.nodes().get(id) {
                 Some(node) => node.may_keep_tasks() && meets_constraints(node),
                 None => {
-                    plan.stop.extend(replicated::remove_slot_tasks(&slot));
+                    slot_plan.stop.extend(replicated::remove_slot_tasks(&slot));
                     continue;
                 }
             },
         };
         if slot.tasks.iter().any(|task| task.job_iteration != Some(iteration)) {
-            plan_earlier_iteration(context, service, slot, &mut plan);
+            plan_earlier_iteration(context, service, slot, &mut slot_plan);
         } else if slot.tasks.iter().any(|task| task.has_completed()) {
             // Stop any retry in this slot. A node that was considered down may have completed the task after all, which makes the retry
             // unnecessary.
-            plan.stop.extend(shutdown_actions(context, slot.active_tasks().filter(|task| !task.has_completed())));
+            slot_plan.stop.extend(shutdown_actions(context, slot.active_tasks().filter(|task| !task.has_completed())));
             started_slots.insert(slot.id);
         } else if !is_placeable {
-            plan.stop.extend(shutdown_actions(context, slot.active_tasks()));
+            slot_plan.stop.extend(shutdown_actions(context, slot.active_tasks()));
         } else if matches!(slot.id, TaskSlot::Slot(_)) || global::is_slot_filled(&slot) {
             started_slots.insert(slot.id.clone());
             if slot.active_tasks().next().is_some() {
                 active_count += 1;
-                plan.retained.push(slot);
+                slot_plan.retained.push(slot);
             }
         }
     }
-    let is_free = |slot_id: &TaskSlot| !started_slots.contains(slot_id);
-    plan.create = match service.spec.mode {
+    let is_slot_free = |slot_id: &TaskSlot| !started_slots.contains(slot_id);
+    slot_plan.create = match service.spec.mode {
         _ if context.view.is_job_run_skipped(service) => Vec::new(),
         Mode::ReplicatedJob(job) => {
             let completions = service.job_status.map_or(0, |status| status.completions);
             // A scheduled run starts all its tasks at once.
             let concurrency = if service.spec.schedule.is_some() { completions } else { job.max_concurrent };
-            let free_slots = (1..=completions).map(TaskSlot::Slot).filter(is_free);
+            let free_slots = (1..=completions).map(TaskSlot::Slot).filter(is_slot_free);
             free_slots.take(usize::try_from(concurrency).unwrap_or(usize::MAX).saturating_sub(active_count)).collect()
         }
         _ => {
             let eligible_nodes =
                 context.view.nodes().values().filter(|node| node.may_take_tasks() && meets_constraints(node));
-            eligible_nodes.map(|node| TaskSlot::Node(node.id.clone())).filter(is_free).collect()
+            eligible_nodes.map(|node| TaskSlot::Node(node.id.clone())).filter(is_slot_free).collect()
         }
     };
-    plan
+    slot_plan
 }
 
-/// Plans a slot of an earlier iteration: stops it, or lets it finish if runs may overlap.
-fn plan_earlier_iteration<'a>(context: &Context<'_>, service: &Service, slot: Slot<'a>, plan: &mut Plan<'a>) {
+/// Plans a task slot from an earlier run of a job: stops its tasks, or lets them finish if runs may overlap.
+fn plan_earlier_iteration<'a>(context: &Context<'_>, service: &Service, slot: Slot<'a>, slot_plan: &mut Plan<'a>) {
     let is_scheduled = service.spec.schedule.is_some();
     // Runs with unlimited retries would pile up, so the current run counts as their next retry.
     let retries_forever = |task: &Task| {
         task.failures > 0 && task.desired_state == TaskState::Ready && task.spec.restart_policy().max_attempts == 0
     };
     // Runs that wait for another service would pile up too.
-    let is_over = slot.tasks.iter().any(|task| task.has_completed())
+    let is_slot_finished = slot.tasks.iter().any(|task| task.has_completed())
         || slot.active_tasks().any(|task| retries_forever(task) || !task.waits_for.is_empty());
-    let may_continue = service.allows_overlapping_runs() && !is_over;
+    let may_continue = service.allows_overlapping_runs() && !is_slot_finished;
     let is_late = |task: &&Task| {
         is_scheduled
             && task.state() < TaskState::Assigned
             && !(may_continue && task.status.err.is_empty())
             && !retries_forever(task)
     };
-    let (late, others): (Vec<&Task>, Vec<&Task>) = slot.active_tasks().partition(is_late);
-    plan.stop.extend(late.iter().map(|task| vec![schedule::mark_task_missed(task, context.now_ns)]));
+    let (late_tasks, other_tasks): (Vec<&Task>, Vec<&Task>) = slot.active_tasks().partition(is_late);
+    slot_plan.stop.extend(late_tasks.iter().map(|task| vec![schedule::mark_task_missed(task, context.now_ns)]));
     match may_continue {
-        true if late.is_empty() && !others.is_empty() => plan.retained.push(slot),
+        true if late_tasks.is_empty() && !other_tasks.is_empty() => slot_plan.retained.push(slot),
         true => {}
-        false => plan.stop.extend(shutdown_actions(context, others)),
+        false => slot_plan.stop.extend(shutdown_actions(context, other_tasks)),
     }
 }
 
@@ -104,6 +104,6 @@ pub(super) fn slots_still_running(context: &Context<'_>, service: &Service) -> B
 
 /// The changes that shut down those of `tasks` that are still desired.
 fn shutdown_actions<'a>(context: &Context<'_>, tasks: impl IntoIterator<Item = &'a Task>) -> Vec<Vec<StoreAction>> {
-    let active = tasks.into_iter().filter(|task| task.is_desired_to_run());
-    active.map(|task| vec![shutdown_task_action(task, context.now_ns)]).collect()
+    let active_tasks = tasks.into_iter().filter(|task| task.is_desired_to_run());
+    active_tasks.map(|task| vec![shutdown_task_action(task, context.now_ns)]).collect()
 }

@@ -70,24 +70,24 @@ impl Reconciler for Orchestrator {
         self.reader = ChangeReader::default();
     }
 
-    fn decide(&mut self, view: &View, now_ns: i64, ids: IdSource<'_>) -> Decision {
+    fn decide(&mut self, view: &View, now_ns: i64, id_source: IdSource<'_>) -> Decision {
         // The clock may have been set back.
         self.leader_since_ns = self.leader_since_ns.min(now_ns);
         let changes = self.reader.read_changes(view, now_ns);
         let capacity_changed =
             self.over_capacity.recheck_node_capacity(view, changes.as_ref().map(|changes| &changes.nodes));
         // The swarm's default volume affinity concerns every service.
-        let changed = changes.filter(|changes| !changes.cluster).map(|changes| {
-            let mut changed = dirty_set::services_affected_by_nodes(view, &changes.altered);
-            changed.extend(changes.services);
-            changed.extend(capacity_changed);
+        let changed_services = changes.filter(|changes| !changes.cluster).map(|changes| {
+            let mut changed_services = dirty_set::services_affected_by_nodes(view, &changes.altered);
+            changed_services.extend(changes.services);
+            changed_services.extend(capacity_changed);
             // `changes.volumes` is also set when store records change, and those records hold back or admit services.
             if changes.volumes {
-                changed.extend(self.held.iter().cloned());
+                changed_services.extend(self.held.iter().cloned());
             }
-            let dependents = dirty_set::dependent_services(view, &changed);
-            changed.extend(dependents);
-            changed
+            let dependents = dirty_set::dependent_services(view, &changed_services);
+            changed_services.extend(dependents);
+            changed_services
         });
         let context = Context {
             view,
@@ -97,15 +97,15 @@ impl Reconciler for Orchestrator {
             over_capacity: &self.over_capacity,
         };
         let mut decision = Decision::default();
-        for id in self.attention.take_services_to_reconcile(view, now_ns, changed) {
+        for id in self.attention.take_services_to_reconcile(view, now_ns, changed_services) {
             self.held.remove(&id);
             let Some(service) = view.services().get(&id).filter(|service| !service.pending_delete) else { continue };
             let mut service_decision = Decision::default();
-            let order = StartOrder::for_service(&context, service);
-            if order.stand_in.is_some() || order.hold_reason.is_some() {
+            let start_order = StartOrder::for_service(&context, service);
+            if start_order.stand_in.is_some() || start_order.hold_reason.is_some() {
                 self.held.insert(id.clone());
             }
-            reconcile_service(&context, service, &order, ids, &mut service_decision);
+            reconcile_service(&context, service, &start_order, id_source, &mut service_decision);
             self.attention.record_decision(id, &service_decision);
             decision.merge_decision(service_decision);
         }
@@ -117,9 +117,9 @@ impl Reconciler for Orchestrator {
 /// Inputs shared by all decisions of one reconciliation pass.
 #[derive(Debug)]
 pub(crate) struct Context<'a> {
-    /// The committed state.
+    /// The committed cluster state.
     pub view: &'a View,
-    /// Nanoseconds since the epoch.
+    /// The current time, in nanoseconds since the epoch.
     pub now_ns: i64,
     /// When this manager became leader or its clock last jumped, in nanoseconds since the epoch.
     pub leader_since_ns: i64,
@@ -131,66 +131,67 @@ pub(crate) struct Context<'a> {
 
 fn reconcile_service(
     context: &Context<'_>,
-    stored: &Service,
-    order: &StartOrder,
+    stored_service: &Service,
+    start_order: &StartOrder,
     ids: IdSource<'_>,
     decision: &mut Decision,
 ) {
     let action_group =
-        Vec::from_iter(order.admission.clone().into_iter().chain(order.changed.clone().map(store_update)));
+        Vec::from_iter(start_order.admission.clone().into_iter().chain(start_order.changed.clone().map(store_update)));
     if !action_group.is_empty() {
         decision.changes.push(action_group);
     }
-    if order.changed.is_some() || schedule::start_due_run(context, stored, ids, decision) {
+    if start_order.changed.is_some() || schedule::start_due_run(context, stored_service, ids, decision) {
         return;
     }
-    // New tasks are created from `service`. Changes to the service object and in-place task updates are based on `stored`.
-    let service = order.stand_in.as_ref().unwrap_or(stored);
+    // New tasks are created from `service`. Changes to the service object and in-place task updates are based on `stored_service`.
+    let service = start_order.stand_in.as_ref().unwrap_or(stored_service);
     let slots = slots::service_slots(context.view, service);
     if clamp_future_timestamps(context, service, &slots, decision) {
         return;
     }
-    if let Some(changed) = volumes::sync_volume_nodes(context, stored, &slots) {
-        decision.push_action(store_update(changed));
+    if let Some(updated_service) = volumes::sync_volume_nodes(context, stored_service, &slots) {
+        decision.push_action(store_update(updated_service));
         return;
     }
-    let active: Vec<&Task> = slots.iter().flat_map(slots::Slot::active_tasks).collect();
-    let limited = within_new_limit(stored, &active, |task| context.view.node_of(task));
-    if !limited.is_empty() && !service.spec.mode.is_job() {
-        limited.into_iter().for_each(|task| decision.push_action(store_update(task)));
+    let active_tasks: Vec<&Task> = slots.iter().flat_map(slots::Slot::active_tasks).collect();
+    let tasks_within_limit = within_new_limit(stored_service, &active_tasks, |task| context.view.node_of(task));
+    if !tasks_within_limit.is_empty() && !service.spec.mode.is_job() {
+        tasks_within_limit.into_iter().for_each(|task| decision.push_action(store_update(task)));
         return;
     }
-    let stopping = slots::stopping_slots(context.view, service);
-    let plan = match service.spec.mode {
+    let stop_timeouts = slots::stopping_slots(context.view, service);
+    let slot_plan = match service.spec.mode {
         Mode::Global => global::plan_global_slots(context, service, slots),
         Mode::Replicated(replicas) => replicated::plan_replicated_slots(context, service, replicas, slots),
         Mode::ReplicatedJob(_) | Mode::GlobalJob => jobs::plan_job_slots(context, service, slots),
     };
-    if let Some(changed) = volumes::sync_volume_order(stored, &plan) {
-        decision.push_action(store_update(changed));
+    if let Some(updated_service) = volumes::sync_volume_order(stored_service, &slot_plan) {
+        decision.push_action(store_update(updated_service));
         return;
     }
-    let (updates, service_change) = match service.spec.mode.is_job() || order.stand_in.is_some() {
+    let (slots_to_update, service_change) = match service.spec.mode.is_job() || start_order.stand_in.is_some() {
         // A changed job restarts instead of getting a rolling update.
         true => (BTreeSet::new(), None),
-        false => update::plan_rolling_update(context, service, &plan.retained, decision),
+        false => update::plan_rolling_update(context, service, &slot_plan.retained, decision),
     };
-    if let Some(changed) = service_change {
-        decision.push_action(store_update(changed));
+    if let Some(updated_service) = service_change {
+        decision.push_action(store_update(updated_service));
         return;
     }
-    for action_group in plan.stop {
+    for action_group in slot_plan.stop {
         decision.changes.push(action_group);
     }
-    let occupied = single::occupied_slots(context, service);
-    let mut budget = drain::DisruptionBudget::for_service(context, service, &plan.retained, plan.create.len());
+    let slot_occupants = single::occupied_slots(context, service);
+    let mut disruption_budget =
+        drain::DisruptionBudget::for_service(context, service, &slot_plan.retained, slot_plan.create.len());
     // During a canary update, new slots get the pre-update spec, so that scaling up does not enlarge the canary.
     let pre_update_service = service.with_pre_update_spec(context.view.has_failed_update(service, context.now_ns));
-    let pre_update_service = pre_update_service.filter(|_| order.hold_reason.is_none());
+    let pre_update_service = pre_update_service.filter(|_| start_order.hold_reason.is_none());
     let still_running =
-        if plan.create.is_empty() { BTreeSet::new() } else { jobs::slots_still_running(context, service) };
-    for slot_id in plan.create {
-        let must_wait = stopping.contains_key(&slot_id) || still_running.contains(&slot_id);
+        if slot_plan.create.is_empty() { BTreeSet::new() } else { jobs::slots_still_running(context, service) };
+    for slot_id in slot_plan.create {
+        let must_wait = stop_timeouts.contains_key(&slot_id) || still_running.contains(&slot_id);
         if pre_update_service.as_ref().is_some_and(|pre_update_service| {
             !global::constraints_allow_slot(context.view, pre_update_service, &slot_id)
         }) {
@@ -198,20 +199,21 @@ fn reconcile_service(
         }
         let service = pre_update_service.as_ref().unwrap_or(service);
         decision.push_action(task::create_task_action(
-            order.hold_task_for_dependencies(task::new_task_for_slot(context, service, &slot_id, must_wait, ids)),
+            start_order.hold_task_for_dependencies(task::new_task_for_slot(context, service, &slot_id, must_wait, ids)),
         ));
     }
-    for slot in &plan.retained {
-        if update_tasks_in_place(context, stored, slot, decision) {
+    for slot in &slot_plan.retained {
+        if update_tasks_in_place(context, stored_service, slot, decision) {
             continue;
         }
-        let inputs = restart::SlotInputs {
-            replace: updates.contains(&slot.id),
-            stopping_ns: stopping.get(&slot.id).copied(),
-            order,
-            occupant: occupied.get(&slot.id),
+        let slot_inputs = restart::SlotInputs {
+            replace: slots_to_update.contains(&slot.id),
+            stopping_ns: stop_timeouts.get(&slot.id).copied(),
+            order: start_order,
+            occupant: slot_occupants.get(&slot.id),
         };
-        let action_group = restart::reconcile_slot(context, service, slot, inputs, &mut budget, ids, decision);
+        let action_group =
+            restart::reconcile_slot(context, service, slot, slot_inputs, &mut disruption_budget, ids, decision);
         if !action_group.is_empty() {
             decision.changes.push(action_group);
         }
@@ -245,16 +247,16 @@ fn clamp_future_timestamps(
     let is_updating = service.phase().is_active();
     let tasks = slots.iter().flat_map(|slot| &slot.tasks);
     let timed_tasks = tasks.filter(|task| is_updating || task.desired_state == TaskState::Ready);
-    let clamped: Vec<Task> = timed_tasks.filter_map(|task| task.clamp_timestamps(context.now_ns)).collect();
-    let any_clamped = !clamped.is_empty();
-    clamped.into_iter().for_each(|task| decision.push_action(store_update(task)));
+    let clamped_tasks: Vec<Task> = timed_tasks.filter_map(|task| task.clamp_timestamps(context.now_ns)).collect();
+    let any_clamped = !clamped_tasks.is_empty();
+    clamped_tasks.into_iter().for_each(|task| decision.push_action(store_update(task)));
     any_clamped
 }
 
 /// The difference between a service's desired and existing slots.
 #[derive(Debug, Default)]
 pub(crate) struct Plan<'a> {
-    /// Slots that stay.
+    /// The service's existing replica slots that are retained.
     pub retained: Vec<slots::Slot<'a>>,
     /// Slots that need a new task.
     pub create: Vec<TaskSlot>,
@@ -264,9 +266,9 @@ pub(crate) struct Plan<'a> {
 
 /// The action that shuts down a task. An unassigned task ends immediately and releases its addresses.
 pub(crate) fn shutdown_task_action(task: &Task, now_ns: i64) -> StoreAction {
-    let unassigned = task.state() < TaskState::Assigned;
-    let ended = unassigned.then(|| task.with_later_state(TaskState::Shutdown, "shutdown", now_ns)).flatten();
-    set_desired_state_action(ended.as_ref().unwrap_or(task), TaskState::Shutdown)
+    let is_unassigned = task.state() < TaskState::Assigned;
+    let ended_task = is_unassigned.then(|| task.with_later_state(TaskState::Shutdown, "shutdown", now_ns)).flatten();
+    set_desired_state_action(ended_task.as_ref().unwrap_or(task), TaskState::Shutdown)
 }
 
 /// The actions that stop a task and create its replacement, whatever its restart policy says and without using a restart attempt.

@@ -17,7 +17,7 @@ use crate::store::{AdmissionState, View, WAITS_FOR_SERVICE};
 /// The suffix of a paused update's message if the dependency can still meet its condition.
 const CONTINUES_LATER: &str = ". It continues when that service recovers, and `service rollback` cancels it";
 
-/// What a service's dependencies allow in this pass.
+/// Which of a service's tasks may start in this reconciliation pass, given its `--after` dependencies.
 #[derive(Debug, Default)]
 pub(super) struct StartOrder {
     /// The substitute service, with the previous spec, from which tasks are created while the current spec is withheld.
@@ -33,26 +33,26 @@ pub(super) struct StartOrder {
 impl StartOrder {
     pub(super) fn for_service(context: &Context<'_>, service: &Service) -> Self {
         let view = context.view;
-        let state = view.admission(service);
-        if state == AdmissionState::Admitted {
+        let admission_state = view.admission(service);
+        if admission_state == AdmissionState::Admitted {
             return Self::admitted(view, service);
         }
-        let keeps_previous = state == AdmissionState::Withheld && keeps_previous_spec(view, service);
-        let is_rolling = keeps_previous && !service.spec.mode.is_job();
-        if is_rolling && service.phase() == Phase::Paused && !continues_later(service) {
+        let keeps_previous = admission_state == AdmissionState::Withheld && keeps_previous_spec(view, service);
+        let is_rolling_update = keeps_previous && !service.spec.mode.is_job();
+        if is_rolling_update && service.phase() == Phase::Paused && !continues_later(service) {
             return Self::withheld(view, service, None);
         }
-        let release_hold = (state == AdmissionState::Never).then(|| view.release_hold_reason(service));
-        let condition = match (check_all_dependencies(view, service, is_rolling), release_hold.flatten()) {
+        let release_hold = (admission_state == AdmissionState::Never).then(|| view.release_hold_reason(service));
+        let condition = match (check_all_dependencies(view, service, is_rolling_update), release_hold.flatten()) {
             (Condition::Met, Some(reason)) => Condition::Waiting(reason.to_owned()),
             (condition, _) => condition,
         };
         match condition {
             Condition::Met => Self::admitted(view, service),
-            Condition::Waiting(reason) if is_rolling => {
+            Condition::Waiting(reason) if is_rolling_update => {
                 Self::withheld(view, service, Some(with_waiting_status(context, service, &reason)))
             }
-            Condition::Failed(cause) if is_rolling => {
+            Condition::Failed(cause) if is_rolling_update => {
                 Self::withheld(view, service, Some(with_failed_status(context, service, &cause)))
             }
             _ if keeps_previous => Self::withheld(view, service, None),
@@ -71,13 +71,13 @@ impl StartOrder {
         }
     }
 
-    fn withheld(view: &View, service: &Service, changed: Option<Service>) -> Self {
-        let stand_in = view.admitted_service(service).into_owned();
+    fn withheld(view: &View, service: &Service, updated_service: Option<Service>) -> Self {
+        let admitted_service = view.admitted_service(service).into_owned();
         Self {
-            hold_reason: fresh_start_hold_reason(view, &stand_in),
-            stand_in: Some(stand_in),
+            hold_reason: fresh_start_hold_reason(view, &admitted_service),
+            stand_in: Some(admitted_service),
             admission: None,
-            changed: changed.filter(|changed| changed.update_status != service.update_status),
+            changed: updated_service.filter(|updated_service| updated_service.update_status != service.update_status),
         }
     }
 
@@ -96,8 +96,11 @@ fn keeps_previous_spec(view: &View, service: &Service) -> bool {
     if service.spec.schedule.is_none() {
         return service.has_waiting_status() || service.phase() == Phase::Paused || !is_scaled_to_zero(view, service);
     }
-    let forced = service.spec.task.force_update;
-    let is_forced = service.previous_spec.as_ref().is_some_and(|previous| previous.task.force_update < forced);
+    let force_update_count = service.spec.task.force_update;
+    let is_forced = service
+        .previous_spec
+        .as_ref()
+        .is_some_and(|previous_spec| previous_spec.task.force_update < force_update_count);
     // Tasks created since the update, but not for the current run, show that the forced run is over.
     let is_earlier_run = |task: &Task| {
         task.made_at_version >= service.spec_version
@@ -126,8 +129,9 @@ fn fresh_start_hold_reason(view: &View, service: &Service) -> Option<(TaskReason
     if service.spec.after.is_empty() || service.spec.schedule.is_none() && !is_scaled_up() {
         return None;
     }
-    let is_awaited =
-        |dependency: &&Dependency| find_dependency(view, dependency).is_none_or(|other| !other.is_one_time_job());
+    let is_awaited = |dependency: &&Dependency| {
+        find_dependency(view, dependency).is_none_or(|required_service| !required_service.is_one_time_job())
+    };
     service
         .spec
         .after
@@ -144,36 +148,41 @@ fn to_hold_reason(condition: Condition) -> Option<(TaskReason, String)> {
     }
 }
 
-/// The first failed condition, or else the first unmet one. Only a rolling update waits for a canary's promotion.
-fn check_all_dependencies(view: &View, service: &Service, is_rolling: bool) -> Condition {
+/// Returns the first failed dependency condition, or else the first unmet one. Only a rolling update waits for a dependency's canary to be
+/// promoted.
+fn check_all_dependencies(view: &View, service: &Service, is_rolling_update: bool) -> Condition {
     if let Some(required_service) = find_rolled_back_dependency(view, service) {
         return Condition::Failed(rollback_cause(required_service));
     }
-    let mut result = Condition::Met;
+    let mut overall_condition = Condition::Met;
     for dependency in &service.spec.after {
         let required_service = find_dependency(view, dependency);
-        let accepts_old = !is_rolling
+        let accepts_old = !is_rolling_update
             && required_service.is_some_and(|required_service| required_service.unpromoted_canary_count().is_some());
         let since_version = if accepts_old { ANY_VERSION } else { service.update_start_spec_version() };
         match check_dependency(view, dependency, since_version) {
             Condition::Met => {}
-            failed @ Condition::Failed(_) => return failed,
-            waiting => match required_service.and_then(|required_service| inherited_failure(view, required_service)) {
-                Some(cause) => return Condition::Failed(cause.to_owned()),
-                None if result == Condition::Met => result = waiting,
-                None => {}
-            },
+            failed_condition @ Condition::Failed(_) => return failed_condition,
+            unmet_condition => {
+                match required_service.and_then(|required_service| inherited_failure(view, required_service)) {
+                    Some(cause) => return Condition::Failed(cause.to_owned()),
+                    None if overall_condition == Condition::Met => overall_condition = unmet_condition,
+                    None => {}
+                }
+            }
         }
     }
-    result
+    overall_condition
 }
 
 /// A dependency that was rolled back after the service got its spec.
 fn find_rolled_back_dependency<'a>(view: &'a View, service: &Service) -> Option<&'a Service> {
     let since_version = service.update_start_spec_version();
-    service.spec.after.iter().filter_map(|dependency| find_dependency(view, dependency)).find(|other| {
-        is_rolled_back_since(other, since_version)
-            || view.current_admission(other).is_some_and(|it| it.is_rollback && it.spec_version > since_version)
+    service.spec.after.iter().filter_map(|dependency| find_dependency(view, dependency)).find(|required_service| {
+        is_rolled_back_since(required_service, since_version)
+            || view
+                .current_admission(required_service)
+                .is_some_and(|it| it.is_rollback && it.spec_version > since_version)
     })
 }
 

@@ -35,12 +35,12 @@ impl Reconciler for Reaper {
     fn decide(&mut self, view: &View, now_ns: i64, _: IdSource<'_>) -> Decision {
         // The history limit is a cluster setting, so a cluster change requires a full pass.
         let changes = self.reader.read_changes(view, now_ns).filter(|changes| !changes.cluster);
-        let changed = changes.map(|mut changes| {
+        let changed_services = changes.map(|mut changes| {
             changes.services.extend(services_with_tasks_on(view, changes.altered.iter()));
             changes.services
         });
         let mut decision = Decision::default();
-        for id in self.attention.take_services_to_reconcile(view, now_ns, changed) {
+        for id in self.attention.take_services_to_reconcile(view, now_ns, changed_services) {
             let service_decision = reap_service(view, &id, now_ns);
             self.attention.record_decision(id, &service_decision);
             decision.merge_decision(service_decision);
@@ -83,25 +83,25 @@ impl Reconciler for Reaper {
 /// Decides what to remove of a service, which may itself be gone already.
 fn reap_service(view: &View, id: &ServiceId, now_ns: i64) -> Decision {
     let mut decision = Decision::default();
-    let mut done = BTreeSet::new();
+    let mut handled_tasks = BTreeSet::new();
     let service = view.services().get(id);
-    let is_gone = !id.is_empty() && service.is_none_or(|service| service.pending_delete);
+    let is_service_removed = !id.is_empty() && service.is_none_or(|service| service.pending_delete);
     for task in view.tasks_of_service(id) {
         let remembered_until_ns = orphan_retention_deadline_ns(view, task).filter(|until_ns| now_ns < *until_ns);
         remembered_until_ns.into_iter().for_each(|until_ns| decision.schedule_wakeup(until_ns));
         if is_task_removable(task) && remembered_until_ns.is_none() {
             decision.push_action(remove(ObjectKind::Task, task.id.as_str()));
-        } else if let Some(changed) = orphan_task_if_node_lost(view, task, now_ns, &mut decision) {
-            decision.push_action(update(changed));
-        } else if is_gone && task.desired_state != TaskState::Remove {
+        } else if let Some(updated_task) = orphan_task_if_node_lost(view, task, now_ns, &mut decision) {
+            decision.push_action(update(updated_task));
+        } else if is_service_removed && task.desired_state != TaskState::Remove {
             decision.push_action(super::set_desired_state_action(task, TaskState::Remove));
-        } else if let Some(changed) = remembered_until_ns.and_then(|_| task.clamp_timestamps(now_ns)) {
+        } else if let Some(updated_task) = remembered_until_ns.and_then(|_| task.clamp_timestamps(now_ns)) {
             // Clamp a task timestamp that is in the future, because the next task's wait is measured from it.
-            decision.push_action(update(changed));
+            decision.push_action(update(updated_task));
         } else {
             continue;
         }
-        done.insert(task.id.as_str());
+        handled_tasks.insert(task.id.as_str());
     }
     let Some(service) = service else { return decision };
     if service.pending_delete {
@@ -111,10 +111,12 @@ fn reap_service(view: &View, id: &ServiceId, now_ns: i64) -> Decision {
         return decision;
     }
     let limit = view.cluster().map_or(HISTORY_DEFAULT, |cluster| Cluster::history_limit(cluster));
-    let is_limited = limit >= 0 || service.spec.schedule.as_ref().is_some_and(|schedule| schedule.history.is_some());
-    let surplus = if is_limited { tasks_beyond_history_limit(view, service, limit, now_ns) } else { Vec::new() };
-    for task in surplus {
-        if done.insert(task.id.as_str()) {
+    let has_history_limit =
+        limit >= 0 || service.spec.schedule.as_ref().is_some_and(|schedule| schedule.history.is_some());
+    let surplus_tasks =
+        if has_history_limit { tasks_beyond_history_limit(view, service, limit, now_ns) } else { Vec::new() };
+    for task in surplus_tasks {
+        if handled_tasks.insert(task.id.as_str()) {
             decision.push_action(remove(ObjectKind::Task, task.id.as_str()));
         }
     }
@@ -142,42 +144,43 @@ fn orphan_task_if_node_lost(view: &View, task: &Task, now_ns: i64, decision: &mu
         }
     }
     let message = "task orphaned: its node left or has been down for a day";
-    let mut orphan = task.with_later_state(TaskState::Orphaned, message, now_ns)?;
+    let mut orphaned_task = task.with_later_state(TaskState::Orphaned, message, now_ns)?;
     // Preserve the reason why the task did not run.
     if let Some(reason) = task.error_reason() {
-        orphan = orphan.with_error(reason, &task.status.err);
+        orphaned_task = orphaned_task.with_error(reason, &task.status.err);
     }
     if task.slot == 0 && !view.nodes().contains_key(&task.node_id) {
-        orphan.desired_state = TaskState::Remove;
+        orphaned_task.desired_state = TaskState::Remove;
     }
-    Some(orphan)
+    Some(orphaned_task)
 }
 
 /// The oldest tasks beyond their slot's history limit, excluding any that may be running or is the slot's current task.
-fn tasks_beyond_history_limit<'a>(view: &'a View, service: &Service, limit: i64, now_ns: i64) -> Vec<&'a Task> {
-    let limit = usize::try_from(limit).unwrap_or(usize::MAX);
+fn tasks_beyond_history_limit<'a>(view: &'a View, service: &Service, history_limit: i64, now_ns: i64) -> Vec<&'a Task> {
+    let history_limit = usize::try_from(history_limit).unwrap_or(usize::MAX);
     let mut slots = service_slots(view, service);
-    let mut surplus = Vec::new();
+    let mut surplus_tasks = Vec::new();
     if let Some(schedule) = &service.spec.schedule {
-        let runs = schedule.history.map_or(limit, |runs| usize::try_from(runs).unwrap_or(usize::MAX));
-        surplus = expired_run_tasks(view, service, runs);
+        let runs_to_keep =
+            schedule.history.map_or(history_limit, |runs_to_keep| usize::try_from(runs_to_keep).unwrap_or(usize::MAX));
+        surplus_tasks = expired_run_tasks(view, service, runs_to_keep);
         slots = slots.into_iter().flat_map(Slot::split_by_iteration).collect();
     }
     // An active update needs the tasks that it replaced to evaluate its progress.
-    let limit = if service.phase().is_active() { limit.max(2) } else { limit };
+    let history_limit = if service.phase().is_active() { history_limit.max(2) } else { history_limit };
     for slot in slots {
         let current_id = slot.current_task().map(|t| t.id.as_str());
         // Keep the newest task, because it determines when the next is created, even if an older one still runs.
         let newest_id =
             slot.tasks.iter().max_by(|a, b| a.creation_order_key().cmp(&b.creation_order_key())).map(|t| t.id.as_str());
         // Keep the last task that had addresses: it shows the allocator that the slot has a claim to an address.
-        let is_waiting = slot.tasks.iter().any(|t| t.is_desired_to_run() && t.state() == TaskState::New);
-        let tasks_with_addresses = slot.tasks.iter().filter(|t| is_waiting && !t.networks.is_empty());
+        let awaits_allocation = slot.tasks.iter().any(|t| t.is_desired_to_run() && t.state() == TaskState::New);
+        let tasks_with_addresses = slot.tasks.iter().filter(|t| awaits_allocation && !t.networks.is_empty());
         let address_holder_id = tasks_with_addresses
             .max_by(|a, b| a.creation_order_key().cmp(&b.creation_order_key()))
             .map(|t| t.id.as_str());
-        let limit = slot_history_limit(&slot, limit);
-        let mut dead: Vec<&Task> = slot
+        let history_limit = slot_history_limit(&slot, history_limit);
+        let mut dead_tasks: Vec<&Task> = slot
             .tasks
             .iter()
             .copied()
@@ -190,21 +193,24 @@ fn tasks_beyond_history_limit<'a>(view: &'a View, service: &Service, limit: i64,
             // Keep a job's completed tasks, or it would run them again.
             .filter(|t| !t.has_completed() || t.job_iteration != service.job_iteration())
             .collect();
-        dead.sort_by(|a, b| a.creation_order_key().cmp(&b.creation_order_key()));
-        let excess = slot.tasks.len().saturating_sub(limit).min(dead.len());
-        surplus.extend(dead.into_iter().take(excess));
+        dead_tasks.sort_by(|a, b| a.creation_order_key().cmp(&b.creation_order_key()));
+        let excess_count = slot.tasks.len().saturating_sub(history_limit).min(dead_tasks.len());
+        surplus_tasks.extend(dead_tasks.into_iter().take(excess_count));
     }
-    surplus
+    surplus_tasks
 }
 
 /// The finished tasks of scheduled runs older than the last `history_limit`.
 fn expired_run_tasks<'a>(view: &'a View, service: &Service, history_limit: usize) -> Vec<&'a Task> {
-    let tasks = || view.tasks_of_service(&service.id).map(AsRef::as_ref);
-    let past_runs = tasks().filter_map(|task: &Task| task.job_iteration);
+    let service_tasks = || view.tasks_of_service(&service.id).map(AsRef::as_ref);
+    let past_runs = service_tasks().filter_map(|task: &Task| task.job_iteration);
     let past_runs: BTreeSet<u64> = past_runs.filter(|run| Some(*run) != service.job_iteration()).collect();
     let expired_runs: BTreeSet<u64> = past_runs.into_iter().rev().skip(history_limit).collect();
-    let is_over = |task: &&Task| !task.is_desired_to_run() && !task.is_on_its_node();
-    tasks().filter(|task| task.job_iteration.is_some_and(|run| expired_runs.contains(&run))).filter(is_over).collect()
+    let has_stopped = |task: &&Task| !task.is_desired_to_run() && !task.is_on_its_node();
+    service_tasks()
+        .filter(|task| task.job_iteration.is_some_and(|run| expired_runs.contains(&run)))
+        .filter(has_stopped)
+        .collect()
 }
 
 /// With a restart limit, the history is long enough to show every attempt.

@@ -9,46 +9,48 @@ use crate::model::{NodeId, Phase, Service, Task, TaskSlot, TaskState};
 use crate::reconciler::{Decision, IdSource};
 use crate::store::update;
 
-/// Plans the changes for a moving slot whose `newest` task is not lost. `older` are its other active tasks.
+/// Plans the changes for a slot that is moving to another node and whose `newest_task` is not lost. `older_tasks` are the slot's other
+/// active tasks.
 pub(super) fn plan_task_move(
     context: &Context<'_>,
     service: &Service,
     slot_id: &TaskSlot,
-    newest: &Task,
-    older: &[&Task],
+    newest_task: &Task,
+    older_tasks: &[&Task],
     ids: IdSource<'_>,
     decision: &mut Decision,
 ) -> Option<Vec<StoreAction>> {
-    let is_pending_move = newest.node_id.is_empty() && !newest.preferred_node.is_empty();
+    let is_pending_move = newest_task.node_id.is_empty() && !newest_task.preferred_node.is_empty();
     // The scheduler has rejected the preferred node, or no address is free.
-    let is_unschedulable = is_pending_move && newest.state() < TaskState::Assigned && !newest.status.err.is_empty();
-    if older.is_empty() && is_unschedulable {
+    let is_unschedulable =
+        is_pending_move && newest_task.state() < TaskState::Assigned && !newest_task.status.err.is_empty();
+    if older_tasks.is_empty() && is_unschedulable {
         // No older task runs in the slot, so accept any node.
-        return Some(vec![update(Task { preferred_node: NodeId::default(), ..newest.clone() })]);
+        return Some(vec![update(Task { preferred_node: NodeId::default(), ..newest_task.clone() })]);
     }
-    if older.is_empty()
-        && newest.is_moving_to_other_node()
-        && newest.is_running_as_desired()
+    if older_tasks.is_empty()
+        && newest_task.is_moving_to_other_node()
+        && newest_task.is_running_as_desired()
         && service.phase() == Phase::Idle
     {
         let mut task = new_task_for_slot(context, service, slot_id, false, ids);
-        task.preferred_node.clone_from(&newest.preferred_node);
-        task.restarts_ns.clone_from(&newest.restarts_ns);
+        task.preferred_node.clone_from(&newest_task.preferred_node);
+        task.restarts_ns.clone_from(&newest_task.restarts_ns);
         return Some(vec![create_task_action(task)]);
     }
-    let deadline = service.spec.update.and_then(|config| task_progress_deadline_ns(newest, &config));
-    let deadline = deadline.filter(|_| older.iter().any(|task| task.is_moving_to_other_node()));
-    let has_timed_out = deadline.is_some_and(|at| at <= context.now_ns);
-    deadline.into_iter().filter(|_| !has_timed_out).for_each(|at| decision.schedule_wakeup(at));
-    (is_unschedulable || has_timed_out).then(|| abort_task_move(context, newest, older))
+    let deadline = service.spec.update.and_then(|config| task_progress_deadline_ns(newest_task, &config));
+    let deadline = deadline.filter(|_| older_tasks.iter().any(|task| task.is_moving_to_other_node()));
+    let has_timed_out = deadline.is_some_and(|deadline_ns| deadline_ns <= context.now_ns);
+    deadline.into_iter().filter(|_| !has_timed_out).for_each(|deadline_ns| decision.schedule_wakeup(deadline_ns));
+    (is_unschedulable || has_timed_out).then(|| abort_task_move(context, newest_task, older_tasks))
 }
 
 /// Ends the newest of a slot's tasks, and keeps the older ones where they are.
-pub(super) fn abort_task_move(context: &Context<'_>, newest: &Task, older: &[&Task]) -> Vec<StoreAction> {
-    let moving = |task: &&&Task| task.is_moving_to_other_node();
-    let moving = older
+pub(super) fn abort_task_move(context: &Context<'_>, newest_task: &Task, older_tasks: &[&Task]) -> Vec<StoreAction> {
+    let moving_tasks = |task: &&&Task| task.is_moving_to_other_node();
+    let moving_tasks = older_tasks
         .iter()
-        .filter(moving)
+        .filter(moving_tasks)
         .map(|task| update(Task { preferred_node: task.node_id.clone(), ..Task::clone(task) }));
-    std::iter::once(shutdown_task_action(newest, context.now_ns)).chain(moving).collect()
+    std::iter::once(shutdown_task_action(newest_task, context.now_ns)).chain(moving_tasks).collect()
 }

@@ -29,15 +29,16 @@ const UPDATE_DEFERRED_REASON: &str = "is updated when its node takes tasks again
 /// task that always fails would never reach the limit.
 fn restarts_within_window(task: &Task) -> Vec<i64> {
     let policy = task.spec.restart_policy();
-    let mut since = if policy.window_ns > 0 { task.applied_at_ns() - policy.window_ns } else { i64::MIN };
+    let mut window_start_ns = if policy.window_ns > 0 { task.applied_at_ns() - policy.window_ns } else { i64::MIN };
     let failures = (0..=task.failures).rev().chain(std::iter::repeat(0));
-    let in_window = task.restarts_ns.iter().rev().zip(failures).filter_map(|(&at, failures)| {
-        since = since.saturating_sub(policy.backoff_after_failures(failures) - policy.backoff_after_failures(0));
-        (at >= since).then_some(at)
+    let recent_restarts = task.restarts_ns.iter().rev().zip(failures).filter_map(|(&restart_ns, failures)| {
+        window_start_ns =
+            window_start_ns.saturating_sub(policy.backoff_after_failures(failures) - policy.backoff_after_failures(0));
+        (restart_ns >= window_start_ns).then_some(restart_ns)
     });
-    let mut counted: Vec<i64> = in_window.collect();
-    counted.reverse();
-    counted
+    let mut counted_restarts: Vec<i64> = recent_restarts.collect();
+    counted_restarts.reverse();
+    counted_restarts
 }
 
 /// Whether replacing the task counts against the restart policy's limit. It does not if the task lost its node, or its node lost the
@@ -113,73 +114,74 @@ pub(super) fn reconcile_slot(
     ids: IdSource<'_>,
     decision: &mut Decision,
 ) -> Vec<StoreAction> {
-    let active: Vec<&Task> = slot.active_tasks().collect();
+    let active_tasks: Vec<&Task> = slot.active_tasks().collect();
     if inputs.replace {
         return replace_slot_task_for_update(context, service, slot, inputs.order, ids);
     }
     if let Some(actions) = discard_outdated_held_tasks(context, service, slot, inputs.order, ids) {
         return actions;
     }
-    let Some((newest, older)) = active.split_last() else {
+    let Some((newest_task, older_tasks)) = active_tasks.split_last() else {
         return restart_ended_slot_if_due(context, service, slot, ids);
     };
     let is_lost = |task: &Task| task.state() > TaskState::Running || drain::must_evict_task_now(context, task);
     let shutdown_all =
         |tasks: &[&Task]| tasks.iter().map(|t| shutdown_task_action(t, context.now_ns)).collect::<Vec<_>>();
-    if is_lost(newest) {
+    if is_lost(newest_task) {
         // Start-first: keep the older task that still runs instead of its failed replacement.
-        if older.iter().any(|t| !is_lost(t)) {
-            return relocate::abort_task_move(context, newest, older);
+        if older_tasks.iter().any(|t| !is_lost(t)) {
+            return relocate::abort_task_move(context, newest_task, older_tasks);
         }
-        return restart_lost_tasks(context, service, slot, newest, ids, decision);
+        return restart_lost_tasks(context, service, slot, newest_task, ids, decision);
     }
-    if !older.is_empty() && newest.state() == TaskState::Running {
-        return shutdown_all(older);
+    if !older_tasks.is_empty() && newest_task.state() == TaskState::Running {
+        return shutdown_all(older_tasks);
     }
-    if older.iter().any(|task| needs_old_spec_replacement(context, service, task, newest)) {
-        return shutdown_all(&[newest]);
+    if older_tasks.iter().any(|task| needs_old_spec_replacement(context, service, task, newest_task)) {
+        return shutdown_all(&[newest_task]);
     }
-    let failed: Vec<&Task> = older.iter().copied().filter(|t| is_lost(t)).collect();
-    if !failed.is_empty() {
-        return shutdown_all(&failed);
+    let lost_tasks: Vec<&Task> = older_tasks.iter().copied().filter(|t| is_lost(t)).collect();
+    if !lost_tasks.is_empty() {
+        return shutdown_all(&lost_tasks);
     }
-    if drain::is_moving_off_drained_node(context, newest) {
-        return drain::move_off_drained_node(context, service, slot, newest, budget, ids);
+    if drain::is_moving_off_drained_node(context, newest_task) {
+        return drain::move_off_drained_node(context, service, slot, newest_task, budget, ids);
     }
-    let is_unschedulable = newest.state() < TaskState::Assigned && !newest.status.err.is_empty();
+    let is_unschedulable = newest_task.state() < TaskState::Assigned && !newest_task.status.err.is_empty();
     if is_unschedulable
-        && older.iter().any(|t| drain::is_moving_off_drained_node(context, t))
+        && older_tasks.iter().any(|t| drain::is_moving_off_drained_node(context, t))
         && budget.try_reserve_task_stop()
     {
-        return shutdown_all(older);
+        return shutdown_all(older_tasks);
     }
-    if let Some(actions) = drain::report_address_shortage(context, newest, older) {
+    if let Some(actions) = drain::report_address_shortage(context, newest_task, older_tasks) {
         return actions;
     }
     if is_unschedulable
-        && !older.is_empty()
-        && older.iter().all(|task| can_cancel_replacement(context, service, task, newest))
+        && !older_tasks.is_empty()
+        && older_tasks.iter().all(|task| can_cancel_replacement(context, service, task, newest_task))
     {
-        return shutdown_all(&[newest]);
+        return shutdown_all(&[newest_task]);
     }
-    if let Some(actions) = relocate::plan_task_move(context, service, &slot.id, newest, older, ids, decision) {
+    if let Some(actions) = relocate::plan_task_move(context, service, &slot.id, newest_task, older_tasks, ids, decision)
+    {
         return actions;
     }
-    if newest.state() == TaskState::Ready
-        && newest.spec.single
-        && !older.is_empty()
+    if newest_task.state() == TaskState::Ready
+        && newest_task.spec.single
+        && !older_tasks.is_empty()
         && inputs.order.hold_reason.is_none()
     {
         // The slot's old and new task both existed before the service was made `--single`, so stop the old one now.
-        return shutdown_all(older);
+        return shutdown_all(older_tasks);
     }
-    if newest.desired_state == TaskState::Ready {
-        return release_waiting_task(context, newest, inputs, decision).into_iter().collect();
+    if newest_task.desired_state == TaskState::Ready {
+        return release_waiting_task(context, newest_task, inputs, decision).into_iter().collect();
     }
     let awaits_deferred_update =
-        is_update_deferred(context, service, slot) && context.view.is_task_outdated(service, newest);
+        is_update_deferred(context, service, slot) && context.view.is_task_outdated(service, newest_task);
     drain::set_stay_reason(
-        newest,
+        newest_task,
         TaskReason::UpdateDeferred,
         if awaits_deferred_update { UPDATE_DEFERRED_REASON } else { "" },
     )
@@ -190,18 +192,18 @@ fn restart_lost_tasks(
     context: &Context<'_>,
     service: &Service,
     slot: &Slot<'_>,
-    newest: &Task,
+    newest_task: &Task,
     ids: IdSource<'_>,
     decision: &mut Decision,
 ) -> Vec<StoreAction> {
-    // A task that failed during its delay (for example, on a missing image) waits out that delay first.
-    if newest.state() > TaskState::Running && context.now_ns < newest.not_before_ns {
-        decision.schedule_wakeup(newest.not_before_ns);
+    // A task that failed during its restart delay (for example, on a missing image) is not replaced until that delay has passed.
+    if newest_task.state() > TaskState::Running && context.now_ns < newest_task.not_before_ns {
+        decision.schedule_wakeup(newest_task.not_before_ns);
         return Vec::new();
     }
     let mut actions: Vec<_> = slot.active_tasks().map(|t| shutdown_task_action(t, context.now_ns)).collect();
-    if restart_policy_allows_restart(newest) {
-        actions.push(create_task_action(new_replacement_task(context, service, slot, newest, ids)));
+    if restart_policy_allows_restart(newest_task) {
+        actions.push(create_task_action(new_replacement_task(context, service, slot, newest_task, ids)));
     }
     actions
 }
@@ -215,8 +217,8 @@ fn discard_outdated_held_tasks(
     ids: IdSource<'_>,
 ) -> Option<Vec<StoreAction>> {
     let is_obsolete = |task: &&Task| !task.waits_for.is_empty() && context.view.is_task_outdated(service, task);
-    let obsolete = slot.active_tasks().filter(is_obsolete);
-    let actions: Vec<_> = obsolete.map(|task| shutdown_task_action(task, context.now_ns)).collect();
+    let obsolete_tasks = slot.active_tasks().filter(is_obsolete);
+    let actions: Vec<_> = obsolete_tasks.map(|task| shutdown_task_action(task, context.now_ns)).collect();
     match actions.len() {
         0 => None,
         count if count < slot.active_tasks().count() => Some(actions),
@@ -262,21 +264,21 @@ fn restart_ended_slot_if_due(
         return Vec::new();
     };
     let has_failed = matches!(last_task.state(), TaskState::Failed | TaskState::Rejected);
-    let is_due = restart_policy_allows_restart(&updated_task) && !restart_policy_allows_restart(last_task)
+    let is_restart_due = restart_policy_allows_restart(&updated_task) && !restart_policy_allows_restart(last_task)
         || has_failed && updated_task.spec.resources != last_task.spec.resources;
     let create_action =
-        is_due.then(|| create_task_action(new_replacement_task(context, service, slot, &updated_task, ids)));
+        is_restart_due.then(|| create_task_action(new_replacement_task(context, service, slot, &updated_task, ids)));
     std::iter::once(update(updated_task)).chain(create_action).collect()
 }
 
 /// Whether the update in progress starts a slot's new task while the old one runs. If both need the same host port, `max_replicas_per_node`
 /// capacity or guarded volume, the old one must stop first.
 fn uses_start_first_order(context: &Context<'_>, service: &Service, slot: &Slot<'_>) -> bool {
-    let order = service.phase().config().map_or(UpdateOrder::StopFirst, |config| config.order);
+    let update_order = service.phase().config().map_or(UpdateOrder::StopFirst, |config| config.order);
     let desired_ports: Vec<_> = service.spec.endpoint.host_ports().collect();
     let has_port_conflict = |task: &Task| task.host_ports().any(|port| desired_ports.contains(&port));
     let may_overlap = !service.spec.task.single && !slot.active_tasks().any(has_port_conflict);
-    order == UpdateOrder::StartFirst
+    update_order == UpdateOrder::StartFirst
         && slot.has_running_task()
         && may_overlap
         && !volumes::would_have_two_writers(context.view, service, slot)
@@ -324,45 +326,46 @@ fn replace_slot_task_for_update(
     actions
 }
 
-/// Creates the replacement for `old`. It starts after a delay if `old` failed, and only once the slot's other tasks
+/// Creates the replacement for `old_task`. It starts after a delay if `old_task` failed, and only once the slot's other tasks
 /// have stopped.
 pub(super) fn new_replacement_task(
     context: &Context<'_>,
     service: &Service,
     slot: &Slot<'_>,
-    old: &Task,
+    old_task: &Task,
     ids: IdSource<'_>,
 ) -> Task {
-    let is_relocation = old.state() <= TaskState::Running || old.state() == TaskState::Orphaned;
+    let is_relocation = old_task.state() <= TaskState::Running || old_task.state() == TaskState::Orphaned;
     let mut task = new_task_for_slot(context, service, &slot.id, true, ids);
-    task.job_iteration = old.job_iteration;
-    if service.is_rollout_paused_or_canary() && context.view.is_task_outdated(service, old) {
+    task.job_iteration = old_task.job_iteration;
+    if service.is_rollout_paused_or_canary() && context.view.is_task_outdated(service, old_task) {
         // Keep the old spec, so that restarts do not advance a paused or canary update.
-        task.spec.clone_from(&old.spec);
-        task.spec_version = old.spec_version;
-        task.endpoint.clone_from(&old.endpoint);
+        task.spec.clone_from(&old_task.spec);
+        task.spec_version = old_task.spec_version;
+        task.endpoint.clone_from(&old_task.endpoint);
     }
     // Compare specs, not versions: changing the replica count also creates a new version.
-    let has_same_spec = task.spec == old.spec;
-    task.failures = if has_same_spec { old.consecutive_failure_count() } else { 0 };
+    let has_same_spec = task.spec == old_task.spec;
+    task.failures = if has_same_spec { old_task.consecutive_failure_count() } else { 0 };
     let policy = task.spec.restart_policy();
-    let delay = if is_relocation { 0 } else { policy.backoff_after_failures(task.failures) };
-    if delay > 0 {
-        task.not_before_ns = context.now_ns.saturating_add(delay);
+    let restart_delay_ns = if is_relocation { 0 } else { policy.backoff_after_failures(task.failures) };
+    if restart_delay_ns > 0 {
+        task.not_before_ns = context.now_ns.saturating_add(restart_delay_ns);
     } else if !slot.tasks.iter().any(|t| task_may_still_run(context.view, t)) {
         task.desired_state = TaskState::Running;
     }
     // If the old task was still waiting to start, its replacement waits for the same reason.
-    if let Some(reason) = old.waits_for_reason() {
-        task = task.with_waits_for(reason, &old.waits_for);
+    if let Some(reason) = old_task.waits_for_reason() {
+        task = task.with_waits_for(reason, &old_task.waits_for);
     }
     if !task.waits_for.is_empty() || task.spec.single {
         task.desired_state = TaskState::Ready;
     }
     if policy.max_attempts > 0 && has_same_spec {
         // The restart times may have been recorded by a leader whose clock is ahead.
-        task.restarts_ns = restarts_within_window(old).into_iter().map(|at| at.min(context.now_ns)).collect();
-        if counts_as_restart_attempt(old) {
+        task.restarts_ns =
+            restarts_within_window(old_task).into_iter().map(|restart_ns| restart_ns.min(context.now_ns)).collect();
+        if counts_as_restart_attempt(old_task) {
             task.restarts_ns.push(context.now_ns);
         }
     }
@@ -374,10 +377,10 @@ pub(super) fn new_replacement_task(
 fn release_waiting_task(
     context: &Context<'_>,
     task: &Task,
-    SlotInputs { stopping_ns, order, occupant, .. }: SlotInputs<'_>,
+    SlotInputs { stopping_ns, order: start_order, occupant, .. }: SlotInputs<'_>,
     decision: &mut Decision,
 ) -> Option<StoreAction> {
-    if let Some((reason, text)) = order.hold_reason.as_ref().filter(|_| !task.waits_for.is_empty()) {
+    if let Some((reason, text)) = start_order.hold_reason.as_ref().filter(|_| !task.waits_for.is_empty()) {
         return (*text != task.waits_for).then(|| update(task.clone().with_waits_for(*reason, text)));
     }
     if let Some(Occupant { until_ns, reason }) = occupant {
@@ -387,7 +390,7 @@ fn release_waiting_task(
         return (*reason != task.waits_out)
             .then(|| update(task.clone().with_waits_out(TaskReason::PreviousTask, reason)));
     }
-    let stop_deadline_ns = stopping_ns.map_or(0, |wait| task.waits_since_ns().saturating_add(wait));
+    let stop_deadline_ns = stopping_ns.map_or(0, |stop_wait_ns| task.waits_since_ns().saturating_add(stop_wait_ns));
     let release_at_ns = task.not_before_ns.max(stop_deadline_ns);
     if context.now_ns < release_at_ns {
         if release_at_ns < i64::MAX {

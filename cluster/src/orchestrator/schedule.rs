@@ -46,8 +46,8 @@ pub(crate) fn start_due_run(
     let mut updated_service = service.clone();
     let mut actions = Vec::new();
     let mut record_missed_run = |due_ns: i64, until_ns: i64, reason: &str| {
-        let has_more = timetable.next_run_after(due_ns) < until_ns;
-        let more_suffix = if has_more {
+        let has_more_missed = timetable.next_run_after(due_ns) < until_ns;
+        let more_suffix = if has_more_missed {
             format!(", and each time before {}", timetable.format_time(until_ns))
         } else {
             String::new()
@@ -93,9 +93,9 @@ fn create_missed_run_task(
 
 /// Marks as missed a task that was still unassigned when the next run was due.
 pub(crate) fn mark_task_missed(task: &Task, now_ns: i64) -> StoreAction {
-    let mut missed = task.with_later_state(TaskState::Missed, "missed", now_ns).unwrap_or_else(|| task.clone());
+    let mut missed_task = task.with_later_state(TaskState::Missed, "missed", now_ns).unwrap_or_else(|| task.clone());
     let reason = if task.status.err.is_empty() { "no suitable node" } else { &task.status.err };
-    missed.status.err = format!("not started before the next run was due: {reason}");
-    missed.desired_state = TaskState::Shutdown;
-    update(missed)
+    missed_task.status.err = format!("not started before the next run was due: {reason}");
+    missed_task.desired_state = TaskState::Shutdown;
+    update(missed_task)
 }

@@ -23,15 +23,15 @@ pub(super) struct Occupant {
     /// When the task is certain to have stopped, in nanoseconds since the epoch; [`i64::MAX`]: wait for its node's
     /// report.
     pub until_ns: i64,
-    /// Why the next task waits; empty if the node is reachable.
+    /// Why the slot's next task has to wait; empty if the former task's node is reachable.
     pub reason: String,
 }
 
 /// The slots of a service that are not yet free for another task; none if its tasks may run side by side.
 pub(super) fn occupied_slots(context: &Context<'_>, service: &Service) -> BTreeMap<TaskSlot, Occupant> {
-    let mut occupied: BTreeMap<TaskSlot, Occupant> = BTreeMap::new();
+    let mut slot_occupants: BTreeMap<TaskSlot, Occupant> = BTreeMap::new();
     if !service.spec.task.single {
-        return occupied;
+        return slot_occupants;
     }
     for task in context.view.tasks_of_service(&service.id).chain(removed_same_name_service_tasks(context.view, service))
     {
@@ -40,18 +40,18 @@ pub(super) fn occupied_slots(context: &Context<'_>, service: &Service) -> BTreeM
                 // The end of another service's task does not trigger reconciliation of this one, so poll.
                 occupant.until_ns = occupant.until_ns.min(context.now_ns.saturating_add(SECOND_NS));
             }
-            let latest_occupant = occupied.entry(task.task_slot()).or_insert_with(|| occupant.clone());
+            let latest_occupant = slot_occupants.entry(task.task_slot()).or_insert_with(|| occupant.clone());
             *latest_occupant = occupant.max(latest_occupant.clone());
         }
     }
-    occupied
+    slot_occupants
 }
 
 /// The remaining `--single` tasks of removed services with the same name.
 fn removed_same_name_service_tasks<'a>(view: &'a View, service: &'a Service) -> impl Iterator<Item = &'a Arc<Task>> {
-    let removed =
+    let removed_service_ids =
         view.service_ids_with_tasks().filter(|id| view.services().get(*id).is_none_or(|it| it.pending_delete));
-    let tasks = removed.flat_map(|id| view.tasks_of_service(id));
+    let tasks = removed_service_ids.flat_map(|id| view.tasks_of_service(id));
     tasks.filter(|task| task.spec.single && task.service_annotations.name == service.name())
 }
 

@@ -36,11 +36,11 @@ impl<'a> Slot<'a> {
 
     /// Groups the tasks by job iteration, earliest first, preceded by tasks without an iteration.
     pub(crate) fn split_by_iteration(self) -> Vec<Self> {
-        let mut iterations: BTreeMap<Option<u64>, Vec<&'a Task>> = BTreeMap::new();
+        let mut tasks_by_iteration: BTreeMap<Option<u64>, Vec<&'a Task>> = BTreeMap::new();
         for task in self.tasks {
-            iterations.entry(task.job_iteration).or_default().push(task);
+            tasks_by_iteration.entry(task.job_iteration).or_default().push(task);
         }
-        iterations.into_values().map(|tasks| Self { id: self.id.clone(), tasks }).collect()
+        tasks_by_iteration.into_values().map(|tasks| Self { id: self.id.clone(), tasks }).collect()
     }
 
     /// Whether no node accepts the slot's task and it has no capacity to reclaim: it never ran, or ran on a node that
@@ -59,12 +59,12 @@ impl<'a> Slot<'a> {
 
 /// A service's slots, sorted by slot identifier.
 pub(crate) fn service_slots<'a>(view: &'a View, service: &Service) -> Vec<Slot<'a>> {
-    let mut slots: BTreeMap<TaskSlot, Vec<&'a Task>> = BTreeMap::new();
+    let mut tasks_by_slot: BTreeMap<TaskSlot, Vec<&'a Task>> = BTreeMap::new();
     for task in view.tasks_of_service(&service.id).filter(|t| t.desired_state < TaskState::Remove) {
-        slots.entry(task.task_slot()).or_default().push(task);
+        tasks_by_slot.entry(task.task_slot()).or_default().push(task);
     }
     let is_up_to_date = |task: &Task| !view.is_task_outdated(service, task);
-    slots
+    tasks_by_slot
         .into_iter()
         .map(|(id, mut tasks)| {
             tasks.sort_by(|a, b| a.creation_order_key().cmp(&b.creation_order_key()));
@@ -87,13 +87,17 @@ pub(crate) fn task_may_still_run(view: &View, task: &Task) -> bool {
 pub(crate) fn stopping_slots(view: &View, service: &Service) -> BTreeMap<TaskSlot, i64> {
     let mut stop_timeouts = BTreeMap::new();
     for task in view.tasks_of_service(&service.id).filter(|t| !t.is_desired_to_run() && task_may_still_run(view, t)) {
-        let longest = task.spec.connection_drain_timeout_ns().saturating_add(task.spec.stop_grace_period_ns());
+        let longest_stop_ns = task.spec.connection_drain_timeout_ns().saturating_add(task.spec.stop_grace_period_ns());
         // Wait indefinitely for a task that writes to guarded volumes, because its successor must not write to the same files. If the node
         // hangs, it is eventually marked down.
-        let is_writer = service.guards_data() && task.spec.data_mounts().any(|mount| !mount.read_only);
-        let wait = if is_writer { i64::MAX } else { STOP_WAIT_NS.max(longest.saturating_add(STOP_MARGIN_NS)) };
-        let longest = stop_timeouts.entry(task.task_slot()).or_insert(wait);
-        *longest = wait.max(*longest);
+        let writes_guarded_data = service.guards_data() && task.spec.data_mounts().any(|mount| !mount.read_only);
+        let stop_wait_ns = if writes_guarded_data {
+            i64::MAX
+        } else {
+            STOP_WAIT_NS.max(longest_stop_ns.saturating_add(STOP_MARGIN_NS))
+        };
+        let longest_stop_ns = stop_timeouts.entry(task.task_slot()).or_insert(stop_wait_ns);
+        *longest_stop_ns = stop_wait_ns.max(*longest_stop_ns);
     }
     stop_timeouts
 }
@@ -106,7 +110,7 @@ mod tests {
     use crate::store::create;
 
     #[test]
-    fn replacement_task_wait_covers_stop_drain_time() {
+    fn replacement_task_waits_for_the_connection_drain_time_of_the_old_task() {
         let wait = |drain_seconds: i64| {
             let spec = TaskSpec { stop_drain_ns: Some(drain_seconds * SECOND_NS), ..TaskSpec::default() };
             let task = Task {

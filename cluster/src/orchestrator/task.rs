@@ -10,13 +10,13 @@ use crate::reconciler::IdSource;
 use crate::routes::{RouteResolver, target_ports};
 use crate::store::create as store_create;
 
-/// A new task with the service's current specification. With `waits`, or if it is `--single`, it stays READY until the
+/// A new task with the service's current specification. With `is_start_deferred`, or if it is `--single`, it stays READY until the
 /// orchestrator releases it.
 pub(crate) fn new_task_for_slot(
     context: &Context<'_>,
     service: &Service,
     slot_id: &TaskSlot,
-    waits: bool,
+    is_start_deferred: bool,
     ids: IdSource<'_>,
 ) -> Task {
     let id = TaskId::from(ids());
@@ -38,7 +38,7 @@ pub(crate) fn new_task_for_slot(
         node_id,
         service_annotations: spec.annotations.clone(),
         status: TaskStatus::created(context.now_ns),
-        desired_state: if waits || spec.task.single { TaskState::Ready } else { TaskState::Running },
+        desired_state: if is_start_deferred || spec.task.single { TaskState::Ready } else { TaskState::Running },
         endpoint: task_endpoint(context, service),
         made_at_version: context.view.version(),
         job_iteration: service.job_iteration(),
@@ -55,8 +55,8 @@ pub(crate) fn create_task_action(task: Task) -> StoreAction {
 /// The service's endpoint with the ports allocated so far. The allocator fills in the rest.
 fn task_endpoint(context: &Context<'_>, service: &Service) -> Endpoint {
     let EndpointSpec { mode, ports, .. } = service.spec.endpoint.clone();
-    let allocated = service.allocated_ports();
-    let ports = if ports_match(&ports, allocated) { allocated.to_vec() } else { ports };
+    let allocated_ports = service.allocated_ports();
+    let ports = if ports_match(&ports, allocated_ports) { allocated_ports.to_vec() } else { ports };
     Endpoint { mode, ports, virtual_ips: Vec::new(), route_ports: task_route_ports(context, service) }
 }
 
@@ -64,16 +64,15 @@ fn task_endpoint(context: &Context<'_>, service: &Service) -> Endpoint {
 /// may listen on other ports.
 fn task_route_ports(context: &Context<'_>, service: &Service) -> Vec<RoutePort> {
     let view = context.view;
-    let updated = view
-        .services()
-        .get(&service.id)
-        .filter(|stored| stored.spec_version != service.spec_version && !stored.route_ports().is_empty());
-    let Some(updated) = updated else { return service.route_ports().to_vec() };
-    // Copying the ports from another task of the service is cheaper than resolving all routes.
-    let sibling = view.tasks_of_service(&service.id).find(|task| {
-        task.is_desired_to_run() && task.spec == service.spec.task && view.is_task_outdated(updated, task)
+    let updated_service = view.services().get(&service.id).filter(|stored_service| {
+        stored_service.spec_version != service.spec_version && !stored_service.route_ports().is_empty()
     });
-    match sibling {
+    let Some(updated_service) = updated_service else { return service.route_ports().to_vec() };
+    // Copying the ports from another task of the service is cheaper than resolving all routes.
+    let same_spec_task = view.tasks_of_service(&service.id).find(|task| {
+        task.is_desired_to_run() && task.spec == service.spec.task && view.is_task_outdated(updated_service, task)
+    });
+    match same_spec_task {
         Some(task) => task.endpoint.route_ports.clone(),
         None => target_ports(&RouteResolver::default().resolve_with(view, service), service),
     }

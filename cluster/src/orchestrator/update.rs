@@ -22,7 +22,8 @@ use crate::store::{ServiceGroup, View};
 const ROLLED_BACK: &str = "update rolled back ";
 const ROLLBACK_COMPLETED: &str = "rollback completed";
 
-/// Whether a failed update began this rollback, and not a user. The stored status says so only by naming a cause.
+/// Whether a failed update, rather than a user, started this rollback. The only sign of that in the stored status is that its message names
+/// a cause.
 pub(crate) fn is_automatic_rollback(status: &UpdateStatus) -> bool {
     let has_cause = status.message.strip_prefix(ROLLBACK_COMPLETED).is_some_and(|rest| rest.starts_with(", "));
     has_cause || status.message.starts_with(ROLLED_BACK)
@@ -47,8 +48,7 @@ pub(crate) fn plan_rolling_update(
         }
         Phase::Paused => (BTreeSet::new(), None),
         Phase::Idle if slots().any(is_outdated) => {
-            // If the last update's final status is still there, a node that was paused catches up as part of that
-            // update.
+            // If the last update's final status is still stored, tasks on a node that was paused are updated as part of that update.
             let was_rolled_back = service.update_state() == UpdateState::RollbackCompleted;
             let status = UpdateStatus {
                 state: if was_rolled_back { UpdateState::RollbackStarted } else { UpdateState::Updating },
@@ -56,31 +56,32 @@ pub(crate) fn plan_rolling_update(
                 completed_at_ns: 0,
                 message: if was_rolled_back { "rollback in progress" } else { UPDATE_IN_PROGRESS }.into(),
                 since_version: service.spec_version,
-                promoted: service.update_status.as_ref().is_some_and(|last| last.promoted),
+                promoted: service.update_status.as_ref().is_some_and(|last_status| last_status.promoted),
             };
             (BTreeSet::new(), Some(Service { update_status: Some(status), ..service.clone() }))
         }
         Phase::Idle => (BTreeSet::new(), mark_in_place_update_completed(context, service)),
-        Phase::Active { config, rollback } => {
-            let progress: Vec<SlotProgress<'_>> = slots()
+        Phase::Active { config, rollback: is_rollback } => {
+            let slot_progress: Vec<SlotProgress<'_>> = slots()
                 .map(|slot| SlotProgress::evaluate(context, service, slot, &config, is_outdated(slot)))
                 .collect();
-            if let Some(changed) = apply_failure_action(context, service, &progress, &config, rollback) {
-                return (BTreeSet::new(), Some(changed));
+            if let Some(updated_service) = apply_failure_action(context, service, &slot_progress, &config, is_rollback)
+            {
+                return (BTreeSet::new(), Some(updated_service));
             }
-            choose_slots_to_update(context, service, &progress, &config, rollback, decision)
+            choose_slots_to_update(context, service, &slot_progress, &config, is_rollback, decision)
         }
     }
 }
 
 /// Reports an update that replaces no task as completed: clients poll for that.
 fn mark_in_place_update_completed(context: &Context<'_>, service: &Service) -> Option<Service> {
-    let previous = service.previous_spec.as_ref().filter(|_| service.update_status.is_none())?;
+    let previous_spec = service.previous_spec.as_ref().filter(|_| service.update_status.is_none())?;
     // Clients stop waiting at `completed`, which would be too early for new replicas.
-    let is_in_place = previous.mode == service.spec.mode
-        && (previous.task != service.spec.task
-            || previous.endpoint != service.spec.endpoint
-            || previous.routes != service.spec.routes);
+    let is_in_place = previous_spec.mode == service.spec.mode
+        && (previous_spec.task != service.spec.task
+            || previous_spec.endpoint != service.spec.endpoint
+            || previous_spec.routes != service.spec.routes);
     let mut tasks = context.view.tasks_of_service(&service.id).filter(|task| task.is_desired_to_run());
     let is_applied = tasks.all(|task| {
         task.is_running_as_desired() && updated_in_place(service, task, context.view.node_of(task)).is_none()
@@ -134,7 +135,7 @@ impl<'a> SlotProgress<'a> {
         service: &Service,
         slot: &'a Slot<'a>,
         config: &UpdateConfig,
-        dirty: bool,
+        is_outdated: bool,
     ) -> SlotProgress<'a> {
         let since_version = service.update_start_spec_version();
         let monitor_period_ns = config.monitor_ns.unwrap_or(MONITOR_DEFAULT_NS);
@@ -143,51 +144,61 @@ impl<'a> SlotProgress<'a> {
         } else {
             monitor_period_ns
         };
-        // A resumed update continues with its earlier attempt while that is still starting.
-        let is_in_progress = !dirty && service.update_state() == UpdateState::Updating;
-        let pending = slot.current_task().filter(|current| is_in_progress && current.last_progress_ns().is_some());
-        let is_attempt =
-            |t: &&Task| t.spec_version >= since_version || pending.is_some_and(|current| current.id == t.id);
-        let attempts: Vec<&Task> = slot.tasks.iter().copied().filter(is_attempt).collect();
+        // When an update is resumed, a replacement task from before the pause counts as its attempt for as long as that task is still
+        // starting.
+        let is_in_progress = !is_outdated && service.update_state() == UpdateState::Updating;
+        let starting_task =
+            slot.current_task().filter(|current_task| is_in_progress && current_task.last_progress_ns().is_some());
+        let is_attempt = |t: &&Task| {
+            t.spec_version >= since_version || starting_task.is_some_and(|current_task| current_task.id == t.id)
+        };
+        let attempted_tasks: Vec<&Task> = slot.tasks.iter().copied().filter(is_attempt).collect();
         let has_old_task = slot.tasks.iter().any(|t| t.spec_version < since_version);
         let missed_deadline =
             |t: &Task| has_old_task && task_progress_deadline_ns(t, config).is_some_and(|at| at <= context.now_ns);
-        let failure =
-            attempts.iter().copied().find(|t| failed_within_monitor_period(t, monitor_period_ns) || missed_deadline(t));
-        let last_attempt = attempts.last().copied();
+        let failure = attempted_tasks
+            .iter()
+            .copied()
+            .find(|t| failed_within_monitor_period(t, monitor_period_ns) || missed_deadline(t));
+        let last_attempt = attempted_tasks.last().copied();
         // A task that was abandoned with its node never reports its end.
         let has_ended = |t: &Task| t.state() > TaskState::Running || !t.is_desired_to_run();
         let (busy_until, settled_at) = match (failure, last_attempt) {
-            (Some(failed), _) => {
-                (Some(failed.applied_at_ns().saturating_add(config.delay_ns)), Some(failed.applied_at_ns()))
+            (Some(failed_task), _) => {
+                (Some(failed_task.applied_at_ns().saturating_add(config.delay_ns)), Some(failed_task.applied_at_ns()))
             }
             (None, None) => (Some(0), Some(0)),
             (None, Some(task)) if has_ended(task) => (Some(0), Some(task.applied_at_ns())),
             (None, Some(task)) if task.state() == TaskState::Running => {
-                let since = task.status.running_at_ns;
-                (Some(since.saturating_add(config.delay_ns)), Some(since.saturating_add(watch_period_ns)))
+                let running_since_ns = task.status.running_at_ns;
+                (
+                    Some(running_since_ns.saturating_add(config.delay_ns)),
+                    Some(running_since_ns.saturating_add(watch_period_ns)),
+                )
             }
             (None, Some(task)) => (task_progress_deadline_ns(task, config), None),
         };
-        let is_busy = has_old_task && busy_until.is_none_or(|until| until > context.now_ns);
+        let is_busy = has_old_task && busy_until.is_none_or(|until_ns| until_ns > context.now_ns);
         // A resumed update replaces no more tasks while its earlier attempts keep failing.
-        let heeds_failures =
+        let monitors_failures =
             service.update_state() == UpdateState::Updating && config.failure_action != UpdateFailureAction::Continue;
-        let current = slot.current_task().filter(|_| heeds_failures && !dirty && failure.is_none());
-        let failure_deadline =
-            current.and_then(|current| failure_monitoring_deadline(slot, current, monitor_period_ns, context.now_ns));
+        let current_task = slot.current_task().filter(|_| monitors_failures && !is_outdated && failure.is_none());
+        let failure_deadline = current_task.and_then(|current_task| {
+            failure_monitoring_deadline(slot, current_task, monitor_period_ns, context.now_ns)
+        });
         let settled_at = if has_old_task { settled_at } else { Some(settled_at.unwrap_or(0)) };
-        let is_new =
-            |current: &Task| service.previous_spec.is_some() && current.spec_version > service.previous_spec_version;
+        let is_new = |current_task: &Task| {
+            service.previous_spec.is_some() && current_task.spec_version > service.previous_spec_version
+        };
         SlotProgress {
             slot,
-            dirty,
-            attempted: !attempts.is_empty(),
-            is_canary: !dirty && (!attempts.is_empty() || slot.current_task().is_some_and(is_new)),
+            dirty: is_outdated,
+            attempted: !attempted_tasks.is_empty(),
+            is_canary: !is_outdated && (!attempted_tasks.is_empty() || slot.current_task().is_some_and(is_new)),
             is_doubted: failure_deadline.is_some(),
             failure,
             busy: is_busy.then_some(busy_until).or(failure_deadline),
-            settled_at: failure_deadline.map_or(settled_at, |until| Some(until?.max(settled_at?))),
+            settled_at: failure_deadline.map_or(settled_at, |until_ns| Some(until_ns?.max(settled_at?))),
         }
     }
 
@@ -198,29 +209,36 @@ impl<'a> SlotProgress<'a> {
     }
 }
 
-/// Returns `Some` if the slot's current task has failed, or replaces a failed one and has not yet run for `monitor`. The inner value is
+/// Returns `Some` if the slot's current task has failed, or replaces a failed one and has not yet run for `monitor_ns`. The inner value is
 /// when that period ends, known only while the task is running.
-fn failure_monitoring_deadline(slot: &Slot<'_>, task: &Task, monitor: i64, now_ns: i64) -> Option<Option<i64>> {
-    let until = task.is_running_as_desired().then(|| task.status.running_at_ns.saturating_add(monitor));
+fn failure_monitoring_deadline(slot: &Slot<'_>, task: &Task, monitor_ns: i64, now_ns: i64) -> Option<Option<i64>> {
+    let monitor_end_ns = task.is_running_as_desired().then(|| task.status.running_at_ns.saturating_add(monitor_ns));
     // Look at the slot's other tasks too, because a change of resource limits resets the failure count.
-    let has_same_container =
-        |other: &Task| other.spec.container == task.spec.container && other.spec.force_update == task.spec.force_update;
+    let has_same_container = |other_task: &Task| {
+        other_task.spec.container == task.spec.container && other_task.spec.force_update == task.spec.force_update
+    };
     let has_failed = task.failures > 0
-        || slot.tasks.iter().any(|other| failed_within_monitor_period(other, monitor) && has_same_container(other));
-    (task.is_desired_to_run() && has_failed && until.is_none_or(|until| until > now_ns)).then_some(until)
+        || slot
+            .tasks
+            .iter()
+            .any(|other_task| failed_within_monitor_period(other_task, monitor_ns) && has_same_container(other_task));
+    (task.is_desired_to_run() && has_failed && monitor_end_ns.is_none_or(|monitor_end_ns| monitor_end_ns > now_ns))
+        .then_some(monitor_end_ns)
 }
 
-/// Whether the task ended on its own before running, or within `monitor` of starting.
-fn failed_within_monitor_period(task: &Task, monitor: i64) -> bool {
+/// Whether the task ended on its own before running, or within `monitor_ns` of starting.
+fn failed_within_monitor_period(task: &Task, monitor_ns: i64) -> bool {
     matches!(task.state(), TaskState::Complete | TaskState::Failed | TaskState::Rejected)
         && !task.was_ended_by_platform()
-        && (task.status.running_at_ns == 0 || task.applied_at_ns() - task.status.running_at_ns <= monitor)
+        && (task.status.running_at_ns == 0 || task.applied_at_ns() - task.status.running_at_ns <= monitor_ns)
 }
 
 /// When the task counts as failed unless it makes progress, in nanoseconds since the epoch.
 pub(super) fn task_progress_deadline_ns(task: &Task, config: &UpdateConfig) -> Option<i64> {
     let has_deadline = config.progress_deadline_ns > 0;
-    task.last_progress_ns().filter(|_| has_deadline).map(|since| since.saturating_add(config.progress_deadline_ns))
+    task.last_progress_ns()
+        .filter(|_| has_deadline)
+        .map(|progress_ns| progress_ns.saturating_add(config.progress_deadline_ns))
 }
 
 fn apply_failure_action(
@@ -228,16 +246,16 @@ fn apply_failure_action(
     service: &Service,
     progress: &[SlotProgress<'_>],
     config: &UpdateConfig,
-    rollback: bool,
+    is_rollback: bool,
 ) -> Option<Service> {
-    let failed: Vec<&Task> = progress.iter().filter_map(|p| p.failure).collect();
+    let failed_tasks: Vec<&Task> = progress.iter().filter_map(|p| p.failure).collect();
     // During a canary, the failure ratio counts only the attempted slots.
-    let total =
+    let slot_count =
         progress.iter().filter(|p| p.dirty && service.unpromoted_canary_count().is_none() || p.attempted).count();
     #[allow(clippy::cast_precision_loss)]
-    let ratio = failed.len() as f32 / total.max(1) as f32;
-    let first_failed = failed.first()?;
-    if ratio <= config.max_failure_ratio {
+    let failure_ratio = failed_tasks.len() as f32 / slot_count.max(1) as f32;
+    let first_failed = failed_tasks.first()?;
+    if failure_ratio <= config.max_failure_ratio {
         return None;
     }
     let mut service = service.clone();
@@ -260,11 +278,11 @@ fn apply_failure_action(
         service.previous_spec.as_ref().is_some_and(|previous| requires_replacement(previous, &service.spec));
     match config.failure_action {
         UpdateFailureAction::Continue => return None,
-        UpdateFailureAction::Rollback if !rollback && can_roll_back => {
+        UpdateFailureAction::Rollback if !is_rollback && can_roll_back => {
             service = start_automatic_rollback(context, service, &reason);
         }
         // A rollback that fails is never rolled back again.
-        _ if rollback => {
+        _ if is_rollback => {
             let message = format!("rollback paused {reason}");
             service.update_status =
                 Some(UpdateStatus { state: UpdateState::RollbackPaused, message, ..previous_status });
@@ -279,11 +297,11 @@ fn apply_failure_action(
 
 /// The service with its failed update being rolled back. `reason` continues the status message.
 pub(super) fn start_automatic_rollback(context: &Context<'_>, mut service: Service, reason: &str) -> Service {
-    let previous = service.previous_spec.take().unwrap_or_default();
-    service.spec = previous.clone();
+    let previous_spec = service.previous_spec.take().unwrap_or_default();
+    service.spec = previous_spec.clone();
     let dropped_note =
         drop_reassigned_endpoints(context.view, &mut service) + &roll_back_routes(context.view, &mut service);
-    context.view.force_update_to_change_egress(&previous, &mut service.spec);
+    context.view.force_update_to_change_egress(&previous_spec, &mut service.spec);
     context.view.restrict_in_place_updates(&mut service.spec.task.container);
     service.previous_spec_version = 0;
     service.spec_version = context.view.version() + 1;
@@ -302,24 +320,29 @@ pub(super) fn start_automatic_rollback(context: &Context<'_>, mut service: Servi
 /// of its tasks could start. Returns text for the status message.
 fn drop_reassigned_endpoints(view: &View, service: &mut Service) -> String {
     let Service { id, spec, .. } = service;
-    let other_services = || view.services().values().filter(|other| other.id != *id);
-    let mut notes = String::new();
+    let other_services = || view.services().values().filter(|other_service| other_service.id != *id);
+    let mut status_notes = String::new();
     spec.endpoint.ports.retain(|port| {
         if view.enabled_proxy().is_some_and(|proxy| port.is_used_by(proxy)) {
-            notes += &format!("; the proxy has its port {} now", port.published_port);
+            status_notes += &format!("; the proxy has its port {} now", port.published_port);
             return false;
         }
-        let Some(other) = other_services().find(|other| other.conflicting_port(port).is_some()) else { return true };
-        notes += &format!("; service {} has its port {} now", other.name(), port.published_port);
+        let Some(other_service) = other_services().find(|other_service| other_service.conflicting_port(port).is_some())
+        else {
+            return true;
+        };
+        status_notes += &format!("; service {} has its port {} now", other_service.name(), port.published_port);
         false
     });
     for network in spec.task.networks.iter_mut().filter(|network| !network.virtual_address.is_empty()) {
-        if let Some(holder) = describe_address_owner(view, id.as_str(), &network.target, &network.virtual_address) {
-            notes += &format!("; {holder} has its address {} now", network.virtual_address);
+        if let Some(address_owner) =
+            describe_address_owner(view, id.as_str(), &network.target, &network.virtual_address)
+        {
+            status_notes += &format!("; {address_owner} has its address {} now", network.virtual_address);
             network.virtual_address.clear();
         }
     }
-    notes
+    status_notes
 }
 
 /// Drops from a rolled-back service the routes that another service has taken since. Also restores its route ports in the same change, so
@@ -327,13 +350,16 @@ fn drop_reassigned_endpoints(view: &View, service: &mut Service) -> String {
 fn roll_back_routes(view: &View, service: &mut Service) -> String {
     let mut message = String::new();
     let name = |route: &String| skep_routes::route_name(route).ok();
-    let other_services =
-        view.services_in_group(&ServiceGroup::Routed).filter(|other| other.id != service.id && !other.pending_delete);
-    let owners: BTreeMap<String, &str> = other_services
-        .flat_map(|other| other.spec.routes.iter().filter_map(name).map(|route| (route, other.name())))
+    let other_services = view
+        .services_in_group(&ServiceGroup::Routed)
+        .filter(|other_service| other_service.id != service.id && !other_service.pending_delete);
+    let route_owners: BTreeMap<String, &str> = other_services
+        .flat_map(|other_service| {
+            other_service.spec.routes.iter().filter_map(name).map(|route| (route, other_service.name()))
+        })
         .collect();
     service.spec.routes.retain(|route| {
-        let Some((route, owner)) = name(route).and_then(|name| owners.get_key_value(&name)) else { return true };
+        let Some((route, owner)) = name(route).and_then(|name| route_owners.get_key_value(&name)) else { return true };
         message += &format!("; service {owner} has its route {route} now");
         false
     });
@@ -346,29 +372,31 @@ fn roll_back_routes(view: &View, service: &mut Service) -> String {
 
 /// Describes the object that holds an address of a network, ignoring the virtual IP of the service `service_id`.
 fn describe_address_owner(view: &View, service_id: &str, network: &NetworkId, address: &str) -> Option<String> {
-    let matches = |network_id: &NetworkId, other: &str| {
+    let is_same_address = |network_id: &NetworkId, other: &str| {
         network_id == network && other.split('/').next() == address.split('/').next()
     };
-    let mut others = view.services().values().filter(|other| other.id.as_str() != service_id);
-    if let Some(other) = others.find(|it| it.virtual_ips().iter().any(|vip| matches(&vip.network_id, &vip.address))) {
+    let mut other_services = view.services().values().filter(|other| other.id.as_str() != service_id);
+    if let Some(other) =
+        other_services.find(|it| it.virtual_ips().iter().any(|vip| is_same_address(&vip.network_id, &vip.address)))
+    {
         return Some(format!("service {}", other.name()));
     }
     let mut tasks = view.tasks_of_network(network).filter(|task| task.state() <= TaskState::Running);
     if let Some(task) =
-        tasks.find(|task| task.networks.iter().any(|endpoint| matches(&endpoint.network_id, &endpoint.address)))
+        tasks.find(|task| task.networks.iter().any(|endpoint| is_same_address(&endpoint.network_id, &endpoint.address)))
     {
         return Some(format!("task {}", task.id));
     }
     let mut nodes = view.nodes_of_network(network);
-    if let Some(node) =
-        nodes.find(|node| node.attachments.iter().any(|endpoint| matches(&endpoint.network_id, &endpoint.address)))
+    if let Some(node) = nodes
+        .find(|node| node.attachments.iter().any(|endpoint| is_same_address(&endpoint.network_id, &endpoint.address)))
     {
         return Some(format!("node {}", node.hostname()));
     }
     let attachment = view
         .attachments()
         .values()
-        .find(|attachment| attachment.is_allocated() && matches(&attachment.network_id, &attachment.address))?;
+        .find(|attachment| attachment.is_allocated() && is_same_address(&attachment.network_id, &attachment.address))?;
     Some(format!("container {}", attachment.container_name))
 }
 
@@ -377,38 +405,38 @@ fn choose_slots_to_update(
     service: &Service,
     progress: &[SlotProgress<'_>],
     config: &UpdateConfig,
-    rollback: bool,
+    is_rollback: bool,
     decision: &mut Decision,
 ) -> (BTreeSet<TaskSlot>, Option<Service>) {
-    let mut capacity = match usize::try_from(config.parallelism) {
-        // Unlimited parallelism would replace all the tasks that still work.
+    let mut remaining_parallelism = match usize::try_from(config.parallelism) {
+        // While earlier replacement tasks keep failing, replace nothing: unlimited parallelism would replace all the tasks that still work.
         Ok(0) if progress.iter().any(|p| p.is_doubted) => 0,
         Ok(0) | Err(_) => usize::MAX,
-        Ok(capacity) => capacity,
+        Ok(remaining_parallelism) => remaining_parallelism,
     };
-    for until in progress.iter().filter_map(|p| p.busy) {
-        capacity = capacity.saturating_sub(1);
-        if let Some(until) = until {
-            decision.schedule_wakeup(until);
+    for busy_until in progress.iter().filter_map(|p| p.busy) {
+        remaining_parallelism = remaining_parallelism.saturating_sub(1);
+        if let Some(busy_until) = busy_until {
+            decision.schedule_wakeup(busy_until);
         }
     }
     // Slots that are not running are updated first. Slots whose update has already failed are updated last.
-    let mut waiting: Vec<&SlotProgress<'_>> = progress.iter().filter(|p| p.dirty && p.busy.is_none()).collect();
-    if waiting.is_empty() {
-        return finish_update(context, service, progress, rollback, decision);
+    let mut waiting_slots: Vec<&SlotProgress<'_>> = progress.iter().filter(|p| p.dirty && p.busy.is_none()).collect();
+    if waiting_slots.is_empty() {
+        return finish_update(context, service, progress, is_rollback, decision);
     }
-    if let Some(canary) = service.unpromoted_canary_count().filter(|_| !rollback) {
+    if let Some(canary_limit) = service.unpromoted_canary_count().filter(|_| !is_rollback) {
         let canary_count = progress.iter().filter(|p| p.is_canary).count();
-        if canary_count >= canary {
+        if canary_count >= canary_limit {
             return (BTreeSet::new(), pause_after_canary_succeeds(context, service, progress, decision));
         }
-        capacity = capacity.min(canary - canary_count);
+        remaining_parallelism = remaining_parallelism.min(canary_limit - canary_count);
     }
     // A slot that cannot be scheduled this time either would block all later slots.
-    let replacements_fit = waiting.iter().filter_map(|p| p.slot.current_task()).all(|task| {
+    let replacements_fit = waiting_slots.iter().filter_map(|p| p.slot.current_task()).all(|task| {
         has_same_requirements(service, task) && context.view.node_of(task).is_none_or(|node| node.may_take_tasks())
     });
-    waiting.sort_by_cached_key(|p| {
+    waiting_slots.sort_by_cached_key(|p| {
         (
             p.failure.is_some(),
             replacements_fit && p.slot.is_unschedulable(context.view),
@@ -417,7 +445,7 @@ fn choose_slots_to_update(
         )
     });
     let mut selected_slots = BTreeSet::new();
-    for candidate in waiting.into_iter().take(capacity) {
+    for candidate in waiting_slots.into_iter().take(remaining_parallelism) {
         if candidate.next_retry_time_ns() > context.now_ns {
             decision.schedule_wakeup(candidate.next_retry_time_ns());
         } else {
@@ -443,18 +471,18 @@ fn pause_after_canary_succeeds(
     progress: &[SlotProgress<'_>],
     decision: &mut Decision,
 ) -> Option<Service> {
-    let canary = || progress.iter().filter(|p| p.is_canary);
-    let settled_at = canary().map(|p| p.settled_at).collect::<Option<Vec<i64>>>()?.into_iter().max()?;
+    let canary_slots = || progress.iter().filter(|p| p.is_canary);
+    let settled_at = canary_slots().map(|p| p.settled_at).collect::<Option<Vec<i64>>>()?.into_iter().max()?;
     if settled_at > context.now_ns {
         decision.schedule_wakeup(settled_at);
         return None;
     }
-    with_awaiting_promotion_status(service, canary().count(), progress.len())
+    with_awaiting_promotion_status(service, canary_slots().count(), progress.len())
 }
 
 /// The service marked as awaiting promotion with this many slots updated, unless it already has that status.
-fn with_awaiting_promotion_status(service: &Service, updated: usize, slots: usize) -> Option<Service> {
-    let message = format!("{updated} of {slots} tasks updated: promote or abort");
+fn with_awaiting_promotion_status(service: &Service, updated_count: usize, slot_count: usize) -> Option<Service> {
+    let message = format!("{updated_count} of {slot_count} tasks updated: promote or abort");
     let previous_status = service.update_status.clone().unwrap_or_default();
     let status = Some(UpdateStatus { state: UpdateState::Canary, message, ..previous_status });
     (status != service.update_status).then(|| Service { update_status: status, ..service.clone() })
@@ -465,7 +493,7 @@ fn finish_update(
     context: &Context<'_>,
     service: &Service,
     progress: &[SlotProgress<'_>],
-    rollback: bool,
+    is_rollback: bool,
     decision: &mut Decision,
 ) -> (BTreeSet<TaskSlot>, Option<Service>) {
     if progress.iter().any(|p| p.dirty || p.settled_at.is_none()) {
@@ -476,17 +504,23 @@ fn finish_update(
         decision.schedule_wakeup(settled_at);
         return (BTreeSet::new(), None);
     }
-    let (state, message) = if rollback {
+    let (state, message) = if is_rollback {
         (UpdateState::RollbackCompleted, ROLLBACK_COMPLETED)
     } else {
         (UpdateState::Completed, "update completed")
     };
     let previous_status = service.update_status.clone().unwrap_or_default();
     // The part of the message that lists the settings that the rollback had to drop.
-    let dropped_note =
-        previous_status.message.find("; ").filter(|_| rollback).and_then(|at| previous_status.message.get(at..));
-    let cause =
-        previous_status.message.strip_prefix(ROLLED_BACK).filter(|_| rollback).and_then(|rest| rest.split("; ").next());
+    let dropped_note = previous_status
+        .message
+        .find("; ")
+        .filter(|_| is_rollback)
+        .and_then(|separator_index| previous_status.message.get(separator_index..));
+    let cause = previous_status
+        .message
+        .strip_prefix(ROLLED_BACK)
+        .filter(|_| is_rollback)
+        .and_then(|rest| rest.split("; ").next());
     let cause = cause.map(|cause| format!(", {cause}")).unwrap_or_default();
     let message = format!("{message}{cause}{}", dropped_note.unwrap_or_default());
     let status = UpdateStatus { state, completed_at_ns: context.now_ns, message, ..previous_status };

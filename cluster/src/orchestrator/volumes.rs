@@ -14,65 +14,67 @@ use crate::store::View;
 /// The service with a corrected record of which node holds each slot's volumes, if that record is out of date. A removed node holds no
 /// volumes.
 pub(super) fn sync_volume_nodes(context: &Context<'_>, service: &Service, slots: &[Slot<'_>]) -> Option<Service> {
-    let recorded = &service.volume_nodes;
+    let recorded_nodes = &service.volume_nodes;
     let default_volume_affinity = service.spec.task.data_mounts().next().is_some()
         && context.view.cluster().is_some_and(|cluster| cluster.spec.default_volume_affinity);
     if default_volume_affinity != service.default_volume_affinity {
-        let volume_nodes = if service.has_volume_affinity() { recorded.clone() } else { BTreeMap::new() };
+        let volume_nodes = if service.has_volume_affinity() { recorded_nodes.clone() } else { BTreeMap::new() };
         return Some(Service { default_volume_affinity, volume_nodes, ..service.clone() });
     }
     if !service.spec.volume_affinity && !service.has_volume_affinity() {
         let volume_nodes = volume_nodes_for_rollback(service, slots);
-        return (volume_nodes != *recorded).then(|| Service { volume_nodes, ..service.clone() });
+        return (volume_nodes != *recorded_nodes).then(|| Service { volume_nodes, ..service.clone() });
     }
     let node_exists = |node: &str| context.view.nodes().contains_key(node);
-    let corrections = slots.iter().filter(|_| service.has_volume_affinity()).filter_map(|slot| {
-        let TaskSlot::Slot(number) = slot.id else { return None };
-        let is_known = recorded.get(&number).is_some_and(|node| node_exists(node));
+    let node_corrections = slots.iter().filter(|_| service.has_volume_affinity()).filter_map(|slot| {
+        let TaskSlot::Slot(slot_number) = slot.id else { return None };
+        let has_recorded_node = recorded_nodes.get(&slot_number).is_some_and(|node| node_exists(node));
         let last_writer =
-            tasks_that_wrote_volumes(slot).filter(|_| !is_known).find(|task| node_exists(&task.node_id))?;
-        Some((number, last_writer.node_id.to_string()))
+            tasks_that_wrote_volumes(slot).filter(|_| !has_recorded_node).find(|task| node_exists(&task.node_id))?;
+        Some((slot_number, last_writer.node_id.to_string()))
     });
     // A machine that has joined again still has its volumes.
-    let rejoined =
-        recorded.iter().filter_map(|(slot, node)| Some((*slot, context.view.find_rejoined_node(node)?.id.to_string())));
-    let returned = slots.iter().filter_map(Slot::current_task).filter(|task| {
-        let is_elsewhere = recorded.get(&task.slot).is_some_and(|node| task.node_id != node.as_str());
-        is_elsewhere
+    let rejoined_slots = recorded_nodes
+        .iter()
+        .filter_map(|(slot, node)| Some((*slot, context.view.find_rejoined_node(node)?.id.to_string())));
+    let returned_slots = slots.iter().filter_map(Slot::current_task).filter(|task| {
+        let is_on_other_node = recorded_nodes.get(&task.slot).is_some_and(|node| task.node_id != node.as_str());
+        is_on_other_node
             && task.is_desired_to_run()
             && task.is_on_its_node()
             && context.view.node_with_earlier_volumes(service, task) == Some(task.node_id.as_str())
             && context.view.find_rejoined_node(&task.node_id).is_none()
     });
-    let returned = returned.map(|task| (task.slot, task.node_id.to_string()));
-    let corrections: Vec<_> = corrections.chain(returned).chain(rejoined).collect();
-    if corrections.is_empty() && recorded.values().all(|node| node_exists(node)) {
+    let returned_slots = returned_slots.map(|task| (task.slot, task.node_id.to_string()));
+    let node_corrections: Vec<_> = node_corrections.chain(returned_slots).chain(rejoined_slots).collect();
+    if node_corrections.is_empty() && recorded_nodes.values().all(|node| node_exists(node)) {
         return None;
     }
-    let mut volume_nodes = recorded.clone();
+    let mut volume_nodes = recorded_nodes.clone();
     volume_nodes.retain(|_, node| node_exists(node));
-    volume_nodes.extend(corrections);
+    volume_nodes.extend(node_corrections);
     Some(Service { volume_nodes, ..service.clone() })
 }
 
 /// The slots that have volumes, most recently used first, because the less recently used ones hold stale data.
 pub(super) fn volume_slots_by_recency(service: &Service) -> impl Iterator<Item = u64> {
-    let recorded = &service.volume_nodes;
+    let recorded_nodes = &service.volume_nodes;
     service
         .volume_order
         .iter()
-        .filter(move |slot| recorded.contains_key(*slot))
-        .chain(recorded.keys())
+        .filter(move |slot| recorded_nodes.contains_key(*slot))
+        .chain(recorded_nodes.keys())
         .copied()
         .unique()
 }
 
-/// The service with the slots of `plan` ordered before the dropped ones, unless they already are.
-pub(super) fn sync_volume_order(service: &Service, plan: &Plan<'_>) -> Option<Service> {
+/// The service with the slots of `slot_plan` ordered before the dropped ones, unless they already are.
+pub(super) fn sync_volume_order(service: &Service, slot_plan: &Plan<'_>) -> Option<Service> {
     let mut volume_order: Vec<u64> = volume_slots_by_recency(service).collect();
     if !volume_order.is_empty() {
-        let used: BTreeSet<&TaskSlot> = plan.retained.iter().map(|slot| &slot.id).chain(&plan.create).collect();
-        volume_order.sort_by_key(|slot| !used.contains(&TaskSlot::Slot(*slot)));
+        let used_slots: BTreeSet<&TaskSlot> =
+            slot_plan.retained.iter().map(|slot| &slot.id).chain(&slot_plan.create).collect();
+        volume_order.sort_by_key(|slot| !used_slots.contains(&TaskSlot::Slot(*slot)));
     }
     if volume_order.is_sorted() {
         volume_order.clear();
@@ -83,17 +85,17 @@ pub(super) fn sync_volume_order(service: &Service, plan: &Plan<'_>) -> Option<Se
 /// Slot indices in removal order: slots without data, those that cannot run, and then the latest additions. A slot that is only
 /// restarting or moving keeps its rank, so that scaling up and down again leaves the original data in service.
 pub(super) fn slot_removal_order(view: &View, service: &Service, slots: &[Slot<'_>]) -> Vec<usize> {
-    let ranks: BTreeMap<u64, usize> = volume_slots_by_recency(service).zip(0..).collect();
-    let key = |slot: &Slot<'_>| {
+    let recency_ranks: BTreeMap<u64, usize> = volume_slots_by_recency(service).zip(0..).collect();
+    let sort_key = |slot: &Slot<'_>| {
         let task = slot.current_task()?;
         let node = service.node_holding_slot_volumes(task.slot).and_then(|node| view.node(node));
         let is_stuck = !task.is_desired_to_run()
             || task.consecutive_failure_count() > 1
             || waits_for_data(task)
             || node.is_none_or(|node| !node.may_take_tasks());
-        Some((node.is_none(), is_stuck && !slot.has_running_task(), ranks.get(&task.slot), task.slot))
+        Some((node.is_none(), is_stuck && !slot.has_running_task(), recency_ranks.get(&task.slot), task.slot))
     };
-    (0..slots.len()).sorted_by_cached_key(|&index| key(&slots[index])).rev().collect()
+    (0..slots.len()).sorted_by_cached_key(|&index| sort_key(&slots[index])).rev().collect()
 }
 
 /// Whether the slot's next task would write to a guarded volume that its running task writes to.
@@ -116,13 +118,13 @@ fn volume_nodes_for_rollback(service: &Service, slots: &[Slot<'_>]) -> BTreeMap<
     if !service.previous_spec.as_ref().is_some_and(|previous| service.has_volume_affinity_with(previous)) {
         return BTreeMap::new();
     }
-    let mut recorded = service.volume_nodes.clone();
+    let mut recorded_nodes = service.volume_nodes.clone();
     for slot in slots.iter().filter(|_| service.phase() == Phase::Idle) {
-        if let (TaskSlot::Slot(number), Some(last)) = (&slot.id, tasks_that_wrote_volumes(slot).next())
-            && recorded.get(number).is_some_and(|node| last.node_id != node.as_str())
+        if let (TaskSlot::Slot(slot_number), Some(last_writer)) = (&slot.id, tasks_that_wrote_volumes(slot).next())
+            && recorded_nodes.get(slot_number).is_some_and(|node| last_writer.node_id != node.as_str())
         {
-            recorded.remove(number);
+            recorded_nodes.remove(slot_number);
         }
     }
-    recorded
+    recorded_nodes
 }

@@ -14,15 +14,17 @@ const CLOCK_TOLERANCE_NS: i64 = 60 * SECOND_NS;
 
 pub(super) fn check(context: Context<'_>, evaluation: &mut Evaluation) {
     let view = context.view;
-    for copy in view.volume_copies().values() {
-        let is_suspect = view.probed_problem(copy) != DataProblem::None || view.node(&copy.node_id).is_none();
+    for volume_copy in view.volume_copies().values() {
+        let is_suspect =
+            view.probed_problem(volume_copy) != DataProblem::None || view.node(&volume_copy.node_id).is_none();
         if is_suspect
-            && view.is_guarded(copy)
-            && let Some(cause) = view.data_problem(copy)
+            && view.is_guarded(volume_copy)
+            && let Some(cause) = view.data_problem(volume_copy)
         {
-            let object = Object::new("volume", &copy.id, &copy.name).on_node(&copy.node_id);
+            let affected_object =
+                Object::new("volume", &volume_copy.id, &volume_copy.name).on_node(&volume_copy.node_id);
             let remedy = "first check that the node's disk is mounted; `skep backup ls` shows what can be restored";
-            evaluation.add(Kind::VolumeData, object.of_service(user_of(view, copy)), cause, remedy);
+            evaluation.add(Kind::VolumeData, affected_object.of_service(user_of(view, volume_copy)), cause, remedy);
         }
     }
     let health = backup_health(view, context.now_ns);
@@ -46,39 +48,46 @@ fn check_backups(context: Context<'_>, health: &BackupHealth, evaluation: &mut E
     let BackupHealth { target, volume, .. } = health;
     // Prefer the data ID, which stays the same when the volume moves.
     let id = format!("{target}/{}", if health.data_id.is_empty() { &health.copy_id } else { &health.data_id });
-    let copy = view.volume_copies().get(&health.copy_id);
-    let node_id = copy.map_or("", |copy| &copy.node_id);
-    let (object, command) = match volume.as_str() {
+    let volume_copy = view.volume_copies().get(&health.copy_id);
+    let node_id = volume_copy.map_or("", |volume_copy| &volume_copy.node_id);
+    let (affected_object, command) = match volume.as_str() {
         "" => (Object::new("swarm", &id, "swarm"), format!("`skep swarm snapshot save --target {target}`")),
         _ => (
-            Object::new("volume", &id, volume).on_node(node_id).of_service(copy.and_then(|copy| user_of(view, copy))),
+            Object::new("volume", &id, volume)
+                .on_node(node_id)
+                .of_service(volume_copy.and_then(|volume_copy| user_of(view, volume_copy))),
             format!("`skep volume backup --target {target} {volume}`"),
         ),
     };
     if health.problem.is_empty() {
         if health.last_good_ns.saturating_sub(context.now_ns) > CLOCK_TOLERANCE_NS {
             let cause = format!("target {target}: the last backup is dated in the future, so its age is unknown");
-            evaluation.add(Kind::BackupOverdue, object, cause, format!("check the leader's clock, then run {command}"));
+            evaluation.add(
+                Kind::BackupOverdue,
+                affected_object,
+                cause,
+                format!("check the leader's clock, then run {command}"),
+            );
         }
         return;
     }
     // `health` reports only the first problem, so the state of the other kinds is unknown.
-    for kind in [Kind::BackupFailed, Kind::BackupOverdue, Kind::BackupCheck] {
-        evaluation.mark_unknown(kind, &id);
+    for problem_kind in [Kind::BackupFailed, Kind::BackupOverdue, Kind::BackupCheck] {
+        evaluation.mark_unknown(problem_kind, &id);
     }
-    let Some(run) = view.volume_operations().get(&health.operation_id) else { return };
+    let Some(backup_operation) = view.volume_operations().get(&health.operation_id) else { return };
     let repository = Object::new("backup-target", target, target);
-    let (kind, object, command) = match run.purpose() {
-        _ if !run.has_ended() => (Kind::BackupOverdue, object, command),
+    let (problem_kind, affected_object, command) = match backup_operation.purpose() {
+        _ if !backup_operation.has_ended() => (Kind::BackupOverdue, affected_object, command),
         OperationPurpose::Check => (Kind::BackupCheck, repository, format!("`skep backup check {target}`")),
         OperationPurpose::Prune => (Kind::BackupCheck, repository, format!("`skep backup prune {target}`")),
         OperationPurpose::Verify => {
-            (Kind::BackupCheck, object, format!("`skep backup verify --target {target} {volume}`"))
+            (Kind::BackupCheck, affected_object, format!("`skep backup verify --target {target} {volume}`"))
         }
-        _ => (Kind::BackupFailed, object, command),
+        _ => (Kind::BackupFailed, affected_object, command),
     };
     let remedy = format!("see `skep volume ps`, remove the cause, and run {command}");
-    let problem = evaluation.add(kind, object, format!("target {target}: {}", health.problem), remedy);
-    problem.since_ns = if run.has_ended() { run.ended_ns } else { run.due_ns };
+    let problem = evaluation.add(problem_kind, affected_object, format!("target {target}: {}", health.problem), remedy);
+    problem.since_ns = if backup_operation.has_ended() { backup_operation.ended_ns } else { backup_operation.due_ns };
     problem.caused_by_node = context.down_node(&problem.node_id).to_owned();
 }

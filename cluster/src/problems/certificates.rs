@@ -28,9 +28,9 @@ pub(super) fn check(context: Context<'_>, evaluation: &mut Evaluation) {
     }
     check_routes(context, evaluation);
     let uses_internal_ca = context.reports.routes.certificates.values().any(|tls| *tls == Tls::Internal);
-    if let Some(authority) = view.route_authorities().get(RouteAuthority::INTERNAL).filter(|_| uses_internal_ca) {
+    if let Some(internal_ca) = view.route_authorities().get(RouteAuthority::INTERNAL).filter(|_| uses_internal_ca) {
         let remedy = "replace it with `skep route ca --rotate`, and give the new root to the clients";
-        check_authority(context, "route-ca", authority.cert_pem.as_bytes(), remedy, evaluation);
+        check_authority(context, "route-ca", internal_ca.cert_pem.as_bytes(), remedy, evaluation);
     }
 }
 
@@ -86,11 +86,11 @@ fn check_routes(context: Context<'_>, evaluation: &mut Evaluation) {
     let Context { view, reports, now_ns } = context;
     // Iterate in reverse, so that the oldest of the services that share a host is inserted last and becomes its owner.
     let services = reports.routes.services.iter().rev();
-    let owners: BTreeMap<String, &str> = services
+    let host_owners: BTreeMap<String, &str> = services
         .flat_map(|service| service.routes.iter().map(|it| (it.matcher.host.to_string(), service.service_id.as_str())))
         .collect();
     let limit_ns = Kind::RouteCertificate.threshold_ns(view);
-    let mut pending = Vec::new();
+    let mut pending_hosts = Vec::new();
     for (host, tls) in &reports.routes.certificates {
         let status = crate::certificates::status(view, host, tls, now_ns);
         if status.expires_at_ns != 0 {
@@ -102,7 +102,7 @@ fn check_routes(context: Context<'_>, evaluation: &mut Evaluation) {
             _ if !status.error.is_empty() => status.error,
             0 => {
                 evaluation.mark_unknown(Kind::RouteCertificate, host);
-                pending.push(host.as_str());
+                pending_hosts.push(host.as_str());
                 continue;
             }
             expires_ns if is_left_alone && expires_ns.saturating_sub(now_ns) < limit_ns => {
@@ -115,11 +115,18 @@ fn check_routes(context: Context<'_>, evaluation: &mut Evaluation) {
             _ if host.starts_with('*') => format!("remove the cause, then run `skep route retry '{host}'`"),
             _ => format!("remove the cause, then run `skep route retry {host}`"),
         };
-        let owner = owners.get(host).and_then(|id| view.services().get(*id)).map(|service| &**service);
-        evaluation.add(Kind::RouteCertificate, Object::new("certificate", host, host).of_service(owner), cause, remedy);
+        let owning_service = host_owners.get(host).and_then(|id| view.services().get(*id)).map(|service| &**service);
+        evaluation.add(
+            Kind::RouteCertificate,
+            Object::new("certificate", host, host).of_service(owning_service),
+            cause,
+            remedy,
+        );
     }
-    if !pending.is_empty() {
-        evaluation
-            .add_pending(&format!("the first certificate of {} is still being ordered", super::list_names(pending)));
+    if !pending_hosts.is_empty() {
+        evaluation.add_pending(&format!(
+            "the first certificate of {} is still being ordered",
+            super::list_names(pending_hosts)
+        ));
     }
 }

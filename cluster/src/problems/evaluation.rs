@@ -17,7 +17,7 @@ const TEXT_MAX: usize = 1000;
 pub(crate) struct Evaluation {
     /// The problems, sorted by kind and then by object name.
     pub problems: Vec<Problem>,
-    /// What could not be checked, as sentences.
+    /// Messages that describe which checks could not be performed.
     pub unchecked: Vec<String>,
     /// Whether some entries of `unchecked` only wait for a report that is due within seconds.
     pub has_pending_checks: bool,
@@ -29,7 +29,7 @@ pub(crate) struct Evaluation {
     unknown: BTreeSet<(Kind, String)>,
 }
 
-/// What a problem is about.
+/// The swarm object, such as a node, service or volume, that a problem concerns.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Object<'a> {
     type_name: &'a str,
@@ -117,12 +117,12 @@ impl Evaluation {
         self.unknown.insert((kind, object_id.to_owned()));
     }
 
-    pub(super) fn add_unchecked(&mut self, sentence: &str) {
-        self.unchecked.push(one_line(sentence));
+    pub(super) fn add_unchecked(&mut self, message: &str) {
+        self.unchecked.push(one_line(message));
     }
 
-    pub(super) fn add_pending(&mut self, sentence: &str) {
-        self.add_unchecked(sentence);
+    pub(super) fn add_pending(&mut self, message: &str) {
+        self.add_unchecked(message);
         self.has_pending_checks = true;
     }
 

@@ -33,20 +33,20 @@ impl FailureLog {
     /// Adds the tasks that have failed since the last view. A slot keeps as many as a crash loop needs, and its last OOM kill.
     pub(super) fn record(&mut self, view: &View) {
         let changes = self.version.replace(view.version()).and_then(|version| view.objects_changed_since(version));
-        let changed: Vec<&Arc<Task>> = match changes {
+        let changed_tasks: Vec<&Arc<Task>> = match changes {
             Some(changes) => changes.tasks.iter().filter_map(|id| view.tasks().get(id)).collect(),
             None => view.tasks().values().collect(),
         };
-        for task in changed.into_iter().filter(|task| has_failed(task)) {
+        for task in changed_tasks.into_iter().filter(|task| has_failed(task)) {
             let slot = self.tasks.entry(task.service_id.clone()).or_default().entry(task.task_slot()).or_default();
             slot.retain(|other| other.id != task.id);
             slot.push(task.clone());
             slot.sort_by_key(|task| Reverse(task.made_at_version));
             let last_oom = slot.iter().position(|task| is_oom_kill(task));
             let limit = Kind::CrashLoop.threshold(view);
-            let retained =
+            let retained_failures =
                 slot.drain(..).enumerate().filter(|(index, _)| (*index as u64) < limit || Some(*index) == last_oom);
-            *slot = retained.map(|(_, task)| task).collect();
+            *slot = retained_failures.map(|(_, task)| task).collect();
         }
     }
 
@@ -88,21 +88,28 @@ pub(super) struct Failures<'a>(BTreeMap<TaskSlot, Vec<&'a Task>>);
 
 impl<'a> Failures<'a> {
     pub(super) fn new(context: Context<'a>, service: &Service, tasks: &[&'a Task]) -> Self {
-        let logged =
-            context.reports.failures.tasks.get(&service.id).into_iter().flat_map(|slots| slots.values().flatten());
-        let removed = logged.map(|task| &**task).filter(|task| !context.view.tasks().contains_key(&task.id));
-        let failed = tasks.iter().copied().filter(|task| has_failed(task)).chain(removed);
-        let mut slots: BTreeMap<_, Vec<_>> = BTreeMap::new();
-        for task in failed.sorted_by_key(|task| task.creation_order_key()) {
-            slots.entry(task.task_slot()).or_default().push(task);
+        let recorded_failures = context
+            .reports
+            .failures
+            .tasks
+            .get(&service.id)
+            .into_iter()
+            .flat_map(|failures_by_slot| failures_by_slot.values().flatten());
+        let removed_tasks =
+            recorded_failures.map(|task| &**task).filter(|task| !context.view.tasks().contains_key(&task.id));
+        let failed_tasks = tasks.iter().copied().filter(|task| has_failed(task)).chain(removed_tasks);
+        let mut failures_by_slot: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        for task in failed_tasks.sorted_by_key(|task| task.creation_order_key()) {
+            failures_by_slot.entry(task.task_slot()).or_default().push(task);
         }
-        Self(slots)
+        Self(failures_by_slot)
     }
 
     /// The failed attempts to run this task in its slot, oldest first.
     fn attempts(&self, task: &Task) -> impl DoubleEndedIterator<Item = &'a Task> {
-        let failed = self.0.get(&task.task_slot()).into_iter().flatten().copied();
-        failed.filter(|other| other.job_iteration == task.job_iteration && other.spec == task.spec)
+        let failed_tasks = self.0.get(&task.task_slot()).into_iter().flatten().copied();
+        failed_tasks
+            .filter(|failed_task| failed_task.job_iteration == task.job_iteration && failed_task.spec == task.spec)
     }
 
     pub(super) fn last_reason(&self, task: &Task) -> &'a str {
@@ -123,7 +130,7 @@ impl<'a> Failures<'a> {
         }
         let recent_failures =
             self.attempts(task).filter(|it| context.age_ns(it.applied_at_ns()) < WINDOW_NS).collect_vec();
-        // The stored count also covers restart delays that are too long for the window.
+        // The task's stored failure count also covers restart delays that are too long for the crash loop's time window.
         let count = (recent_failures.len() as u64).max(task.failures.into());
         let longest_ns = recent_failures.iter().map(|task| run_time_ns(task)).max().unwrap_or(0);
         let has_recovered = task.state() == TaskState::Running
@@ -134,12 +141,12 @@ impl<'a> Failures<'a> {
 
     pub(super) fn check_memory(&self, context: Context<'_>, service: &Service, evaluation: &mut Evaluation) {
         let memory_limit_of = |spec: &TaskSpec| spec.resources.limits.memory_bytes;
-        let kills = self.0.values().flatten().filter(|task| {
+        let oom_kills = self.0.values().flatten().filter(|task| {
             is_oom_kill(task)
                 && memory_limit_of(&task.spec) == memory_limit_of(&service.spec.task)
                 && context.age_ns(task.applied_at_ns()) < Kind::OutOfMemory.threshold_ns(context.view)
         });
-        let Some(task) = kills.max_by_key(|task| task.applied_at_ns()) else { return };
+        let Some(task) = oom_kills.max_by_key(|task| task.applied_at_ns()) else { return };
         let (name, node) = (service.name(), context.view.node_name(&task.node_id));
         #[allow(clippy::cast_precision_loss)]
         let (cause, remedy) = match memory_limit_of(&task.spec) {

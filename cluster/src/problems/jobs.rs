@@ -17,33 +17,43 @@ const UNFINISHED_RUNS_LIMIT: usize = 4;
 /// How long the run that replaces a stopped one may take to appear.
 const NEXT_RUN_GRACE_NS: i64 = 10 * SECOND_NS;
 
-pub(super) fn check(subject: &Subject<'_>, evaluation: &mut Evaluation) -> Summary {
-    let (service, object) = (subject.service, Object::service(subject.service));
+pub(super) fn check(service_context: &Subject<'_>, evaluation: &mut Evaluation) -> Summary {
+    let (service, affected_object) = (service_context.service, Object::service(service_context.service));
     let is_cron = service.spec.schedule.is_some();
     let active_tasks =
-        || subject.tasks.iter().copied().filter(|task| task.is_desired_to_run() && !task.has_completed());
-    let failure = if is_cron { check_runs(subject, evaluation) } else { check_outcome(subject, evaluation) };
+        || service_context.tasks.iter().copied().filter(|task| task.is_desired_to_run() && !task.has_completed());
+    let failure =
+        if is_cron { check_runs(service_context, evaluation) } else { check_outcome(service_context, evaluation) };
     // A job with a limited number of attempts counts as failed only after its last attempt.
     let retries_forever = |task: &&Task| task.spec.restart.is_none_or(|it| it.max_attempts == 0 || it.window_ns > 0);
-    let find_crash_loop =
-        || active_tasks().filter(retries_forever).find_map(|task| subject.failures.crash_loop(subject.context, task));
+    let find_crash_loop = || {
+        active_tasks()
+            .filter(retries_forever)
+            .find_map(|task| service_context.failures.crash_loop(service_context.context, task))
+    };
     if let Some((cause, since_ns)) = failure.or_else(|| Some((find_crash_loop()?, 0))) {
-        let remedy = format!("{}; `skep service update --force {}` runs it again", subject.diagnosis(), service.name());
-        evaluation.add(Kind::JobFailed, object, &cause, remedy).since_ns = since_ns;
+        let remedy =
+            format!("{}; `skep service update --force {}` runs it again", service_context.diagnosis(), service.name());
+        evaluation.add(Kind::JobFailed, affected_object, &cause, remedy).since_ns = since_ns;
         return Summary::new(State::Failed, &cause);
     }
-    let obstacle = match (active_tasks().next(), subject.verdict()) {
-        (Some(_), _) => active_tasks().find_map(|task| subject.obstacle(task)),
+    let blocking_cause = match (active_tasks().next(), service_context.verdict()) {
+        (Some(_), _) => active_tasks().find_map(|task| service_context.obstacle(task)),
         (None, _) if is_cron => return Summary::new(State::Scheduled, ""),
         (None, (ServiceOutcome::Converged, _)) => return Summary::new(State::Completed, ""),
         (None, (ServiceOutcome::Stalled, cause)) => Some(cause.to_owned()),
-        (None, _) => subject.missing_tasks_cause(last_change_ns(subject)),
+        (None, _) => service_context.missing_tasks_cause(last_change_ns(service_context)),
     };
-    if let Some(cause) = &obstacle {
-        evaluation.add(Kind::JobWaiting, object, cause, format!("see `skep service ps --no-trunc {}`", service.name()));
+    if let Some(cause) = &blocking_cause {
+        evaluation.add(
+            Kind::JobWaiting,
+            affected_object,
+            cause,
+            format!("see `skep service ps --no-trunc {}`", service.name()),
+        );
     }
     let state = if active_tasks().any(Task::is_running_as_desired) { State::Running } else { State::Starting };
-    Summary::new(state, &obstacle.unwrap_or_default())
+    Summary::new(state, &blocking_cause.unwrap_or_default())
 }
 
 fn last_change_ns(subject: &Subject<'_>) -> i64 {
@@ -51,27 +61,28 @@ fn last_change_ns(subject: &Subject<'_>) -> i64 {
 }
 
 /// Why and when a job without a schedule has failed.
-fn check_outcome(subject: &Subject<'_>, found: &mut Evaluation) -> Option<(String, i64)> {
-    let (outcome, cause) = subject.verdict();
+fn check_outcome(service_context: &Subject<'_>, evaluation: &mut Evaluation) -> Option<(String, i64)> {
+    let (outcome, cause) = service_context.verdict();
     if outcome != ServiceOutcome::Converged {
-        found.mark_unknown(Kind::JobFailed, &subject.service.id);
+        evaluation.mark_unknown(Kind::JobFailed, &service_context.service.id);
     }
-    (outcome == ServiceOutcome::Failed).then(|| (cause.to_owned(), last_change_ns(subject)))
+    (outcome == ServiceOutcome::Failed).then(|| (cause.to_owned(), last_change_ns(service_context)))
 }
 
 /// Whether unfinished runs are accumulating. Runs may overlap by design, so the oldest must also have taken twice as long as any completed
 /// run.
-fn are_runs_piling_up(subject: &Subject<'_>, runs: &[JobRun]) -> bool {
-    let in_state = |state: TaskState| runs.iter().filter(move |run| run.state() == state);
-    let last_result_ns = in_state(TaskState::Complete).chain(in_state(TaskState::Failed)).map(|run| run.ended_ns).max();
-    let longest_ns = in_state(TaskState::Complete).map(|run| run.ended_ns.saturating_sub(run.started_ns)).max();
-    let running = subject.tasks.iter().filter(|task| task.is_running_as_desired());
-    let iterations = BTreeSet::from_iter(running.map(|task| task.job_iteration));
-    let unfinished = Vec::from_iter(
+fn are_runs_piling_up(service_context: &Subject<'_>, runs: &[JobRun]) -> bool {
+    let runs_in_state = |state: TaskState| runs.iter().filter(move |run| run.state() == state);
+    let last_result_ns =
+        runs_in_state(TaskState::Complete).chain(runs_in_state(TaskState::Failed)).map(|run| run.ended_ns).max();
+    let longest_ns = runs_in_state(TaskState::Complete).map(|run| run.ended_ns.saturating_sub(run.started_ns)).max();
+    let running_tasks = service_context.tasks.iter().filter(|task| task.is_running_as_desired());
+    let iterations = BTreeSet::from_iter(running_tasks.map(|task| task.job_iteration));
+    let unfinished_runs = Vec::from_iter(
         runs.iter().filter(|run| Some(run.started_ns) > last_result_ns && iterations.contains(&run.iteration)),
     );
-    unfinished.len() >= UNFINISHED_RUNS_LIMIT
-        && unfinished.iter().any(|run| Some(subject.context.age_ns(run.started_ns) / 2) > longest_ns)
+    unfinished_runs.len() >= UNFINISHED_RUNS_LIMIT
+        && unfinished_runs.iter().any(|run| Some(service_context.context.age_ns(run.started_ns) / 2) > longest_ns)
 }
 
 /// Whether something other than an update, such as a drain, has stopped the run.
@@ -83,43 +94,48 @@ fn was_interrupted(subject: &Subject<'_>, run: &JobRun) -> bool {
 }
 
 /// Reports a skipped or interrupted run. Returns why and when the last run with a result has failed.
-fn check_runs(subject: &Subject<'_>, evaluation: &mut Evaluation) -> Option<(String, i64)> {
-    let (context, object) = (subject.context, Object::service(subject.service));
-    let runs = list_job_runs(context.view, subject.service);
-    let remedy = || format!("see `skep service ps --no-trunc {}`, and check its schedule", subject.service.name());
-    let due_ns = subject.service.job_status.map_or(0, |status| status.next_execution_ns);
+fn check_runs(service_context: &Subject<'_>, evaluation: &mut Evaluation) -> Option<(String, i64)> {
+    let (context, affected_object) = (service_context.context, Object::service(service_context.service));
+    let runs = list_job_runs(context.view, service_context.service);
+    let remedy =
+        || format!("see `skep service ps --no-trunc {}`, and check its schedule", service_context.service.name());
+    let due_ns = service_context.service.job_status.map_or(0, |status| status.next_execution_ns);
     if due_ns != 0 && context.now_ns.saturating_sub(due_ns) > PROGRESS_TIMEOUT_DEFAULT_NS {
-        evaluation.add(Kind::JobMissed, object, "the leader has not started a run that is due", remedy()).since_ns =
-            due_ns;
+        evaluation
+            .add(Kind::JobMissed, affected_object, "the leader has not started a run that is due", remedy())
+            .since_ns = due_ns;
     }
     match runs.iter().find(|run| run.state() != TaskState::Running) {
         Some(run) if run.state() == TaskState::Missed => {
-            evaluation.add(Kind::JobMissed, object, format!("a run was skipped: {}", run.err), remedy()).since_ns =
-                run.started_ns;
+            evaluation
+                .add(Kind::JobMissed, affected_object, format!("a run was skipped: {}", run.err), remedy())
+                .since_ns = run.started_ns;
         }
-        Some(run) if runs.first() == Some(run) && was_interrupted(subject, run) => {
-            let remedy = format!("`skep service update --force {}` runs it now", subject.service.name());
-            evaluation.add(Kind::JobMissed, object, "the last run was stopped before it completed", remedy).since_ns =
-                run.ended_ns;
+        Some(run) if runs.first() == Some(run) && was_interrupted(service_context, run) => {
+            let remedy = format!("`skep service update --force {}` runs it now", service_context.service.name());
+            evaluation
+                .add(Kind::JobMissed, affected_object, "the last run was stopped before it completed", remedy)
+                .since_ns = run.ended_ns;
         }
         Some(_) => {}
-        None => evaluation.mark_unknown(Kind::JobMissed, object.id),
+        None => evaluation.mark_unknown(Kind::JobMissed, affected_object.id),
     }
-    let without_result = runs.iter().take_while(|run| !matches!(run.state(), TaskState::Complete | TaskState::Failed));
-    if without_result.filter(|run| run.state() == TaskState::Shutdown).count() >= STOPPED_RUNS_LIMIT {
+    let runs_without_result =
+        runs.iter().take_while(|run| !matches!(run.state(), TaskState::Complete | TaskState::Failed));
+    if runs_without_result.filter(|run| run.state() == TaskState::Shutdown).count() >= STOPPED_RUNS_LIMIT {
         return Some((format!("the last {STOPPED_RUNS_LIMIT} runs were stopped before they completed"), 0));
     }
-    if are_runs_piling_up(subject, &runs) {
+    if are_runs_piling_up(service_context, &runs) {
         return Some((format!("its runs pile up: {UNFINISHED_RUNS_LIMIT} or more are running, and none ends"), 0));
     }
     let Some(last_finished_run) =
         runs.iter().find(|run| matches!(run.state(), TaskState::Complete | TaskState::Failed))
     else {
-        evaluation.mark_unknown(Kind::JobFailed, object.id);
+        evaluation.mark_unknown(Kind::JobFailed, affected_object.id);
         return None;
     };
     // Fall back to the tasks' errors, because a run whose task was rejected has no error of its own.
-    let tasks = subject.tasks.iter().filter(|task| task.job_iteration == last_finished_run.iteration);
+    let tasks = service_context.tasks.iter().filter(|task| task.job_iteration == last_finished_run.iteration);
     let mut errors = std::iter::once(&last_finished_run.err).chain(tasks.map(|task| &task.status.err));
     let error = errors.find(|error| !error.is_empty()).map_or("its task gave no reason", String::as_str);
     (last_finished_run.state() == TaskState::Failed)

@@ -31,7 +31,7 @@ impl Unit {
         }
     }
 
-    /// The largest threshold. The smallest is 1.
+    /// The largest alert threshold allowed for this unit. The smallest is 1.
     pub fn max(self) -> u64 {
         match self {
             Self::Failures | Self::Percent => 100,
@@ -59,7 +59,7 @@ macro_rules! kinds {
                 match self { $(Self::$variant => $name,)* }
             }
 
-            /// What the kind means, in one line.
+            /// A one-line description of this kind of problem.
             pub fn description(self) -> &'static str {
                 match self { $(Self::$variant => $description,)* }
             }
@@ -111,7 +111,7 @@ kinds! {
 }
 
 impl Kind {
-    /// Checks a threshold for this kind.
+    /// Validates an alert threshold for this kind of problem.
     ///
     /// # Errors
     /// If the kind has no threshold, or the value is out of range.

@@ -3,7 +3,7 @@
 use super::{Context, Evaluation, Kind, Object, list_names};
 use crate::api::Problem;
 
-/// What the leader knows about a voter.
+/// What the leader knows about a manager that is a Raft voter.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum ManagerReport {
     Working,
@@ -52,14 +52,14 @@ pub(super) fn check(context: Context<'_>, evaluation: &mut Evaluation) {
             evaluation.mark_unknown(Kind::ManagerFailed, id);
         }
     }
-    let (working, majority) = (managers.len() - failed_managers.len(), managers.len() / 2 + 1);
-    if !failed_managers.is_empty() && working <= majority {
-        let effect = if working < majority || context.reports.is_store_frozen {
+    let (working_count, quorum_size) = (managers.len() - failed_managers.len(), managers.len() / 2 + 1);
+    if !failed_managers.is_empty() && working_count <= quorum_size {
+        let consequence_text = if working_count < quorum_size || context.reports.is_store_frozen {
             "the swarm cannot be changed"
         } else {
             "one more failure loses the quorum"
         };
-        let cause = format!("only {working} of {} managers work, so {effect}", managers.len());
+        let cause = format!("only {working_count} of {} managers work, so {consequence_text}", managers.len());
         let names = list_names(failed_managers);
         let remedy = if managers.values().any(|report| *report == ManagerReport::Unreachable) {
             format!(

@@ -40,7 +40,7 @@ use crate::store::View;
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Reports {
     pub nodes: BTreeMap<NodeId, Arc<NodeReport>>,
-    /// The voters of Raft.
+    /// The status of each manager that is a Raft voter.
     pub managers: BTreeMap<NodeId, managers::ManagerReport>,
     /// The leader cannot write its log, so the view may be out of date.
     pub is_store_frozen: bool,
@@ -67,29 +67,29 @@ impl Context<'_> {
 
 /// Lists the swarm's problems. `since_ns` is 0 where the inputs do not say when a problem began.
 pub(crate) fn evaluate(view: &View, reports: &Reports, now_ns: i64) -> Evaluation {
-    let (context, mut result) = (Context { view, reports, now_ns }, Evaluation::default());
-    managers::check(context, &mut result);
-    nodes::check(context, &mut result);
-    services::check(context, &mut result);
-    updates::check_releases(context, &mut result);
-    backups::check(context, &mut result);
+    let (context, mut evaluation) = (Context { view, reports, now_ns }, Evaluation::default());
+    managers::check(context, &mut evaluation);
+    nodes::check(context, &mut evaluation);
+    services::check(context, &mut evaluation);
+    updates::check_releases(context, &mut evaluation);
+    backups::check(context, &mut evaluation);
     // The route check uses the service states computed above.
-    routes::check(context, &mut result);
-    certificates::check(context, &mut result);
-    check_alert_targets(context, &mut result);
-    result.finish()
+    routes::check(context, &mut evaluation);
+    certificates::check(context, &mut evaluation);
+    check_alert_targets(context, &mut evaluation);
+    evaluation.finish()
 }
 
 fn check_alert_targets(context: Context<'_>, evaluation: &mut Evaluation) {
     for target in context.view.alert_targets() {
-        let (name, object) = (&target.name, Object::new("alert-target", &target.id, &target.name));
+        let (name, affected_object) = (&target.name, Object::new("alert-target", &target.id, &target.name));
         if target.is_paused {
             let cause = "it is paused, because this swarm was restored or recovered and may be a copy";
             let remedy = format!("if the original is gone, run `skep alert target resume {name}`");
-            evaluation.add(Kind::AlertTarget, object, cause, remedy);
+            evaluation.add(Kind::AlertTarget, affected_object, cause, remedy);
         } else if !target.error.is_empty() {
             let remedy = format!("check the receiver and the URL in its secret, then run `skep alert test {name}`");
-            evaluation.add(Kind::AlertTarget, object, &target.error, remedy);
+            evaluation.add(Kind::AlertTarget, affected_object, &target.error, remedy);
         }
     }
 }
@@ -106,7 +106,9 @@ fn list_names<'a>(names: impl IntoIterator<Item = &'a str>) -> String {
     names.sort_unstable();
     names.dedup();
     match names.split_at_checked(NAMES_MAX) {
-        Some((shown, omitted)) if !omitted.is_empty() => format!("{} and {} more", shown.join(", "), omitted.len()),
+        Some((shown_names, omitted_names)) if !omitted_names.is_empty() => {
+            format!("{} and {} more", shown_names.join(", "), omitted_names.len())
+        }
         _ => names.join(", "),
     }
 }

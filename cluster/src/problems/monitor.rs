@@ -31,7 +31,7 @@ const PROBE_PARALLELISM: usize = 8;
 #[derive(Clone)]
 pub(crate) struct Monitor {
     store: Arc<dyn Store>,
-    /// Absent where the store is not replicated (under test).
+    /// The Raft node; `None` in tests, where the store is not replicated.
     raft: Option<Arc<RaftNode>>,
     env: AgentEnv,
     timing: Timing,
@@ -55,9 +55,18 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Monitor {
-    pub(crate) fn new(store: Arc<dyn Store>, env: AgentEnv, timing: Timing, nodes: NodeReports) -> Self {
-        let started = env.clock.instant();
-        Self { store, raft: None, env, timing, nodes, started, gathered: Arc::default(), history: Arc::default() }
+    pub(crate) fn new(store: Arc<dyn Store>, env: AgentEnv, timing: Timing, node_reports: NodeReports) -> Self {
+        let started_at = env.clock.instant();
+        Self {
+            store,
+            raft: None,
+            env,
+            timing,
+            nodes: node_reports,
+            started: started_at,
+            gathered: Arc::default(),
+            history: Arc::default(),
+        }
     }
 
     pub(crate) fn with_raft(self, raft: Arc<RaftNode>) -> Self {
@@ -82,8 +91,9 @@ impl Monitor {
         for problem in &mut evaluation.problems {
             let key = (problem.kind.clone(), problem.object_id.clone());
             let seen_ns = previously_open.remove(&key).map(|it| it.since_ns);
-            let times = [Some(problem.since_ns), seen_ns, view.problem_opened_ns(problem)];
-            problem.since_ns = times.into_iter().flatten().filter(|time_ns| *time_ns > 0).fold(now_ns, i64::min);
+            let candidate_start_times = [Some(problem.since_ns), seen_ns, view.problem_opened_ns(problem)];
+            problem.since_ns =
+                candidate_start_times.into_iter().flatten().filter(|time_ns| *time_ns > 0).fold(now_ns, i64::min);
             problem.is_silenced = view.is_silenced(problem, now_ns);
             history.open.insert(key, problem.clone());
         }
@@ -115,11 +125,11 @@ impl Monitor {
     }
 
     /// Records task failures and probes the ports of routes until this leader's term ends.
-    pub(crate) async fn run(self, broker: LogBroker, stop: CancellationToken) {
-        // Cancel safe: all state is in memory, and ends with the term.
+    pub(crate) async fn run(self, broker: LogBroker, stop_token: CancellationToken) {
+        // Cancel safe: all of the monitor's state is in memory, and is discarded when the leadership term ends.
         tokio::select! {
             biased;
-            () = stop.cancelled() => {}
+            () = stop_token.cancelled() => {}
             () = self.record_failures() => {}
             () = self.probe_routes(&broker) => {}
             () = self.evaluate_periodically() => {}
@@ -127,12 +137,12 @@ impl Monitor {
     }
 
     async fn record_failures(&self) {
-        let mut views = self.store.watch();
+        let mut store_watch = self.store.watch();
         loop {
-            let view = views.borrow_and_update().clone();
+            let view = store_watch.borrow_and_update().clone();
             lock(&self.gathered).failures.record(&view);
             drop(view);
-            if views.changed().await.is_err() {
+            if store_watch.changed().await.is_err() {
                 return;
             }
         }
@@ -150,12 +160,12 @@ impl Monitor {
     }
 
     async fn probe_routes(&self, broker: &LogBroker) {
-        let mut views = self.store.watch();
+        let mut store_watch = self.store.watch();
         loop {
-            views.mark_unchanged();
+            store_watch.mark_unchanged();
             let all_passed = self.probe_due_services(broker).await;
             self.env.clock.sleep(PROBE_PAUSE).await;
-            if all_passed && views.changed().await.is_err() {
+            if all_passed && store_watch.changed().await.is_err() {
                 return;
             }
         }
@@ -170,10 +180,11 @@ impl Monitor {
         if view.enabled_proxy().is_none() {
             return true;
         }
-        let routed = view.services().values().filter(|service| needs_probe(&view, service));
-        let due = routed.filter(|service| probes.get(&service.id).is_none_or(|probe| probe.is_due(now)));
-        let runs: Vec<_> = due.map(|service| self.probe_service(broker, &view, service)).collect();
-        let count = stream::iter(runs).buffer_unordered(PROBE_PARALLELISM).count().await;
+        let routed_services = view.services().values().filter(|service| needs_probe(&view, service));
+        let due_services =
+            routed_services.filter(|service| probes.get(&service.id).is_none_or(|probe| probe.is_due(now)));
+        let probe_futures: Vec<_> = due_services.map(|service| self.probe_service(broker, &view, service)).collect();
+        let count = stream::iter(probe_futures).buffer_unordered(PROBE_PARALLELISM).count().await;
         count == 0 && probes.values().all(|probe| probe.has_passed())
     }
 

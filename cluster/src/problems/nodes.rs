@@ -47,7 +47,7 @@ impl<'a> Context<'a> {
 }
 
 pub(super) fn check(context: Context<'_>, evaluation: &mut Evaluation) {
-    let (mut silent, mut outdated) = (Vec::new(), Vec::new());
+    let (mut unreported_nodes, mut outdated_nodes) = (Vec::new(), Vec::new());
     for node in context.members() {
         let report = context.reports.nodes.get(&node.id).filter(|_| !node.is_down());
         let health = report.and_then(|report| report.health.as_ref());
@@ -61,18 +61,18 @@ pub(super) fn check(context: Context<'_>, evaluation: &mut Evaluation) {
         }
         if report.is_none() || node.status.state != NodeState::Ready {
             evaluation.mark_unknown(Kind::NodeDown, &node.id);
-            silent.push(node.hostname());
+            unreported_nodes.push(node.hostname());
         } else if health.is_none() {
-            outdated.push(node.hostname());
+            outdated_nodes.push(node.hostname());
         }
         check_networks(context, node, health, evaluation);
         check_disks(context, node, health, evaluation);
     }
-    if !silent.is_empty() {
-        evaluation.add_pending(&format!("the leader has no report from {} yet", list_names(silent)));
+    if !unreported_nodes.is_empty() {
+        evaluation.add_pending(&format!("the leader has no report from {} yet", list_names(unreported_nodes)));
     }
-    if !outdated.is_empty() {
-        let names = list_names(outdated);
+    if !outdated_nodes.is_empty() {
+        let names = list_names(outdated_nodes);
         evaluation.add_unchecked(&format!(
             "the release of skep on {names} does not report its health: see `skep swarm upgrade`"
         ));
@@ -103,17 +103,17 @@ fn check_down_node(context: Context<'_>, node: &Node, evaluation: &mut Evaluatio
 }
 
 fn check_agent(node: &Node, health: &NodeHealth, evaluation: &mut Evaluation) {
-    let describe = |reasons_by_name: &BTreeMap<String, String>| {
+    let format_reasons = |reasons_by_name: &BTreeMap<String, String>| {
         reasons_by_name.iter().map(|(name, reason)| format!("{name}: {reason}")).join("; ")
     };
     let name = node.hostname();
     if !health.stalled_loops.is_empty() {
         let remedy = format!("run `skep system dump` on {name} for a bug report, then restart its agent");
-        evaluation.add(Kind::LoopStalled, Object::node(node), describe(&health.stalled_loops), remedy);
+        evaluation.add(Kind::LoopStalled, Object::node(node), format_reasons(&health.stalled_loops), remedy);
     }
     if !health.failed_features.is_empty() {
         let remedy = format!("remove the cause on {name}, or change the agent's settings and restart it");
-        evaluation.add(Kind::FeatureFailed, Object::node(node), describe(&health.failed_features), remedy);
+        evaluation.add(Kind::FeatureFailed, Object::node(node), format_reasons(&health.failed_features), remedy);
     }
 }
 
@@ -184,9 +184,12 @@ fn check_tunnels(context: Context<'_>, evaluation: &mut Evaluation) {
         context.members().for_each(|node| evaluation.mark_unknown(Kind::Tunnel, &node.id));
     }
     let port = view.cluster().map(|it| it.data_path_port).filter(|port| *port != 0).unwrap_or(DATA_PATH_PORT_DEFAULT);
-    let rank = |id: &str| (peers.get(id).map(BTreeSet::len), view.node(id).map(|it| (it.meta.created_at_ns, &it.id)));
+    let node_rank =
+        |id: &str| (peers.get(id).map(BTreeSet::len), view.node(id).map(|it| (it.meta.created_at_ns, &it.id)));
     for (id, unreachable_peers) in &peers {
-        let Some(node) = view.node(id).filter(|_| unreachable_peers.iter().any(|other| rank(other) < rank(id))) else {
+        let Some(node) =
+            view.node(id).filter(|_| unreachable_peers.iter().any(|peer_id| node_rank(peer_id) < node_rank(id)))
+        else {
             evaluation.mark_unknown(Kind::Tunnel, id);
             continue;
         };
@@ -203,13 +206,18 @@ fn check_tunnels(context: Context<'_>, evaluation: &mut Evaluation) {
 /// Compares each node's clock with the median, so that a wrong clock on the leader is detected too. Of two middle values, the one closer to
 /// the leader's clock is used.
 fn check_clocks(context: Context<'_>, evaluation: &mut Evaluation) {
-    let offset = |node: &Node| context.reports.nodes.get(&node.id).map_or(0, |report| report.clock_offset_ns);
-    let offsets = context.reporting_nodes().map(|(node, _)| offset(node)).sorted().collect_vec();
-    let middle = [offsets.len().saturating_sub(1) / 2, offsets.len() / 2].map(|index| offsets.get(index));
-    let Some(&median) = middle.into_iter().flatten().min_by_key(|offset| offset.unsigned_abs()) else { return };
+    let clock_offset = |node: &Node| context.reports.nodes.get(&node.id).map_or(0, |report| report.clock_offset_ns);
+    let clock_offsets = context.reporting_nodes().map(|(node, _)| clock_offset(node)).sorted().collect_vec();
+    let middle_offsets =
+        [clock_offsets.len().saturating_sub(1) / 2, clock_offsets.len() / 2].map(|index| clock_offsets.get(index));
+    let Some(&median_offset) =
+        middle_offsets.into_iter().flatten().min_by_key(|clock_offset| clock_offset.unsigned_abs())
+    else {
+        return;
+    };
     let (limit_ns, is_incomplete) = (Kind::Clock.threshold_ns(context.view), context.awaits_reports());
     for (node, _) in context.reporting_nodes() {
-        let ahead_ns = offset(node).saturating_sub(median);
+        let ahead_ns = clock_offset(node).saturating_sub(median_offset);
         if ahead_ns.saturating_abs() >= limit_ns {
             let direction = if ahead_ns > 0 { "ahead of" } else { "behind" };
             let cause = format!("its clock is {} {direction} the other nodes", describe_duration(ahead_ns));

@@ -19,7 +19,7 @@ use crate::store::View;
 const LISTEN_NS: i64 = 5 * SECOND_NS;
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The last probe of a service.
+/// The result of the last attempt to connect to a service's route ports.
 #[derive(Debug)]
 pub(crate) struct Probe {
     task: TaskId,
@@ -47,10 +47,10 @@ impl Probe {
     pub(super) async fn run(broker: &LogBroker, clock: &dyn Clock, view: &View, service: &Service) -> Option<Self> {
         let task = oldest_task(view, service)?;
         let changed_ns = task.status.running_at_ns.max(service.meta.updated_at_ns);
-        let is_new = clock.now_ns().abs_diff(changed_ns) < LISTEN_NS.unsigned_abs();
-        let results = probe_ports(broker, clock, view, service).await;
-        let probe = Self::new(view, service, task, results, clock.instant());
-        (probe.has_passed() || !is_new).then_some(probe)
+        let is_recently_changed = clock.now_ns().abs_diff(changed_ns) < LISTEN_NS.unsigned_abs();
+        let port_results = probe_ports(broker, clock, view, service).await;
+        let probe = Self::new(view, service, task, port_results, clock.instant());
+        (probe.has_passed() || !is_recently_changed).then_some(probe)
     }
 
     pub(super) fn is_current(&self, view: &View, service: &Service) -> bool {
@@ -73,13 +73,14 @@ impl Probe {
 fn container_ports(view: &View, service: &Service) -> BTreeSet<(u32, u32)> {
     let mut ports = BTreeSet::new();
     for task in view.tasks_of_service(&service.id).filter(|task| task.is_running_as_desired()) {
-        let targets = service.route_ports().iter().map(|route| route.port);
-        ports.extend(targets.filter_map(|target| Some((target, serving_port(service, task, target)?))));
+        let target_ports = service.route_ports().iter().map(|route| route.port);
+        ports.extend(target_ports.filter_map(|target| Some((target, serving_port(service, task, target)?))));
     }
     ports
 }
 
 fn oldest_task<'a>(view: &'a View, service: &Service) -> Option<&'a Task> {
-    let running = view.tasks_of_service(&service.id).map(|task| &**task).filter(|task| task.is_running_as_desired());
-    running.min_by_key(|task| task.status.running_at_ns)
+    let running_tasks =
+        view.tasks_of_service(&service.id).map(|task| &**task).filter(|task| task.is_running_as_desired());
+    running_tasks.min_by_key(|task| task.status.running_at_ns)
 }

@@ -49,41 +49,45 @@ impl<'a> Tally<'a> {
     }
 }
 
-pub(super) fn check(subject: &Subject<'_>, evaluation: &mut Evaluation) -> Summary {
-    let (service, object) = (subject.service, Object::service(subject.service));
-    if let Some(cause) = subject.tasks.iter().find_map(|task| subject.failures.crash_loop(subject.context, task)) {
-        evaluation.add(Kind::CrashLoop, object, cause, subject.diagnosis());
+pub(super) fn check(service_context: &Subject<'_>, evaluation: &mut Evaluation) -> Summary {
+    let (service, affected_object) = (service_context.service, Object::service(service_context.service));
+    if let Some(cause) =
+        service_context.tasks.iter().find_map(|task| service_context.failures.crash_loop(service_context.context, task))
+    {
+        evaluation.add(Kind::CrashLoop, affected_object, cause, service_context.diagnosis());
     }
     if let Some(task) =
-        subject.tasks.iter().find(|task| task.is_running_as_desired() && !task.volume_warning.is_empty())
+        service_context.tasks.iter().find(|task| task.is_running_as_desired() && !task.volume_warning.is_empty())
     {
         let remedy = format!(
             "see `skep volume ls --all-nodes`; if the earlier data is not needed, run `skep service update --force {}`",
             service.name()
         );
-        evaluation.add(Kind::VolumeData, object, &task.volume_warning, remedy).since_ns = task.status.running_at_ns;
+        evaluation.add(Kind::VolumeData, affected_object, &task.volume_warning, remedy).since_ns =
+            task.status.running_at_ns;
     }
-    let Tally { total, running, starting, faults } = count_replicas(subject);
+    let Tally { total: total_count, running: running_count, starting: starting_count, faults } =
+        count_replicas(service_context);
     // A problem ends when the tasks run, not when a new attempt begins.
-    if starting > 0 || !faults.is_empty() {
-        evaluation.mark_unknown(Kind::ServiceDegraded, object.id);
-        if running == 0 {
-            evaluation.mark_unknown(Kind::ServiceDown, object.id);
-            evaluation.mark_unknown(Kind::CrashLoop, object.id);
+    if starting_count > 0 || !faults.is_empty() {
+        evaluation.mark_unknown(Kind::ServiceDegraded, affected_object.id);
+        if running_count == 0 {
+            evaluation.mark_unknown(Kind::ServiceDown, affected_object.id);
+            evaluation.mark_unknown(Kind::CrashLoop, affected_object.id);
         }
     }
     // The problem is attributed to a down node only if no replica has a fault of its own. The node that failed last is chosen, because the
     // alerts for the others may already have been sent.
     let down_since =
-        |fault: &Fault<'_>| subject.context.view.node(fault.node).map(|node| Reverse(node.status.since_ns));
+        |fault: &Fault<'_>| service_context.context.view.node(fault.node).map(|node| Reverse(node.status.since_ns));
     if let Some(fault) = faults.iter().min_by_key(|fault| (down_since(fault), fault.since_ns)) {
-        let times = faults.iter().map(|fault| fault.since_ns);
-        let (kind, state, since_ns) = match running {
-            0 => (Kind::ServiceDown, State::Down, times.max()),
-            _ => (Kind::ServiceDegraded, State::Degraded, times.min()),
+        let fault_times = faults.iter().map(|fault| fault.since_ns);
+        let (kind, state, since_ns) = match running_count {
+            0 => (Kind::ServiceDown, State::Down, fault_times.max()),
+            _ => (Kind::ServiceDegraded, State::Degraded, fault_times.min()),
         };
-        let cause = format!("{running} of {total} tasks running: {}", fault.cause);
-        let problem = evaluation.add(kind, object, cause, subject.diagnosis());
+        let cause = format!("{running_count} of {total_count} tasks running: {}", fault.cause);
+        let problem = evaluation.add(kind, affected_object, cause, service_context.diagnosis());
         (problem.since_ns, problem.caused_by_node) = (since_ns.unwrap_or(0), fault.node.to_owned());
         return Summary::new(state, &fault.cause);
     }
@@ -91,28 +95,30 @@ pub(super) fn check(subject: &Subject<'_>, evaluation: &mut Evaluation) -> Summa
         Some(status) if service.phase().is_active() || status.state == UpdateState::Canary => {
             Summary::new(State::Updating, &status.message)
         }
-        _ if starting > 0 => Summary::new(State::Starting, subject.verdict().1),
-        _ if running > 0 => Summary::new(State::Running, ""),
-        _ if total > 0 => Summary::new(State::Completed, ""),
+        _ if starting_count > 0 => Summary::new(State::Starting, service_context.verdict().1),
+        _ if running_count > 0 => Summary::new(State::Running, ""),
+        _ if total_count > 0 => Summary::new(State::Completed, ""),
         _ => Summary::new(State::Stopped, ""),
     }
 }
 
-fn count_replicas<'a>(subject: &Subject<'a>) -> Tally<'a> {
-    let service = subject.context.view.admitted_service(subject.service);
-    let mut slots: BTreeMap<TaskSlot, Vec<&Task>> = BTreeMap::new();
-    for task in &subject.tasks {
-        slots.entry(task.task_slot()).or_default().push(task);
+fn count_replicas<'a>(service_context: &Subject<'a>) -> Tally<'a> {
+    let service = service_context.context.view.admitted_service(service_context.service);
+    let mut tasks_by_slot: BTreeMap<TaskSlot, Vec<&Task>> = BTreeMap::new();
+    for task in &service_context.tasks {
+        tasks_by_slot.entry(task.task_slot()).or_default().push(task);
     }
-    let Mode::Replicated(replicas) = service.spec.mode else { return count_global_replicas(subject, &service, &slots) };
-    let (desired, mut tally) = (service.effective_replicas(replicas), Tally::default());
-    for tasks in slots.values().filter(|_| desired > 0) {
-        tally.add(judge_slot(subject, tasks, 0), 1);
+    let Mode::Replicated(replicas) = service.spec.mode else {
+        return count_global_replicas(service_context, &service, &tasks_by_slot);
+    };
+    let (desired_count, mut replica_counts) = (service.effective_replicas(replicas), Tally::default());
+    for tasks in tasks_by_slot.values().filter(|_| desired_count > 0) {
+        replica_counts.add(judge_slot(service_context, tasks, 0), 1);
     }
-    if tally.total < desired {
-        tally.add(judge_slot(subject, &[], 0), desired - tally.total);
+    if replica_counts.total < desired_count {
+        replica_counts.add(judge_slot(service_context, &[], 0), desired_count - replica_counts.total);
     }
-    tally
+    replica_counts
 }
 
 fn count_global_replicas<'a>(
@@ -122,31 +128,31 @@ fn count_global_replicas<'a>(
 ) -> Tally<'a> {
     let meets_constraints = service.spec.task.constraint_filter();
     let nodes: Vec<&Node> = subject.context.members().filter(|node| meets_constraints(node)).collect();
-    let mut tally = Tally::default();
+    let mut replica_counts = Tally::default();
     for node in nodes.iter().filter(|node| node.may_keep_tasks()) {
         let tasks = slots.get(&TaskSlot::Node(node.id.clone())).map_or(&[][..], Vec::as_slice);
         if node.may_take_tasks() || tasks.iter().any(|task| task.is_desired_to_run() || has_failed(task)) {
-            tally.add(judge_slot(subject, tasks, node.meta.updated_at_ns), 1);
+            replica_counts.add(judge_slot(subject, tasks, node.meta.updated_at_ns), 1);
         }
     }
-    if tally.total == 0 {
-        let active = nodes.iter().filter(|node| node.spec.availability == NodeAvailability::Active);
-        let last_to_fail = active.max_by_key(|node| (!node.is_down(), node.status.since_ns));
+    if replica_counts.total == 0 {
+        let active_nodes = nodes.iter().filter(|node| node.spec.availability == NodeAvailability::Active);
+        let last_to_fail = active_nodes.max_by_key(|node| (!node.is_down(), node.status.since_ns));
         let cause = "no node that can take tasks meets its constraints".to_owned();
         let node = last_to_fail.map_or("", |node| subject.context.down_node(&node.id));
-        tally.add(Replica::Broken(Fault { cause, since_ns: 0, node }), 0);
+        replica_counts.add(Replica::Broken(Fault { cause, since_ns: 0, node }), 0);
     }
-    tally
+    replica_counts
 }
 
 /// Determines a replica's state from its slot's tasks. The slot has needed a task since `needed_ns`, or since the service's last change.
-fn judge_slot<'a>(subject: &Subject<'a>, tasks: &[&'a Task], needed_ns: i64) -> Replica<'a> {
-    let (context, view) = (subject.context, subject.context.view);
+fn judge_slot<'a>(service_context: &Subject<'a>, tasks: &[&'a Task], needed_ns: i64) -> Replica<'a> {
+    let (context, view) = (service_context.context, service_context.context.view);
     let is_on_down_node = |task: &Task| !task.node_id.is_empty() && view.node_of(task).is_none_or(Node::is_down);
     // The RUNNING state alone is not enough, because a task in a crash loop runs briefly on each attempt.
     let is_stable = |task: &Task| {
         context.age_ns(task.status.running_at_ns) >= SHORT_RUN_NS
-            || task.failures < 2 && subject.failures.crash_loop(context, task).is_none()
+            || task.failures < 2 && service_context.failures.crash_loop(context, task).is_none()
     };
     if tasks
         .iter()
@@ -154,7 +160,7 @@ fn judge_slot<'a>(subject: &Subject<'a>, tasks: &[&'a Task], needed_ns: i64) -> 
     {
         return Replica::Running;
     }
-    let missing_replica = |since_ns| match subject.missing_tasks_cause(since_ns) {
+    let missing_replica = |since_ns| match service_context.missing_tasks_cause(since_ns) {
         Some(cause) => Replica::Broken(Fault { cause, since_ns: 0, node: "" }),
         None => Replica::Starting,
     };
@@ -162,19 +168,20 @@ fn judge_slot<'a>(subject: &Subject<'a>, tasks: &[&'a Task], needed_ns: i64) -> 
     else {
         return missing_replica(needed_ns);
     };
-    let previous = tasks.iter().copied().filter(|it| it.id != task.id).max_by_key(|it| it.creation_order_key());
+    let previous_task = tasks.iter().copied().filter(|it| it.id != task.id).max_by_key(|it| it.creation_order_key());
     let lost_task =
-        [Some(task), previous].into_iter().flatten().find(|task| is_on_down_node(task) && !task.has_exited());
+        [Some(task), previous_task].into_iter().flatten().find(|task| is_on_down_node(task) && !task.has_exited());
     let home_node_id =
-        subject.service.node_holding_slot_volumes(task.slot).or(lost_task.map(|task| task.node_id.as_str()));
+        service_context.service.node_holding_slot_volumes(task.slot).or(lost_task.map(|task| task.node_id.as_str()));
     let node = home_node_id.map_or("", |id| context.down_node(id));
     let broken_replica = |cause, node| Replica::Broken(Fault { cause, since_ns: task.applied_at_ns(), node });
     if !task.is_desired_to_run() {
-        let is_final = !restart_policy_allows_restart(task) && (task.slot > 0 || task.has_exited());
-        let is_server = !subject.service.route_ports().is_empty() || !subject.service.spec.endpoint.ports.is_empty();
+        let will_not_restart = !restart_policy_allows_restart(task) && (task.slot > 0 || task.has_exited());
+        let serves_ports = !service_context.service.route_ports().is_empty()
+            || !service_context.service.spec.endpoint.ports.is_empty();
         return match task.state() {
-            TaskState::Complete if is_final && !is_server && !has_failed(task) => Replica::Finished,
-            _ if is_final => {
+            TaskState::Complete if will_not_restart && !serves_ports && !has_failed(task) => Replica::Finished,
+            _ if will_not_restart => {
                 broken_replica(format!("its restart policy does not replace a task: {}", task.end_reason()), node)
             }
             _ if view.node_of(task).is_some_and(|node| !node.may_take_tasks()) => Replica::Finished,
@@ -188,14 +195,14 @@ fn judge_slot<'a>(subject: &Subject<'a>, tasks: &[&'a Task], needed_ns: i64) -> 
         let name = view.node_name(&task.node_id);
         return broken_replica(format!("its container on {name} is paused, or is being stopped after a failure"), "");
     }
-    if let Some(cause) = subject.obstacle(task) {
+    if let Some(cause) = service_context.obstacle(task) {
         return broken_replica(cause, node);
     }
     // A task that was moved inherits the count of failures, but has no restart delay.
     let is_retry =
-        previous.map_or(task.failures > 0 && task.not_before_ns != 0, |it| has_failed(it) && it.spec == task.spec);
+        previous_task.map_or(task.failures > 0 && task.not_before_ns != 0, |it| has_failed(it) && it.spec == task.spec);
     if has_failed(task) || is_retry {
-        return broken_replica(subject.failures.last_reason(task).to_owned(), "");
+        return broken_replica(service_context.failures.last_reason(task).to_owned(), "");
     }
     match task.waits_out.as_str() {
         _ if task.state() == TaskState::Running && !is_on_down_node(task) => Replica::Running,

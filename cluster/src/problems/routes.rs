@@ -23,10 +23,10 @@ enum Finding {
 }
 
 pub(super) fn check(context: Context<'_>, evaluation: &mut Evaluation) {
-    let (view, resolved) = (context.view, &context.reports.routes);
+    let (view, resolved_routes) = (context.view, &context.reports.routes);
     let Some(proxy) = view.enabled_proxy() else {
-        if !resolved.services.is_empty() {
-            let names = list_names(resolved.services.iter().map(|service| service.service_name.as_str()));
+        if !resolved_routes.services.is_empty() {
+            let names = list_names(resolved_routes.services.iter().map(|service| service.service_name.as_str()));
             let cause = format!("the proxy is off, so the routes of {names} are not served");
             evaluation.add(
                 Kind::Proxy,
@@ -38,12 +38,12 @@ pub(super) fn check(context: Context<'_>, evaluation: &mut Evaluation) {
         return;
     };
     check_proxies(context, proxy, evaluation);
-    for problem in &resolved.problems {
+    for problem in &resolved_routes.problems {
         let Some(service) = view.services().get(problem.service_id.as_str()) else {
             add_file_problem(&problem.service_id, &problem.name, &problem.message, evaluation);
             continue;
         };
-        // While a release moves a route, two services declare it.
+        // While a stack release moves a route from one service to another, both services declare it.
         if view.latest_release(super::evaluation::stack_of(service)).is_some_and(crate::store::releases::is_active) {
             evaluation.mark_unknown(Kind::Route, &route_id(service, &problem.name));
         } else {
@@ -57,8 +57,8 @@ fn route_id(service: &Service, name: &str) -> String {
     format!("{}/{name}", service.id)
 }
 
-fn add_problem(service: &Service, name: &str, cause: &str, remedy: &str, found: &mut Evaluation) {
-    found.add(
+fn add_problem(service: &Service, name: &str, cause: &str, remedy: &str, evaluation: &mut Evaluation) {
+    evaluation.add(
         Kind::Route,
         Object::new("route", &route_id(service, name), name).of_service(Some(service)),
         cause,
@@ -115,19 +115,19 @@ fn check_proxies(context: Context<'_>, proxy: &ProxySpec, evaluation: &mut Evalu
 }
 
 fn check_served_routes(context: Context<'_>, evaluation: &mut Evaluation) {
-    let mut refusals: BTreeMap<&str, Vec<(&Node, &RouteFailure)>> = BTreeMap::new();
+    let mut route_failures: BTreeMap<&str, Vec<(&Node, &RouteFailure)>> = BTreeMap::new();
     let mut lacks_reports = context.awaits_reports();
     for (node, health) in context.reporting_nodes() {
         lacks_reports |= health.routes_incomplete;
         for failure in &health.failing_routes {
-            refusals.entry(&failure.route).or_default().push((node, failure));
+            route_failures.entry(&failure.route).or_default().push((node, failure));
         }
     }
-    let (mut pending, mut unprobed) = (Vec::new(), BTreeMap::new());
+    let (mut pending_services, mut probe_errors) = (Vec::new(), BTreeMap::new());
     for service_routes in &context.reports.routes.services {
         for route in &service_routes.routes {
             let name = route.matcher.to_string();
-            // A valid router of Traefik's files counts as a route of its target.
+            // A valid router in Traefik's dynamic configuration files counts as a route of the service that it targets.
             let target =
                 route.target.as_ref().filter(|_| service_routes.service_id == FILE_PROVIDER && route.error.is_none());
             let id = target.map_or(&service_routes.service_id, |target| &target.service_id);
@@ -135,23 +135,24 @@ fn check_served_routes(context: Context<'_>, evaluation: &mut Evaluation) {
                 route.error.iter().for_each(|error| add_file_problem(id, &name, error, evaluation));
                 continue;
             };
-            let refusals = refusals.get(name.as_str()).map_or(&[][..], Vec::as_slice);
-            match judge_route(context, service, route, refusals, evaluation) {
+            let route_failures = route_failures.get(name.as_str()).map_or(&[][..], Vec::as_slice);
+            match judge_route(context, service, route, route_failures, evaluation) {
                 Finding::Works if !lacks_reports => continue,
                 Finding::Works | Finding::NoTasks => {}
-                Finding::NotProbedYet => pending.push(service.name()),
-                Finding::CannotProbe(reason) => unprobed.extend([(service.name(), reason)]),
+                Finding::NotProbedYet => pending_services.push(service.name()),
+                Finding::CannotProbe(reason) => probe_errors.extend([(service.name(), reason)]),
                 Finding::Fails(cause, remedy) => add_problem(service, &name, &cause, &remedy, evaluation),
             }
             evaluation.mark_unknown(Kind::Route, &route_id(service, &name));
         }
     }
-    if !pending.is_empty() {
-        evaluation.add_pending(&format!("the routes of {} have not accepted a connection yet", list_names(pending)));
-    }
-    if let Some(reason) = unprobed.values().next() {
+    if !pending_services.is_empty() {
         evaluation
-            .add_pending(&format!("cannot probe the routes of {}: {reason}", list_names(unprobed.keys().copied())));
+            .add_pending(&format!("the routes of {} have not accepted a connection yet", list_names(pending_services)));
+    }
+    if let Some(reason) = probe_errors.values().next() {
+        evaluation
+            .add_pending(&format!("cannot probe the routes of {}: {reason}", list_names(probe_errors.keys().copied())));
     }
 }
 
@@ -159,37 +160,38 @@ fn judge_route(
     context: Context<'_>,
     service: &Service,
     route: &Route,
-    refusals: &[(&Node, &RouteFailure)],
+    route_failures: &[(&Node, &RouteFailure)],
     evaluation: &Evaluation,
 ) -> Finding {
     if let Some(error) = configuration_errors(context.view, route).next() {
         return Finding::Fails(error, correction(service));
     }
-    let authenticators = route.middlewares.iter().filter_map(|middleware| match middleware {
+    let auth_targets = route.middlewares.iter().filter_map(|middleware| match middleware {
         Middleware::ForwardAuth(auth) => auth.target.as_ref(),
         _ => None,
     });
     // A stopped service has no problem of its own, but routes that use it for forward authentication reject every request.
     let is_stopped =
         |id: &str| evaluation.services.get(id).is_some_and(|it| matches!(it.state, State::Stopped | State::Completed));
-    let stopped = authenticators.clone().find(|target| is_stopped(&target.service_id));
-    if let Some(stopped) = stopped.and_then(|target| context.view.services().get(target.service_id.as_str()))
+    let stopped_auth_service = auth_targets.clone().find(|target| is_stopped(&target.service_id));
+    if let Some(stopped_auth_service) =
+        stopped_auth_service.and_then(|target| context.view.services().get(target.service_id.as_str()))
         && route.target.as_ref().is_none_or(|target| !is_stopped(&target.service_id))
     {
-        let name = stopped.name();
+        let name = stopped_auth_service.name();
         return Finding::Fails(
             format!("its forward-auth service {name} has no running task"),
             format!("start that service; see `skep service ps {name}`"),
         );
     }
-    let targets = route.target.iter().chain(authenticators);
+    let targets = route.target.iter().chain(auth_targets);
     let finding = targets.map(|target| judge_target(context, target, evaluation)).max().unwrap_or(Finding::Works);
     let is_route_service =
         |id: &String| service.id == *id || route.target.as_ref().is_some_and(|it| it.service_id == *id);
-    let refusals = || refusals.iter().filter(|(_, failure)| is_route_service(&failure.service_id));
-    match refusals().next() {
+    let route_failures = || route_failures.iter().filter(|(_, failure)| is_route_service(&failure.service_id));
+    match route_failures().next() {
         Some((node, failure)) if !matches!(finding, Finding::NoTasks | Finding::Fails(..)) => {
-            let nodes = list_names(refusals().map(|(node, _)| node.hostname()));
+            let nodes = list_names(route_failures().map(|(node, _)| node.hostname()));
             Finding::Fails(
                 format!("the proxy on {nodes} cannot connect to any task: {}", failure.error),
                 format!("see `skep service logs {}`, and `skep route logs` on {}", service.name(), node.hostname()),

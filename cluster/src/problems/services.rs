@@ -93,20 +93,21 @@ impl<'a> Subject<'a> {
         Self { context, service, tasks, failures, verdict: OnceCell::new(), has_stopping_task: OnceCell::new() }
     }
 
-    fn check(&self, found: &mut Evaluation) -> Summary {
-        self.failures.check_memory(self.context, self.service, found);
+    fn check(&self, evaluation: &mut Evaluation) -> Summary {
+        self.failures.check_memory(self.context, self.service, evaluation);
         if self.service.spec.mode.is_job() {
-            return jobs::check(self, found);
+            return jobs::check(self, evaluation);
         }
-        updates::check_service(self, found);
-        replicas::check(self, found)
+        updates::check_service(self, evaluation);
+        replicas::check(self, evaluation)
     }
 
     /// The outcome that a deploy waiting for this service would report, and the reason.
     pub(super) fn verdict(&self) -> (ServiceOutcome, &str) {
         let Context { view, now_ns, .. } = self.context;
-        let check = self.verdict.get_or_init(|| check_with_dependencies(view, self.service, u64::MAX, now_ns).check);
-        (check.outcome(), check.detail.as_ref().map_or("", |detail| &detail.cause))
+        let service_check =
+            self.verdict.get_or_init(|| check_with_dependencies(view, self.service, u64::MAX, now_ns).check);
+        (service_check.outcome(), service_check.detail.as_ref().map_or("", |detail| &detail.cause))
     }
 
     /// The commands that show why tasks fail.

@@ -12,13 +12,14 @@ impl Kind {
         view.record::<ProblemSettings>(self.name()).and_then(|it| it.delay_ns).unwrap_or(self.default_delay_ns())
     }
 
-    /// The threshold, in the kind's unit; 0 if it has none.
+    /// The threshold of this problem kind, in that kind's unit; 0 if the kind has no threshold.
     pub(crate) fn threshold(self, view: &View) -> u64 {
-        let stored = view.record::<ProblemSettings>(self.name()).and_then(|it| it.threshold);
-        self.default_threshold().map_or(0, |(default, unit)| stored.unwrap_or(default).clamp(1, unit.max()))
+        let stored_threshold = view.record::<ProblemSettings>(self.name()).and_then(|settings| settings.threshold);
+        self.default_threshold()
+            .map_or(0, |(default_value, unit)| stored_threshold.unwrap_or(default_value).clamp(1, unit.max()))
     }
 
-    /// The threshold of a kind whose unit is a time.
+    /// The threshold, in nanoseconds, of a problem kind whose unit is a time.
     pub(super) fn threshold_ns(self, view: &View) -> i64 {
         let seconds = if matches!(self.default_threshold(), Some((_, Unit::Days))) { 86_400 } else { 1 };
         self.threshold(view).cast_signed().saturating_mul(seconds * SECOND_NS)

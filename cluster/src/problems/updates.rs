@@ -8,57 +8,60 @@ use crate::model::{TaskReason, UpdateState, UpdateStatus};
 use crate::orchestrator::update::is_automatic_rollback;
 use crate::releases::history::is_stack_removed;
 
-pub(super) fn check_service(subject: &Subject<'_>, evaluation: &mut Evaluation) {
-    let (service, name, object) = (subject.service, subject.service.name(), Object::service(subject.service));
-    let retry_hint = || format!("{}; then deploy a corrected version", subject.diagnosis());
+pub(super) fn check_service(checked_service: &Subject<'_>, evaluation: &mut Evaluation) {
+    let (service, name, problem_object) =
+        (checked_service.service, checked_service.service.name(), Object::service(checked_service.service));
+    let retry_hint = || format!("{}; then deploy a corrected version", checked_service.diagnosis());
     let retry_or_rollback_hint = || format!("{}, or run `skep service rollback {name}`", retry_hint());
-    if let Some(task) = subject.tasks.iter().find(|it| {
+    if let Some(task) = checked_service.tasks.iter().find(|it| {
         it.is_running_as_desired()
             && matches!(it.error_reason(), Some(TaskReason::SettingsNotUpdated | TaskReason::FilesNotUpdated))
     }) {
         evaluation.add(
             Kind::UpdateFailed,
-            object,
+            problem_object,
             format!("task {}: {}", task.id, task.status.err),
             retry_or_rollback_hint(),
         );
     }
     let Some(status) = &service.update_status else { return };
     if service.phase().is_active() {
-        evaluation.mark_unknown(Kind::UpdateFailed, object.id);
-        let (outcome, cause) = subject.verdict();
+        evaluation.mark_unknown(Kind::UpdateFailed, problem_object.id);
+        let (outcome, cause) = checked_service.verdict();
         let stall_cause = (outcome == ServiceOutcome::Stalled).then(|| cause.to_owned());
-        if let Some(cause) = stall_cause.or_else(|| subject.tasks.iter().find_map(|task| subject.obstacle(task))) {
+        if let Some(cause) =
+            stall_cause.or_else(|| checked_service.tasks.iter().find_map(|task| checked_service.obstacle(task)))
+        {
             let remedy = if service.has_rollback_status() { retry_hint() } else { retry_or_rollback_hint() };
-            evaluation.add(Kind::UpdateWaiting, object, cause, remedy);
+            evaluation.add(Kind::UpdateWaiting, problem_object, cause, remedy);
         }
     }
-    let (kind, remedy) = match status.state {
+    let (problem_kind, remedy) = match status.state {
         UpdateState::Paused => (Kind::UpdateFailed, retry_or_rollback_hint()),
         UpdateState::RollbackPaused => (Kind::UpdateFailed, retry_hint()),
-        UpdateState::RollbackStarted | UpdateState::RollbackCompleted if is_open_rollback(subject, status) => {
+        UpdateState::RollbackStarted | UpdateState::RollbackCompleted if is_open_rollback(checked_service, status) => {
             (Kind::UpdateFailed, format!("{}, or keep this one with `skep service update {name}`", retry_hint()))
         }
         UpdateState::Canary
-            if subject.context.age_ns(status.started_at_ns)
-                >= Kind::UpdateWaiting.threshold_ns(subject.context.view) =>
+            if checked_service.context.age_ns(status.started_at_ns)
+                >= Kind::UpdateWaiting.threshold_ns(checked_service.context.view) =>
         {
             (Kind::UpdateWaiting, format!("run `skep service promote {name}` or `skep service abort {name}`"))
         }
         _ => return,
     };
-    evaluation.add(kind, object, &status.message, remedy).since_ns = status.started_at_ns;
+    evaluation.add(problem_kind, problem_object, &status.message, remedy).since_ns = status.started_at_ns;
 }
 
 /// Whether the rollback was automatic, and no release of the service's stack has succeeded since.
-fn is_open_rollback(subject: &Subject<'_>, status: &UpdateStatus) -> bool {
-    let releases = subject.context.view.releases_of(stack_of(subject.service));
+fn is_open_rollback(checked_service: &Subject<'_>, status: &UpdateStatus) -> bool {
+    let releases = checked_service.context.view.releases_of(stack_of(checked_service.service));
     is_automatic_rollback(status)
         && !releases.iter().any(|it| it.state() == ReleaseState::Succeeded && it.started_at_ns > status.started_at_ns)
 }
 
 pub(super) fn check_releases(context: Context<'_>, evaluation: &mut Evaluation) {
-    let describe = |failure: &ReleaseFailure| match failure.service.as_str() {
+    let describe_failure = |failure: &ReleaseFailure| match failure.service.as_str() {
         "" => failure.cause.clone(),
         service => format!("{service}: {}", failure.cause),
     };
@@ -76,8 +79,10 @@ pub(super) fn check_releases(context: Context<'_>, evaluation: &mut Evaluation) 
             ReleaseState::RolledBack => "failed, and was rolled back",
         };
         let mut cause = format!("release {} {outcome}", release.number);
-        cause.extend(release.failure.iter().map(|failure| format!(": {}", describe(failure))));
-        cause.extend(release.rollback_failure.iter().map(|it| format!("; its rollback failed too: {}", describe(it))));
+        cause.extend(release.failure.iter().map(|failure| format!(": {}", describe_failure(failure))));
+        cause.extend(
+            release.rollback_failure.iter().map(|it| format!("; its rollback failed too: {}", describe_failure(it))),
+        );
         let mut remedy = format!("see `skep stack history {stack}`, and deploy again");
         if release.previous_good != 0 {
             remedy += &format!(", or run `skep stack rollback --to {} {stack}`", release.previous_good);

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-/// The encoding to write. Both are always readable.
+/// The encoding in which Raft data is written: JSON or MessagePack. Both can always be read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Codec {
     Json,
@@ -19,8 +19,8 @@ pub(super) enum Codec {
 
 impl Codec {
     /// The encoding readable by a manager that supports this state schema version.
-    pub(super) fn for_schema_version(level: u32) -> Self {
-        if level > 0 { Self::Packed } else { Self::Json }
+    pub(super) fn for_schema_version(schema_version: u32) -> Self {
+        if schema_version > 0 { Self::Packed } else { Self::Json }
     }
 
     /// # Errors
@@ -40,7 +40,7 @@ impl Codec {
 pub(super) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, io::Error> {
     // For a struct or enum variant, JSON starts with an ASCII byte and MessagePack does not.
     match bytes.first() {
-        Some(first) if !first.is_ascii() => rmp_serde::from_slice(bytes).map_err(io::Error::other),
+        Some(first_byte) if !first_byte.is_ascii() => rmp_serde::from_slice(bytes).map_err(io::Error::other),
         _ => Ok(serde_json::from_slice(bytes)?),
     }
 }
@@ -50,8 +50,8 @@ pub(super) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, io::Error> 
 pub(super) struct AgreedSchemaVersion(Arc<AtomicU32>);
 
 impl AgreedSchemaVersion {
-    pub(super) fn set(&self, level: u32) {
-        self.0.store(level, Ordering::Relaxed);
+    pub(super) fn set(&self, schema_version: u32) {
+        self.0.store(schema_version, Ordering::Relaxed);
     }
 
     /// The encoding for the log. It allows a downgrade until all managers are upgraded.

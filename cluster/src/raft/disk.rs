@@ -38,7 +38,7 @@ pub(super) struct LogContents {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum TailState {
-    /// Nothing, or preallocated space.
+    /// The last log record is followed by nothing, or only by preallocated zeros.
     Clean,
     /// A partial record left by a crash.
     Torn,
@@ -48,13 +48,13 @@ pub(super) enum TailState {
 
 /// Reads a whole file, as far as it can be read.
 pub(super) fn parse_log_contents(content: &[u8], key: &DiskKey) -> LogContents {
-    let mut memory = InMemoryLog::default();
+    let mut memory_log = InMemoryLog::default();
     if !content.starts_with(HEADER) {
-        return LogContents { memory, length: 0, number: 0, last: Vec::new(), end: TailState::Damaged };
+        return LogContents { memory: memory_log, length: 0, number: 0, last: Vec::new(), end: TailState::Damaged };
     }
     let (mut length, mut record_count, mut last_record_range) = (HEADER.len(), 0, 0..0);
     while let Some((record, size)) = record::decode_record(&content[length..], record_count, key) {
-        memory.apply_record(record);
+        memory_log.apply_record(record);
         last_record_range = length..length + size;
         length += size;
         record_count += 1;
@@ -65,7 +65,13 @@ pub(super) fn parse_log_contents(content: &[u8], key: &DiskKey) -> LogContents {
         false if record::is_torn_write(tail, length, record_count, key) => TailState::Torn,
         false => TailState::Damaged,
     };
-    LogContents { memory, length, number: record_count, last: content[last_record_range].to_vec(), end: tail_state }
+    LogContents {
+        memory: memory_log,
+        length,
+        number: record_count,
+        last: content[last_record_range].to_vec(),
+        end: tail_state,
+    }
 }
 
 /// Reads the file at `path`; `None` if there is none.
@@ -152,18 +158,19 @@ impl LogFile {
         key: Arc<DiskKey>,
         agreed: AgreedSchemaVersion,
     ) -> Result<(Self, InMemoryLog), RaftError> {
-        let LogContents { memory, length, number, last, end } = match load_log_file(files.as_ref(), path, &key)? {
-            Some(content) => content,
-            None => {
-                // Write the header atomically, so that a shorter file is never a valid log.
-                files.replace(path, HEADER)?;
-                parse_log_contents(HEADER, &key)
-            }
-        };
+        let LogContents { memory: memory_log, length, number: record_count, last: last_record, end: tail_state } =
+            match load_log_file(files.as_ref(), path, &key)? {
+                Some(content) => content,
+                None => {
+                    // Write the header atomically, so that a shorter file is never a valid log.
+                    files.replace(path, HEADER)?;
+                    parse_log_contents(HEADER, &key)
+                }
+            };
         let file = files.open(path, false).map_err(file_error("open", path))?;
         let length = length as u64;
         let mut file_length = file.length().map_err(file_error("measure", path))?;
-        if end == TailState::Torn {
+        if tail_state == TailState::Torn {
             let bytes = file_length - length;
             tracing::warn!(path = %path.display(), bytes, "dropped an unfinished record at the end of the raft log");
             file_length = length;
@@ -171,7 +178,7 @@ impl LogFile {
             truncate_result.and_then(|()| file.sync()).map_err(file_error("truncate", path))?;
         }
         // Rewrite the last record: after a failed sync, the kernel may hold it only in memory and never write it.
-        match file.write(&last, length - last.len() as u64).and_then(|()| file.sync()) {
+        match file.write(&last_record, length - last_record.len() as u64).and_then(|()| file.sync()) {
             Err(error) if !is_disk_full(&error) => return Err(file_error("write", path)(error)),
             _ => {}
         }
@@ -183,11 +190,11 @@ impl LogFile {
             Self {
                 length,
                 filled: file_length,
-                number,
+                number: record_count,
                 soiled: true,
                 ..Self::from_empty_file(files, path, key, agreed, file)
             },
-            memory,
+            memory_log,
         ))
     }
 
@@ -320,11 +327,11 @@ impl LogFile {
     ///
     /// # Errors
     /// If the disk is full.
-    pub(super) fn reserve_space(&mut self, bytes: u64) -> Result<(), io::Error> {
-        let result = self.preallocate_for_entry(bytes);
+    pub(super) fn reserve_space(&mut self, entry_bytes: u64) -> Result<(), io::Error> {
+        let result = self.preallocate_for_entry(entry_bytes);
         if result.as_ref().is_err_and(is_disk_full) {
-            self.needed_bytes = self.needed_bytes.max(Some(bytes));
-        } else if self.needed_bytes.is_some_and(|needed| self.preallocate_for_entry(needed).is_ok()) {
+            self.needed_bytes = self.needed_bytes.max(Some(entry_bytes));
+        } else if self.needed_bytes.is_some_and(|pending_bytes| self.preallocate_for_entry(pending_bytes).is_ok()) {
             self.needed_bytes = None;
         }
         result
@@ -367,9 +374,9 @@ impl LogFile {
         Ok(())
     }
 
-    /// Whether most of the file is purged entries, given that the live ones take `needed` bytes.
-    pub(super) fn needs_compaction(&self, needed: u64) -> bool {
-        self.length > 4 * needed + PREALLOCATION_STEP
+    /// Whether most of the file is purged entries, given that the live ones take `live_bytes` bytes.
+    pub(super) fn needs_compaction(&self, live_bytes: u64) -> bool {
+        self.length > 4 * live_bytes + PREALLOCATION_STEP
     }
 
     /// Marks the start of a compaction of the current contents. Only one may run at a time.
@@ -395,22 +402,22 @@ impl LogFile {
     ///
     /// # Errors
     /// If the copy could not be made or completed. The old file is then still there.
-    pub(super) fn finish_compaction(&mut self, copy: Result<Self, RaftError>) -> Result<(), RaftError> {
+    pub(super) fn finish_compaction(&mut self, compacted_file: Result<Self, RaftError>) -> Result<(), RaftError> {
         let appended_during_compaction = self.missed.take().unwrap_or_default();
-        let mut copy = copy?;
-        let append_result = self
-            .check_open()
-            .and_then(|()| appended_during_compaction.iter().try_for_each(|record| copy.write_record(record)));
+        let mut compacted_file = compacted_file?;
+        let append_result = self.check_open().and_then(|()| {
+            appended_during_compaction.iter().try_for_each(|record| compacted_file.write_record(record))
+        });
         self.recorded_length = 0;
-        let sync_result = append_result.and_then(|()| copy.file.sync());
+        let sync_result = append_result.and_then(|()| compacted_file.file.sync());
         let sync_result = sync_result.and_then(|()| remove_synced_length(self.files.as_ref(), &self.path));
-        if let Err(error) = sync_result.and_then(|()| self.files.rename(&copy.path, &self.path)) {
-            let _ = self.files.remove(&copy.path);
+        if let Err(error) = sync_result.and_then(|()| self.files.rename(&compacted_file.path, &self.path)) {
+            let _ = self.files.remove(&compacted_file.path);
             return Err(file_error("replace", &self.path)(error));
         }
-        copy.path.clone_from(&self.path);
-        copy.unnamed = true;
-        *self = copy;
+        compacted_file.path.clone_from(&self.path);
+        compacted_file.unnamed = true;
+        *self = compacted_file;
         self.finish_pending_file_repairs().map_err(file_error("sync", &self.path))
     }
 }

@@ -26,7 +26,7 @@ pub(super) struct DiskSpace {
     /// When Raft started waiting for each file.
     write_starts: Arc<Mutex<BTreeMap<PathBuf, Instant>>>,
     closing: CancellationToken,
-    /// The error, if waits were cancelled because of a failure.
+    /// The error message, if the waits for disk space were cancelled because of a failure.
     failure: Arc<OnceLock<String>>,
 }
 
@@ -56,17 +56,17 @@ impl DiskSpace {
         self.files.clone()
     }
 
-    /// Runs `work` on the file at `path`, retrying while the disk is full.
+    /// Runs `try_write` on the file at `path`, retrying while the disk is full.
     ///
     /// # Errors
-    /// If `work` fails for a reason other than a full disk, or the member is stopped meanwhile.
+    /// If `try_write` fails for a reason other than a full disk, or the member is stopped meanwhile.
     pub(super) async fn retry_write_while_disk_full<T, W: Future<Output = Result<T, io::Error>>>(
         &self,
         path: &Path,
-        work: impl FnMut() -> W,
+        try_write: impl FnMut() -> W,
     ) -> Result<T, io::Error> {
         self.write_starts.lock().unwrap_or_else(PoisonError::into_inner).insert(path.to_owned(), self.clock.instant());
-        let result = self.write_in_background(path, work).await;
+        let result = self.write_in_background(path, try_write).await;
         self.write_starts.lock().unwrap_or_else(PoisonError::into_inner).remove(path);
         result
     }
@@ -79,10 +79,10 @@ impl DiskSpace {
     pub(super) async fn write_in_background<T, W: Future<Output = Result<T, io::Error>>>(
         &self,
         path: &Path,
-        mut work: impl FnMut() -> W,
+        mut try_write: impl FnMut() -> W,
     ) -> Result<T, io::Error> {
         loop {
-            match work().await {
+            match try_write().await {
                 Err(error) if is_disk_full(&error) && !self.closing.is_cancelled() => {
                     self.set_space_available(path, SpaceNeed::Now, false)
                 }
@@ -100,15 +100,15 @@ impl DiskSpace {
     }
 
     /// Records whether there is space for the next write to `path`.
-    pub(super) fn record_free_space(&self, path: &Path, found: bool) {
-        self.set_space_available(path, SpaceNeed::Next, found);
+    pub(super) fn record_free_space(&self, path: &Path, has_space: bool) {
+        self.set_space_available(path, SpaceNeed::Next, has_space);
     }
 
-    fn set_space_available(&self, path: &Path, need: SpaceNeed, found: bool) {
+    fn set_space_available(&self, path: &Path, space_need: SpaceNeed, has_space: bool) {
         let mut out_of_space = self.out_of_space.lock().unwrap_or_else(PoisonError::into_inner);
-        if found {
-            out_of_space.remove(&(path.to_owned(), need));
-        } else if out_of_space.insert((path.to_owned(), need)) {
+        if has_space {
+            out_of_space.remove(&(path.to_owned(), space_need));
+        } else if out_of_space.insert((path.to_owned(), space_need)) {
             tracing::error!(path = %path.display(), "no space left on device");
         }
     }
@@ -119,11 +119,12 @@ impl DiskSpace {
         out_of_space.first().map(|(path, _)| disk_full_message(path))
     }
 
-    /// The error message, if a write has been pending for longer than `limit`.
-    pub(super) fn stalled_write_error(&self, limit: Duration) -> Option<String> {
+    /// The error message, if a write has been pending for longer than `stall_timeout`.
+    pub(super) fn stalled_write_error(&self, stall_timeout: Duration) -> Option<String> {
         let (now, write_starts) =
             (self.clock.instant(), self.write_starts.lock().unwrap_or_else(PoisonError::into_inner));
-        let (path, _) = write_starts.iter().find(|(_, since)| now.saturating_duration_since(**since) >= limit)?;
+        let (path, _) =
+            write_starts.iter().find(|(_, started_at)| now.saturating_duration_since(**started_at) >= stall_timeout)?;
         self.disk_full_error().or_else(|| Some(format!("the disk of {} does not answer", path.display())))
     }
 
@@ -143,7 +144,7 @@ impl DiskSpace {
         self.cancel_space_waits();
     }
 
-    /// Why waiting was cancelled.
+    /// Why the waits for disk space were cancelled.
     pub(super) fn close_reason(&self) -> &str {
         self.failure.get().map_or("this manager stops", String::as_str)
     }

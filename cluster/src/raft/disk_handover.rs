@@ -15,9 +15,9 @@ impl RaftNode {
         let sleep = |ms| self.settings.env.clock.sleep(self.settings.timing.scaled_millis(ms));
         loop {
             sleep(CHECK_INTERVAL_MS).await;
-            let is_full = self.disk_space.disk_full_error().is_some();
-            *has_handed_over &= is_full;
-            if !is_full || *has_handed_over || !self.is_leader() {
+            let is_disk_full = self.disk_space.disk_full_error().is_some();
+            *has_handed_over &= is_disk_full;
+            if !is_disk_full || *has_handed_over || !self.is_leader() {
                 continue;
             }
             let Some(successor) = self.successor_with_disk_space() else { continue };

@@ -55,7 +55,7 @@ impl LeaderContact {
         self.signs.lock().unwrap_or_else(PoisonError::into_inner).insert((sign, member), self.clock.instant());
     }
 
-    /// Whether `member` has sent that signal within `limit`.
+    /// Whether `member` has sent the given pre-vote `signal` within the duration `limit`.
     pub(super) fn has_recent_signal(&self, signal: PreVoteSignal, member: RaftId, limit: Duration) -> bool {
         let received_at = self.signs.lock().unwrap_or_else(PoisonError::into_inner).get(&(signal, member)).copied();
         received_at.is_some_and(|received_at| self.clock.instant().saturating_duration_since(received_at) < limit)
@@ -81,7 +81,7 @@ pub(super) struct Elections {
     pub contact: LeaderContact,
     pub network: Network,
     pub leadership: watch::Receiver<Leadership>,
-    /// A leadership transfer is in progress, so this member stays silent.
+    /// Whether a leadership transfer is in progress, during which this member sends no heartbeats.
     pub handing_over: watch::Receiver<bool>,
     pub timing: Timing,
     pub env: AgentEnv,
@@ -156,10 +156,11 @@ impl Elections {
             self.raft.trigger().elect().await?;
             return Ok(self.timing.heartbeat_interval());
         }
-        let (silence, lease) = (self.contact.time_since_contact(), self.timing.leader_lease_duration());
-        if silence <= lease {
+        let (time_without_leader, leader_lease) =
+            (self.contact.time_since_contact(), self.timing.leader_lease_duration());
+        if time_without_leader <= leader_lease {
             // Add jitter, so that the members do not all act at the same moment.
-            return Ok(lease.saturating_sub(silence) + self.random_jitter());
+            return Ok(leader_lease.saturating_sub(time_without_leader) + self.random_jitter());
         }
         if self.should_start_election(&raft_metrics, other_voters).await {
             tracing::info!(term = raft_metrics.current_term + 1, "there is no leader: standing for election");
@@ -192,22 +193,23 @@ impl Elections {
             // Meanwhile another member became leader, or received this member's vote.
             return false;
         }
-        let members_with = |expected: PreVoteResponse| {
-            responses.iter().filter(move |(_, response)| *response == expected).map(|(id, _)| *id)
+        let members_with_response = |expected_response: PreVoteResponse| {
+            responses.iter().filter(move |(_, response)| *response == expected_response).map(|(id, _)| *id)
         };
-        if let Some(leader) = members_with(PreVoteResponse::Leads).next() {
+        if let Some(leader) = members_with_response(PreVoteResponse::Leads).next() {
             self.contact.record_pre_vote_signal(PreVoteSignal::Leads, leader);
             // The leader is only slow: this host is busy, or the route to it is broken.
             return false;
         }
         // With no leader at all, an election has failed, so there is no reason to wait.
-        let is_leader_gone =
-            metrics.current_leader.is_none_or(|leader| members_with(PreVoteResponse::Gone).any(|id| id == leader));
+        let is_leader_gone = metrics
+            .current_leader
+            .is_none_or(|leader| members_with_response(PreVoteResponse::Gone).any(|id| id == leader));
         let jitter_factor = self.env.chance.within(1.0..1.3);
         let still_waits_for_leader = !is_leader_gone
             && self.contact.time_since_contact() < self.timing.leader_silence_timeout().mul_f64(jitter_factor);
         !still_waits_for_leader
-            && is_majority(membership, &members_with(PreVoteResponse::Yes).chain([metrics.id]).collect())
+            && is_majority(membership, &members_with_response(PreVoteResponse::Yes).chain([metrics.id]).collect())
     }
 
     fn random_jitter(&self) -> Duration {
@@ -215,9 +217,9 @@ impl Elections {
     }
 }
 
-/// Whether `granted` is a majority of every configuration, including both during joint consensus.
-fn is_majority(membership: &Membership<RaftId, Node>, granted: &BTreeSet<RaftId>) -> bool {
-    membership.get_joint_config().iter().all(|voters| voters.intersection(granted).count() * 2 > voters.len())
+/// Whether `granted_votes` is a majority of every configuration, including both during joint consensus.
+fn is_majority(membership: &Membership<RaftId, Node>, granted_votes: &BTreeSet<RaftId>) -> bool {
+    membership.get_joint_config().iter().all(|voters| voters.intersection(granted_votes).count() * 2 > voters.len())
 }
 
 #[cfg(test)]

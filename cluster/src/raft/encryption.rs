@@ -95,26 +95,26 @@ impl DiskKey {
         Ok(())
     }
 
-    /// Encrypts `plain` with `context` as associated data, which decryption needs again.
+    /// Encrypts `plaintext`. Decryption needs the same `associated_data`.
     ///
     /// # Errors
     /// If the data is too long to encrypt.
-    pub(crate) fn encrypt(&self, context: &[u8], mut plain: Vec<u8>) -> Result<Vec<u8>, EncryptionError> {
+    pub(crate) fn encrypt(&self, associated_data: &[u8], mut plaintext: Vec<u8>) -> Result<Vec<u8>, EncryptionError> {
         let mut nonce = [0; NONCE_LEN];
         rand::rng().fill_bytes(&mut nonce);
         self.read_key_ring().keys[0]
-            .seal_in_place_append_tag(Nonce::assume_unique_for_key(nonce), Aad::from(context), &mut plain)
+            .seal_in_place_append_tag(Nonce::assume_unique_for_key(nonce), Aad::from(associated_data), &mut plaintext)
             .map_err(|_| EncryptionError::Key)?;
         let mut ciphertext = nonce.to_vec();
-        ciphertext.append(&mut plain);
+        ciphertext.append(&mut plaintext);
         Ok(ciphertext)
     }
 
     /// Decrypts the output of [`DiskKey::encrypt`].
     ///
     /// # Errors
-    /// If `ciphertext` was not encrypted with these keys and this `context`, or has been modified.
-    pub(crate) fn decrypt(&self, context: &[u8], ciphertext: &[u8]) -> Result<Vec<u8>, EncryptionError> {
+    /// If `ciphertext` was not encrypted with these keys and this `associated_data`, or has been modified.
+    pub(crate) fn decrypt(&self, associated_data: &[u8], ciphertext: &[u8]) -> Result<Vec<u8>, EncryptionError> {
         let (nonce, body) = ciphertext.split_at_checked(NONCE_LEN).ok_or(EncryptionError::Open)?;
         self.read_key_ring()
             .keys
@@ -122,7 +122,7 @@ impl DiskKey {
             .find_map(|key| {
                 let nonce = Nonce::try_assume_unique_for_key(nonce).ok()?;
                 let mut body = body.to_vec();
-                let plaintext_len = key.open_in_place(nonce, Aad::from(context), &mut body).ok()?.len();
+                let plaintext_len = key.open_in_place(nonce, Aad::from(associated_data), &mut body).ok()?.len();
                 body.truncate(plaintext_len);
                 Some(body)
             })

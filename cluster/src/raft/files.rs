@@ -67,11 +67,11 @@ pub(crate) trait FileSystem: Debug + Send + Sync + 'static {
     /// If the file cannot be renamed.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
 
-    /// Creates a hard link at `other`, which must not exist.
+    /// Creates a hard link at `link_path`, which must not exist.
     ///
     /// # Errors
     /// If the link cannot be created.
-    fn link(&self, path: &Path, other: &Path) -> io::Result<()>;
+    fn link(&self, path: &Path, link_path: &Path) -> io::Result<()>;
 
     /// Removes a file.
     ///
@@ -98,13 +98,13 @@ pub(crate) trait OpenFile: Debug + Send + Sync {
     ///
     /// # Errors
     /// If nothing can be written.
-    fn write_some(&self, bytes: &[u8], at: u64) -> io::Result<usize>;
+    fn write_some(&self, bytes: &[u8], offset: u64) -> io::Result<usize>;
 
     /// Writes the whole buffer to the file.
     ///
     /// # Errors
     /// If the write fails. Part of the buffer may have been written.
-    fn write(&self, bytes: &[u8], at: u64) -> io::Result<()>;
+    fn write(&self, bytes: &[u8], offset: u64) -> io::Result<()>;
 
     /// Returns when everything is on the disk.
     ///
@@ -166,8 +166,8 @@ impl FileSystem for SystemFiles {
         fs::rename(from, to)
     }
 
-    fn link(&self, path: &Path, other: &Path) -> io::Result<()> {
-        fs::hard_link(path, other)
+    fn link(&self, path: &Path, link_path: &Path) -> io::Result<()> {
+        fs::hard_link(path, link_path)
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
@@ -184,12 +184,12 @@ impl OpenFile for File {
         self.set_len(length)
     }
 
-    fn write_some(&self, bytes: &[u8], at: u64) -> io::Result<usize> {
-        self.write_at(bytes, at)
+    fn write_some(&self, bytes: &[u8], offset: u64) -> io::Result<usize> {
+        self.write_at(bytes, offset)
     }
 
-    fn write(&self, bytes: &[u8], at: u64) -> io::Result<()> {
-        self.write_all_at(bytes, at)
+    fn write(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
+        self.write_all_at(bytes, offset)
     }
 
     fn sync(&self) -> io::Result<()> {

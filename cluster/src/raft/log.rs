@@ -70,8 +70,10 @@ pub(super) struct LogProgress {
 
 impl LogProgress {
     /// Whether all entries up to this one are on the disk.
-    pub(super) fn has_synced(&self, upto: Option<LogId<RaftId>>) -> bool {
-        self.unsynced.zip(upto).is_none_or(|(unsynced, upto)| upto.index < unsynced)
+    pub(super) fn has_synced(&self, last_log_id: Option<LogId<RaftId>>) -> bool {
+        self.unsynced
+            .zip(last_log_id)
+            .is_none_or(|(first_unsynced_index, last_log_id)| last_log_id.index < first_unsynced_index)
     }
 }
 
@@ -101,16 +103,16 @@ impl Log {
         path: &Path,
         key: Arc<DiskKey>,
         disk_space: DiskSpace,
-        agreed: AgreedSchemaVersion,
+        agreed_version: AgreedSchemaVersion,
     ) -> Result<Self, RaftError> {
-        let (disk, memory) = LogFile::open(disk_space.files(), path, key, agreed.clone())?;
+        let (log_file, memory_log) = LogFile::open(disk_space.files(), path, key, agreed_version.clone())?;
         Ok(Self {
             path: path.into(),
-            memory: Arc::new(RwLock::new(memory)),
-            disk: Arc::new(Mutex::new(disk)),
+            memory: Arc::new(RwLock::new(memory_log)),
+            disk: Arc::new(Mutex::new(log_file)),
             copying: Arc::default(),
             disk_space,
-            agreed,
+            agreed: agreed_version,
             snapshot: None,
             tip: watch::Sender::default(),
             member: None,
@@ -135,43 +137,48 @@ impl Log {
 
     /// Nothing was ever written: this member has not been part of a swarm yet.
     pub(super) fn was_never_written(&self) -> bool {
-        let memory = self.memory.read().unwrap_or_else(PoisonError::into_inner);
-        memory.vote.is_none() && memory.purged.is_none() && memory.entries.is_empty()
+        let memory_log = self.memory.read().unwrap_or_else(PoisonError::into_inner);
+        memory_log.vote.is_none() && memory_log.purged.is_none() && memory_log.entries.is_empty()
     }
 
     /// If `member_id` was the leader, demotes it to a candidate that has voted for itself. Call before Raft starts.
     pub(super) fn clear_own_leadership(&self, member_id: RaftId) {
-        let mut memory = self.memory.write().unwrap_or_else(PoisonError::into_inner);
-        if let Some(vote) = memory.vote.as_mut().filter(|vote| vote.leader_id.node_id == member_id) {
+        let mut memory_log = self.memory.write().unwrap_or_else(PoisonError::into_inner);
+        if let Some(vote) = memory_log.vote.as_mut().filter(|vote| vote.leader_id.node_id == member_id) {
             vote.committed = false;
         }
     }
 
     /// The ID of the newest entry, even if it has been purged.
     pub(super) fn last_log_id(&self) -> Option<LogId<RaftId>> {
-        let memory = self.memory.read().unwrap_or_else(PoisonError::into_inner);
-        memory.entries.values().next_back().map(|entry| entry.log_id).or(memory.purged)
+        let memory_log = self.memory.read().unwrap_or_else(PoisonError::into_inner);
+        memory_log.entries.values().next_back().map(|entry| entry.log_id).or(memory_log.purged)
     }
 
     /// The newest entry's ID and the time of the latest state change up to it.
     pub(super) fn last_entry_position(&self) -> Option<LogPosition> {
-        let last = self.last_log_id()?;
-        let memory = self.memory.read().unwrap_or_else(PoisonError::into_inner);
-        let time_ns = memory.entries.values().rev().find_map(proposal_time_ns).unwrap_or_default();
-        Some(LogPosition { term: last.leader_id.term, leader: last.leader_id.node_id, index: last.index, time_ns })
+        let last_id = self.last_log_id()?;
+        let memory_log = self.memory.read().unwrap_or_else(PoisonError::into_inner);
+        let time_ns = memory_log.entries.values().rev().find_map(proposal_time_ns).unwrap_or_default();
+        Some(LogPosition {
+            term: last_id.leader_id.term,
+            leader: last_id.leader_id.node_id,
+            index: last_id.index,
+            time_ns,
+        })
     }
 
     /// Applies the entries that `view` lacks, committed or not, up to the first that this release cannot read.
     pub(super) fn replay_onto(&self, view: &mut View) {
-        let pending: Vec<LogEntry> = {
-            let memory = self.memory.read().unwrap_or_else(PoisonError::into_inner);
-            memory
+        let unapplied_entries: Vec<LogEntry> = {
+            let memory_log = self.memory.read().unwrap_or_else(PoisonError::into_inner);
+            memory_log
                 .entries()
                 .filter(|entry| view.version_at_log_index(entry.log_id.index) > view.version())
                 .cloned()
                 .collect()
         };
-        for entry in &pending {
+        for entry in &unapplied_entries {
             if super::machine::apply_entry(view, entry).is_err() {
                 break;
             }
@@ -199,22 +206,22 @@ impl Log {
         self.finish_pending_write().await?;
         self.tip.send_modify(|progress| progress.unsynced = entries.first().map(|entry| entry.log_id.index));
         let record = Arc::new(Record::Append(entries));
-        let attempt = self.start_write(&record);
+        let write_attempt = self.start_write(&record);
         self.publish_record(&record);
         *self.pending_write.lock().unwrap_or_else(PoisonError::into_inner) =
-            Some(PendingWrite { record, written: attempt });
+            Some(PendingWrite { record, written: write_attempt });
         Ok(())
     }
 
     /// Waits until everything visible to readers is on disk. A failure is permanent.
     async fn finish_pending_write(&self) -> Result<(), std::io::Error> {
-        let pending = self.pending_write.lock().unwrap_or_else(PoisonError::into_inner).take();
-        if let Some(PendingWrite { record, written: attempt }) = pending {
-            self.complete_write(&record, attempt).await?;
+        let unfinished_write = self.pending_write.lock().unwrap_or_else(PoisonError::into_inner).take();
+        if let Some(PendingWrite { record, written: write_attempt }) = unfinished_write {
+            self.complete_write(&record, write_attempt).await?;
             self.tip.send_modify(|progress| progress.unsynced = None);
         }
-        let unsynced = self.tip.borrow().unsynced;
-        match unsynced {
+        let first_unsynced_index = self.tip.borrow().unsynced;
+        match first_unsynced_index {
             Some(index) => Err(std::io::Error::other(format!("entry {index} of the raft log was not written"))),
             None => Ok(()),
         }
@@ -243,14 +250,14 @@ impl Log {
         spawn_with_result_channel(write_record, |work| self.disk_space.files().begin_in_turn(work))
     }
 
-    /// Waits for the `first` attempt, then retries while the disk is full.
-    async fn complete_write(&self, record: &Arc<Record>, first: WriteAttempt) -> Result<(), std::io::Error> {
-        let mut first = Some(first);
-        let attempt = || {
-            let attempt = first.take().unwrap_or_else(|| self.start_write(record));
-            async { attempt.await.map_err(std::io::Error::other)? }
+    /// Waits for the first attempt to write the record, then retries while the disk is full.
+    async fn complete_write(&self, record: &Arc<Record>, first_attempt: WriteAttempt) -> Result<(), std::io::Error> {
+        let mut first_attempt = Some(first_attempt);
+        let write_attempt = || {
+            let write_attempt = first_attempt.take().unwrap_or_else(|| self.start_write(record));
+            async { write_attempt.await.map_err(std::io::Error::other)? }
         };
-        self.disk_space.retry_write_while_disk_full(&self.path, attempt).await
+        self.disk_space.retry_write_while_disk_full(&self.path, write_attempt).await
     }
 
     /// Makes a record visible to readers. Repeating the call has no further effect.
@@ -260,7 +267,7 @@ impl Log {
 
     /// Whether a transaction of this many bytes fits; false if that cannot be determined immediately.
     pub(super) fn has_space_for(&self, bytes: usize) -> bool {
-        self.disk.try_lock().is_ok_and(|disk| disk.has_space_for(bytes as u64))
+        self.disk.try_lock().is_ok_and(|log_file| log_file.has_space_for(bytes as u64))
     }
 
     /// Reserves space for a transaction of this many bytes.
@@ -269,34 +276,34 @@ impl Log {
     /// If the disk is full.
     pub(super) async fn reserve_space(&self, bytes: usize) -> Result<(), std::io::Error> {
         let log = self.clone();
-        let reserve = move || {
-            let mut disk = log.lock_log_file();
-            let result = disk.reserve_space(bytes as u64);
-            log.disk_space.record_free_space(&log.path, !disk.is_out_of_space());
+        let try_reserve = move || {
+            let mut log_file = log.lock_log_file();
+            let result = log_file.reserve_space(bytes as u64);
+            log.disk_space.record_free_space(&log.path, !log_file.is_out_of_space());
             result
         };
-        files::run_on_log_thread(self.disk_space.files().as_ref(), reserve).await?
+        files::run_on_log_thread(self.disk_space.files().as_ref(), try_reserve).await?
     }
 
     /// Rewrites the file without removed entries, concurrently with other writers. Blocking.
     fn compact(&self) -> Result<(), RaftError> {
         let _one_at_a_time = self.copying.lock().unwrap_or_else(PoisonError::into_inner);
         let (records, key) = {
-            let mut disk = self.lock_log_file();
-            disk.begin_compaction()?;
+            let mut log_file = self.lock_log_file();
+            log_file.begin_compaction()?;
             (
                 self.memory.read().unwrap_or_else(PoisonError::into_inner).to_compacted_records(REWRITE_BYTES_MAX),
-                disk.key(),
+                log_file.key(),
             )
         };
-        let copy = LogFile::create(
+        let compacted_file = LogFile::create(
             self.disk_space.files(),
             &disk::compaction_temp_path(&self.path),
             key,
             self.agreed.clone(),
             &records,
         );
-        self.lock_log_file().finish_compaction(copy)
+        self.lock_log_file().finish_compaction(compacted_file)
     }
 
     /// The total size of the stored entries, in bytes.
@@ -306,22 +313,22 @@ impl Log {
 
     /// Total bytes of the entries after `index`.
     pub(super) fn entry_bytes_after_index(&self, index: u64) -> usize {
-        let memory = self.memory.read().unwrap_or_else(PoisonError::into_inner);
-        memory.entries.range(index + 1..).map(|(_, entry)| payload_size(entry)).sum()
+        let memory_log = self.memory.read().unwrap_or_else(PoisonError::into_inner);
+        memory_log.entries.range(index + 1..).map(|(_, entry)| payload_size(entry)).sum()
     }
 
-    /// The lowest index to purge up to so that the remaining entries total at most `limit` bytes; `None` if the whole log already fits.
-    pub(super) fn purge_index_for_size(&self, limit: usize) -> Option<u64> {
-        let memory = self.memory.read().unwrap_or_else(PoisonError::into_inner);
-        if memory.bytes <= limit {
+    /// The lowest index to purge up to so that the remaining entries total at most `max_bytes` bytes; `None` if the whole log already fits.
+    pub(super) fn purge_index_for_size(&self, max_bytes: usize) -> Option<u64> {
+        let memory_log = self.memory.read().unwrap_or_else(PoisonError::into_inner);
+        if memory_log.bytes <= max_bytes {
             return None;
         }
         let mut bytes = 0;
         let exceeds_limit = |entry: &&LogEntry| {
             bytes += payload_size(entry);
-            bytes > limit
+            bytes > max_bytes
         };
-        memory.entries.values().rev().find(exceeds_limit).map(|entry| entry.log_id.index)
+        memory_log.entries.values().rev().find(exceeds_limit).map(|entry| entry.log_id.index)
     }
 
     /// Waits until all writes have ended, so that another instance can open the file.
@@ -354,33 +361,33 @@ impl InMemoryLog {
             Record::Append(entries) => {
                 for entry in entries {
                     self.bytes += payload_size(&entry);
-                    let replaced = self.entries.insert(entry.log_id.index, entry);
-                    self.bytes -= replaced.as_ref().map_or(0, payload_size);
+                    let replaced_entry = self.entries.insert(entry.log_id.index, entry);
+                    self.bytes -= replaced_entry.as_ref().map_or(0, payload_size);
                 }
             }
-            Record::Truncate(from) => {
-                let removed = self.entries.split_off(&from);
-                self.bytes -= removed.values().map(payload_size).sum::<usize>();
+            Record::Truncate(start_index) => {
+                let removed_entries = self.entries.split_off(&start_index);
+                self.bytes -= removed_entries.values().map(payload_size).sum::<usize>();
             }
-            Record::Purge(upto) => {
-                let retained = self.entries.split_off(&(upto.index + 1));
-                let removed = std::mem::replace(&mut self.entries, retained);
-                self.bytes -= removed.values().map(payload_size).sum::<usize>();
-                self.purged = Some(upto);
+            Record::Purge(last_purged_id) => {
+                let retained_entries = self.entries.split_off(&(last_purged_id.index + 1));
+                let removed_entries = std::mem::replace(&mut self.entries, retained_entries);
+                self.bytes -= removed_entries.values().map(payload_size).sum::<usize>();
+                self.purged = Some(last_purged_id);
             }
         }
     }
 
-    /// The whole state as records, each with at most `limit` bytes of entries or a single entry.
-    fn to_compacted_records(&self, limit: usize) -> Vec<Record> {
-        let purge = self.purged.map(Record::Purge);
-        let vote = self.vote.map(Record::Vote);
+    /// The whole state as records, each with at most `max_bytes` bytes of entries or a single entry.
+    fn to_compacted_records(&self, max_bytes: usize) -> Vec<Record> {
+        let purge_record = self.purged.map(Record::Purge);
+        let vote_record = self.vote.map(Record::Vote);
         let mut batches: Vec<Vec<LogEntry>> = Vec::new();
         let mut batch_bytes = 0;
         for entry in self.entries.values() {
             let bytes = payload_size(entry);
             match batches.last_mut() {
-                Some(batch) if batch_bytes + bytes <= limit => {
+                Some(batch) if batch_bytes + bytes <= max_bytes => {
                     batch.push(entry.clone());
                     batch_bytes += bytes;
                 }
@@ -390,7 +397,7 @@ impl InMemoryLog {
                 }
             }
         }
-        purge.into_iter().chain(vote).chain(batches.into_iter().map(Record::Append)).collect()
+        purge_record.into_iter().chain(vote_record).chain(batches.into_iter().map(Record::Append)).collect()
     }
 }
 
@@ -414,15 +421,15 @@ impl RaftLogReader<TypeConfig> for Log {
         &mut self,
         range: RB,
     ) -> Result<Vec<LogEntry>, Failure> {
-        let memory = self.memory.read().unwrap_or_else(PoisonError::into_inner);
-        Ok(memory.entries.range(range).map(|(_, entry)| entry.clone()).collect())
+        let memory_log = self.memory.read().unwrap_or_else(PoisonError::into_inner);
+        Ok(memory_log.entries.range(range).map(|(_, entry)| entry.clone()).collect())
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<LogEntry>, Failure> {
-        let memory = self.memory.read().unwrap_or_else(PoisonError::into_inner);
+        let memory_log = self.memory.read().unwrap_or_else(PoisonError::into_inner);
         let mut bytes = 0;
         let mut batch = Vec::new();
-        for (_, entry) in memory.entries.range(start..end) {
+        for (_, entry) in memory_log.entries.range(start..end) {
             bytes += payload_size(entry);
             if !batch.is_empty() && bytes > READ_BYTES_MAX {
                 break;
@@ -438,8 +445,8 @@ impl RaftLogStorage<TypeConfig> for Log {
 
     async fn get_log_state(&mut self) -> Result<LogState<TypeConfig>, Failure> {
         let last_log_id = self.last_log_id();
-        let memory = self.memory.read().unwrap_or_else(PoisonError::into_inner);
-        Ok(LogState { last_purged_log_id: memory.purged, last_log_id })
+        let memory_log = self.memory.read().unwrap_or_else(PoisonError::into_inner);
+        Ok(LogState { last_purged_log_id: memory_log.purged, last_log_id })
     }
 
     async fn get_log_reader(&mut self) -> Self {
@@ -500,19 +507,19 @@ impl RaftLogStorage<TypeConfig> for Log {
         if let Some(snapshot) = &mut self.snapshot {
             // Wait until the snapshot is saved. openraft purges the log while it installs the leader's snapshot, and a crash in between
             // would leave neither. If the snapshot will never be saved, nothing may be purged, nor appended after the gap.
-            let closed = self.disk_space.wait_until_closed();
+            let close_signal = self.disk_space.wait_until_closed();
             // Cancel safe: both arms only wait.
             tokio::select! {
                 biased;
                 saved = snapshot.wait_for(|snapshot_log_id| *snapshot_log_id >= Some(log_id)) => drop(saved),
-                () = closed => {
+                () = close_signal => {
                     let error = format!("cannot install the leader's snapshot: {}", self.disk_space.close_reason());
                     return Err(StorageIOError::write_logs(AnyError::error(error)).into());
                 }
             }
         }
-        let purged = self.write_and_publish_record(Record::Purge(log_id)).await;
-        purged.map_err(|error| StorageIOError::write_logs(AnyError::new(&error)))?;
+        let purge_result = self.write_and_publish_record(Record::Purge(log_id)).await;
+        purge_result.map_err(|error| StorageIOError::write_logs(AnyError::new(&error)))?;
         if self.lock_log_file().needs_compaction(self.total_entry_bytes() as u64) {
             // Compact in the background, so that Raft can continue.
             let log = self.clone();

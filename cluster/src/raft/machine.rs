@@ -57,8 +57,8 @@ impl StateMachine {
             agreed,
             member: None,
         };
-        if let Some(stored) = file.current() {
-            state_machine.restore_from_snapshot(&stored.meta, view_from_snapshot(&stored, path)?);
+        if let Some(stored_snapshot) = file.current() {
+            state_machine.restore_from_snapshot(&stored_snapshot.meta, view_from_snapshot(&stored_snapshot, path)?);
         }
         Ok(state_machine)
     }
@@ -68,7 +68,7 @@ impl StateMachine {
         Self { member: Some(member), ..self }
     }
 
-    /// Signals every new view.
+    /// Returns a receiver that is notified of every new view of the store.
     pub(super) fn watch_views(&self) -> watch::Receiver<Arc<View>> {
         self.views.subscribe()
     }
@@ -79,8 +79,8 @@ impl StateMachine {
     }
 
     /// Decodes the leader's snapshot before saving it, because it replaces one that this release can read.
-    async fn decode_and_save_snapshot(&self, stored: StoredSnapshot) -> Result<View, Failure> {
-        let (data, signature) = (stored.data.clone(), stored.meta.signature());
+    async fn decode_and_save_snapshot(&self, stored_snapshot: StoredSnapshot) -> Result<View, Failure> {
+        let (data, signature) = (stored_snapshot.data.clone(), stored_snapshot.meta.signature());
         let view = files::run_blocking(self.disk_space.files().as_ref(), move || {
             decode_rejecting_unknown_fields(&data).map(View::from_snapshot)
         })
@@ -88,11 +88,11 @@ impl StateMachine {
         let view = view.and_then(|view| view.map_err(std::io::Error::other));
         let view = view.map_err(|error| StorageIOError::read_snapshot(Some(signature), AnyError::new(&error)))?;
         let keep_count = snapshots_to_keep(&self.views.borrow());
-        let write = || save_snapshot(self.file.clone(), &self.disk_space, stored.clone(), keep_count);
+        let write_snapshot = || save_snapshot(self.file.clone(), &self.disk_space, stored_snapshot.clone(), keep_count);
         self.disk_space
-            .retry_write_while_disk_full(self.file.path(), write)
+            .retry_write_while_disk_full(self.file.path(), write_snapshot)
             .await
-            .map_err(|error| snapshot_write_error(&stored, &error))?;
+            .map_err(|error| snapshot_write_error(&stored_snapshot, &error))?;
         Ok(view)
     }
 
@@ -104,7 +104,7 @@ impl StateMachine {
     }
 
     fn update_agreed_schema_version(&self, view: &View) {
-        // Without a cluster object the agreed version is unknown, however new this release is.
+        // Without a cluster object, the schema version that all managers support is unknown, however new this release is.
         self.agreed.set(view.cluster().map_or(0, |cluster| cluster.level));
     }
 
@@ -173,17 +173,17 @@ fn apply_transaction(
     index: u64,
     transaction: Option<&StoreTransaction>,
 ) -> Result<Outcome, UnknownFieldsError> {
-    let mut refused = None;
+    let mut rejection = None;
     if let Some(transaction) = transaction {
         view.raise_version_base(transaction.version_base);
-        refused = view.apply_transaction(transaction, view.version_at_log_index(index)).err();
-        if refused == Some(ApplyError::Unknown) {
+        rejection = view.apply_transaction(transaction, view.version_at_log_index(index)).err();
+        if rejection == Some(ApplyError::Unknown) {
             return Err(UnknownFieldsError);
         }
     }
     let version = view.version_at_log_index(index);
     view.advance_version(version);
-    Ok(Outcome { version, refused })
+    Ok(Outcome { version, refused: rejection })
 }
 
 impl RaftStateMachine<TypeConfig> for StateMachine {
@@ -208,9 +208,9 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                 // entry.
                 tokio::task::yield_now().await;
             }
-            let applied = decode_transaction(&entry)
+            let apply_result = decode_transaction(&entry)
                 .and_then(|transaction| self.apply_transaction(entry.log_id.index, transaction.as_ref()));
-            outcomes.push(applied.map_err(|error| StorageIOError::apply(entry.log_id, AnyError::new(&error)))?);
+            outcomes.push(apply_result.map_err(|error| StorageIOError::apply(entry.log_id, AnyError::new(&error)))?);
             self.applied = Some(entry.log_id);
             if let EntryPayload::Membership(membership) = entry.payload {
                 self.membership = StoredMembership::new(Some(entry.log_id), membership);
@@ -238,10 +238,10 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         meta: &SnapshotMeta<RaftId, Node>,
         snapshot: Box<Cursor<Vec<u8>>>,
     ) -> Result<(), Failure> {
-        let stored = StoredSnapshot { meta: meta.clone(), data: Arc::new(snapshot.into_inner()) };
+        let stored_snapshot = StoredSnapshot { meta: meta.clone(), data: Arc::new(snapshot.into_inner()) };
         // On failure, cancel the log's wait for this snapshot, because openraft does not see the error while the log is waiting.
         let view = self
-            .decode_and_save_snapshot(stored)
+            .decode_and_save_snapshot(stored_snapshot)
             .await
             .inspect_err(|error| self.disk_space.cancel_waits_with_error(error.to_string()))?;
         self.restore_from_snapshot(meta, view);
@@ -249,7 +249,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot<TypeConfig>>, Failure> {
-        Ok(self.file.current().map(|stored| stored.to_openraft()))
+        Ok(self.file.current().map(|stored_snapshot| stored_snapshot.to_openraft()))
     }
 }
 
@@ -275,14 +275,14 @@ impl RaftSnapshotBuilder<TypeConfig> for ViewSnapshotBuilder {
         let data =
             files::run_blocking(self.disk_space.files().as_ref(), move || view.to_snapshot().encode_to_vec()).await;
         let data = data.map_err(|error| StorageIOError::write_snapshot(None, AnyError::new(&error)))?;
-        let stored = StoredSnapshot { meta, data: Arc::new(data) };
+        let stored_snapshot = StoredSnapshot { meta, data: Arc::new(data) };
         let keep_count = snapshots_to_keep(&self.view);
-        let write = || save_snapshot(self.file.clone(), &self.disk_space, stored.clone(), keep_count);
+        let write_snapshot = || save_snapshot(self.file.clone(), &self.disk_space, stored_snapshot.clone(), keep_count);
         self.disk_space
-            .write_in_background(self.file.path(), write)
+            .write_in_background(self.file.path(), write_snapshot)
             .await
-            .map_err(|error| snapshot_write_error(&stored, &error))?;
-        Ok(stored.to_openraft())
+            .map_err(|error| snapshot_write_error(&stored_snapshot, &error))?;
+        Ok(stored_snapshot.to_openraft())
     }
 }
 
@@ -296,9 +296,9 @@ async fn save_snapshot(
     file: Arc<SnapshotFile>,
     disk_space: &DiskSpace,
     stored: StoredSnapshot,
-    older: u64,
+    keep_count: u64,
 ) -> Result<(), std::io::Error> {
-    files::run_blocking(disk_space.files().as_ref(), move || file.save(stored, older)).await?
+    files::run_blocking(disk_space.files().as_ref(), move || file.save(stored, keep_count)).await?
 }
 
 fn snapshot_write_error(stored: &StoredSnapshot, error: &std::io::Error) -> StorageIOError<RaftId> {

@@ -100,10 +100,10 @@ impl RaftNode {
         &self,
         raft_id: RaftId,
         node: Node,
-        level: u32,
+        schema_version: u32,
     ) -> Result<(), MembershipError> {
         let _one_at_a_time = self.changing.lock().await;
-        if level < self.level() {
+        if schema_version < self.level() {
             return Err(MembershipError::Outdated);
         }
         let was_removed = self.view().cluster().is_some_and(|cluster| cluster.removed_raft_ids.contains(&raft_id));
@@ -117,17 +117,17 @@ impl RaftNode {
         for member in stale_members {
             self.remove_raft_member(member.raft_id).await?;
         }
-        let existing = self.members().into_iter().find(|m| m.raft_id == raft_id);
-        if let Some(moved_member) = existing.as_ref().filter(|member| member.addr != node.addr) {
+        let existing_member = self.members().into_iter().find(|m| m.raft_id == raft_id);
+        if let Some(moved_member) = existing_member.as_ref().filter(|member| member.addr != node.addr) {
             self.reject_cloned_member(moved_member, &node.addr).await?;
             // The member has a new address. Raft messages name their intended member, so one member is never mistaken for another.
             self.commit_membership_change(ChangeMembers::SetNodes(BTreeMap::from([(raft_id, node.clone())]))).await?;
         }
         // Do not add a learner again when it retries, because openraft restarts the snapshot transfer on every membership change.
-        if existing.is_none() {
+        if existing_member.is_none() {
             self.commit_membership_change(ChangeMembers::AddNodes(BTreeMap::from([(raft_id, node.clone())]))).await?;
         }
-        if !existing.is_some_and(|member| member.voter) {
+        if !existing_member.is_some_and(|member| member.voter) {
             self.wait_for_catch_up(raft_id).await?;
             self.commit_membership_change(ChangeMembers::AddVoterIds(BTreeSet::from([raft_id]))).await?;
         }
@@ -169,19 +169,20 @@ impl RaftNode {
     /// If the new schema level could not be committed.
     pub(crate) async fn raise_schema_version(&self) -> Result<(), MembershipError> {
         let _one_at_a_time = self.changing.lock().await;
-        let level_of = |id| match id == self.id {
+        let schema_version_of = |id| match id == self.id {
             true => LEVEL,
             false if self.is_member_reachable(id) => self.liveness.supported_schema_version(id).min(LEVEL),
             false => 0,
         };
-        let level = self.members().iter().map(|member| level_of(member.raft_id)).min().unwrap_or_default();
-        if level <= self.level() {
+        let min_schema_version =
+            self.members().iter().map(|member| schema_version_of(member.raft_id)).min().unwrap_or_default();
+        if min_schema_version <= self.level() {
             return Ok(());
         }
-        tracing::info!(level, "raising the swarm's schema level: every manager supports it");
+        tracing::info!(level = min_schema_version, "raising the swarm's schema level: every manager supports it");
         self.propose_with_retry(|view| {
-            let cluster = view.cluster().filter(|cluster| cluster.level < level)?;
-            Some(update(model::Cluster { level, ..model::Cluster::clone(cluster) }))
+            let cluster = view.cluster().filter(|cluster| cluster.level < min_schema_version)?;
+            Some(update(model::Cluster { level: min_schema_version, ..model::Cluster::clone(cluster) }))
         })
         .await
     }
@@ -210,25 +211,26 @@ impl RaftNode {
     /// If no voter can take over, or the transfer times out.
     pub(crate) async fn transfer_leadership(&self) -> Result<(), MembershipError> {
         // A member that lacks entries gets no votes, and the lease does not expire while entries are in flight.
-        let (last_index, wait) =
+        let (last_index, metrics_waiter) =
             (self.raft.metrics().borrow().last_log_index, self.raft.wait(Some(self.settings.timing.request_timeout())));
-        let committed = wait.applied_index_at_least(last_index, "another voter has the log").await;
-        committed.map_err(|_| MembershipError::Timeout("no answer from a majority".into()))?;
+        let commit_result = metrics_waiter.applied_index_at_least(last_index, "another voter has the log").await;
+        commit_result.map_err(|_| MembershipError::Timeout("no answer from a majority".into()))?;
         let members = self.members();
-        let candidates =
+        let successor_candidates =
             members.iter().filter(|m| m.voter && m.raft_id != self.id && self.is_member_reachable(m.raft_id));
-        self.transfer_leadership_to(self.most_up_to_date_member(candidates).ok_or(MembershipError::Last)?).await
+        self.transfer_leadership_to(self.most_up_to_date_member(successor_candidates).ok_or(MembershipError::Last)?)
+            .await
     }
 
     /// The candidate that has replicated the most of this leader's log.
     pub(super) fn most_up_to_date_member<'a>(&self, members: impl Iterator<Item = &'a Member>) -> Option<&'a Member> {
-        let matched = self.raft.metrics().borrow().replication.clone().unwrap_or_default();
-        members.max_by_key(|member| matched.get(&member.raft_id).copied())
+        let replication_progress = self.raft.metrics().borrow().replication.clone().unwrap_or_default();
+        members.max_by_key(|member| replication_progress.get(&member.raft_id).copied())
     }
 
     /// Transfers leadership to the given member. Cancel safe.
     pub(super) async fn transfer_leadership_to(&self, successor: &Member) -> Result<(), MembershipError> {
-        let _silence = HandoverGuard::new(self);
+        let _handover_guard = HandoverGuard::new(self);
         let timing = self.settings.timing;
         let unreachable_error = |reason: String| MembershipError::Unreachable { addr: successor.addr.clone(), reason };
         self.settings.env.clock.sleep(timing.scaled_millis(100) + timing.leader_lease_duration()).await;
@@ -243,9 +245,9 @@ impl RaftNode {
                 .await
                 .map_err(|status| unreachable_error(status.message().to_owned()))?;
         }
-        let (id, wait) = (self.id, self.raft.wait(Some(timing.leader_wait_timeout())));
-        let new_leader_elected =
-            wait.metrics(|metrics| metrics.current_leader.is_some_and(|leader| leader != id), "another leader");
+        let (id, metrics_waiter) = (self.id, self.raft.wait(Some(timing.leader_wait_timeout())));
+        let new_leader_elected = metrics_waiter
+            .metrics(|metrics| metrics.current_leader.is_some_and(|leader| leader != id), "another leader");
         // Cancel safe: one arm only waits, and the other only polls.
         tokio::select! {
             new_leader_elected = new_leader_elected => new_leader_elected.map(drop).map_err(|error| MembershipError::Timeout(error.to_string())),
@@ -258,9 +260,9 @@ impl RaftNode {
     /// response naming no leader. Returns if Raft has stopped.
     async fn wait_for_successor(&self) -> MembershipError {
         loop {
-            let is_elected = self.elections.other_member_is_leader().await;
+            let has_new_leader = self.elections.other_member_is_leader().await;
             self.settings.env.clock.sleep(self.settings.timing.heartbeat_interval()).await;
-            if is_elected && let Err(error) = self.raft.trigger().heartbeat().await {
+            if has_new_leader && let Err(error) = self.raft.trigger().heartbeat().await {
                 return MembershipError::Core(error.to_string());
             }
         }
@@ -284,10 +286,10 @@ impl RaftNode {
     async fn commit_membership_change(&self, change: ChangeMembers<RaftId, Node>) -> Result<(), MembershipError> {
         let limit = self.settings.timing.request_timeout();
         let clock = &self.settings.env.clock;
-        let started = clock.instant();
+        let started_at = clock.instant();
         loop {
-            let remaining = limit.saturating_sub(clock.instant().saturating_duration_since(started));
-            let result = self.with_timeout(remaining, self.raft.change_membership(change.clone(), false)).await;
+            let remaining_time = limit.saturating_sub(clock.instant().saturating_duration_since(started_at));
+            let result = self.with_timeout(remaining_time, self.raft.change_membership(change.clone(), false)).await;
             match result {
                 Err(_) => return Err(MembershipError::Timeout("no answer from a majority".into())),
                 Ok(Ok(_)) => return Ok(()),
@@ -303,12 +305,12 @@ impl RaftNode {
     }
 
     async fn wait_for_catch_up(&self, raft_id: RaftId) -> Result<(), MembershipError> {
-        let target = self.raft.metrics().borrow().last_log_index.unwrap_or(0);
-        let wait = self.raft.wait(Some(self.settings.timing.manager_catch_up_timeout()));
-        let caught_up = wait.metrics(
+        let target_index = self.raft.metrics().borrow().last_log_index.unwrap_or(0);
+        let metrics_waiter = self.raft.wait(Some(self.settings.timing.manager_catch_up_timeout()));
+        let caught_up = metrics_waiter.metrics(
             |metrics| {
-                let matched = metrics.replication.as_ref().and_then(|r| r.get(&raft_id)).copied().flatten();
-                matched.is_some_and(|log_id| log_id.index >= target) || metrics.replication.is_none()
+                let matched_log_id = metrics.replication.as_ref().and_then(|r| r.get(&raft_id)).copied().flatten();
+                matched_log_id.is_some_and(|log_id| log_id.index >= target_index) || metrics.replication.is_none()
             },
             "the new member has caught up",
         );
@@ -375,7 +377,12 @@ impl RaftNode {
         self.propose_with_retry(|view| {
             let node = view.nodes().get(node_id)?;
             // A manager that cannot write never sees that its error was stored, and keeps reporting it.
-            if node.manager_status.clone().map(|stored| ManagerStatus { trouble: String::new(), ..stored }) == status {
+            if node
+                .manager_status
+                .clone()
+                .map(|stored_status| ManagerStatus { trouble: String::new(), ..stored_status })
+                == status
+            {
                 return None;
             }
             let mut node = model::Node::clone(node);
@@ -402,8 +409,8 @@ impl RaftNode {
                 return None;
             }
             cluster.removed_raft_ids.push(raft_id);
-            let excess = cluster.removed_raft_ids.len().saturating_sub(REMOVED_MAX);
-            cluster.removed_raft_ids.drain(..excess);
+            let excess_count = cluster.removed_raft_ids.len().saturating_sub(REMOVED_MAX);
+            cluster.removed_raft_ids.drain(..excess_count);
             Some(update(cluster))
         })
         .await
@@ -411,10 +418,10 @@ impl RaftNode {
 
     async fn propose_with_retry(
         &self,
-        decide: impl Fn(&crate::store::View) -> Option<StoreAction>,
+        plan_action: impl Fn(&crate::store::View) -> Option<StoreAction>,
     ) -> Result<(), MembershipError> {
         loop {
-            let Some(action) = decide(&self.view()) else { return Ok(()) };
+            let Some(action) = plan_action(&self.view()) else { return Ok(()) };
             match self.propose(vec![action]).await {
                 Ok(_) => return Ok(()),
                 Err(ProposeError::Conflict(_)) => {}

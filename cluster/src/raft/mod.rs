@@ -50,13 +50,15 @@ use crate::store::View;
 pub(crate) fn load_view_from_raft_files(dir: &Path, key: Arc<DiskKey>) -> Result<View, RaftError> {
     let path = dir.join("snapshot");
     let snapshot = snapshot::SnapshotFile::open(Arc::new(SystemFiles::default()), &path, key.clone())?.current();
-    let (mut view, applied) = match &snapshot {
-        Some(stored) => (machine::view_from_snapshot(stored, &path)?, stored.meta.last_log_id),
+    let (mut view, last_applied) = match &snapshot {
+        Some(stored_snapshot) => {
+            (machine::view_from_snapshot(stored_snapshot, &path)?, stored_snapshot.meta.last_log_id)
+        }
         None => (View::default(), None),
     };
     let path = dir.join("log");
     let Some(content) = disk::load_log_file(&SystemFiles::default(), &path, &key)? else { return Ok(view) };
-    for entry in content.memory.entries().filter(|entry| Some(entry.log_id.index) > applied.map(|id| id.index)) {
+    for entry in content.memory.entries().filter(|entry| Some(entry.log_id.index) > last_applied.map(|id| id.index)) {
         machine::apply_entry(&mut view, entry)
             .map_err(|error| RaftError::Newer { path: path.clone(), reason: error.to_string() })?;
     }

@@ -81,10 +81,10 @@ impl PeerLiveness {
             tracing::info!(addr, "the manager answers again");
         }
         if self.is_new_time_scale_mismatch(member, response.limits_percent) {
-            let (percent, local_percent) = (response.limits_percent, self.timing.scale_percent());
+            let (peer_percent, local_percent) = (response.limits_percent, self.timing.scale_percent());
             tracing::warn!(
                 addr,
-                percent,
+                percent = peer_percent,
                 own = local_percent,
                 "another manager uses a different time scale: start all agents with the same SKEP_TIME_SCALE, or \
                  needless leader elections will occur"
@@ -93,9 +93,12 @@ impl PeerLiveness {
     }
 
     /// Whether a member reports for the first time a time scale that differs from this member's.
-    fn is_new_time_scale_mismatch(&self, member: RaftId, percent: u64) -> bool {
-        let previous_percent = self.with_peer(member, |member| std::mem::replace(&mut member.limits_percent, percent));
-        percent != previous_percent && percent != 0 && percent != self.timing.scale_percent()
+    fn is_new_time_scale_mismatch(&self, member: RaftId, time_scale_percent: u64) -> bool {
+        let previous_percent =
+            self.with_peer(member, |member| std::mem::replace(&mut member.limits_percent, time_scale_percent));
+        time_scale_percent != previous_percent
+            && time_scale_percent != 0
+            && time_scale_percent != self.timing.scale_percent()
     }
 
     fn record_no_response(&self, member: RaftId, addr: &str, status: &Status) {
@@ -120,7 +123,7 @@ impl PeerLiveness {
     /// Whether `member` has responded within `limit`.
     pub(super) fn responded_within(&self, member: RaftId, limit: Duration) -> bool {
         let last_response = self.with_peer(member, |member| member.last_response);
-        last_response.is_some_and(|at| self.clock.instant().saturating_duration_since(at) < limit)
+        last_response.is_some_and(|responded_at| self.clock.instant().saturating_duration_since(responded_at) < limit)
     }
 
     /// The state schema version that `member` supports.
@@ -138,9 +141,9 @@ pub(super) struct Network {
 }
 
 impl Network {
-    /// Uses the connections in `peers` and records responses in `liveness`. `tip` reports the local log's progress.
-    pub(super) fn new(peers: Arc<Peers>, liveness: PeerLiveness, tip: watch::Receiver<LogProgress>) -> Self {
-        Self { peers, liveness, tip }
+    /// Uses the connections in `peers` and records responses in `liveness`. `log_progress` reports the local log's progress.
+    pub(super) fn new(peers: Arc<Peers>, liveness: PeerLiveness, log_progress: watch::Receiver<LogProgress>) -> Self {
+        Self { peers, liveness, tip: log_progress }
     }
 }
 
@@ -148,9 +151,9 @@ impl RaftNetworkFactory<TypeConfig> for Network {
     type Network = Connection;
 
     async fn new_client(&mut self, target: RaftId, node: &Node) -> Connection {
-        let Self { peers, liveness, tip } = self.clone();
+        let Self { peers, liveness, tip: log_progress } = self.clone();
         let line = Arc::new(PeerClient { peers, liveness, target, addr: node.addr.clone() });
-        Connection { line, tip, delivery: None, has_delivered: false, is_spare: false, confirmed: None }
+        Connection { line, tip: log_progress, delivery: None, has_delivered: false, is_spare: false, confirmed: None }
     }
 }
 
@@ -217,22 +220,29 @@ pub(super) enum PreVoteResponse {
 }
 
 impl PeerClient {
-    fn grpc_client(&self, lane: ConnectionKind) -> Result<RaftClient<Channel>, Status> {
-        let channel =
-            self.peers.channel_of_kind(&self.addr, lane).map_err(|error| Status::unavailable(error.to_string()))?;
+    fn grpc_client(&self, connection_kind: ConnectionKind) -> Result<RaftClient<Channel>, Status> {
+        let channel = self
+            .peers
+            .channel_of_kind(&self.addr, connection_kind)
+            .map_err(|error| Status::unavailable(error.to_string()))?;
         Ok(RaftClient::new(channel)
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX))
     }
 
-    async fn send_raw_request(&self, method: Method, payload: Vec<u8>, limit: Duration) -> Result<Vec<u8>, Status> {
+    async fn send_raw_request(
+        &self,
+        method: Method,
+        payload: Vec<u8>,
+        request_timeout: Duration,
+    ) -> Result<Vec<u8>, Status> {
         let request = RaftMessage { payload, to: self.target, ..RaftMessage::default() };
         let mut client = self.grpc_client(if let Method::Append(connection_kind) = method {
             connection_kind
         } else {
             ConnectionKind::Calls
         })?;
-        let call = async {
+        let rpc_future = async {
             match method {
                 Method::Append(_) => client.append_entries(request).await,
                 Method::Vote => client.vote(request).await,
@@ -240,7 +250,7 @@ impl PeerClient {
                 Method::Snapshot => client.install_snapshot(request).await,
             }
         };
-        let response = self.liveness.clock.timeout(limit, call).await;
+        let response = self.liveness.clock.timeout(request_timeout, rpc_future).await;
         let response = response.unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer in time")));
         match &response {
             Ok(response) => self.liveness.record_response(self.target, &self.addr, response.get_ref()),
@@ -273,10 +283,10 @@ impl PeerClient {
     async fn send_delayed_heartbeat(
         &self,
         rpc: &AppendEntriesRequest<TypeConfig>,
-        lane: ConnectionKind,
+        connection_kind: ConnectionKind,
     ) -> AppendResult {
         self.liveness.clock.sleep(self.liveness.timing.heartbeat_interval() / 2).await;
-        self.send_heartbeat(rpc, lane).await
+        self.send_heartbeat(rpc, connection_kind).await
     }
 
     fn encode_request(&self, rpc: &impl Serialize) -> Result<Vec<u8>, NetworkError> {
@@ -302,16 +312,22 @@ impl PeerClient {
 }
 
 impl Connection {
-    /// Sends the entries up to `last`, or keeps waiting for those already in flight.
-    async fn send_entries(&mut self, rpc: &AppendEntriesRequest<TypeConfig>, last: LogId<RaftId>) -> AppendResult {
+    /// Sends the entries up to `last_log_id`, or keeps waiting for those already in flight.
+    async fn send_entries(
+        &mut self,
+        rpc: &AppendEntriesRequest<TypeConfig>,
+        last_log_id: LogId<RaftId>,
+    ) -> AppendResult {
         // A member with a backlog would fall further behind if delayed.
-        if std::mem::take(&mut self.is_spare) && Some(last) >= self.tip.borrow().appended {
+        if std::mem::take(&mut self.is_spare) && Some(last_log_id) >= self.tip.borrow().appended {
             self.line.liveness.clock.sleep(NON_QUORUM_BATCH_DELAY).await;
         }
-        let in_flight =
-            self.delivery.take().filter(|in_flight| in_flight.after == rpc.prev_log_id && in_flight.last <= last);
+        let in_flight = self
+            .delivery
+            .take()
+            .filter(|in_flight| in_flight.after == rpc.prev_log_id && in_flight.last <= last_log_id);
         let is_resumed = in_flight.is_some();
-        let delivery = match in_flight {
+        let pending_append = match in_flight {
             Some(in_flight) => in_flight,
             None => {
                 let (line, payload) = (self.line.clone(), self.line.encode_request(rpc)?);
@@ -322,30 +338,32 @@ impl Connection {
                     async move { line.send_raw_request(Method::Append(ConnectionKind::Calls), payload, limit).await };
                 InFlightAppend {
                     after: rpc.prev_log_id,
-                    last,
+                    last: last_log_id,
                     heartbeat_connection,
                     response: response.boxed().shared(),
                 }
             }
         };
-        self.delivery = Some(delivery.clone());
+        self.delivery = Some(pending_append.clone());
         // Cancel safe: the entries stay in flight, and losing a heartbeat is harmless.
-        let (response, reached) = tokio::select! {
+        let (response, matched_log_id) = tokio::select! {
             biased;
-            response = delivery.response => {
+            response = pending_append.response => {
                 let response = match self.line.decode_response(response).inspect_err(|_| self.delivery = None)? {
                     // Confirm with a fresh heartbeat: openraft would take an old response as proof that the member still follows.
                     AppendEntriesResponse::Success if is_resumed => self.line.send_heartbeat(rpc, ConnectionKind::Calls).await?,
                     response => response,
                 };
                 self.delivery = None;
-                (response, Some(delivery.last))
+                (response, Some(pending_append.last))
             }
             // openraft accepts no progress report for a member with an empty log.
-            response = self.line.send_delayed_heartbeat(rpc, delivery.heartbeat_connection), if rpc.prev_log_id.is_some() => (response?, rpc.prev_log_id),
+            response = self.line.send_delayed_heartbeat(rpc, pending_append.heartbeat_connection), if rpc.prev_log_id.is_some() => (response?, rpc.prev_log_id),
         };
         Ok(match response {
-            AppendEntriesResponse::Success if reached < Some(last) => AppendEntriesResponse::PartialSuccess(reached),
+            AppendEntriesResponse::Success if matched_log_id < Some(last_log_id) => {
+                AppendEntriesResponse::PartialSuccess(matched_log_id)
+            }
             response => {
                 self.delivery = None;
                 response
@@ -359,7 +377,7 @@ impl Connection {
         if !std::mem::take(&mut self.has_delivered) || !rpc.entries.is_empty() {
             return false;
         }
-        let next_entry = self.tip.wait_for(|tip| tip.appended > rpc.prev_log_id);
+        let next_entry = self.tip.wait_for(|log_progress| log_progress.appended > rpc.prev_log_id);
         self.line
             .liveness
             .clock
@@ -386,7 +404,7 @@ impl Connection {
 fn to_rpc_error<E: std::error::Error>(status: &Status) -> RPCError<RaftId, Node, E> {
     match status.code() {
         Code::DeadlineExceeded => NetworkError::new(status).into(),
-        // Includes a peer that accepts the connection and then closes it.
+        // Any other status counts as unreachable, including that of a peer that accepts the connection and then closes it.
         _ => Unreachable::new(status).into(),
     }
 }
@@ -397,17 +415,17 @@ impl RaftNetwork<TypeConfig> for Connection {
             // Raft treats the skipped message as lost, which it tolerates.
             return Err(NetworkError::new(&Superseded).into());
         }
-        let synced = self.tip.wait_for(|tip| tip.has_synced(rpc.leader_commit)).await.map(drop);
-        synced.map_err(|error| Unreachable::new(&error))?;
-        let last = rpc.entries.last().map(|entry| entry.log_id);
-        let response = match last {
-            Some(last) => self.send_entries(&rpc, last).await,
+        let sync_result = self.tip.wait_for(|log_progress| log_progress.has_synced(rpc.leader_commit)).await.map(drop);
+        sync_result.map_err(|error| Unreachable::new(&error))?;
+        let last_log_id = rpc.entries.last().map(|entry| entry.log_id);
+        let response = match last_log_id {
+            Some(last_log_id) => self.send_entries(&rpc, last_log_id).await,
             None => self.line.send_rpc(Method::Append(ConnectionKind::Calls), &rpc, option.hard_ttl()).await,
         };
-        self.has_delivered = last.is_some() && matches!(response, Ok(AppendEntriesResponse::Success));
-        self.is_spare = self.has_delivered && last <= self.tip.borrow().accepted;
+        self.has_delivered = last_log_id.is_some() && matches!(response, Ok(AppendEntriesResponse::Success));
+        self.is_spare = self.has_delivered && last_log_id <= self.tip.borrow().accepted;
         match &response {
-            Ok(AppendEntriesResponse::Success) => self.confirmed = last.or(rpc.prev_log_id),
+            Ok(AppendEntriesResponse::Success) => self.confirmed = last_log_id.or(rpc.prev_log_id),
             Ok(AppendEntriesResponse::Conflict) if rpc.prev_log_id <= self.confirmed => {
                 self.confirmed = None;
                 tracing::warn!(
@@ -524,7 +542,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn only_raft_commit_notification_waits_briefly_for_next_entry() {
+    async fn raft_commit_notification_waits_briefly_to_piggyback_on_the_next_entry() {
         let ((mut connection, clock, tip), notification) = (unreachable_connection().await, append_request(5));
         assert_eq!(
             connection.can_skip_commit_notification(&notification).now_or_never(),

@@ -34,7 +34,7 @@ use crate::transport::Peers;
 
 /// Entries retained after snapshotting, for slightly lagging followers.
 const ENTRIES_KEPT: u64 = 500;
-/// Maximum total bytes of those retained entries.
+/// The maximum total bytes of the log entries that are retained after a snapshot.
 const LOG_BYTES_KEPT: usize = 16 << 20;
 /// This many bytes of entries trigger a snapshot, regardless of the entry count.
 const LOG_BYTES_MAX: usize = 64 << 20;
@@ -144,14 +144,14 @@ impl RaftNode {
         let disk_space = DiskSpace::new(files.clone(), clock.clone());
         let agreed_version = AgreedSchemaVersion::default();
         let log = Log::open(&log, settings.key.clone(), disk_space.clone(), agreed_version.clone())?;
-        let pristine = log.was_never_written();
+        let is_log_empty = log.was_never_written();
         let path = dir.join("snapshot");
         let snapshot = SnapshotFile::open(files, &path, settings.key.clone())?;
         let log = log.with_snapshot(&snapshot).with_member_id(id);
         let mut state_machine =
             StateMachine::new(snapshot, &path, disk_space.clone(), agreed_version)?.with_member_id(id);
         force_reelection(id, log.clone(), &mut state_machine).await?;
-        let (views, snapshot_store) = (state_machine.watch_views(), state_machine.snapshot_file());
+        let (view_receiver, snapshot_store) = (state_machine.watch_views(), state_machine.snapshot_file());
         let liveness = PeerLiveness::new(clock.clone(), settings.timing);
         let network = Network::new(settings.peers.clone(), liveness.clone(), log.watch_progress());
         let config = Arc::new(openraft_config(&settings)?);
@@ -161,10 +161,10 @@ impl RaftNode {
         #[expect(clippy::disallowed_methods, reason = "the handle is stored in `helpers` and aborted on shutdown")]
         let leadership_task = tokio::spawn(track_leadership(raft.metrics(), sender, settings.timing, clock.clone()));
         #[expect(clippy::disallowed_methods, reason = "the handle is stored in `helpers` and aborted on shutdown")]
-        let snapshots = tokio::spawn(run_snapshot_loop(
+        let snapshot_task = tokio::spawn(run_snapshot_loop(
             raft.clone(),
             log.clone(),
-            views.clone(),
+            view_receiver.clone(),
             settings.snapshot_interval,
             clock.clone(),
         ));
@@ -187,17 +187,17 @@ impl RaftNode {
             settings,
             changing: tokio::sync::Mutex::default(),
             handing_over,
-            pristine,
+            pristine: is_log_empty,
             log,
             snapshots: snapshot_store,
             disk_space,
             submitted: Arc::default(),
             timed_out: Mutex::default(),
             liveness,
-            views,
+            views: view_receiver,
             leadership,
             elections,
-            helpers: [leadership_task, snapshots, election_task],
+            helpers: [leadership_task, snapshot_task, election_task],
         }))
     }
 
@@ -278,10 +278,10 @@ impl RaftNode {
     /// The leader, if it is this member with a quorum, or has been heard within its lease. [`Leadership::leader`] of a follower
     /// never expires.
     pub(crate) fn live_leader(&self) -> Option<Member> {
-        let current = self.leadership.borrow();
-        let is_live = current.leading
+        let current_leadership = self.leadership.borrow();
+        let is_live = current_leadership.leading
             || self.elections.contact.time_since_contact() <= self.settings.timing.leader_lease_duration();
-        current.leader.clone().filter(|_| is_live)
+        current_leadership.leader.clone().filter(|_| is_live)
     }
 
     /// Returns when [`Store::view`] shows everything that was committed before the call, and this member still leads.
@@ -290,14 +290,14 @@ impl RaftNode {
     /// If another member leads, or no majority answers.
     pub(crate) async fn read_barrier(&self) -> Result<(), ProposeError> {
         self.wait_for_leadership_transfer().await?;
-        let confirm = async {
+        let confirm_leadership = async {
             loop {
                 let rejection = match self.raft.ensure_linearizable().await {
                     Ok(_) => return Ok(()),
                     // Retry: a follower with a busy disk or CPU may respond next time.
                     Err(CoreError::APIError(CheckIsLeaderError::QuorumNotEnough(_))) => None,
-                    Err(CoreError::APIError(CheckIsLeaderError::ForwardToLeader(forward))) => {
-                        Some(ProposeError::NotLeader { leader: forward.leader_node.map(|node| node.addr) })
+                    Err(CoreError::APIError(CheckIsLeaderError::ForwardToLeader(redirect))) => {
+                        Some(ProposeError::NotLeader { leader: redirect.leader_node.map(|node| node.addr) })
                     }
                     Err(CoreError::Fatal(error)) => Some(ProposeError::Stopped(error.to_string())),
                 };
@@ -307,17 +307,19 @@ impl RaftNode {
                 self.settings.env.clock.sleep(self.settings.timing.scaled_millis(50)).await;
             }
         };
-        self.with_timeout(self.settings.timing.proposal_timeout(), confirm).await.unwrap_or(Err(ProposeError::NoQuorum))
+        self.with_timeout(self.settings.timing.proposal_timeout(), confirm_leadership)
+            .await
+            .unwrap_or(Err(ProposeError::NoQuorum))
     }
 
     /// Waits until any leadership transfer has completed or this member has resumed as leader.
     async fn wait_for_leadership_transfer(&self) -> Result<(), ProposeError> {
         let mut handing_over = self.handing_over.subscribe();
-        let finished = self
+        let transfer_finished = self
             .with_timeout(self.settings.timing.leader_wait_timeout(), handing_over.wait_for(|now| !now))
             .await
             .is_ok();
-        if finished { Ok(()) } else { Err(ProposeError::NoQuorum) }
+        if transfer_finished { Ok(()) } else { Err(ProposeError::NoQuorum) }
     }
 
     /// Waits until every voter has responded or timed out. A new leader has not heard from any yet.
@@ -355,8 +357,8 @@ impl RaftNode {
 
     /// Returns when openraft has applied all that it knows to be committed, or has stopped. It needs no other member.
     pub(crate) async fn wait_until_committed_is_applied(&self) {
-        if let Ok(committed) = self.raft.with_raft_state(|state| state.committed).await {
-            self.raft.metrics().wait_for(|metrics| metrics.last_applied >= committed).await.ok();
+        if let Ok(committed_log_id) = self.raft.with_raft_state(|state| state.committed).await {
+            self.raft.metrics().wait_for(|metrics| metrics.last_applied >= committed_log_id).await.ok();
         }
     }
 
@@ -411,13 +413,13 @@ impl RaftNode {
     /// Takes the pending proposal of the same transaction if it timed out in this term. Submitting a duplicate behind it would take even
     /// longer and delay all other writes.
     fn take_timed_out_proposal(&self, term: u64, transaction: &StoreTransaction) -> Option<Proposal> {
-        let mut timed_out = self.timed_out.lock().unwrap_or_else(PoisonError::into_inner);
-        timed_out.retain(|proposal| proposal.term == term);
-        let index = timed_out.iter_mut().position(|proposal| {
+        let mut timed_out_proposals = self.timed_out.lock().unwrap_or_else(PoisonError::into_inner);
+        timed_out_proposals.retain(|proposal| proposal.term == term);
+        let index = timed_out_proposals.iter_mut().position(|proposal| {
             proposal.transaction.time_ns = transaction.time_ns;
             proposal.transaction == *transaction
         })?;
-        Some(timed_out.remove(index))
+        Some(timed_out_proposals.remove(index))
     }
 
     async fn reserve_log_space(&self, bytes: usize) -> Result<(), ProposeError> {
@@ -475,12 +477,12 @@ impl Store for RaftNode {
         if let Some(pending_proposal) = self.take_timed_out_proposal(term, &transaction) {
             return self.await_proposal(pending_proposal).await;
         }
-        let encoded = transaction.encode_to_vec();
-        if encoded.len() > TRANSACTION_BYTES_MAX {
-            return Err(ProposeError::TooLarge { bytes: encoded.len() });
+        let encoded_transaction = transaction.encode_to_vec();
+        if encoded_transaction.len() > TRANSACTION_BYTES_MAX {
+            return Err(ProposeError::TooLarge { bytes: encoded_transaction.len() });
         }
         // Reserve space for all in-flight proposals. The empty proposal with which a leader starts is always allowed.
-        let in_flight_guard = InFlightBytes::new(&self.submitted, encoded.len());
+        let in_flight_guard = InFlightBytes::new(&self.submitted, encoded_transaction.len());
         if !is_empty {
             // If the disk hangs, let Raft block on it too, so that another leader is elected.
             self.with_timeout(
@@ -490,8 +492,9 @@ impl Store for RaftNode {
             .await
             .unwrap_or(Ok(()))?;
         }
-        let written = Box::pin(commit_transaction(self.raft.clone(), Transaction(encoded.into())));
-        let proposal = Proposal { term, transaction, started: self.settings.env.clock.instant(), written };
+        let commit_future = Box::pin(commit_transaction(self.raft.clone(), Transaction(encoded_transaction.into())));
+        let proposal =
+            Proposal { term, transaction, started: self.settings.env.clock.instant(), written: commit_future };
         crate::liveness::waiting("a majority of the managers", self.await_proposal(proposal)).await
     }
 }
@@ -502,8 +505,8 @@ async fn commit_transaction(raft: Raft<TypeConfig>, transaction: Transaction) ->
             Some(apply_error) => Err(apply_error.into()),
             None => Ok(response.data.version),
         },
-        Err(CoreError::APIError(ClientWriteError::ForwardToLeader(forward))) => {
-            Err(ProposeError::NotLeader { leader: forward.leader_node.map(|node| node.addr) })
+        Err(CoreError::APIError(ClientWriteError::ForwardToLeader(redirect))) => {
+            Err(ProposeError::NotLeader { leader: redirect.leader_node.map(|node| node.addr) })
         }
         Err(error) => Err(ProposeError::Stopped(error.to_string())),
     }
@@ -526,8 +529,8 @@ struct InFlightBytes {
 }
 
 impl InFlightBytes {
-    fn new(all: &Arc<AtomicUsize>, bytes: usize) -> Self {
-        Self { all: all.clone(), bytes, together: all.fetch_add(bytes, Ordering::SeqCst) + bytes }
+    fn new(total_bytes: &Arc<AtomicUsize>, bytes: usize) -> Self {
+        Self { all: total_bytes.clone(), bytes, together: total_bytes.fetch_add(bytes, Ordering::SeqCst) + bytes }
     }
 }
 
@@ -614,15 +617,16 @@ async fn track_leadership(
 ) {
     let (mut leader_since, mut reported_at) = (None, clock.instant());
     loop {
-        let mut observed = metrics.borrow_and_update().clone();
+        let mut latest_metrics = metrics.borrow_and_update().clone();
         // openraft publishes no metrics while it waits for the disk, so add the age of the last report.
-        let age = clock.instant().saturating_duration_since(reported_at);
-        let age = u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
-        observed.millis_since_quorum_ack = observed.millis_since_quorum_ack.map(|ms| ms.saturating_add(age));
-        let new_leadership = leadership(&observed, &mut leader_since, timing, clock.instant());
-        sender.send_if_modified(|current| {
-            let changed = *current != new_leadership;
-            *current = new_leadership;
+        let report_age = clock.instant().saturating_duration_since(reported_at);
+        let report_age = u64::try_from(report_age.as_millis()).unwrap_or(u64::MAX);
+        latest_metrics.millis_since_quorum_ack =
+            latest_metrics.millis_since_quorum_ack.map(|ms| ms.saturating_add(report_age));
+        let new_leadership = leadership(&latest_metrics, &mut leader_since, timing, clock.instant());
+        sender.send_if_modified(|current_leadership| {
+            let changed = *current_leadership != new_leadership;
+            *current_leadership = new_leadership;
             changed
         });
         clock.sleep(METRICS_MIN_INTERVAL).await;
@@ -649,25 +653,26 @@ async fn run_snapshot_loop(
     let mut metrics = raft.metrics();
     let (mut purged_index, mut triggered_at_snapshot) = (0, None);
     while metrics.changed().await.is_ok() {
-        let (applied, snapshot) = {
-            let current = metrics.borrow_and_update();
-            let index = |id: Option<openraft::LogId<RaftId>>| id.map_or(0, |id| id.index);
-            (index(current.last_applied), index(current.snapshot))
+        let (applied_index, snapshot_index) = {
+            let current_metrics = metrics.borrow_and_update();
+            let index_of = |id: Option<openraft::LogId<RaftId>>| id.map_or(0, |id| id.index);
+            (index_of(current_metrics.last_applied), index_of(current_metrics.snapshot))
         };
-        let lag = applied.saturating_sub(snapshot);
-        let is_large =
-            log.total_entry_bytes() > LOG_BYTES_MAX && log.entry_bytes_after_index(snapshot) > LOG_BYTES_MAX / 2;
-        let is_due = lag >= snapshot_interval(&views.borrow(), default_interval) || is_large;
+        let entries_since_snapshot = applied_index.saturating_sub(snapshot_index);
+        let is_log_large =
+            log.total_entry_bytes() > LOG_BYTES_MAX && log.entry_bytes_after_index(snapshot_index) > LOG_BYTES_MAX / 2;
+        let is_snapshot_due =
+            entries_since_snapshot >= snapshot_interval(&views.borrow(), default_interval) || is_log_large;
         // Trigger only once: every trigger makes Raft publish metrics, and a full disk may delay the snapshot for a long time.
-        if is_due && triggered_at_snapshot != Some(snapshot) {
-            triggered_at_snapshot = Some(snapshot);
+        if is_snapshot_due && triggered_at_snapshot != Some(snapshot_index) {
+            triggered_at_snapshot = Some(snapshot_index);
             if let Err(error) = raft.trigger().snapshot().await {
                 tracing::warn!(%error, "cannot trigger a raft snapshot");
             }
         }
         if let Some(purge_index) = log
             .purge_index_for_size(LOG_BYTES_KEPT)
-            .map(|purge_index| purge_index.min(snapshot))
+            .map(|purge_index| purge_index.min(snapshot_index))
             .filter(|purge_index| *purge_index > purged_index)
         {
             purged_index = purge_index;
@@ -680,8 +685,8 @@ async fn run_snapshot_loop(
 }
 
 fn snapshot_interval(view: &View, default_interval: u64) -> u64 {
-    let configured = view.cluster().map_or(0, |cluster| cluster.spec.snapshot_interval);
-    if configured == 0 { default_interval } else { configured }
+    let configured_interval = view.cluster().map_or(0, |cluster| cluster.spec.snapshot_interval);
+    if configured_interval == 0 { default_interval } else { configured_interval }
 }
 
 fn leadership(
@@ -691,7 +696,7 @@ fn leadership(
     now: Instant,
 ) -> Leadership {
     let is_leader = metrics.state == ServerState::Leader && metrics.running_state.is_ok();
-    let since = if is_leader { *leader_since.get_or_insert(now) } else { now };
+    let leading_since = if is_leader { *leader_since.get_or_insert(now) } else { now };
     if !is_leader {
         *leader_since = None;
     }
@@ -699,12 +704,12 @@ fn leadership(
     let quorum_timeout_ms = u64::try_from(timing.quorum_loss_timeout().as_millis()).unwrap_or(u64::MAX);
     let has_quorum_ack = match metrics.millis_since_quorum_ack {
         Some(ms) => ms < quorum_timeout_ms,
-        None => now.saturating_duration_since(since) < timing.quorum_loss_timeout(),
+        None => now.saturating_duration_since(leading_since) < timing.quorum_loss_timeout(),
     };
-    let leading = is_leader && (is_sole_voter || has_quorum_ack);
-    let leader = metrics.current_leader.filter(|id| *id != metrics.id || leading);
+    let is_active_leader = is_leader && (is_sole_voter || has_quorum_ack);
+    let leader = metrics.current_leader.filter(|id| *id != metrics.id || is_active_leader);
     Leadership {
-        leading,
+        leading: is_active_leader,
         term: metrics.current_term,
         leader: leader.and_then(|id| members(metrics).into_iter().find(|member| member.raft_id == id)),
         failed: metrics.running_state.as_ref().err().map(ToString::to_string),

@@ -21,11 +21,11 @@ impl RaftNode {
             && !self.is_member_reachable(member)
     }
 
-    /// Explains why the first attempt to reach the leader at `tried` failed, if there was recent leader contact.
-    pub(crate) fn leader_unreachable_message(&self, tried: &str) -> Option<String> {
+    /// Explains why the first attempt to reach the leader at `attempted_addr` failed, if there was recent leader contact.
+    pub(crate) fn leader_unreachable_message(&self, attempted_addr: &str) -> Option<String> {
         let local_addr = &self.settings.addr;
         (self.elections.contact.time_since_contact() <= self.settings.timing.leader_silence_timeout()).then(|| {
-            format!("The manager at {local_addr} cannot connect to the leader at {tried}. If this goes on: {FIREWALL_ADVICE}")
+            format!("The manager at {local_addr} cannot connect to the leader at {attempted_addr}. If this goes on: {FIREWALL_ADVICE}")
         })
     }
 
@@ -56,14 +56,14 @@ impl RaftNode {
         })
     }
 
-    /// Explains a missing leader if the cause is a blocked port rather than lost managers. `tried` is the address to
+    /// Explains a missing leader if the cause is a blocked port rather than lost managers. `attempted_addr` is the address to
     /// which forwarding failed.
-    pub(crate) fn blocked_port_message(&self, tried: Option<&str>) -> Option<String> {
-        let (contact, timing, local_addr) = (&self.elections.contact, self.settings.timing, &self.settings.addr);
-        if contact.time_since_contact() <= timing.leader_silence_timeout() {
+    pub(crate) fn blocked_port_message(&self, attempted_addr: Option<&str>) -> Option<String> {
+        let (peer_contact, timing, local_addr) = (&self.elections.contact, self.settings.timing, &self.settings.addr);
+        if peer_contact.time_since_contact() <= timing.leader_silence_timeout() {
             let addr = self.leadership().borrow().leader.clone()?.addr;
-            let has_recent_contact =
-                tried == Some(addr.as_str()) && contact.time_since_contact() <= timing.leader_lease_duration();
+            let has_recent_contact = attempted_addr == Some(addr.as_str())
+                && peer_contact.time_since_contact() <= timing.leader_lease_duration();
             return has_recent_contact.then(|| {
                 format!(
                     "The swarm has a leader, but the manager at {local_addr} cannot connect to it at {addr}. {FIREWALL_ADVICE}"
@@ -72,7 +72,7 @@ impl RaftNode {
         }
         let members = self.members();
         let claims_leadership = |member: &&Member| {
-            contact.has_recent_signal(PreVoteSignal::Leads, member.raft_id, timing.leader_lease_duration())
+            peer_contact.has_recent_signal(PreVoteSignal::Leads, member.raft_id, timing.leader_lease_duration())
         };
         if let Some(Member { addr, .. }) = members.iter().find(claims_leadership) {
             return Some(format!(

@@ -21,9 +21,9 @@ use crate::transport::{ConnectionKind, manager_responds};
 
 /// Interval between checks. This and the following constants are in milliseconds, before scaling.
 const CHECK_INTERVAL_MS: u64 = 3000;
-/// Delay between one member's failed probe and the probe by all members.
+/// Delay between one Raft member's failure to connect to the leader and the follow-up probe by all members.
 const RECHECK_DELAY_MS: u64 = 500;
-/// For this long after the port was found blocked, missed node heartbeats are attributed to that.
+/// For this long after the leader's port was found blocked, missed node heartbeats are attributed to the blocked port.
 const HEARTBEAT_GRACE_MS: u64 = 5000;
 /// The pause after an attempt to transfer leadership, or after finding no successor.
 const HANDOVER_COOLDOWN_MS: u64 = 30_000;
@@ -51,7 +51,7 @@ impl ReachabilityMonitor {
         Self { raft, until: Mutex::default(), has_handed_over_for_space: Mutex::default() }
     }
 
-    /// Checks the port and the disk periodically, for as long as it is polled.
+    /// Periodically checks the leader's inbound port and its disk, for as long as this future is polled.
     pub(crate) async fn run_periodic_checks(&self) {
         let port = async {
             loop {
@@ -80,19 +80,22 @@ impl ReachabilityMonitor {
     async fn hand_over_if_unreachable(&self, deadlines: &mut Deadlines) -> bool {
         let (raft, local_id) = (&self.raft, self.raft.id);
         let voters: Vec<Member> = raft.members().into_iter().filter(|member| member.voter).collect();
-        let Some(witness) = self.find_voter_unable_to_connect(&voters).await else { return false };
+        let Some(reporting_voter) = self.find_voter_unable_to_connect(&voters).await else { return false };
         self.sleep_scaled(RECHECK_DELAY_MS).await;
-        let ids: Vec<RaftId> = voters.iter().map(|voter| voter.raft_id).collect();
-        let queries: Vec<_> = voters.iter().map(|voter| self.query_reachability(voter, &ids)).collect();
-        let responses = join_all(queries).await;
+        let voter_ids: Vec<RaftId> = voters.iter().map(|voter| voter.raft_id).collect();
+        let reachability_queries: Vec<_> =
+            voters.iter().map(|voter| self.query_reachability(voter, &voter_ids)).collect();
+        let responses = join_all(reachability_queries).await;
         let reachability: ReachabilityMap =
-            ids.iter().zip(responses).filter_map(|(id, response)| Some((*id, response?))).collect();
-        if !raft.is_leader() || !is_unreachable_by_majority(local_id, ids.len(), &reachability) {
-            return can_reach(&reachability, witness, local_id);
+            voter_ids.iter().zip(responses).filter_map(|(id, response)| Some((*id, response?))).collect();
+        if !raft.is_leader() || !is_unreachable_by_majority(local_id, voter_ids.len(), &reachability) {
+            return can_reach(&reachability, reporting_voter, local_id);
         }
         deadlines.rest = Some(self.deadline_after(HANDOVER_COOLDOWN_MS));
         let successor = raft.most_up_to_date_member(
-            voters.iter().filter(|voter| is_eligible_successor(voter.raft_id, local_id, ids.len(), &reachability)),
+            voters
+                .iter()
+                .filter(|voter| is_eligible_successor(voter.raft_id, local_id, voter_ids.len(), &reachability)),
         );
         tracing::warn!(
             addr = raft.settings.addr.as_str(),
@@ -135,10 +138,13 @@ impl ReachabilityMonitor {
         let settings = &self.raft.settings;
         let channel = settings.peers.channel(&voter.addr).ok()?;
         let mut client = RaftMembershipClient::new(channel);
-        let query = client.reach(ReachRequest { raft_ids: ids.to_vec() });
+        let reach_request = client.reach(ReachRequest { raft_ids: ids.to_vec() });
         let response = self
             .raft
-            .with_timeout(settings.timing.reachability_timeout() + settings.timing.follower_response_timeout(), query)
+            .with_timeout(
+                settings.timing.reachability_timeout() + settings.timing.follower_response_timeout(),
+                reach_request,
+            )
             .await;
         Some(response.ok()?.ok()?.into_inner().raft_ids)
     }
@@ -161,8 +167,8 @@ impl RaftNode {
     pub(super) async fn probe_members(&self, ids: &[RaftId]) -> Vec<RaftId> {
         let mut members = self.members();
         members.retain(|member| ids.contains(&member.raft_id));
-        let probes: Vec<_> = members.iter().map(|member| self.probe_on_new_connection(member)).collect();
-        join_all(probes).await.into_iter().flatten().collect()
+        let member_probes: Vec<_> = members.iter().map(|member| self.probe_on_new_connection(member)).collect();
+        join_all(member_probes).await.into_iter().flatten().collect()
     }
 
     async fn probe_on_new_connection(&self, member: &Member) -> Option<RaftId> {
@@ -177,13 +183,13 @@ impl RaftNode {
     }
 }
 
-fn can_reach(reached: &ReachabilityMap, from: RaftId, to: RaftId) -> bool {
-    reached.get(&from).is_some_and(|ids| ids.contains(&to))
+fn can_reach(reachability: &ReachabilityMap, from: RaftId, to: RaftId) -> bool {
+    reachability.get(&from).is_some_and(|ids| ids.contains(&to))
 }
 
 /// Whether a majority of the voters report that they cannot connect to the leader.
-fn is_unreachable_by_majority(leader: RaftId, voters: usize, reached: &ReachabilityMap) -> bool {
-    reached.values().filter(|ids| !ids.contains(&leader)).count() * 2 > voters
+fn is_unreachable_by_majority(leader: RaftId, voter_count: usize, reachability: &ReachabilityMap) -> bool {
+    reachability.values().filter(|ids| !ids.contains(&leader)).count() * 2 > voter_count
 }
 
 /// Whether a voter may take over the leadership. The leader must also have reached that voter, because a leader that is merely too busy to

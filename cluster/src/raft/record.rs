@@ -42,12 +42,12 @@ pub(super) enum Record {
 /// If the record is too long to be read back.
 pub(super) fn encode_record(
     record: &Record,
-    number: u64,
+    record_number: u64,
     key: &DiskKey,
-    form: Codec,
+    codec: Codec,
 ) -> Result<Vec<u8>, std::io::Error> {
-    let plaintext = form.encode(record)?;
-    let ciphertext = key.encrypt(&number.to_le_bytes(), plaintext).map_err(std::io::Error::other)?;
+    let plaintext = codec.encode(record)?;
+    let ciphertext = key.encrypt(&record_number.to_le_bytes(), plaintext).map_err(std::io::Error::other)?;
     let length = checked_record_length(ciphertext.len())?;
     let mut bytes = Vec::with_capacity(FRAME_HEADER_BYTES + ciphertext.len());
     bytes.extend_from_slice(RECORD_MAGIC);
@@ -64,52 +64,55 @@ fn checked_record_length(bytes: usize) -> Result<u32, std::io::Error> {
 
 /// Decodes the record at the start of `content` and returns it with its size; `None` if it is incomplete or fails
 /// authentication.
-pub(super) fn decode_record(content: &[u8], number: u64, key: &DiskKey) -> Option<(Record, usize)> {
-    let (frame, body) = content.split_at_checked(FRAME_HEADER_BYTES)?;
-    let (magic, length) = frame.split_at(RECORD_MAGIC.len());
+pub(super) fn decode_record(content: &[u8], record_number: u64, key: &DiskKey) -> Option<(Record, usize)> {
+    let (frame_header, body) = content.split_at_checked(FRAME_HEADER_BYTES)?;
+    let (magic, length) = frame_header.split_at(RECORD_MAGIC.len());
     let length = usize::try_from(u32::from_le_bytes(length.try_into().ok()?)).ok()?;
     if magic != RECORD_MAGIC || length > RECORD_BYTES_MAX {
         return None;
     }
-    let plaintext = key.decrypt(&number.to_le_bytes(), body.get(..length)?).ok()?;
+    let plaintext = key.decrypt(&record_number.to_le_bytes(), body.get(..length)?).ok()?;
     let record = codec::decode(&plaintext).ok()?;
     Some((record, FRAME_HEADER_BYTES + length))
 }
 
-/// Whether `tail` is a torn write: what a crash leaves of the record being written. `tail` starts at file offset `at`,
-/// where record `number` failed to decode. It is not torn if that record was written completely, or if another starts
+/// Whether `tail` is a torn write: what a crash leaves of the record being written. `tail` starts at file offset `file_offset`,
+/// where record `record_number` failed to decode. It is not torn if that record was written completely, or if another starts
 /// after it.
 ///
 /// A gap may have destroyed an unknown number of records, so a record after it may have any sequence number that the
 /// gap's size allows. It need not be authenticated if another record follows: four random bytes are unlikely to form a
 /// marker whose length field points to another marker.
-pub(super) fn is_torn_write(tail: &[u8], at: usize, number: u64, key: &DiskKey) -> bool {
+pub(super) fn is_torn_write(tail: &[u8], file_offset: usize, record_number: u64, key: &DiskKey) -> bool {
     let frame_offsets = || (1..tail.len()).filter(|offset| tail[*offset..].starts_with(RECORD_MAGIC));
-    let has_next_record = bytes_after_frame(tail).is_some_and(|next| next.starts_with(RECORD_MAGIC));
+    let has_next_record =
+        bytes_after_frame(tail).is_some_and(|following_bytes| following_bytes.starts_with(RECORD_MAGIC));
     // If the very first record fails to decrypt and more data follows, the file belongs to another node.
-    let is_from_other_node = number == 0 && bytes_after_frame(tail).is_some_and(|next| !next.is_empty());
+    let is_from_other_node =
+        record_number == 0 && bytes_after_frame(tail).is_some_and(|following_bytes| !following_bytes.is_empty());
     let has_chained_frames = || {
-        frame_offsets()
-            .any(|offset| bytes_after_frame(&tail[offset..]).is_some_and(|next| next.starts_with(RECORD_MAGIC)))
+        frame_offsets().any(|offset| {
+            bytes_after_frame(&tail[offset..]).is_some_and(|following_bytes| following_bytes.starts_with(RECORD_MAGIC))
+        })
     };
     let has_decryptable_record = || {
         frame_offsets().any(|offset| {
             let swallowed_max = (offset / RECORD_BYTES_MIN) as u64;
             bytes_after_frame(&tail[offset..]).is_some()
-                && (number + 1..=number + swallowed_max.max(1))
+                && (record_number + 1..=record_number + swallowed_max.max(1))
                     .any(|later_number| decode_record(&tail[offset..], later_number, key).is_some())
         })
     };
     !(has_next_record
         || is_from_other_node
-        || was_fully_written(tail, at, number, key)
+        || was_fully_written(tail, file_offset, record_number, key)
         || has_chained_frames()
         || has_decryptable_record())
 }
 
 /// Whether the record at the start of `tail` was fully written and corrupted later. A crash leaves only a truncated
 /// file or sectors that are still zero.
-fn was_fully_written(tail: &[u8], file_offset: usize, number: u64, key: &DiskKey) -> bool {
+fn was_fully_written(tail: &[u8], file_offset: usize, record_number: u64, key: &DiskKey) -> bool {
     if tail.len() < FRAME_HEADER_BYTES {
         return false;
     }
@@ -128,21 +131,23 @@ fn was_fully_written(tail: &[u8], file_offset: usize, number: u64, key: &DiskKey
     }
     // If the length is damaged, find the record's end by trial decryption: the record itself may end in zeros.
     let written_len = tail.len() - tail.iter().rev().take_while(|byte| **byte == 0).count();
-    let decrypts =
-        |end| tail.get(FRAME_HEADER_BYTES..end).is_some_and(|body| key.decrypt(&number.to_le_bytes(), body).is_ok());
-    if (written_len..=written_len + ENCRYPTION_OVERHEAD).any(decrypts) {
+    let decrypts_up_to = |end_offset| {
+        tail.get(FRAME_HEADER_BYTES..end_offset)
+            .is_some_and(|body| key.decrypt(&record_number.to_le_bytes(), body).is_ok())
+    };
+    if (written_len..=written_len + ENCRYPTION_OVERHEAD).any(decrypts_up_to) {
         return true;
     }
-    let Some(trailing) = bytes_after_frame(tail) else { return false };
-    let record = &tail[..tail.len() - trailing.len()];
+    let Some(trailing_bytes) = bytes_after_frame(tail) else { return false };
+    let record = &tail[..tail.len() - trailing_bytes.len()];
     let rest = &record[record.len().min(first_sector)..];
-    !is_zero(trailing) || !rest.chunks(SECTOR).any(is_zero)
+    !is_zero(trailing_bytes) || !rest.chunks(SECTOR).any(is_zero)
 }
 
 /// The bytes after the frame at the start of `content`; `None` if the frame is missing or incomplete.
 fn bytes_after_frame(content: &[u8]) -> Option<&[u8]> {
-    let (frame, body) = content.split_at_checked(FRAME_HEADER_BYTES)?;
-    let (magic, length) = frame.split_at(RECORD_MAGIC.len());
+    let (frame_header, body) = content.split_at_checked(FRAME_HEADER_BYTES)?;
+    let (magic, length) = frame_header.split_at(RECORD_MAGIC.len());
     let length = usize::try_from(u32::from_le_bytes(length.try_into().ok()?)).ok()?;
     if magic != RECORD_MAGIC || length > RECORD_BYTES_MAX { None } else { body.get(length..) }
 }

@@ -39,9 +39,9 @@ pub(super) struct SnapshotFile {
     key: Arc<DiskKey>,
     /// The newest snapshot. This lock is never held during disk I/O, because async threads take it.
     current: Mutex<Option<StoredSnapshot>>,
-    /// Serializes writes to the files.
+    /// Serializes writes to the snapshot files.
     writing: Mutex<()>,
-    /// The last entry that the file covers.
+    /// The last Raft log entry that the snapshot file covers.
     reaches: watch::Sender<Option<LogId<RaftId>>>,
 }
 
@@ -50,8 +50,8 @@ impl SnapshotFile {
     ///
     /// # Errors
     /// If the file cannot be read or decrypted.
-    pub(super) fn open(files: Arc<dyn FileSystem>, path: &Path, key: Arc<DiskKey>) -> Result<Self, RaftError> {
-        let current = match files.read(path) {
+    pub(super) fn open(file_system: Arc<dyn FileSystem>, path: &Path, key: Arc<DiskKey>) -> Result<Self, RaftError> {
+        let current_snapshot = match file_system.read(path) {
             Ok(ciphertext) => {
                 let decrypt_error = || RaftError::Sealed { path: path.to_owned() };
                 let plaintext = key.decrypt(ENCRYPTION_CONTEXT, &ciphertext).map_err(|_| decrypt_error())?;
@@ -60,8 +60,15 @@ impl SnapshotFile {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => None,
             Err(error) => return Err(file_error("read", path)(error)),
         };
-        let reaches = watch::Sender::new(current.as_ref().and_then(|stored| stored.meta.last_log_id));
-        Ok(Self { files, path: path.to_owned(), key, current: Mutex::new(current), writing: Mutex::new(()), reaches })
+        let last_log_id_tx = watch::Sender::new(current_snapshot.as_ref().and_then(|stored| stored.meta.last_log_id));
+        Ok(Self {
+            files: file_system,
+            path: path.to_owned(),
+            key,
+            current: Mutex::new(current_snapshot),
+            writing: Mutex::new(()),
+            reaches: last_log_id_tx,
+        })
     }
 
     /// The file's path.
@@ -83,26 +90,26 @@ impl SnapshotFile {
     ///
     /// # Errors
     /// If the snapshot cannot be written. The previous snapshot then remains.
-    pub(super) fn save(&self, stored: StoredSnapshot, keep_count: u64) -> Result<(), std::io::Error> {
+    pub(super) fn save(&self, new_snapshot: StoredSnapshot, keep_count: u64) -> Result<(), std::io::Error> {
         let _writing = self.writing.lock().unwrap_or_else(PoisonError::into_inner);
-        let current = self.current();
-        if current.as_ref().is_some_and(|c| c.meta.last_log_id > stored.meta.last_log_id) {
+        let current_snapshot = self.current();
+        if current_snapshot.as_ref().is_some_and(|c| c.meta.last_log_id > new_snapshot.meta.last_log_id) {
             return Ok(());
         }
-        let meta = serde_json::to_vec(&stored.meta)?;
+        let meta = serde_json::to_vec(&new_snapshot.meta)?;
         let length = u32::try_from(meta.len()).map_err(std::io::Error::other)?;
         let mut plaintext = length.to_le_bytes().to_vec();
         plaintext.extend(meta);
-        plaintext.extend_from_slice(&stored.data);
+        plaintext.extend_from_slice(&new_snapshot.data);
         let ciphertext = self.key.encrypt(ENCRYPTION_CONTEXT, plaintext).map_err(std::io::Error::other)?;
-        if let Some(previous) = current.as_ref().filter(|_| keep_count > 0) {
-            let index = previous.meta.last_log_id.map_or(0, |id| id.index);
-            // The link already exists if an earlier attempt crashed before the replacement.
+        if let Some(previous_snapshot) = current_snapshot.as_ref().filter(|_| keep_count > 0) {
+            let index = previous_snapshot.meta.last_log_id.map_or(0, |id| id.index);
+            // The hard link to the old snapshot already exists if an earlier attempt crashed before it replaced the snapshot file.
             let _ = self.files.link(&self.path, &self.path.with_file_name(format!("{OLD_SNAPSHOT_PREFIX}{index:020}")));
         }
         self.files.replace(&self.path, &ciphertext).map_err(RaftError::from)?;
-        let last_covered = stored.meta.last_log_id;
-        *self.current.lock().unwrap_or_else(PoisonError::into_inner) = Some(stored);
+        let last_covered = new_snapshot.meta.last_log_id;
+        *self.current.lock().unwrap_or_else(PoisonError::into_inner) = Some(new_snapshot);
         self.reaches.send_replace(last_covered);
         if let Err(error) = self.remove_excess_old_snapshots(usize::try_from(keep_count).unwrap_or(usize::MAX)) {
             tracing::warn!(error = crate::error::format_error_chain(&error), "cannot remove old snapshots");
@@ -116,18 +123,18 @@ impl SnapshotFile {
     /// If a snapshot cannot be read or written. The newest can then still be decrypted with its existing key.
     pub(super) fn reencrypt(&self) -> Result<(), RaftError> {
         let _writing = self.writing.lock().unwrap_or_else(PoisonError::into_inner);
-        let current = self.current();
-        let newest = current.is_some().then(|| self.path.clone());
+        let current_snapshot = self.current();
+        let newest_path = current_snapshot.is_some().then(|| self.path.clone());
         let old_snapshots = self.list_old_snapshots().map_err(file_error("list the snapshots beside", &self.path))?;
-        for path in old_snapshots.into_iter().chain(newest) {
+        for path in old_snapshots.into_iter().chain(newest_path) {
             let ciphertext = self.files.read(&path).map_err(file_error("read", &path))?;
-            let Ok(plain) = self.key.decrypt(ENCRYPTION_CONTEXT, &ciphertext) else {
+            let Ok(plaintext) = self.key.decrypt(ENCRYPTION_CONTEXT, &ciphertext) else {
                 tracing::warn!(path = %path.display(), "cannot re-encrypt a damaged snapshot");
                 continue;
             };
             let ciphertext = self
                 .key
-                .encrypt(ENCRYPTION_CONTEXT, plain)
+                .encrypt(ENCRYPTION_CONTEXT, plaintext)
                 .map_err(std::io::Error::other)
                 .map_err(file_error("seal", &path))?;
             self.files.replace(&path, &ciphertext)?;
@@ -147,15 +154,15 @@ impl SnapshotFile {
         Ok(old_snapshots)
     }
 
-    fn remove_excess_old_snapshots(&self, keep: usize) -> Result<(), std::io::Error> {
+    fn remove_excess_old_snapshots(&self, keep_count: usize) -> Result<(), std::io::Error> {
         let old_snapshots = self.list_old_snapshots()?;
-        let excess = old_snapshots.len().saturating_sub(keep);
-        old_snapshots.iter().take(excess).try_for_each(|path| self.files.remove(path))
+        let excess_count = old_snapshots.len().saturating_sub(keep_count);
+        old_snapshots.iter().take(excess_count).try_for_each(|path| self.files.remove(path))
     }
 }
 
-fn decode_stored_snapshot(plain: &[u8]) -> Option<StoredSnapshot> {
-    let (length, rest) = plain.split_at_checked(4)?;
+fn decode_stored_snapshot(plaintext: &[u8]) -> Option<StoredSnapshot> {
+    let (length, rest) = plaintext.split_at_checked(4)?;
     let length = usize::try_from(u32::from_le_bytes(length.try_into().ok()?)).ok()?;
     let (meta, data) = rest.split_at_checked(length)?;
     Some(StoredSnapshot { meta: serde_json::from_slice(meta).ok()?, data: Arc::new(data.to_vec()) })

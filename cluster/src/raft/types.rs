@@ -13,7 +13,7 @@ use crate::store::ApplyError;
 pub(crate) type RaftId = u64;
 
 openraft::declare_raft_types!(
-    /// openraft with our types.
+    /// The openraft type configuration with skep's member ID, node and log entry types.
     pub(crate) TypeConfig:
         D = Transaction,
         R = Outcome,

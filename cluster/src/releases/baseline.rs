@@ -27,40 +27,52 @@ const VOLUME_AFFINITY: &[u8] = b"volume affinity";
 /// Captures the state that a release starting in `view` would roll back to. This baseline is inherited from a failed or unfinished
 /// predecessor, except for what was changed by hand since.
 pub(super) fn capture(view: &View, release: &Release, plan: &ReleasePlan, now_ns: i64) -> ReleaseBaseline {
-    let stored = history::read_message::<ReleaseBaseline>(view, &history::baseline_key(&release.stack)).ok();
+    let stored_baseline = history::read_message::<ReleaseBaseline>(view, &history::baseline_key(&release.stack)).ok();
     // A stack whose first release did not succeed may still be in use, so it must not be rolled back to an empty stack.
-    let inherited = stored.filter(|it| it.services.iter().any(|saved| saved.service.is_some())).unwrap_or_default();
-    let mut services: BTreeMap<_, _> =
-        inherited.services.into_iter().filter_map(|saved| Some((saved.name.clone(), inherit(view, saved)?))).collect();
+    let inherited_baseline = stored_baseline
+        .filter(|it| it.services.iter().any(|baseline_entry| baseline_entry.service.is_some()))
+        .unwrap_or_default();
+    let mut services: BTreeMap<_, _> = inherited_baseline
+        .services
+        .into_iter()
+        .filter_map(|baseline_entry| Some((baseline_entry.name.clone(), inherit(view, baseline_entry)?)))
+        .collect();
     for (entry, step) in release.services.iter().zip(&plan.steps).filter(|(entry, _)| !entry.is_external) {
-        let current = live_service(view, &entry.service_id);
-        let saved = services.entry(entry.name.clone()).or_insert_with(|| match &current {
+        let current_service = live_service(view, &entry.service_id);
+        let baseline_entry = services.entry(entry.name.clone()).or_insert_with(|| match &current_service {
             Some(service) => save_service(view, service, entry.action(), now_ns),
             None => ReleaseBaselineService { name: entry.name.clone(), ..ReleaseBaselineService::default() },
         });
-        add_fingerprints(saved, current.as_ref().map(|service| &service.spec));
+        add_fingerprints(baseline_entry, current_service.as_ref().map(|service| &service.spec));
         if entry.action() != ReleaseAction::Keep {
-            add_fingerprints(saved, step.spec.clone().map(ServiceSpec::from).as_ref());
+            add_fingerprints(baseline_entry, step.spec.clone().map(ServiceSpec::from).as_ref());
         }
     }
-    ReleaseBaseline { services: services.into_values().collect(), blobs: save_blobs(view, release, &inherited.blobs) }
+    ReleaseBaseline {
+        services: services.into_values().collect(),
+        blobs: save_blobs(view, release, &inherited_baseline.blobs),
+    }
 }
 
-fn save_blobs(view: &View, release: &Release, inherited: &[ReleaseBlob]) -> Vec<ReleaseBlob> {
-    let deployed = view.latest_release(&release.stack).map_or(&[][..], |previous| &previous.blobs);
-    let save = |blob: &ReleaseBlob| {
-        let current = specs::current_version(view.blobs().get(blob.id.as_str())?);
-        let saved = inherited.iter().find(|saved| saved.id == blob.id && deployed.contains(&current));
-        Some(saved.cloned().unwrap_or(current))
+fn save_blobs(view: &View, release: &Release, inherited_versions: &[ReleaseBlob]) -> Vec<ReleaseBlob> {
+    let deployed_versions = view.latest_release(&release.stack).map_or(&[][..], |previous| &previous.blobs);
+    let select_version = |blob: &ReleaseBlob| {
+        let live_version = specs::current_version(view.blobs().get(blob.id.as_str())?);
+        let saved_version = inherited_versions
+            .iter()
+            .find(|saved_version| saved_version.id == blob.id && deployed_versions.contains(&live_version));
+        Some(saved_version.cloned().unwrap_or(live_version))
     };
-    release.blobs.iter().filter_map(save).collect()
+    release.blobs.iter().filter_map(select_version).collect()
 }
 
-fn inherit(view: &View, saved: ReleaseBaselineService) -> Option<ReleaseBaselineService> {
-    let current = service_named(view, &saved.name);
-    let is_useful = !saved.was_never_good && (current.is_some() || saved.service.is_some());
-    let service = saved_service(&saved, current).map(Into::into);
-    (is_useful && !was_changed_by_hand(&saved, current)).then_some(ReleaseBaselineService { service, ..saved })
+fn inherit(view: &View, baseline_entry: ReleaseBaselineService) -> Option<ReleaseBaselineService> {
+    let current_service = service_named(view, &baseline_entry.name);
+    let is_restorable =
+        !baseline_entry.was_never_good && (current_service.is_some() || baseline_entry.service.is_some());
+    let service = saved_service(&baseline_entry, current_service).map(Into::into);
+    (is_restorable && !was_changed_by_hand(&baseline_entry, current_service))
+        .then_some(ReleaseBaselineService { service, ..baseline_entry })
 }
 
 fn save_service(view: &View, service: &Service, action: ReleaseAction, now_ns: i64) -> ReleaseBaselineService {
@@ -73,13 +85,14 @@ fn save_service(view: &View, service: &Service, action: ReleaseAction, now_ns: i
         }
     };
     let name = service.name().to_owned();
-    let completion = Dependency { service: name.clone(), condition: DependencyCondition::Completed.into() };
+    let completion_dependency = Dependency { service: name.clone(), condition: DependencyCondition::Completed.into() };
     // A restored job counts as completed, so one that has not completed must not be restored.
     let was_never_good = super::is_held(view, service)
-        || service.is_one_time_job() && !matches!(check_dependency(view, &completion, ANY_VERSION), Condition::Met);
-    let saved =
+        || service.is_one_time_job()
+            && !matches!(check_dependency(view, &completion_dependency, ANY_VERSION), Condition::Met);
+    let service_snapshot =
         with_volumes_of(service, Service { spec: specs::following_current_versions(view, spec), ..Service::default() });
-    ReleaseBaselineService { name, service: Some(saved.into()), fingerprints: Vec::new(), was_never_good }
+    ReleaseBaselineService { name, service: Some(service_snapshot.into()), fingerprints: Vec::new(), was_never_good }
 }
 
 /// Returns `service` with the volume placement state of `source`, such as which nodes hold its volumes.
@@ -93,13 +106,13 @@ pub(super) fn with_volumes_of(source: &Service, service: Service) -> Service {
     }
 }
 
-fn add_fingerprints(saved: &mut ReleaseBaselineService, spec: Option<&ServiceSpec>) {
+fn add_fingerprints(baseline_entry: &mut ReleaseBaselineService, spec: Option<&ServiceSpec>) {
     let new_fingerprints = spec.map_or(vec![ABSENT], |spec| {
         vec![container_fingerprint(spec), replicas_fingerprint(spec), protections_fingerprint(spec)]
     });
-    saved.fingerprints.retain(|known| !new_fingerprints.contains(known));
-    saved.fingerprints.splice(0..0, new_fingerprints);
-    saved.fingerprints.truncate(FINGERPRINTS_MAX);
+    baseline_entry.fingerprints.retain(|known_fingerprint| !new_fingerprints.contains(known_fingerprint));
+    baseline_entry.fingerprints.splice(0..0, new_fingerprints);
+    baseline_entry.fingerprints.truncate(FINGERPRINTS_MAX);
 }
 
 /// Finds a service by name, unless it is being removed. Rollback baselines use names because one release can remove a service and the next
@@ -109,22 +122,27 @@ pub(super) fn service_named<'a>(view: &'a View, name: &str) -> Option<&'a Servic
 }
 
 /// Whether the service's container spec was changed, or the service removed, outside the release.
-pub(super) fn was_changed_by_hand(saved: &ReleaseBaselineService, current: Option<&Service>) -> bool {
+pub(super) fn was_changed_by_hand(baseline_entry: &ReleaseBaselineService, current_service: Option<&Service>) -> bool {
     let fingerprint_of =
         |service: Option<&Service>| service.map_or(ABSENT, |service| container_fingerprint(&service.spec));
-    let current_fingerprint = fingerprint_of(current);
-    !saved.fingerprints.contains(&current_fingerprint)
-        && current_fingerprint != fingerprint_of(saved_service(saved, None).as_ref())
+    let current_fingerprint = fingerprint_of(current_service);
+    !baseline_entry.fingerprints.contains(&current_fingerprint)
+        && current_fingerprint != fingerprint_of(saved_service(baseline_entry, None).as_ref())
 }
 
 /// The service to roll back to. It keeps the replica count and the protections (routes, backup policies and flags) that were set manually.
-pub(super) fn saved_service(saved: &ReleaseBaselineService, current: Option<&Service>) -> Option<Service> {
-    let mut service = Service::from(saved.service.clone()?);
-    if let Some(current) = current.filter(|it| !saved.fingerprints.contains(&replicas_fingerprint(&it.spec))) {
-        service.spec.mode = current.spec.mode;
+pub(super) fn saved_service(
+    baseline_entry: &ReleaseBaselineService,
+    current_service: Option<&Service>,
+) -> Option<Service> {
+    let mut service = Service::from(baseline_entry.service.clone()?);
+    if let Some(current_service) =
+        current_service.filter(|it| !baseline_entry.fingerprints.contains(&replicas_fingerprint(&it.spec)))
+    {
+        service.spec.mode = current_service.spec.mode;
     }
-    if let Some(current) = current {
-        keep_added_protections(saved, &current.spec, &mut service.spec);
+    if let Some(current_service) = current_service {
+        keep_added_protections(baseline_entry, &current_service.spec, &mut service.spec);
     }
     Some(service)
 }
@@ -138,28 +156,32 @@ fn protections_fingerprint(spec: &ServiceSpec) -> Vec<u8> {
     fingerprint
 }
 
-/// Copies the routes, backup policies and protective flags that were added outside any release from `current` to `goal`, so that a rollback
+/// Copies the routes, backup policies and protective flags that were added outside any release from `current_spec` to `target_spec`, so that a rollback
 /// keeps them.
-fn keep_added_protections(saved: &ReleaseBaselineService, current: &ServiceSpec, goal: &mut ServiceSpec) {
+fn keep_added_protections(
+    baseline_entry: &ReleaseBaselineService,
+    current_spec: &ServiceSpec,
+    target_spec: &mut ServiceSpec,
+) {
     let is_added = |item: &[u8]| {
         let hash = specs::hash(item);
-        let lists = saved.fingerprints.iter().filter_map(|it| it.strip_prefix(PROTECTIONS));
-        lists.flat_map(|list| list.chunks(hash.len())).all(|known| known != hash.as_slice())
+        let hash_lists = baseline_entry.fingerprints.iter().filter_map(|it| it.strip_prefix(PROTECTIONS));
+        hash_lists.flat_map(|list| list.chunks(hash.len())).all(|known_hash| known_hash != hash.as_slice())
     };
-    for route in current.routes.iter().filter(|route| is_added(route.as_bytes())) {
-        goal.routes.retain(|old| route_name(old).ok() != route_name(route).ok());
-        goal.routes.push(route.clone());
+    for route in current_spec.routes.iter().filter(|route| is_added(route.as_bytes())) {
+        target_spec.routes.retain(|old| route_name(old).ok() != route_name(route).ok());
+        target_spec.routes.push(route.clone());
     }
-    for policy in current.backups.iter().filter(|policy| is_added(&policy.encode_to_vec())) {
-        if goal.task.container.mounts.iter().any(|mount| mount.source == policy.volume) {
-            goal.backups.retain(|old| old.volume != policy.volume || old.target != policy.target);
-            goal.backups.push(policy.clone());
+    for policy in current_spec.backups.iter().filter(|policy| is_added(&policy.encode_to_vec())) {
+        if target_spec.task.container.mounts.iter().any(|mount| mount.source == policy.volume) {
+            target_spec.backups.retain(|old| old.volume != policy.volume || old.target != policy.target);
+            target_spec.backups.push(policy.clone());
         }
     }
-    goal.task.single |= current.task.single && is_added(SINGLE);
-    let has_volume = goal.task.container.mounts.iter().any(|mount| mount.r#type() == MountType::Volume);
-    if has_volume && current.volume_affinity && is_added(VOLUME_AFFINITY) {
-        (goal.volume_affinity, goal.no_volume_affinity) = (true, false);
+    target_spec.task.single |= current_spec.task.single && is_added(SINGLE);
+    let has_volume = target_spec.task.container.mounts.iter().any(|mount| mount.r#type() == MountType::Volume);
+    if has_volume && current_spec.volume_affinity && is_added(VOLUME_AFFINITY) {
+        (target_spec.volume_affinity, target_spec.no_volume_affinity) = (true, false);
     }
 }
 

@@ -11,43 +11,46 @@ use crate::store::View;
 
 type Step = (ReleaseService, ReleaseStep);
 
-/// Adds the implied conditions of cron jobs to a release's steps, and sorts the steps so that dependencies come first. `outcome` is the
+/// Adds the implied conditions of cron jobs to a release's steps, and sorts the steps so that dependencies come first. `resulting_view` is the
 /// state after all steps.
-pub(super) fn order_steps(mut steps: Vec<Step>, outcome: &View) -> Vec<Step> {
-    add_cron_conditions(&mut steps, outcome);
-    let positions: BTreeMap<String, usize> = steps.iter().map(|(entry, _)| entry.name.clone()).zip(0..).collect();
-    let (mut order, mut visited) = (Vec::new(), BTreeSet::new());
+pub(super) fn order_steps(mut steps: Vec<Step>, resulting_view: &View) -> Vec<Step> {
+    add_cron_conditions(&mut steps, resulting_view);
+    let index_by_name: BTreeMap<String, usize> = steps.iter().map(|(entry, _)| entry.name.clone()).zip(0..).collect();
+    let (mut sorted_indexes, mut visited_steps) = (Vec::new(), BTreeSet::new());
     let mut stack: Vec<_> = (0..steps.len()).rev().map(|index| (index, false)).collect();
     while let Some((index, is_expanded)) = stack.pop() {
         if is_expanded {
-            order.push(index);
-        } else if visited.insert(index) {
+            sorted_indexes.push(index);
+        } else if visited_steps.insert(index) {
             stack.push((index, true));
-            stack.extend(steps[index].1.conditions.iter().filter_map(|it| Some((*positions.get(&it.service)?, false))));
+            stack.extend(
+                steps[index].1.conditions.iter().filter_map(|it| Some((*index_by_name.get(&it.service)?, false))),
+            );
         }
     }
-    order.into_iter().map(|index| std::mem::take(&mut steps[index])).collect()
+    sorted_indexes.into_iter().map(|index| std::mem::take(&mut steps[index])).collect()
 }
 
 /// Makes a cron service wait for a job of this release that has the same image, since it needs the same schema. A cron service that has
 /// dependents does not wait, because that could create a cycle.
-fn add_cron_conditions(steps: &mut [Step], outcome: &View) {
-    let awaited: BTreeSet<String> = steps.iter().flat_map(|it| &it.1.conditions).map(|it| it.service.clone()).collect();
-    let mut jobs = BTreeMap::<String, Vec<Dependency>>::new();
+fn add_cron_conditions(steps: &mut [Step], resulting_view: &View) {
+    let awaited_services: BTreeSet<String> =
+        steps.iter().flat_map(|it| &it.1.conditions).map(|it| it.service.clone()).collect();
+    let mut job_conditions = BTreeMap::<String, Vec<Dependency>>::new();
     for (entry, _) in steps.iter() {
-        let Some(job) = live_service(outcome, &entry.service_id).filter(|it| it.is_one_time_job()) else {
+        let Some(job) = live_service(resulting_view, &entry.service_id).filter(|it| it.is_one_time_job()) else {
             continue;
         };
         // An unchanged job may still run for a superseded release.
-        if entry.action() != ReleaseAction::Keep || outcome.has_job_run_in_progress(&job) {
-            let completion =
+        if entry.action() != ReleaseAction::Keep || resulting_view.has_job_run_in_progress(&job) {
+            let completion_dependency =
                 Dependency { service: entry.name.clone(), condition: DependencyCondition::Completed.into() };
-            jobs.entry(entry.image.clone()).or_default().push(completion);
+            job_conditions.entry(entry.image.clone()).or_default().push(completion_dependency);
         }
     }
-    for (entry, step) in steps.iter_mut().filter(|(entry, _)| !awaited.contains(&entry.name)) {
-        if live_service(outcome, &entry.service_id).is_some_and(|service| service.spec.schedule.is_some()) {
-            step.conditions.extend(jobs.get(&entry.image).into_iter().flatten().cloned());
+    for (entry, step) in steps.iter_mut().filter(|(entry, _)| !awaited_services.contains(&entry.name)) {
+        if live_service(resulting_view, &entry.service_id).is_some_and(|service| service.spec.schedule.is_some()) {
+            step.conditions.extend(job_conditions.get(&entry.image).into_iter().flatten().cloned());
         }
     }
 }
@@ -125,10 +128,10 @@ fn may_still_meet_conditions(kind: ReleaseFailureKind) -> bool {
 }
 
 fn wait_reason(dependency: &Dependency) -> String {
-    let goal = match dependency.condition() {
+    let awaited_action = match dependency.condition() {
         DependencyCondition::Started => "start",
         DependencyCondition::Healthy => "be healthy",
         DependencyCondition::Completed => "complete",
     };
-    format!("waits for service {} to {goal}", dependency.service)
+    format!("waits for service {} to {awaited_action}", dependency.service)
 }

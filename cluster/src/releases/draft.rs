@@ -25,7 +25,7 @@ impl Draft {
         Self { view: view.clone(), now_ns, actions: BTreeMap::new(), bytes: 0 }
     }
 
-    /// The state with the changes so far.
+    /// The cluster state with the draft's changes so far applied.
     pub(crate) fn view(&self) -> &View {
         &self.view
     }
@@ -47,9 +47,9 @@ impl Draft {
         for mut action in actions {
             let Some(id) = ObjectId::from_action(&action) else { continue };
             self.view.apply_speculatively(std::slice::from_ref(&action), self.now_ns);
-            if let Some(earlier) = self.actions.remove(&id) {
-                self.bytes -= earlier.encoded_len();
-                action = merge(earlier, action);
+            if let Some(earlier_action) = self.actions.remove(&id) {
+                self.bytes -= earlier_action.encoded_len();
+                action = merge(earlier_action, action);
             }
             self.bytes += action.encoded_len();
             self.actions.insert(id, action);
@@ -57,8 +57,8 @@ impl Draft {
     }
 
     pub(super) fn put_service(&mut self, service: Service) {
-        let exists = self.view.services().contains_key(&service.id);
-        self.apply([if exists { update(service) } else { create(service) }]);
+        let service_exists = self.view.services().contains_key(&service.id);
+        self.apply([if service_exists { update(service) } else { create(service) }]);
     }
 
     pub(super) fn remove_service(&mut self, id: &str) {
@@ -77,17 +77,17 @@ impl Draft {
 
 /// Merges two actions on the same object. The store checks every action against the state before the transaction, so the result keeps the
 /// kind and version of the earlier action.
-fn merge(mut earlier: StoreAction, mut later: StoreAction) -> StoreAction {
+fn merge(mut earlier_action: StoreAction, mut later_action: StoreAction) -> StoreAction {
     let (Some(Action::Create(old) | Action::Update(old)), Some(Action::Update(new))) =
-        (&mut earlier.action, &mut later.action)
+        (&mut earlier_action.action, &mut later_action.action)
     else {
-        return later;
+        return later_action;
     };
     if let Some((old, new)) = meta_of(old).zip(meta_of(new)) {
         *new = *old;
     }
     std::mem::swap(old, new);
-    earlier
+    earlier_action
 }
 
 /// An object's metadata. Only the kinds of objects that releases write are supported.

@@ -16,27 +16,29 @@ use crate::model::{NetworkAttachmentSpec, Service, ServiceSpec, UpdateState};
 use crate::store::releases::STANDBY_PREFIX;
 use crate::store::{View, remove_record};
 
-/// The routes that have another owner in `outcome`. Refuses conflicts that would outlast the release.
+/// The routes that belong to a different service in `resulting_view`. Rejects route conflicts that would outlast the release.
 pub(super) fn find_route_moves(
     validator: &dyn Validator,
     view: &View,
-    outcome: &View,
+    resulting_view: &View,
     service_ids: &BTreeSet<String>,
 ) -> Result<Vec<ReleaseRouteMove>, Error> {
-    let (before, after) = (validator.resolve_routes(view), validator.resolve_routes(outcome));
-    // A move that an earlier release left unfinished must be completed or given up.
-    let standby = &view.standby_services() & service_ids;
-    if let Some(conflict) =
-        after.conflicts.iter().find(|it| !before.conflicts.contains(it) || standby.contains(&it.service_ids[1]))
+    let (old_routes, new_routes) = (validator.resolve_routes(view), validator.resolve_routes(resulting_view));
+    // A transfer of a route between services that an earlier release left unfinished must be completed or abandoned.
+    let standby_ids = &view.standby_services() & service_ids;
+    if let Some(conflict) = new_routes
+        .conflicts
+        .iter()
+        .find(|it| !old_routes.conflicts.contains(it) || standby_ids.contains(&it.service_ids[1]))
     {
         return Err(Error::conflict(conflict.message.clone()));
     }
-    let (before, after) = (route_owners(&before), route_owners(&after));
-    let new_owners: BTreeMap<_, _> = after.difference(&before).cloned().collect();
-    let moves = before.difference(&after).cloned().filter_map(|(route, from_service_id)| {
+    let (old_routes, new_routes) = (route_owners(&old_routes), route_owners(&new_routes));
+    let new_owners: BTreeMap<_, _> = new_routes.difference(&old_routes).cloned().collect();
+    let route_moves = old_routes.difference(&new_routes).cloned().filter_map(|(route, from_service_id)| {
         Some(ReleaseRouteMove { to_service_id: new_owners.get(&route)?.clone(), route, from_service_id })
     });
-    Ok(moves.collect())
+    Ok(route_moves.collect())
 }
 
 fn route_owners(resolved: &Resolved) -> BTreeSet<(String, String)> {
@@ -48,24 +50,24 @@ fn route_owners(resolved: &Resolved) -> BTreeSet<(String, String)> {
 pub(crate) fn finished_standbys(validator: &dyn Validator, view: &View) -> Vec<StoreAction> {
     let loses_conflict =
         |id: &String| validator.resolve_routes(view).conflicts.iter().any(|it| it.service_ids[1] == *id);
-    let finished = view.standby_services().into_iter().filter(|id| !loses_conflict(id));
-    finished.map(|id| remove_record::<ReleaseData>(&format!("{STANDBY_PREFIX}{id}"))).collect()
+    let finished_standby_ids = view.standby_services().into_iter().filter(|id| !loses_conflict(id));
+    finished_standby_ids.map(|id| remove_record::<ReleaseData>(&format!("{STANDBY_PREFIX}{id}"))).collect()
 }
 
 /// Whether the control API refuses `spec` while `holder` has its ports and addresses.
 pub(super) fn holds_endpoint(holder: &Service, spec: &ServiceSpec) -> bool {
     let has_address = |network: &NetworkAttachmentSpec| {
-        let held = holder.endpoint.as_ref().and_then(|endpoint| endpoint.virtual_ip_on(&network.target));
-        held.is_some_and(|held| held.split('/').next() == network.virtual_address.split('/').next())
+        let virtual_ip = holder.endpoint.as_ref().and_then(|endpoint| endpoint.virtual_ip_on(&network.target));
+        virtual_ip.is_some_and(|virtual_ip| virtual_ip.split('/').next() == network.virtual_address.split('/').next())
     };
     spec.endpoint.ports.iter().any(|port| holder.conflicting_port(port).is_some())
         || spec.task.networks.iter().any(has_address)
 }
 
-/// Whether `holder`, which is to be removed, must be removed before another service changes from `current` to `spec`.
-pub(super) fn must_go_first(holder: &Service, current: Option<&ServiceSpec>, spec: &ServiceSpec) -> bool {
-    let gained = &node_resources(spec) - &current.map(node_resources).unwrap_or_default();
-    holds_endpoint(holder, spec) || !gained.is_disjoint(&node_resources(&holder.spec))
+/// Whether `holding_service`, which is to be removed, must be removed before another service changes from `current_spec` to `spec`.
+pub(super) fn must_go_first(holding_service: &Service, current_spec: Option<&ServiceSpec>, spec: &ServiceSpec) -> bool {
+    let gained_resources = &node_resources(spec) - &current_spec.map(node_resources).unwrap_or_default();
+    holds_endpoint(holding_service, spec) || !gained_resources.is_disjoint(&node_resources(&holding_service.spec))
 }
 
 /// A resource that two tasks on one node may be unable to share.
@@ -100,15 +102,16 @@ impl Pass<'_> {
     pub(super) fn start_standby(&mut self, index: usize) {
         let id = &self.entry(index).service_id;
         if self.plan.route_moves.iter().any(|it| it.to_service_id == *id) {
-            let marker = self.view().put_record(&format!("{STANDBY_PREFIX}{id}"), ReleaseData::default());
-            self.draft.apply([marker]);
+            let standby_record = self.view().put_record(&format!("{STANDBY_PREFIX}{id}"), ReleaseData::default());
+            self.draft.apply([standby_record]);
         }
     }
 
     /// The routes that the service gives up, and that their new owners cannot serve yet.
     pub(super) fn retained_routes(&self, index: usize) -> impl Iterator<Item = &String> {
-        let moves = self.plan.route_moves.iter().filter(move |it| it.from_service_id == self.entry(index).service_id);
-        moves.filter(|it| !self.can_take_routes(&it.to_service_id)).map(|it| &it.route)
+        let route_moves =
+            self.plan.route_moves.iter().filter(move |it| it.from_service_id == self.entry(index).service_id);
+        route_moves.filter(|it| !self.can_take_routes(&it.to_service_id)).map(|it| &it.route)
     }
 
     fn can_take_routes(&self, id: &str) -> bool {
@@ -124,21 +127,21 @@ impl Pass<'_> {
     pub(super) fn with_retained_routes(
         &self,
         index: usize,
-        current: &ServiceSpec,
+        current_spec: &ServiceSpec,
         mut spec: ServiceSpec,
     ) -> ServiceSpec {
         for name in self.retained_routes(index) {
-            match current.routes.iter().find(|route| route_name(route).is_ok_and(|it| it == *name)) {
+            match current_spec.routes.iter().find(|route| route_name(route).is_ok_and(|it| it == *name)) {
                 Some(route) => spec.routes.push(route.clone()),
                 // Keep all of the Traefik labels, because they cannot be separated by route.
-                None if current.has_traefik_labels() => copy_traefik_labels(current, &mut spec),
+                None if current_spec.has_traefik_labels() => copy_traefik_labels(current_spec, &mut spec),
                 None => {}
             }
         }
         spec
     }
 
-    /// Takes the routes that can move now from their old owners.
+    /// Removes from their old services the routes that the new owning services can now serve.
     pub(super) fn move_routes(&mut self) {
         for id in self.plan.route_moves.iter().map(|it| &it.from_service_id).unique() {
             let position = self.release.services.iter().position(|entry| entry.service_id == *id);
@@ -155,19 +158,21 @@ impl Pass<'_> {
     }
 
     fn drop_moved_routes(&mut self, index: usize) -> Result<(), Error> {
-        let (Some(current), Some(planned)) = (self.service(index), self.planned_spec(index)) else { return Ok(()) };
-        let target_spec = self.with_retained_routes(index, &current.spec, planned);
+        let (Some(current_service), Some(planned_spec)) = (self.service(index), self.planned_spec(index)) else {
+            return Ok(());
+        };
+        let target_spec = self.with_retained_routes(index, &current_service.spec, planned_spec);
         let is_moved = |name: String| self.plan.route_moves.iter().any(|it| it.route == name);
-        let mut spec = current.spec.clone();
+        let mut spec = current_service.spec.clone();
         spec.routes.retain(|route| target_spec.routes.contains(route) || !route_name(route).is_ok_and(is_moved));
         copy_traefik_labels(&target_spec, &mut spec);
-        if spec == current.spec || current.update_state() == UpdateState::RollbackStarted {
+        if spec == current_service.spec || current_service.update_state() == UpdateState::RollbackStarted {
             return Ok(());
         }
         let mut service = self.validate(index, spec)?;
         // This completes the release's update, and is not one that `service rollback` should undo by itself.
-        service.previous_spec.clone_from(&current.previous_spec);
-        service.previous_spec_version = current.previous_spec_version;
+        service.previous_spec.clone_from(&current_service.previous_spec);
+        service.previous_spec_version = current_service.previous_spec_version;
         self.draft.apply(self.view().admit_spec(&service));
         self.put_service(index, service);
         if self.entry(index).stage() == ReleaseStage::Done {

@@ -30,18 +30,20 @@ fn data_error(key: &str, cause: impl std::fmt::Display) -> Error {
 }
 
 pub(super) fn write_data(draft: &mut Draft, key: &str, data: &[u8]) -> Result<(), Error> {
-    let mut compressed = Vec::new();
+    let mut compressed_data = Vec::new();
     let mut encoder = ZlibEncoder::new(data, Compression::default());
-    encoder.read_to_end(&mut compressed).map_err(|error| data_error(key, error))?;
-    draft.apply([draft.view().put_record(key, ReleaseData { compressed })]);
+    encoder.read_to_end(&mut compressed_data).map_err(|error| data_error(key, error))?;
+    draft.apply([draft.view().put_record(key, ReleaseData { compressed: compressed_data })]);
     Ok(())
 }
 
 /// Reads and decompresses the data stored under `key`. A release's document is stored under the same key as the release.
 pub(crate) fn read_data(view: &View, key: &str) -> Result<Vec<u8>, Error> {
-    let stored = view.record::<ReleaseData>(key).ok_or_else(|| data_error(key, "it is missing"))?;
+    let stored_record = view.record::<ReleaseData>(key).ok_or_else(|| data_error(key, "it is missing"))?;
     let mut data = Vec::new();
-    ZlibDecoder::new(stored.compressed.as_slice()).read_to_end(&mut data).map_err(|error| data_error(key, error))?;
+    ZlibDecoder::new(stored_record.compressed.as_slice())
+        .read_to_end(&mut data)
+        .map_err(|error| data_error(key, error))?;
     Ok(data)
 }
 
@@ -74,8 +76,8 @@ pub(crate) fn abort_release(view: &View, release: &Release, cause: &str, now_ns:
     let failure = if is_rolling_back { &mut release.rollback_failure } else { &mut release.failure };
     failure.get_or_insert(ReleaseFailure { cause: cause.to_owned(), ..ReleaseFailure::default() });
     end_release(&mut release, ReleaseState::Failed, now_ns);
-    let plan = remove_record::<ReleaseData>(&plan_key(&release.stack));
-    vec![plan, view.put_record(&release_key(&release.stack, release.number), release)]
+    let remove_plan_action = remove_record::<ReleaseData>(&plan_key(&release.stack));
+    vec![remove_plan_action, view.put_record(&release_key(&release.stack, release.number), release)]
 }
 
 /// Marks the active releases of a restored snapshot as failed, because their progress after the snapshot was taken is unknown.
@@ -93,8 +95,8 @@ fn remove_release(release: &Release) -> [StoreAction; 2] {
 pub(crate) fn remove_history(view: &View, stack: &str) -> Vec<StoreAction> {
     let keys = [plan_key(stack), baseline_key(stack)];
     let data = keys.iter().filter(|key| view.record::<ReleaseData>(key).is_some());
-    let releases = view.releases_of(stack).into_iter().flat_map(remove_release);
-    releases.chain(data.map(|key| remove_record::<ReleaseData>(key))).collect()
+    let remove_actions = view.releases_of(stack).into_iter().flat_map(remove_release);
+    remove_actions.chain(data.map(|key| remove_record::<ReleaseData>(key))).collect()
 }
 
 /// Removes the oldest releases that exceed the history limits. Restorable releases are removed last. The last good release is always kept,
@@ -104,14 +106,15 @@ pub(super) fn trim_history(view: &View, stack: &str) -> Vec<StoreAction> {
         let document = view.record::<ReleaseData>(&release_key(stack, release.number));
         release.encoded_len() + document.map_or(0, Message::encoded_len)
     };
-    let mut candidates = view.releases_of(stack);
-    let (mut count, mut bytes) = (candidates.len(), candidates.iter().map(|it| release_size(it)).sum::<usize>());
+    let mut removal_candidates = view.releases_of(stack);
+    let (mut count, mut bytes) =
+        (removal_candidates.len(), removal_candidates.iter().map(|it| release_size(it)).sum::<usize>());
     let restorable_numbers: Vec<u64> = view.restorable_releases(stack).iter().map(|release| release.number).collect();
-    candidates.truncate(count.saturating_sub(2));
-    candidates.retain(|release| Some(&release.number) != restorable_numbers.first());
-    candidates.sort_by_key(|release| restorable_numbers.contains(&release.number));
+    removal_candidates.truncate(count.saturating_sub(2));
+    removal_candidates.retain(|release| Some(&release.number) != restorable_numbers.first());
+    removal_candidates.sort_by_key(|release| restorable_numbers.contains(&release.number));
     let mut actions = Vec::new();
-    for release in candidates {
+    for release in removal_candidates {
         if count > RELEASES_MAX || bytes > HISTORY_BYTES_MAX {
             (count, bytes) = (count - 1, bytes - release_size(release));
             actions.extend(remove_release(release));

@@ -21,7 +21,7 @@ struct Probe {
     /// The service check that the requested probe will refine. Set until the probe starts.
     request: Option<ServiceCheck>,
     is_pending: bool,
-    /// The last result, and its time.
+    /// The route probe's last result, and when it was recorded.
     result: Option<(ServiceCheck, i64)>,
 }
 
@@ -39,7 +39,7 @@ pub(crate) struct Monitor {
     pub(super) is_suspended: bool,
     had_pending_removals: bool,
     stalls: BTreeMap<String, StallTimer>,
-    /// `None` in the simulator, whose tasks have no sockets.
+    /// The route probes by service and spec version; `None` in the simulator, whose tasks have no sockets.
     probes: Option<BTreeMap<ProbeKey, Probe>>,
     wake_at_ns: Option<i64>,
 }
@@ -104,18 +104,18 @@ impl Monitor {
     }
 
     pub(super) fn plan(&mut self, view: &View, stack: &str) -> Result<Arc<ReleasePlan>, Error> {
-        let plan = match self.plan.take() {
-            Some(plan) => plan,
+        let release_plan = match self.plan.take() {
+            Some(release_plan) => release_plan,
             None => Arc::new(history::read_message(view, &history::plan_key(stack))?),
         };
-        Ok(self.plan.insert(plan).clone())
+        Ok(self.plan.insert(release_plan).clone())
     }
 
     /// Refines a converged service's status with the result of its last route probe, and requests a new probe if one is due.
     pub(super) fn with_probe(&mut self, service: &Service, check: ServiceCheck) -> ServiceCheck {
-        let Some(probes) = &mut self.probes else { return check };
-        let probe = probes.entry((service.id.to_string(), service.spec_version)).or_default();
-        let (result, delay_ns) = match probe.result.clone() {
+        let Some(route_probes) = &mut self.probes else { return check };
+        let route_probe = route_probes.entry((service.id.to_string(), service.spec_version)).or_default();
+        let (result, delay_ns) = match route_probe.result.clone() {
             Some((result, _)) if matches!(result.outcome(), ServiceOutcome::Converged | ServiceOutcome::Failed) => {
                 return result;
             }
@@ -124,8 +124,8 @@ impl Monitor {
         };
         if delay_ns > 0 {
             self.wake_after(delay_ns);
-        } else if !probe.is_pending {
-            (probe.request, probe.is_pending) = (Some(check), true);
+        } else if !route_probe.is_pending {
+            (route_probe.request, route_probe.is_pending) = (Some(check), true);
         }
         result
     }

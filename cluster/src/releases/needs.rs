@@ -7,11 +7,15 @@ use crate::model::ServiceSpec;
 use crate::store::releases::is_active;
 use crate::store::{AdmissionState, View};
 
-/// Rejects the removal of `object`, such as "network back", if `uses` is true for a spec that is not current but may still run.
-pub(crate) fn check_not_needed(view: &View, object: &str, uses: impl Fn(&ServiceSpec) -> bool) -> Result<(), Error> {
+/// Rejects the removal of `object`, such as "network back", if `uses_object` is true for a spec that is not current but may still run.
+pub(crate) fn check_not_needed(
+    view: &View,
+    object: &str,
+    uses_object: impl Fn(&ServiceSpec) -> bool,
+) -> Result<(), Error> {
     let live_services = view.services().values().filter(|service| !service.pending_delete);
     let mut withheld_services = live_services.filter(|service| view.admission(service) == AdmissionState::Withheld);
-    if let Some(service) = withheld_services.find(|service| uses(&view.admitted_service(service).spec)) {
+    if let Some(service) = withheld_services.find(|service| uses_object(&view.admitted_service(service).spec)) {
         let name = service.name();
         return Err(Error::in_use(format!(
             "{object} is in use by service {name}, whose update waits for another service: wait for it, or use `service rm`"
@@ -22,7 +26,7 @@ pub(crate) fn check_not_needed(view: &View, object: &str, uses: impl Fn(&Service
         release.services.iter().any(|it| !it.is_external && live_service(view, &it.service_id).is_some())
     };
     for release in view.latest_releases().filter(|it| is_active(it) && has_services(it)) {
-        if let Some(spec) = stored_specs(view, release)?.into_iter().find(&uses) {
+        if let Some(spec) = stored_specs(view, release)?.into_iter().find(&uses_object) {
             let (Release { number, stack, .. }, name) = (release, spec.annotations.name);
             return Err(Error::in_use(format!(
                 "{object} is in use by release {number} of stack {stack}, for service {name}: wait until the release has ended"
@@ -32,7 +36,7 @@ pub(crate) fn check_not_needed(view: &View, object: &str, uses: impl Fn(&Service
     Ok(())
 }
 
-/// The specs of the waiting steps, and those that an atomic rollback would restore.
+/// The service specs that the release has yet to apply, and those that an atomic rollback would restore.
 fn stored_specs(view: &View, release: &Release) -> Result<Vec<ServiceSpec>, Error> {
     let plan: ReleasePlan = history::read_message(view, &history::plan_key(&release.stack))?;
     let waiting_steps =

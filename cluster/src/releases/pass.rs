@@ -41,45 +41,46 @@ pub(super) struct Pass<'a> {
 
 /// Adds to the draft the changes that the stack's active release can apply now. Adds nothing if the release is only waiting.
 pub(crate) fn advance(validator: &dyn Validator, draft: &mut Draft, stack: &str, monitor: &mut Monitor) {
-    let Some(stored) = draft.view().latest_release(stack).filter(|it| is_active(it) && monitor.is_for(it)).cloned()
+    let Some(stored_release) =
+        draft.view().latest_release(stack).filter(|it| is_active(it) && monitor.is_for(it)).cloned()
     else {
         return;
     };
-    if let Err(error) = run_pass(validator, draft, &stored, monitor) {
-        draft.apply(history::abort_release(draft.view(), &stored, error.message(), draft.now_ns()));
+    if let Err(error) = run_pass(validator, draft, &stored_release, monitor) {
+        draft.apply(history::abort_release(draft.view(), &stored_release, error.message(), draft.now_ns()));
     }
 }
 
 fn run_pass(
     validator: &dyn Validator,
     draft: &mut Draft,
-    stored: &Release,
+    stored_release: &Release,
     monitor: &mut Monitor,
 ) -> Result<(), Error> {
-    let plan = monitor.plan(draft.view(), &stored.stack)?;
-    let mut pass = Pass {
+    let release_plan = monitor.plan(draft.view(), &stored_release.stack)?;
+    let mut release_pass = Pass {
         validator,
         draft,
         monitor,
-        plan: &plan,
-        release: stored.clone(),
-        options: stored.options.clone().unwrap_or_default(),
-        positions: stored.services.iter().map(|entry| entry.name.clone()).zip(0..).collect(),
-        service_ids: stored.services.iter().map(|entry| entry.service_id.clone()).collect(),
-        has_pending_removals: stored
+        plan: &release_plan,
+        release: stored_release.clone(),
+        options: stored_release.options.clone().unwrap_or_default(),
+        positions: stored_release.services.iter().map(|entry| entry.name.clone()).zip(0..).collect(),
+        service_ids: stored_release.services.iter().map(|entry| entry.service_id.clone()).collect(),
+        has_pending_removals: stored_release
             .services
             .iter()
             .any(|it| it.action() == ReleaseAction::Remove && it.stage() == ReleaseStage::Waiting),
         suspects_lock: false,
         unfinished: BTreeMap::new(),
     };
-    pass.monitor.observe_removals(pass.has_pending_removals);
-    match stored.state() {
-        ReleaseState::Running => pass.advance_stages()?,
-        _ => pass.advance_rollback()?,
+    release_pass.monitor.observe_removals(release_pass.has_pending_removals);
+    match stored_release.state() {
+        ReleaseState::Running => release_pass.advance_stages()?,
+        _ => release_pass.advance_rollback()?,
     }
-    if pass.release != *stored {
-        pass.store_release(stored.state());
+    if release_pass.release != *stored_release {
+        release_pass.store_release(stored_release.state());
     }
     Ok(())
 }
@@ -179,11 +180,12 @@ impl Pass<'_> {
 
     pub(super) fn check_service(&mut self, index: usize, service: &Service) -> ServiceCheck {
         let now_ns = self.draft.now_ns();
-        let verdict = verdict::check_with_dependencies(self.view(), service, self.entry(index).spec_version, now_ns);
-        if let Some(at_ns) = verdict.recheck_at_ns {
+        let convergence_verdict =
+            verdict::check_with_dependencies(self.view(), service, self.entry(index).spec_version, now_ns);
+        if let Some(at_ns) = convergence_verdict.recheck_at_ns {
             self.monitor.wake_after(at_ns.saturating_sub(now_ns));
         }
-        verdict.check
+        convergence_verdict.check
     }
 
     /// Marks a service that has not converged as failed, if `check` reports a failure or the service has made no progress for `limit_ns`.
@@ -209,11 +211,11 @@ impl Pass<'_> {
             self.unfinished.get(index).map(ServiceCheck::outcome) != Some(ServiceOutcome::Stalled)
         });
         for index in overdue_services {
-            let detail = self.unfinished.remove(&index).and_then(|check| check.detail);
-            let detail =
-                detail.unwrap_or(ReleaseFailure { cause: "it has not converged".into(), ..Default::default() });
-            let cause = format!("timed out: {}", detail.cause);
-            self.fail(index, ReleaseFailure { kind: ReleaseFailureKind::Timeout.into(), cause, ..detail });
+            let failure_detail = self.unfinished.remove(&index).and_then(|check| check.detail);
+            let failure_detail =
+                failure_detail.unwrap_or(ReleaseFailure { cause: "it has not converged".into(), ..Default::default() });
+            let cause = format!("timed out: {}", failure_detail.cause);
+            self.fail(index, ReleaseFailure { kind: ReleaseFailureKind::Timeout.into(), cause, ..failure_detail });
         }
         true
     }

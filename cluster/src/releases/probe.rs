@@ -47,9 +47,9 @@ pub(crate) async fn check_services(
     view: &View,
     request: &CheckServicesRequest,
 ) -> CheckServicesResponse {
-    let checks: Vec<_> =
+    let service_checks: Vec<_> =
         request.service_ids.iter().map(|id| check_and_probe(broker, clock, view, request, id)).collect();
-    CheckServicesResponse { checks: stream::iter(checks).buffered(PARALLELISM).collect().await }
+    CheckServicesResponse { checks: stream::iter(service_checks).buffered(PARALLELISM).collect().await }
 }
 
 async fn check_and_probe(
@@ -61,15 +61,21 @@ async fn check_and_probe(
 ) -> ServiceCheck {
     let Some(service) = view.services().get(id).filter(|service| !service.pending_delete) else {
         let cause = "the service was removed".to_owned();
-        let detail = ReleaseFailure { service: id.into(), service_id: id.into(), cause, ..ReleaseFailure::default() };
+        let failure_detail =
+            ReleaseFailure { service: id.into(), service_id: id.into(), cause, ..ReleaseFailure::default() };
         let outcome = ServiceOutcome::Failed.into();
-        return ServiceCheck { service_id: id.into(), outcome, detail: Some(detail), ..ServiceCheck::default() };
+        return ServiceCheck {
+            service_id: id.into(),
+            outcome,
+            detail: Some(failure_detail),
+            ..ServiceCheck::default()
+        };
     };
-    let check = verdict::check_with_dependencies(view, service, u64::MAX, clock.now_ns()).check;
-    if request.probe_routes && check.outcome() == ServiceOutcome::Converged && needs_probe(view, service) {
-        return probe_routes(broker, clock, view, service, check, request.progress_timeout_ns).await;
+    let service_check = verdict::check_with_dependencies(view, service, u64::MAX, clock.now_ns()).check;
+    if request.probe_routes && service_check.outcome() == ServiceOutcome::Converged && needs_probe(view, service) {
+        return probe_routes(broker, clock, view, service, service_check, request.progress_timeout_ns).await;
     }
-    check
+    service_check
 }
 
 /// Whether proxies send requests to tasks of the service.
@@ -94,19 +100,20 @@ pub(crate) async fn probe_routes(
     let running_tasks = view.tasks_of_service(&service.id).filter(|task| task.is_running_as_desired());
     let tasks: Vec<&Task> = running_tasks.map(|task| &**task).sorted_by_key(|task| task.status.running_at_ns).collect();
     let Some(&oldest_task) = tasks.first() else { return check };
-    let is_final = clock.now_ns().abs_diff(oldest_task.status.running_at_ns) >= grace_ns.unsigned_abs();
+    let is_grace_over = clock.now_ns().abs_diff(oldest_task.status.running_at_ns) >= grace_ns.unsigned_abs();
     let prober =
-        Prober { broker, clock, view, service, tasks, confirmations: if is_final { CONFIRMATIONS } else { 0 } };
+        Prober { broker, clock, view, service, tasks, confirmations: if is_grace_over { CONFIRMATIONS } else { 0 } };
     let routes: Vec<&RoutePort> = service.route_ports().iter().unique_by(|route| route.port).collect();
-    let probes: Vec<_> = routes.iter().map(|route| prober.probe_port(route.port)).collect();
-    let results = join_all(probes).await;
+    let port_probes: Vec<_> = routes.iter().map(|route| prober.probe_port(route.port)).collect();
+    let probe_results = join_all(port_probes).await;
     let detail = check.detail.get_or_insert_default();
     // `route ls` splits this text at "; ", and matches each part to a route by " port N ".
-    detail.cause = results.iter().zip(routes).filter_map(|(result, route)| describe_outcome(result, route)).join("; ");
-    if results.iter().any(|result| *result >= ProbeOutcome::LoopbackOnly) {
+    detail.cause =
+        probe_results.iter().zip(routes).filter_map(|(result, route)| describe_outcome(result, route)).join("; ");
+    if probe_results.iter().any(|result| *result >= ProbeOutcome::LoopbackOnly) {
         detail.set_kind(ReleaseFailureKind::RouteRefused);
         detail.task_id = oldest_task.id.to_string();
-        check.set_outcome(if is_final { ServiceOutcome::Failed } else { ServiceOutcome::Stalled });
+        check.set_outcome(if is_grace_over { ServiceOutcome::Failed } else { ServiceOutcome::Stalled });
     }
     check
 }
@@ -122,8 +129,8 @@ pub(crate) async fn probe_ports(
         view.tasks_of_service(&service.id).map(|task| &**task).filter(|task| task.is_running_as_desired()).collect();
     let prober = Prober { broker, clock, view, service, tasks, confirmations: 0 };
     let ports: Vec<u32> = service.route_ports().iter().map(|route| route.port).unique().collect();
-    let probes: Vec<_> = ports.iter().map(|port| prober.probe_port(*port)).collect();
-    ports.into_iter().zip(join_all(probes).await).collect()
+    let port_probes: Vec<_> = ports.iter().map(|port| prober.probe_port(*port)).collect();
+    ports.into_iter().zip(join_all(port_probes).await).collect()
 }
 
 fn describe_outcome(result: &ProbeOutcome, RoutePort { route, port, .. }: &RoutePort) -> Option<String> {
@@ -161,7 +168,7 @@ impl Prober<'_> {
     /// Connects to tasks until one accepts.
     async fn probe_tasks(&self, port: u32) -> ProbeOutcome {
         let connections: Vec<_> = self.tasks.iter().map(|task| self.connect(task, port)).collect();
-        let probe = async {
+        let probe_future = async {
             let (mut results, mut best_outcome) =
                 (stream::iter(connections).buffer_unordered(PARALLELISM), ProbeOutcome::Refused);
             while best_outcome != ProbeOutcome::Accepted
@@ -171,12 +178,12 @@ impl Prober<'_> {
             }
             best_outcome
         };
-        let result = self.clock.timeout(PROBE_TIMEOUT, probe).await;
+        let result = self.clock.timeout(PROBE_TIMEOUT, probe_future).await;
         result.unwrap_or_else(|_| ProbeOutcome::Unknown("its tasks did not answer in time".into()))
     }
 
-    async fn connect(&self, task: &Task, target: u32) -> ProbeOutcome {
-        let Some(port) = serving_port(self.service, task, target).and_then(|port| u16::try_from(port).ok()) else {
+    async fn connect(&self, task: &Task, target_port: u32) -> ProbeOutcome {
+        let Some(port) = serving_port(self.service, task, target_port).and_then(|port| u16::try_from(port).ok()) else {
             return ProbeOutcome::Refused;
         };
         let (tunnel_end, empty_input) = (Some(TunnelEnd::Port(port)), stream::empty().boxed());
@@ -184,13 +191,13 @@ impl Prober<'_> {
             Ok(mut replies) => replies.next().await.and_then(|message| message.ok()?.part),
             Err(error) => return ProbeOutcome::Unknown(error.to_string()),
         };
-        let level = self.view.node_of(task).and_then(|node| node.description.as_ref()).map_or(0, |it| it.level);
-        interpret_reply(first_reply, self.view.node_name(&task.node_id), level)
+        let schema_level = self.view.node_of(task).and_then(|node| node.description.as_ref()).map_or(0, |it| it.level);
+        interpret_reply(first_reply, self.view.node_name(&task.node_id), schema_level)
     }
 }
 
 /// Interprets the first message of a tunnel from a node with this schema level.
-fn interpret_reply(first_reply: Option<Part>, node: &str, level: u32) -> ProbeOutcome {
+fn interpret_reply(first_reply: Option<Part>, node: &str, schema_level: u32) -> ProbeOutcome {
     match first_reply {
         Some(Part::Opened(opened)) if opened.warnings.iter().any(|it| it == LOOPBACK_ONLY) => {
             ProbeOutcome::LoopbackOnly
@@ -199,7 +206,7 @@ fn interpret_reply(first_reply: Option<Part>, node: &str, level: u32) -> ProbeOu
         Some(Part::Failed(failure)) if !failure.message.ends_with(CONNECTION_REFUSED) => {
             ProbeOutcome::Unknown(failure.message)
         }
-        Some(Part::Failed(_)) if level >= PROXY_ADDRESS_SINCE => ProbeOutcome::Refused,
+        Some(Part::Failed(_)) if schema_level >= PROXY_ADDRESS_SINCE => ProbeOutcome::Refused,
         Some(Part::Failed(_)) => ProbeOutcome::Unknown(format!(
             "it is closed on the loopback address, and node {node} is too old to try others"
         )),

@@ -19,15 +19,16 @@ impl Pass<'_> {
         for index in self.pending(ReleaseAction::Remove).collect::<Vec<_>>() {
             let goes_last = self.options.atomic
                 || self.plan.route_moves.iter().any(|it| it.from_service_id == self.entry(index).service_id);
-            let has_any = |stage| {
+            let has_any_in_stage = |stage| {
                 self.release.services.iter().filter(|it| it.stage() == stage).any(|it| match it.action() {
                     ReleaseAction::Remove => false,
                     ReleaseAction::Keep => goes_last,
                     ReleaseAction::Create | ReleaseAction::Update => true,
                 })
             };
-            let must_wait = has_any(ReleaseStage::Waiting) || goes_last && has_any(ReleaseStage::Applied);
-            let has_failed = has_any(ReleaseStage::Failed) || has_any(ReleaseStage::Skipped);
+            let must_wait =
+                has_any_in_stage(ReleaseStage::Waiting) || goes_last && has_any_in_stage(ReleaseStage::Applied);
+            let has_failed = has_any_in_stage(ReleaseStage::Failed) || has_any_in_stage(ReleaseStage::Skipped);
             if !must_wait && has_failed {
                 self.set_stage(index, ReleaseStage::Skipped, "it stays, because the release has failed".to_owned());
             } else if !self.draft.is_full()
@@ -74,19 +75,19 @@ impl Pass<'_> {
     /// Whether a service in `stage` has an unscheduled task, possibly because the service at `index` reserves or occupies the node that the
     /// task needs.
     pub(super) fn may_block_placement(&self, index: usize, stage: ReleaseStage) -> bool {
-        let Some(holder) = self.service(index) else { return false };
+        let Some(pruned_service) = self.service(index) else { return false };
         let has_reservations = |spec: &ServiceSpec| spec.task.resources.reservations != Resources::default();
         let has_affinity = |spec: &ServiceSpec| {
-            let rules = constraints::parse_stored_constraints(&spec.task.placement.constraints);
-            rules.iter().any(constraints::Constraint::is_service_constraint)
+            let placement_constraints = constraints::parse_stored_constraints(&spec.task.placement.constraints);
+            placement_constraints.iter().any(constraints::Constraint::is_service_constraint)
         };
         let unschedulable_tasks = self.view().unassigned_tasks().filter(|task| {
-            task.state() == TaskState::Pending && !task.status.err.is_empty() && task.service_id != holder.id
+            task.state() == TaskState::Pending && !task.status.err.is_empty() && task.service_id != pruned_service.id
         });
         unschedulable_tasks.filter_map(|task| self.view().services().get(&task.service_id)).any(|service| {
             self.positions.get(service.name()).is_some_and(|it| self.entry(*it).stage() == stage)
-                && (has_reservations(&holder.spec) && has_reservations(&service.spec)
-                    || has_affinity(&holder.spec)
+                && (has_reservations(&pruned_service.spec) && has_reservations(&service.spec)
+                    || has_affinity(&pruned_service.spec)
                     || has_affinity(&service.spec))
         })
     }

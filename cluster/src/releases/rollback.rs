@@ -34,24 +34,27 @@ impl Pass<'_> {
         let baseline = self.baseline()?;
         self.release.set_state(ReleaseState::RollingBack);
         history::skip_waiting_steps(&mut self.release);
-        let blobs = self.blobs_to_restore(&baseline);
+        let versions_to_restore = self.blobs_to_restore(&baseline);
         for baseline_entry in &baseline.services {
-            let current = service_named(self.view(), &baseline_entry.name).cloned();
+            let current_service = service_named(self.view(), &baseline_entry.name).cloned();
             let entry = self.positions.get(&baseline_entry.name).map(|index| self.entry(*index));
             let was_written =
                 entry.is_some_and(|it| it.action() != ReleaseAction::Keep && it.stage() != ReleaseStage::Skipped);
             let was_spared = entry.is_some_and(|it| it.action() == ReleaseAction::Remove) && !was_written;
             let skip_reason = if baseline_entry.was_never_good {
                 Some("it has no earlier state that is known to work")
-            } else if was_changed_by_hand(baseline_entry, current.as_ref()) || was_spared && current.is_none() {
+            } else if was_changed_by_hand(baseline_entry, current_service.as_ref())
+                || was_spared && current_service.is_none()
+            {
                 Some("it was changed or removed by another command, and stays as it is")
             } else {
                 None
             };
-            let target_service = self.goal(baseline_entry, current.as_ref(), &blobs);
-            let spec_differs = target_service.as_ref().map(|it| &it.spec) != current.as_ref().map(|it| &it.spec);
+            let target_service = self.goal(baseline_entry, current_service.as_ref(), &versions_to_restore);
+            let spec_differs =
+                target_service.as_ref().map(|it| &it.spec) != current_service.as_ref().map(|it| &it.spec);
             if was_written || spec_differs && skip_reason.is_none() {
-                self.mark_reverting(&baseline_entry.name, current.as_ref(), skip_reason);
+                self.mark_reverting(&baseline_entry.name, current_service.as_ref(), skip_reason);
             }
         }
         for index in [ReleaseStage::Applied, ReleaseStage::Canary].map(|stage| self.in_stage(stage)).concat() {
@@ -60,26 +63,29 @@ impl Pass<'_> {
         Ok(())
     }
 
-    fn mark_reverting(&mut self, name: &str, current: Option<&Service>, obstacle: Option<&str>) {
+    fn mark_reverting(&mut self, name: &str, current_service: Option<&Service>, blocking_reason: Option<&str>) {
         let index = self.positions.get(name).copied().unwrap_or_else(|| {
             // A failed earlier release changed this service, and this release's stack file does not list it.
             self.release.services.push(ReleaseService { name: name.to_owned(), ..ReleaseService::default() });
             self.release.services.len() - 1
         });
-        if let Some(cause) = obstacle {
+        if let Some(cause) = blocking_reason {
             return self.refuse(index, cause.to_owned());
         }
         let entry = &mut self.release.services[index];
-        entry.service_id = current.map(|service| service.id.to_string()).unwrap_or_default();
+        entry.service_id = current_service.map(|service| service.id.to_string()).unwrap_or_default();
         entry.spec_version = UNWRITTEN;
         self.set_stage(index, ReleaseStage::Reverting, "the release is being rolled back".to_owned());
     }
 
     /// The secrets and configs that still have the version that releases gave them.
     fn blobs_to_restore(&self, baseline: &ReleaseBaseline) -> Vec<ReleaseBlob> {
-        let needs_restore = |saved: &&ReleaseBlob| {
-            let current = self.view().blobs().get(saved.id.as_str()).map(|blob| specs::current_version(blob));
-            current.is_some_and(|current| current != **saved && self.release.blobs.contains(&current))
+        let needs_restore = |saved_version: &&ReleaseBlob| {
+            let live_version =
+                self.view().blobs().get(saved_version.id.as_str()).map(|blob| specs::current_version(blob));
+            live_version.is_some_and(|live_version| {
+                live_version != **saved_version && self.release.blobs.contains(&live_version)
+            })
         };
         baseline.blobs.iter().filter(needs_restore).cloned().collect()
     }
@@ -87,22 +93,27 @@ impl Pass<'_> {
     /// The service as the rollback should restore it, with the secret and config versions that are current once `blobs` are restored.
     fn goal(
         &self,
-        saved: &ReleaseBaselineService,
-        current: Option<&Service>,
+        baseline_entry: &ReleaseBaselineService,
+        current_service: Option<&Service>,
         blobs: &[ReleaseBlob],
     ) -> Option<Service> {
-        let mut target_service = saved_service(saved, current)?;
+        let mut target_service = saved_service(baseline_entry, current_service)?;
         for reference in specs::pinned_references(&mut target_service.spec).filter(|reference| reference.version == 0) {
             let restored_version = blobs.iter().find(|blob| blob.id == reference.blob_id).map(|blob| blob.version);
             let stored_version = self.view().blobs().get(reference.blob_id.as_str()).map(|blob| blob.version);
             reference.version = restored_version.or(stored_version).unwrap_or_default();
         }
         // A forced restart or a new registry login does not need to be rolled back.
-        if let Some(current) =
-            current.filter(|it| specs::fingerprint(&it.spec) == specs::fingerprint(&target_service.spec))
+        if let Some(current_service) =
+            current_service.filter(|it| specs::fingerprint(&it.spec) == specs::fingerprint(&target_service.spec))
         {
-            target_service.spec.task.force_update = current.spec.task.force_update;
-            target_service.spec.task.container.registry_login.clone_from(&current.spec.task.container.registry_login);
+            target_service.spec.task.force_update = current_service.spec.task.force_update;
+            target_service
+                .spec
+                .task
+                .container
+                .registry_login
+                .clone_from(&current_service.spec.task.container.registry_login);
         }
         Some(target_service)
     }
@@ -132,8 +143,8 @@ impl Pass<'_> {
         }
         if !self.has_stage(ReleaseStage::Reverting) && !self.draft.is_full() {
             let has_failed = self.release.rollback_failure.is_some();
-            let state = if has_failed { ReleaseState::Failed } else { ReleaseState::RolledBack };
-            history::end_release(&mut self.release, state, self.draft.now_ns());
+            let final_state = if has_failed { ReleaseState::Failed } else { ReleaseState::RolledBack };
+            history::end_release(&mut self.release, final_state, self.draft.now_ns());
         }
         Ok(())
     }
@@ -180,18 +191,18 @@ impl Pass<'_> {
         target_service: &Service,
         added_services: &[usize],
     ) -> Result<(), Error> {
-        let current = self.service(index);
-        for &other in added_services {
+        let current_service = self.service(index);
+        for &added_index in added_services {
             if self
-                .service(other)
-                .is_some_and(|it| must_go_first(&it, current.as_ref().map(|it| &it.spec), &target_service.spec))
+                .service(added_index)
+                .is_some_and(|it| must_go_first(&it, current_service.as_ref().map(|it| &it.spec), &target_service.spec))
             {
-                self.remove_service(other, ReleaseStage::Reverted);
+                self.remove_service(added_index, ReleaseStage::Reverted);
             }
         }
-        let mut service = match current {
+        let mut service = match current_service {
             // The service's update was rolled back already.
-            Some(current) if current.spec == target_service.spec => Service::clone(&current),
+            Some(current_service) if current_service.spec == target_service.spec => Service::clone(&current_service),
             Some(_) => self.with_rollback_status(self.validate(index, target_service.spec.clone())?),
             None if self.entry(index).service_id.is_empty() => {
                 let id = self.validator.new_id();

@@ -54,9 +54,13 @@ pub(super) fn current_version(blob: &Blob) -> ReleaseBlob {
 
 /// The registry login of a stored spec, and the secret and config versions that it still pins.
 pub(super) fn needed_blobs(mut spec: ServiceSpec) -> Vec<ReleaseBlob> {
-    let login = Some((spec.task.container.registry_login.clone(), 0)).filter(|(id, _)| !id.is_empty());
-    let pinned = pinned_references(&mut spec).filter(|it| it.version != 0).map(|it| (it.blob_id.clone(), it.version));
-    pinned.chain(login).map(|(id, version)| ReleaseBlob { id, version, ..ReleaseBlob::default() }).collect()
+    let registry_login = Some((spec.task.container.registry_login.clone(), 0)).filter(|(id, _)| !id.is_empty());
+    let pinned_versions =
+        pinned_references(&mut spec).filter(|it| it.version != 0).map(|it| (it.blob_id.clone(), it.version));
+    pinned_versions
+        .chain(registry_login)
+        .map(|(id, version)| ReleaseBlob { id, version, ..ReleaseBlob::default() })
+        .collect()
 }
 
 pub(super) fn mounted_images(spec: &ServiceSpec) -> impl Iterator<Item = String> {

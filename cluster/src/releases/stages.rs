@@ -37,8 +37,9 @@ impl Pass<'_> {
             return self.begin_rollback();
         }
         if is_finished {
-            let state = if self.release.failure.is_some() { ReleaseState::Failed } else { ReleaseState::Succeeded };
-            history::end_release(&mut self.release, state, self.draft.now_ns());
+            let final_state =
+                if self.release.failure.is_some() { ReleaseState::Failed } else { ReleaseState::Succeeded };
+            history::end_release(&mut self.release, final_state, self.draft.now_ns());
         }
         Ok(())
     }
@@ -52,19 +53,19 @@ impl Pass<'_> {
     }
 
     fn has_run_out_of_time(&mut self) -> bool {
-        // If nothing converges, the waiting steps depend on something that the release does not control.
+        // If no service is converging, the waiting steps depend on something that the release does not control.
         let is_blocked = !self.has_stage(ReleaseStage::Applied) && !self.has_stage(ReleaseStage::Canary);
         let outcome = if is_blocked { ServiceOutcome::Stalled } else { ServiceOutcome::Working };
         let progress = self.in_stage(ReleaseStage::Done).len() as u64;
         let overall_check = ServiceCheck { outcome: outcome.into(), progress, ..ServiceCheck::default() };
-        let kind = if self.enforce_timeout(self.options.timeout_ns, ReleaseStage::Applied) {
+        let failure_kind = if self.enforce_timeout(self.options.timeout_ns, ReleaseStage::Applied) {
             ReleaseFailureKind::Timeout
         } else if self.monitor.has_stalled_for(&overall_check, self.options.progress_timeout_ns) {
             ReleaseFailureKind::NoProgress
         } else {
             return false;
         };
-        self.blame_first(ReleaseStage::Waiting, kind);
+        self.blame_first(ReleaseStage::Waiting, failure_kind);
         true
     }
 
@@ -79,55 +80,56 @@ impl Pass<'_> {
 
     /// Updates the stage of a service that has the release's spec.
     fn judge(&mut self, index: usize) {
-        let stage = self.entry(index).stage();
-        let has_spec = matches!(stage, ReleaseStage::Applied | ReleaseStage::Canary | ReleaseStage::Done);
-        if !has_spec || stage == ReleaseStage::Done && self.service(index).is_none() {
+        let release_stage = self.entry(index).stage();
+        let has_spec = matches!(release_stage, ReleaseStage::Applied | ReleaseStage::Canary | ReleaseStage::Done);
+        if !has_spec || release_stage == ReleaseStage::Done && self.service(index).is_none() {
             return;
         }
         let Some(service) = self.service(index) else { return self.refuse(index, REMOVED_BY_HAND.to_owned()) };
         if !self.was_rolled_back(index, &service) {
-            let container_differs = |planned| container_fingerprint(&planned) != container_fingerprint(&service.spec);
+            let container_differs =
+                |planned_spec| container_fingerprint(&planned_spec) != container_fingerprint(&service.spec);
             if service.spec_version != self.entry(index).spec_version
                 && self.planned_spec(index).is_some_and(container_differs)
             {
                 return self.refuse(index, CHANGED_BY_HAND.to_owned());
             }
-            if stage != ReleaseStage::Done && self.is_cancelled_job(index, &service) {
+            if release_stage != ReleaseStage::Done && self.is_cancelled_job(index, &service) {
                 return self.refuse(index, "the job was scaled to 0 before it completed".to_owned());
             }
-            if stage == ReleaseStage::Done && !self.has_broken_down(index, &service) {
+            if release_stage == ReleaseStage::Done && !self.has_broken_down(index, &service) {
                 return;
             }
         }
-        let mut check = self.check_service(index, &service);
+        let mut service_check = self.check_service(index, &service);
         // The new tasks need not serve a route that the service is handing over. The route is probed after it has moved.
-        if check.outcome() == ServiceOutcome::Converged
+        if service_check.outcome() == ServiceOutcome::Converged
             && probe::needs_probe(self.view(), &service)
             && self.retained_routes(index).next().is_none()
         {
-            check = self.monitor.with_probe(&service, check);
+            service_check = self.monitor.with_probe(&service, service_check);
         }
-        match check.outcome() {
+        match service_check.outcome() {
             ServiceOutcome::Converged => {
-                self.set_stage(index, ReleaseStage::Done, check.detail.unwrap_or_default().cause)
+                self.set_stage(index, ReleaseStage::Done, service_check.detail.unwrap_or_default().cause)
             }
             outcome => {
-                let stage =
+                let release_stage =
                     if outcome == ServiceOutcome::Canary { ReleaseStage::Canary } else { ReleaseStage::Applied };
-                self.set_stage(index, stage, String::new());
-                self.note_possible_lock(index, &service, &check);
-                self.track_progress(index, check, self.progress_limit_ns());
+                self.set_stage(index, release_stage, String::new());
+                self.note_possible_lock(index, &service, &service_check);
+                self.track_progress(index, service_check, self.progress_limit_ns());
             }
         }
     }
 
     /// Whether another command has scaled a job to 0, which would otherwise count as its completion.
     fn is_cancelled_job(&self, index: usize, service: &Service) -> bool {
-        let is_empty = |mode| matches!(mode, Mode::ReplicatedJob(job) if job.total_completions == 0);
+        let has_zero_completions = |mode| matches!(mode, Mode::ReplicatedJob(job) if job.total_completions == 0);
         service.is_one_time_job()
-            && is_empty(service.spec.mode)
+            && has_zero_completions(service.spec.mode)
             && match self.planned_spec(index) {
-                Some(planned) => !is_empty(planned.mode),
+                Some(planned_spec) => !has_zero_completions(planned_spec.mode),
                 None => service.spec_version != self.entry(index).spec_version,
             }
     }
@@ -152,8 +154,9 @@ impl Pass<'_> {
     }
 
     fn try_step(&mut self, index: usize) {
-        let is_uncreated = self.entry(index).action() == ReleaseAction::Create && self.entry(index).spec_version == 0;
-        if !is_uncreated && self.service(index).is_none() {
+        let awaits_creation =
+            self.entry(index).action() == ReleaseAction::Create && self.entry(index).spec_version == 0;
+        if !awaits_creation && self.service(index).is_none() {
             return self.refuse(index, REMOVED_BY_HAND.to_owned());
         }
         match self.check_conditions(index) {
@@ -162,7 +165,7 @@ impl Pass<'_> {
             Condition::Failed(cause) => self.set_stage(index, ReleaseStage::Skipped, cause),
         }
         match self.entry(index).stage() {
-            ReleaseStage::Waiting | ReleaseStage::Skipped if is_uncreated => self.create_held(index),
+            ReleaseStage::Waiting | ReleaseStage::Skipped if awaits_creation => self.create_held(index),
             _ => self.judge(index),
         }
     }
@@ -176,30 +179,30 @@ impl Pass<'_> {
     }
 
     fn apply_step(&mut self, index: usize) -> Result<(), Error> {
-        let current = self.service(index);
-        let Some(spec) = self.planned_spec(index).or_else(|| Some(current.as_ref()?.spec.clone())) else {
+        let current_service = self.service(index);
+        let Some(spec) = self.planned_spec(index).or_else(|| Some(current_service.as_ref()?.spec.clone())) else {
             return Ok(());
         };
-        if let Some(holder) = self.waiting_holder(index, &spec) {
-            let reason = format!("waits for service {} to give up a port or an address", self.entry(holder).name);
+        if let Some(holder_index) = self.waiting_holder(index, &spec) {
+            let reason = format!("waits for service {} to give up a port or an address", self.entry(holder_index).name);
             self.set_stage(index, ReleaseStage::Waiting, reason);
             return Ok(());
         }
         // If the step is rejected, the removal of the services that block it must be undone.
-        let blocking_services = self.obstacles(current.as_deref(), &spec);
+        let blocking_services = self.obstacles(current_service.as_deref(), &spec);
         let checkpoint = (!blocking_services.is_empty()).then(|| (self.draft.clone(), self.release.clone()));
         blocking_services.into_iter().for_each(|other| self.remove_service(other, ReleaseStage::Done));
-        let write_result = self.write_step(index, current.as_deref(), spec);
+        let write_result = self.write_step(index, current_service.as_deref(), spec);
         if let (Err(_), Some(checkpoint)) = (&write_result, checkpoint) {
             (*self.draft, self.release) = checkpoint;
         }
         write_result.map(|()| self.set_stage(index, ReleaseStage::Applied, String::new()))
     }
 
-    fn write_step(&mut self, index: usize, current: Option<&Service>, spec: ServiceSpec) -> Result<(), Error> {
-        let mut service = match (self.entry(index).action(), current) {
+    fn write_step(&mut self, index: usize, current_service: Option<&Service>, spec: ServiceSpec) -> Result<(), Error> {
+        let mut service = match (self.entry(index).action(), current_service) {
             (_, None) => self.validate(index, spec)?,
-            (ReleaseAction::Update, Some(current)) => self.updated_service(index, current, spec)?,
+            (ReleaseAction::Update, Some(current_service)) => self.updated_service(index, current_service, spec)?,
             (ReleaseAction::Keep, _) if self.is_admitted(index) => return Ok(()),
             (_, Some(held_service)) if container_fingerprint(&held_service.spec) != container_fingerprint(&spec) => {
                 return Err(Error::conflict(CHANGED_BY_HAND));
@@ -216,17 +219,24 @@ impl Pass<'_> {
         Ok(())
     }
 
-    fn updated_service(&self, index: usize, current: &Service, mut spec: ServiceSpec) -> Result<Service, Error> {
-        let step = &self.plan.steps[index];
+    fn updated_service(
+        &self,
+        index: usize,
+        current_service: &Service,
+        mut spec: ServiceSpec,
+    ) -> Result<Service, Error> {
+        let release_step = &self.plan.steps[index];
         // The update of a superseded release may have failed meanwhile.
-        if fingerprint(&current.spec) != step.planned_fingerprint && !self.was_rolled_back(index, current) {
+        if fingerprint(&current_service.spec) != release_step.planned_fingerprint
+            && !self.was_rolled_back(index, current_service)
+        {
             return Err(Error::conflict(CHANGED_BY_HAND));
         }
-        if step.keeps_replicas {
-            spec.mode = current.spec.mode;
+        if release_step.keeps_replicas {
+            spec.mode = current_service.spec.mode;
         }
         // If the new spec is invalid with the old routes added, the service loses those routes at once.
-        let interim_spec = self.with_retained_routes(index, &current.spec, spec.clone());
+        let interim_spec = self.with_retained_routes(index, &current_service.spec, spec.clone());
         let mut service = self.validate(index, interim_spec).or_else(|_| self.validate(index, spec))?;
         if self.options.rollback_to != 0 && service.spec.update.is_some_and(|config| config.canary > 0) {
             service.update_status = Some(UpdateStatus {
@@ -243,16 +253,18 @@ impl Pass<'_> {
 
     /// A service whose pending update frees a port or an address for `spec`.
     fn waiting_holder(&self, index: usize, spec: &ServiceSpec) -> Option<usize> {
-        let mut pending_updates = self.pending(ReleaseAction::Update).filter(|other| *other != index);
-        pending_updates.find(|other| self.service(*other).is_some_and(|holder| holds_endpoint(&holder, spec)))
+        let mut pending_updates = self.pending(ReleaseAction::Update).filter(|other_index| *other_index != index);
+        pending_updates
+            .find(|other_index| self.service(*other_index).is_some_and(|holder| holds_endpoint(&holder, spec)))
     }
 
     /// The indexes of the services awaiting removal that must be removed before `spec` is applied.
-    fn obstacles(&self, current: Option<&Service>, spec: &ServiceSpec) -> Vec<usize> {
+    fn obstacles(&self, current_service: Option<&Service>, spec: &ServiceSpec) -> Vec<usize> {
         let running_spec =
-            current.filter(|it| !matches!(self.view().admission(it), AdmissionState::Never)).map(|it| &it.spec);
-        let is_obstacle = |other: &usize| self.service(*other).is_some_and(|it| must_go_first(&it, running_spec, spec));
-        self.pending(ReleaseAction::Remove).filter(is_obstacle).collect()
+            current_service.filter(|it| !matches!(self.view().admission(it), AdmissionState::Never)).map(|it| &it.spec);
+        let must_be_removed =
+            |other: &usize| self.service(*other).is_some_and(|it| must_go_first(&it, running_spec, spec));
+        self.pending(ReleaseAction::Remove).filter(must_be_removed).collect()
     }
 
     pub(super) fn pending(&self, action: ReleaseAction) -> impl Iterator<Item = usize> {

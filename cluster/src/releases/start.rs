@@ -44,23 +44,26 @@ impl Start<'_> {
     pub(crate) fn store(&self, draft: &mut Draft) -> Result<u64, Error> {
         let stack = &self.request.stack;
         let service_ids = self.changes.iter().map(|change| change.id.clone()).collect();
-        let outcome = self.try_changes(draft.clone(), &service_ids)?;
-        let route_moves = handover::find_route_moves(self.validator, draft.view(), outcome.view(), &service_ids)?;
+        let resulting_draft = self.try_changes(draft.clone(), &service_ids)?;
+        let route_moves =
+            handover::find_route_moves(self.validator, draft.view(), resulting_draft.view(), &service_ids)?;
         check_no_route_breaks(draft.view(), || {
-            [draft.view(), outcome.view()].map(|it| self.validator.resolve_routes(it))
+            [draft.view(), resulting_draft.view()].map(|it| self.validator.resolve_routes(it))
         })?;
         self.admit_idle_services(draft);
         self.record_existing_stack(draft)?;
         let mut release = self.new_release(draft.view(), self.request.options.clone(), draft.now_ns());
-        let mut steps: Vec<_> =
-            self.changes.iter().map(|it| self.plan_step(it, draft.view(), outcome.view())).collect();
-        steps.extend(self.external_services(draft.view(), &release.blobs).map(|entry| (entry, ReleaseStep::default())));
-        let mut plan = ReleasePlan { route_moves, ..ReleasePlan::default() };
-        (release.services, plan.steps) = dependencies::order_steps(steps, outcome.view()).into_iter().unzip();
-        let baseline = baseline::capture(self.before, &release, &plan, draft.now_ns());
-        record_needs(&mut release, &plan, &baseline);
+        let mut release_steps: Vec<_> =
+            self.changes.iter().map(|it| self.plan_step(it, draft.view(), resulting_draft.view())).collect();
+        release_steps
+            .extend(self.external_services(draft.view(), &release.blobs).map(|entry| (entry, ReleaseStep::default())));
+        let mut release_plan = ReleasePlan { route_moves, ..ReleasePlan::default() };
+        (release.services, release_plan.steps) =
+            dependencies::order_steps(release_steps, resulting_draft.view()).into_iter().unzip();
+        let baseline = baseline::capture(self.before, &release, &release_plan, draft.now_ns());
+        record_needs(&mut release, &release_plan, &baseline);
         supersede_latest(draft, stack);
-        history::write_data(draft, &history::plan_key(stack), &plan.encode_to_vec())?;
+        history::write_data(draft, &history::plan_key(stack), &release_plan.encode_to_vec())?;
         history::write_data(draft, &history::baseline_key(stack), &baseline.encode_to_vec())?;
         let (number, mut monitor) = (release.number, Monitor::new(&release, 0, true));
         store_with_document(draft, release, &self.request.document)?;
@@ -70,24 +73,28 @@ impl Start<'_> {
     }
 
     /// Applies all changes to a trial draft, and returns the resulting state.
-    fn try_changes(&self, mut trial: Draft, peers: &BTreeSet<String>) -> Result<Draft, Error> {
+    fn try_changes(&self, mut trial_draft: Draft, peer_services: &BTreeSet<String>) -> Result<Draft, Error> {
         if let Some(change) = self.changes.iter().duplicates_by(|change| &change.spec.annotations.name).next() {
             return Err(Error::bad_argument(format!(
                 "the release lists service {} twice",
                 change.spec.annotations.name
             )));
         }
-        self.changes.iter().filter(|it| it.action == ReleaseAction::Remove).for_each(|it| trial.remove_service(&it.id));
+        self.changes
+            .iter()
+            .filter(|it| it.action == ReleaseAction::Remove)
+            .for_each(|it| trial_draft.remove_service(&it.id));
         for ServiceChange { id, action, spec } in &self.changes {
-            let step = match action {
+            let step_description = match action {
                 ReleaseAction::Create => "create service",
                 ReleaseAction::Update => "update service",
                 ReleaseAction::Keep | ReleaseAction::Remove => continue,
             };
-            let service = self.validator.with_spec(trial.view(), id, spec.clone(), peers);
-            trial.put_service(service.map_err(|error| step_error(step, &spec.annotations.name, &error))?);
+            let service = self.validator.with_spec(trial_draft.view(), id, spec.clone(), peer_services);
+            trial_draft
+                .put_service(service.map_err(|error| step_error(step_description, &spec.annotations.name, &error))?);
         }
-        Ok(trial)
+        Ok(trial_draft)
     }
 
     /// Marks the spec of each existing service that has never had a task as allowed to run, so that the release does not hold it back. An
@@ -100,27 +107,29 @@ impl Start<'_> {
         }
     }
 
-    fn plan_step(&self, change: &ServiceChange, view: &View, outcome: &View) -> (ReleaseService, ReleaseStep) {
-        let current = live_service(view, &change.id);
-        let mut step = ReleaseStep::default();
+    fn plan_step(&self, change: &ServiceChange, view: &View, resulting_view: &View) -> (ReleaseService, ReleaseStep) {
+        let current_service = live_service(view, &change.id);
+        let mut release_step = ReleaseStep::default();
         let mut entry = ReleaseService {
             name: change.spec.annotations.name.clone(),
             service_id: change.id.clone(),
             ..ReleaseService::default()
         };
-        if let Some(service) = live_service(outcome, &change.id) {
+        if let Some(service) = live_service(resulting_view, &change.id) {
             entry = new_entry(&service, ReleaseStage::Waiting);
-            step.conditions.clone_from(&service.spec.after);
+            release_step.conditions.clone_from(&service.spec.after);
             if change.action != ReleaseAction::Keep {
-                step.spec = Some(specs::following_current_versions(view, service.spec.clone()).into());
-                step.planned_fingerprint = current.as_ref().map(|it| specs::fingerprint(&it.spec)).unwrap_or_default();
-                step.keeps_replicas = current.as_ref().is_some_and(|it| it.spec.mode == service.spec.mode);
+                release_step.spec = Some(specs::following_current_versions(view, service.spec.clone()).into());
+                release_step.planned_fingerprint =
+                    current_service.as_ref().map(|it| specs::fingerprint(&it.spec)).unwrap_or_default();
+                release_step.keeps_replicas =
+                    current_service.as_ref().is_some_and(|it| it.spec.mode == service.spec.mode);
             }
         }
         entry.set_action(change.action);
-        entry.spec_version = current.map_or(0, |service| service.spec_version);
+        entry.spec_version = current_service.map_or(0, |service| service.spec_version);
         entry.message = "waits for the other services of the release".to_owned();
-        (entry, step)
+        (entry, release_step)
     }
 
     /// The other services that got a new version of one of the release's secrets or configs.
@@ -185,14 +194,15 @@ impl Start<'_> {
 
 /// Why the service's stored spec is not one that a rollback should return to.
 fn unproven_spec(view: &View, service: &Service, now_ns: i64) -> Option<ReleaseFailure> {
-    let is_held = super::is_held(view, service) && view.tasks_of_service(&service.id).next().is_some();
-    let cause = if !service.spec.mode.is_job() && (is_held || view.admission(service) == AdmissionState::Withheld) {
-        "it was waiting for a dependency"
-    } else if view.has_failed_update(service, now_ns) {
-        "its update had failed"
-    } else {
-        return None;
-    };
+    let has_waiting_tasks = super::is_held(view, service) && view.tasks_of_service(&service.id).next().is_some();
+    let cause =
+        if !service.spec.mode.is_job() && (has_waiting_tasks || view.admission(service) == AdmissionState::Withheld) {
+            "it was waiting for a dependency"
+        } else if view.has_failed_update(service, now_ns) {
+            "its update had failed"
+        } else {
+            return None;
+        };
     Some(ReleaseFailure {
         kind: ReleaseFailureKind::Paused.into(),
         service: service.name().to_owned(),
@@ -215,9 +225,9 @@ fn new_entry(service: &Service, stage: ReleaseStage) -> ReleaseService {
 }
 
 fn store_with_document(draft: &mut Draft, mut release: Release, document: &[u8]) -> Result<(), Error> {
-    let mut content = specs::hash(document);
-    content.extend(release.blobs.iter().flat_map(Message::encode_to_vec));
-    release.content_digest = specs::hash(&content);
+    let mut content_hash = specs::hash(document);
+    content_hash.extend(release.blobs.iter().flat_map(Message::encode_to_vec));
+    release.content_digest = specs::hash(&content_hash);
     history::write_data(draft, &release_key(&release.stack, release.number), document)?;
     history::put_release(draft, release);
     Ok(())
@@ -227,8 +237,9 @@ fn store_with_document(draft: &mut Draft, mut release: Release, document: &[u8])
 fn record_needs(release: &mut Release, plan: &ReleasePlan, baseline: &ReleaseBaseline) {
     let saved = || baseline.services.iter().filter_map(|saved| Some(baseline::saved_service(saved, None)?.spec));
     let pending_specs = plan.steps.iter().filter_map(|step| step.spec.clone()).map(ServiceSpec::from);
-    let blobs = saved().chain(pending_specs).flat_map(specs::needed_blobs).chain(baseline.blobs.iter().cloned());
-    release.needed_blobs = blobs.unique_by(|blob| (blob.id.clone(), blob.version)).collect();
+    let needed_versions =
+        saved().chain(pending_specs).flat_map(specs::needed_blobs).chain(baseline.blobs.iter().cloned());
+    release.needed_blobs = needed_versions.unique_by(|blob| (blob.id.clone(), blob.version)).collect();
     let images =
         |spec: ServiceSpec| specs::mounted_images(&spec).chain([spec.task.container.image.clone()]).collect_vec();
     release.baseline_images = saved().flat_map(images).unique().collect();
@@ -237,8 +248,8 @@ fn record_needs(release: &mut Release, plan: &ReleasePlan, baseline: &ReleaseBas
 fn supersede_latest(draft: &mut Draft, stack: &str) {
     if let Some(mut release) = draft.view().latest_release(stack).filter(|latest| is_active(latest)).cloned() {
         let has_failed = release.state() == ReleaseState::Running && release.failure.is_some();
-        let state = if has_failed { ReleaseState::Failed } else { ReleaseState::Superseded };
-        history::end_release(&mut release, state, draft.now_ns());
+        let final_state = if has_failed { ReleaseState::Failed } else { ReleaseState::Superseded };
+        history::end_release(&mut release, final_state, draft.now_ns());
         history::put_release(draft, release);
     }
 }

@@ -24,7 +24,7 @@ const RECOVERY_MARGIN_NS: i64 = 10 * SECOND_NS;
 /// Time for a node to report that it cannot change a running container.
 const IN_PLACE_REPORT_NS: i64 = 3 * SECOND_NS;
 
-/// The state of a service at one moment.
+/// Whether a service has converged, is progressing, is stalled or has failed at one moment.
 #[derive(Debug, Clone)]
 pub(crate) struct Verdict {
     pub check: ServiceCheck,
@@ -32,27 +32,28 @@ pub(crate) struct Verdict {
     pub recheck_at_ns: Option<i64>,
 }
 
-/// Judges a service. A rollback that began after the spec version `applied_version` is a failure once it has ended.
+/// Checks whether a service has converged. A rollback that began after the spec version `applied_version` counts as a failure once it has
+/// ended.
 pub(crate) fn check_service(view: &View, service: &Service, applied_version: u64, now_ns: i64) -> Verdict {
-    let mut judge = Judge::new(view, service, now_ns);
-    let Finding { outcome, kind, cause, task } = judge.judge_service(applied_version);
-    let detail = ReleaseFailure {
+    let mut convergence_checker = Judge::new(view, service, now_ns);
+    let Finding { outcome, kind, cause, task } = convergence_checker.judge_service(applied_version);
+    let failure_detail = ReleaseFailure {
         kind: kind.into(),
         service: service.name().to_owned(),
         service_id: service.id.to_string(),
         task_id: task.map(|task| task.id.to_string()).unwrap_or_default(),
         cause,
     };
-    let (service_id, progress) = (service.id.to_string(), judge.settled as u64);
-    let check = ServiceCheck {
+    let (service_id, progress) = (service.id.to_string(), convergence_checker.settled as u64);
+    let service_check = ServiceCheck {
         service_id,
         outcome: outcome.into(),
-        detail: Some(detail),
+        detail: Some(failure_detail),
         progress,
         is_spec_withheld: view.admission(service) == AdmissionState::Withheld,
         is_run_skipped: view.is_job_run_skipped(service),
     };
-    Verdict { check, recheck_at_ns: judge.recheck_at_ns }
+    Verdict { check: service_check, recheck_at_ns: convergence_checker.recheck_at_ns }
 }
 
 /// Like [`check_service`], but a wait for dependencies is a stall if none of them is making progress.
@@ -61,26 +62,29 @@ pub(crate) fn check_with_dependencies(view: &View, service: &Service, applied_ve
     if verdict.check.outcome() != ServiceOutcome::WaitingForDependency {
         return verdict;
     }
-    let (mut pending, mut visited, mut blocker) = (Vec::from_iter(&service.spec.after), BTreeSet::new(), None);
-    while let Some(dependency) = pending.pop() {
-        let Some(other) = view.existing_service(&dependency.service).filter(|it| visited.insert(&it.id)) else {
+    let (mut pending_dependencies, mut visited_ids, mut blocking_failure) =
+        (Vec::from_iter(&service.spec.after), BTreeSet::new(), None);
+    while let Some(dependency) = pending_dependencies.pop() {
+        let Some(required_service) = view.existing_service(&dependency.service).filter(|it| visited_ids.insert(&it.id))
+        else {
             continue;
         };
-        let Verdict { check, recheck_at_ns } = check_service(view, other, other.spec_version, now_ns);
+        let Verdict { check, recheck_at_ns } =
+            check_service(view, required_service, required_service.spec_version, now_ns);
         verdict.recheck_at_ns = verdict.recheck_at_ns.into_iter().chain(recheck_at_ns).min();
         verdict.check.progress += check.progress;
         match check.outcome() {
             ServiceOutcome::Working | ServiceOutcome::Canary => return verdict,
-            ServiceOutcome::Converged if other.spec.schedule.is_some() => return verdict,
+            ServiceOutcome::Converged if required_service.spec.schedule.is_some() => return verdict,
             ServiceOutcome::Converged => {}
-            ServiceOutcome::WaitingForDependency => pending.extend(&other.spec.after),
-            ServiceOutcome::Stalled | ServiceOutcome::Failed => blocker = check.detail,
+            ServiceOutcome::WaitingForDependency => pending_dependencies.extend(&required_service.spec.after),
+            ServiceOutcome::Stalled | ServiceOutcome::Failed => blocking_failure = check.detail,
         }
     }
     verdict.check.set_outcome(ServiceOutcome::Stalled);
-    if let (Some(detail), Some(blocker)) = (&mut verdict.check.detail, blocker) {
-        detail.cause = format!("{}; service {}: {}", detail.cause, blocker.service, blocker.cause);
-        detail.task_id = blocker.task_id;
+    if let (Some(detail), Some(blocking_failure)) = (&mut verdict.check.detail, blocking_failure) {
+        detail.cause = format!("{}; service {}: {}", detail.cause, blocking_failure.service, blocking_failure.cause);
+        detail.task_id = blocking_failure.task_id;
     }
     verdict
 }
@@ -90,7 +94,7 @@ struct Finding<'a> {
     outcome: ServiceOutcome,
     kind: ReleaseFailureKind,
     cause: String,
-    /// The task whose log shows the cause.
+    /// The task whose log shows why the service has not converged.
     task: Option<&'a Task>,
 }
 
@@ -115,7 +119,7 @@ struct Judge<'a> {
     /// The tasks of each slot that exited by themselves.
     exited: BTreeMap<TaskSlot, Vec<&'a Task>>,
     now_ns: i64,
-    /// The number of slots that have reached their goal.
+    /// The number of task slots whose task is stable, or has ended and gets no replacement.
     settled: usize,
     recheck_at_ns: Option<i64>,
 }
@@ -223,17 +227,17 @@ impl<'a> Judge<'a> {
         if let Some(finding) = self.judge_slots(tasks.values().copied()) {
             return finding;
         }
-        let incomplete: Vec<&Task> = tasks.values().copied().filter(|task| !task.has_completed()).collect();
+        let incomplete_tasks: Vec<&Task> = tasks.values().copied().filter(|task| !task.has_completed()).collect();
         // In a global job, a task that was merely stopped has not failed, because its node gets a new task.
-        let failed_task = incomplete.iter().copied().find(|task| task.slot > 0 || task.has_exited());
+        let failed_task = incomplete_tasks.iter().copied().find(|task| task.slot > 0 || task.has_exited());
         match (self.has_all_slots(&tasks), failed_task) {
             (true, Some(task)) => {
-                let (incomplete_count, total_count, reason) = (incomplete.len(), tasks.len(), task.end_reason());
+                let (incomplete_count, total_count, reason) = (incomplete_tasks.len(), tasks.len(), task.end_reason());
                 let cause =
                     format!("the job failed: {incomplete_count} out of {total_count} tasks did not complete: {reason}");
                 Finding::failed(ReleaseFailureKind::JobFailed, cause, Some(task))
             }
-            (true, None) if incomplete.is_empty() => Finding::converged(),
+            (true, None) if incomplete_tasks.is_empty() => Finding::converged(),
             _ => self.judge_missing_tasks(),
         }
     }
@@ -272,19 +276,19 @@ impl<'a> Judge<'a> {
         Finding::new(outcome, cause, None)
     }
 
-    /// Judges the current task of each slot; `None` if all are settled. The worst slot gives the cause.
+    /// Checks the current task of each slot; `None` if all have converged. The slot in the worst state gives the reported cause.
     fn judge_slots(&mut self, tasks: impl Iterator<Item = &'a Task>) -> Option<Finding<'a>> {
-        let mut findings = Vec::new();
+        let mut slot_findings = Vec::new();
         for task in tasks {
             match self.is_settled(task) {
                 true => self.settled += 1,
-                false => findings.push(self.judge_task(task)),
+                false => slot_findings.push(self.judge_task(task)),
             }
         }
         // A stopping task counts as progress, because it may hold resources that a new task needs.
-        let is_working = findings.iter().any(|finding| finding.outcome == ServiceOutcome::Working)
+        let is_working = slot_findings.iter().any(|finding| finding.outcome == ServiceOutcome::Working)
             || self.all_tasks().any(|task| !task.is_desired_to_run() && task_may_still_run(self.view, task));
-        let worst_finding = findings.into_iter().min_by_key(|finding| {
+        let worst_finding = slot_findings.into_iter().min_by_key(|finding| {
             let state = finding.task.filter(|task| !task.has_exited()).map(Task::state);
             (finding.outcome != ServiceOutcome::Stalled, state)
         })?;
@@ -295,7 +299,7 @@ impl<'a> Judge<'a> {
     fn is_settled(&mut self, task: &'a Task) -> bool {
         let service = self.service;
         if service.spec.mode.is_job() {
-            // A retry is created in the commit that gives up the failed task.
+            // A replacement task is created in the same commit that marks the failed task as no longer desired to run.
             return task.has_completed() || !task.is_desired_to_run();
         }
         if !task.is_running_as_desired() {
@@ -324,9 +328,9 @@ impl<'a> Judge<'a> {
             return Finding::new(ServiceOutcome::WaitingForDependency, &task.waits_for, None);
         }
         if task.state() < TaskState::Running && !error.is_empty() {
-            let is_working = waits_for_volume_operation(self.view, task);
+            let awaits_volume_operation = waits_for_volume_operation(self.view, task);
             return Finding::new(
-                if is_working { ServiceOutcome::Working } else { ServiceOutcome::Stalled },
+                if awaits_volume_operation { ServiceOutcome::Working } else { ServiceOutcome::Stalled },
                 error,
                 None,
             );
@@ -381,11 +385,11 @@ impl<'a> Judge<'a> {
     /// Whether a period is over; if not, schedules a check for its end. A start far in the future comes from a wrong
     /// clock, and is not waited for.
     fn has_elapsed(&mut self, since_ns: i64, period_ns: i64) -> bool {
-        let is_over = self.now_ns.saturating_sub(since_ns).saturating_abs() >= period_ns;
-        if !is_over {
+        let period_elapsed = self.now_ns.saturating_sub(since_ns).saturating_abs() >= period_ns;
+        if !period_elapsed {
             self.recheck_at_ns = self.recheck_at_ns.into_iter().chain([since_ns.saturating_add(period_ns)]).min();
         }
-        is_over
+        period_elapsed
     }
 }
 

@@ -58,7 +58,7 @@ fn crash_after(world: &mut World, seconds: i64) {
 }
 
 #[test]
-fn verdict_is_converged_for_healthy_services_of_every_mode() {
+fn convergence_check_passes_for_healthy_services_of_every_mode() {
     let mut one_shot = replicated(1, "app");
     one_shot.task.restart = Some(on_failure());
     for (spec, behavior) in [
@@ -74,7 +74,7 @@ fn verdict_is_converged_for_healthy_services_of_every_mode() {
 }
 
 #[test]
-fn verdict_is_stalled_and_names_a_task_when_new_service_keeps_failing() {
+fn convergence_check_reports_a_stall_and_a_task_when_a_new_service_keeps_failing() {
     for behavior in [Fate::Fails, Fate::FailsToStart, Fate::IsRejected, Fate::Completes] {
         let (outcome, detail) = wait(&mut world_with(replicated(2, "app"), behavior));
         assert_eq!(outcome, ServiceOutcome::Stalled, "{behavior:?}");
@@ -83,7 +83,7 @@ fn verdict_is_stalled_and_names_a_task_when_new_service_keeps_failing() {
 }
 
 #[test]
-fn verdict_is_stalled_when_no_node_meets_the_constraints() {
+fn convergence_check_reports_a_stall_when_no_node_meets_the_constraints() {
     for mode in [Mode::Replicated(1), Mode::Global, Mode::GlobalJob] {
         let mut spec = ServiceSpec { mode, ..job(on_failure()) };
         spec.task.placement.constraints = vec!["node.labels.gpu==yes".into()];
@@ -93,7 +93,7 @@ fn verdict_is_stalled_when_no_node_meets_the_constraints() {
 }
 
 #[test]
-fn verdict_is_not_stalled_for_slow_start_long_job_or_update_delay() {
+fn convergence_check_reports_no_stall_for_a_slow_start_a_long_job_or_an_update_delay() {
     assert_eq!(wait(&mut world_with(replicated(1, "app"), Fate::NeverReady)).0, ServiceOutcome::Working);
     assert_eq!(wait(&mut world_with(job(on_failure()), Fate::Runs)).0, ServiceOutcome::Working);
     let update = Some(UpdateConfig { parallelism: 1, delay_ns: 300 * SECOND, ..UpdateConfig::default() });
@@ -105,7 +105,7 @@ fn verdict_is_not_stalled_for_slow_start_long_job_or_update_delay() {
 }
 
 #[test]
-fn verdict_is_not_stalled_for_slow_job_retries_or_long_run_after_retries() {
+fn convergence_check_reports_no_stall_for_a_job_that_recovers_after_retries() {
     let slow = RestartPolicy { delay_ns: Some(200 * SECOND), ..on_failure() };
     for (policy, fixed_at, behavior, expected) in [
         (slow, 300, Fate::Completes, ServiceOutcome::Converged),
@@ -121,7 +121,7 @@ fn verdict_is_not_stalled_for_slow_job_retries_or_long_run_after_retries() {
 }
 
 #[test]
-fn verdict_is_stalled_for_endless_job_retries_even_with_long_attempts() {
+fn convergence_check_reports_a_stall_for_endless_job_retries_even_with_long_attempts() {
     for seconds in [0, 100] {
         let mut world = world_with(job(on_failure()), Fate::Runs);
         assert_eq!(wait_with(&mut world, |world, _| crash_after(world, seconds)).0, ServiceOutcome::Stalled);
@@ -129,7 +129,7 @@ fn verdict_is_stalled_for_endless_job_retries_even_with_long_attempts() {
 }
 
 #[test]
-fn verdict_stays_stalled_when_crash_loop_outlasts_monitor_period() {
+fn convergence_check_reports_a_stall_when_tasks_keep_crashing_after_the_monitor_period() {
     let mut world = world_with(replicated(1, "app"), Fate::Runs);
     for _ in 0..60 {
         crash_after(&mut world, 10);
@@ -140,7 +140,7 @@ fn verdict_stays_stalled_when_crash_loop_outlasts_monitor_period() {
 }
 
 #[test]
-fn verdict_is_failed_when_restart_attempts_are_exhausted() {
+fn convergence_check_fails_when_restart_attempts_are_exhausted() {
     let limited = job(RestartPolicy { max_attempts: 8, delay_ns: Some(60 * SECOND), ..on_failure() });
     let once = ServiceSpec { mode: Mode::Replicated(1), ..job(RestartPolicy { max_attempts: 1, ..on_failure() }) };
     for (spec, kind) in [(limited, ReleaseFailureKind::JobFailed), (once, ReleaseFailureKind::TasksFailed)] {
@@ -150,7 +150,7 @@ fn verdict_is_failed_when_restart_attempts_are_exhausted() {
 }
 
 #[test]
-fn verdict_reports_bad_update_for_every_failure_action_and_order() {
+fn convergence_check_reports_a_failed_update_for_every_failure_action_and_order() {
     for (failure_action, kind) in [
         (UpdateFailureAction::Pause, ReleaseFailureKind::Paused),
         (UpdateFailureAction::Rollback, ReleaseFailureKind::RolledBack),
@@ -174,7 +174,7 @@ fn verdict_reports_bad_update_for_every_failure_action_and_order() {
 }
 
 #[test]
-fn verdict_on_waiting_service_is_stalled_only_if_its_dependency_stalls() {
+fn convergence_check_reports_a_waiting_service_as_stalled_only_if_its_dependency_stalls() {
     for (behavior, expected) in
         [(Fate::NeverReady, ServiceOutcome::Working), (Fate::IsRejected, ServiceOutcome::Stalled)]
     {

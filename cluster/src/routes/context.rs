@@ -74,7 +74,7 @@ fn has_fallback_certificate(view: &View) -> bool {
 }
 
 fn acme_hosts(certificates: &Table<String, RouteCertificate>) -> impl Iterator<Item = String> {
-    let issued =
+    let acme_certificates =
         certificates.values().filter(|it| !it.issuer.is_empty() && !it.issuer.starts_with(RouteAuthority::INTERNAL));
-    issued.map(|certificate| certificate.id.clone())
+    acme_certificates.map(|certificate| certificate.id.clone())
 }

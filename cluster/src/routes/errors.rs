@@ -20,25 +20,25 @@ pub(crate) fn configuration_errors(view: &View, route: &Route) -> impl Iterator<
     route.error.clone().into_iter().chain(secret_errors)
 }
 
-/// How many tasks take a target's requests, or why none does.
+/// How many tasks accept requests for a route's target, or why none does.
 pub(crate) fn count_backends(view: &View, target: &Target) -> Result<u32, String> {
     let service = view.services().get(target.service_id.as_str()).ok_or("its service was removed")?;
     let (name, port) = (service.name(), u32::from(target.port));
     if let Some(reason) = service.spec.unroutable_reason() {
         return Err(format!("service {name}: {reason}"));
     }
-    let (mut running, mut on_current_nodes, mut serving) = (0, 0, 0);
+    let (mut running_count, mut current_node_tasks, mut serving_count) = (0, 0, 0);
     for task in view.tasks_of_service(&service.id).filter(|task| task.is_running_as_desired() && !task.status.draining)
     {
         let Some(node) = view.node_of(task).filter(|node| !node.is_down()) else { continue };
-        running += 1;
+        running_count += 1;
         if node.supports_routes() {
-            on_current_nodes += 1;
-            serving += u32::from(serving_port(service, task, port).is_some());
+            current_node_tasks += 1;
+            serving_count += u32::from(serving_port(service, task, port).is_some());
         }
     }
-    match (running, on_current_nodes, serving) {
-        (_, _, 1..) => Ok(serving),
+    match (running_count, current_node_tasks, serving_count) {
+        (_, _, 1..) => Ok(serving_count),
         _ if !view.has_ingress_network() => Err(NO_INGRESS_NETWORK.to_owned()),
         (0, ..) => Err(format!("no running task: see `skep service ps {name}`")),
         (_, 0, _) => Err(format!("the tasks of {name} run on nodes with an older release of skep: upgrade those")),

@@ -59,30 +59,34 @@ impl RouteResolver {
     fn resolve_services(&mut self, view: &View, services: Table<ServiceId, Service>) -> Arc<Resolved> {
         let has_same_setting = !self.cache.update_traefik(view);
         let has_same_context = !self.cache.update_certificates(view) && has_same_setting;
-        let standby = view.standby_services();
-        if has_same_context && self.standby == standby && self.services.ptr_eq(&services) {
+        let standby_ids = view.standby_services();
+        if has_same_context && self.standby == standby_ids && self.services.ptr_eq(&services) {
             return self.resolved.clone();
         }
         let count = self.declarations.len();
         self.declarations.retain(|id, _| services.get(id).is_some_and(|service| !service.pending_delete));
-        let mut has_changed = !has_same_context || self.declarations.len() != count || self.standby != standby;
-        self.standby = standby;
+        let mut has_changed = !has_same_context || self.declarations.len() != count || self.standby != standby_ids;
+        self.standby = standby_ids;
         for service in services.values().filter(|service| !service.pending_delete) {
             let cached_entry = self.declarations.get(&service.id);
-            if has_same_setting && cached_entry.is_some_and(|(old, _)| Arc::ptr_eq(old, service)) {
+            if has_same_setting && cached_entry.is_some_and(|(cached_service, _)| Arc::ptr_eq(cached_service, service))
+            {
                 continue;
             }
-            let declaration = parse_declaration(&service.id, &service.spec, self.cache.context.traefik.as_deref());
-            has_changed |=
-                cached_entry.is_none_or(|(old, parsed)| *parsed != declaration || age_order(old) != age_order(service));
-            self.declarations.insert(service.id.clone(), (service.clone(), declaration));
+            let route_declaration =
+                parse_declaration(&service.id, &service.spec, self.cache.context.traefik.as_deref());
+            has_changed |= cached_entry.is_none_or(|(cached_service, cached_declaration)| {
+                *cached_declaration != route_declaration || age_order(cached_service) != age_order(service)
+            });
+            self.declarations.insert(service.id.clone(), (service.clone(), route_declaration));
         }
         self.services = services;
         if has_changed {
             let mut sorted_entries: Vec<_> = self.declarations.values().collect();
             sorted_entries.sort_by_key(|(service, _)| (self.standby.contains(service.id.as_str()), age_order(service)));
-            let oldest_first: Vec<_> = sorted_entries.into_iter().map(|(_, declaration)| declaration).collect();
-            self.resolved = Arc::new(skep_routes::resolve_with(&oldest_first, &self.cache.context));
+            let sorted_declarations: Vec<_> =
+                sorted_entries.into_iter().map(|(_, route_declaration)| route_declaration).collect();
+            self.resolved = Arc::new(skep_routes::resolve_with(&sorted_declarations, &self.cache.context));
         }
         self.resolved.clone()
     }
@@ -95,14 +99,14 @@ fn age_order(service: &Service) -> (bool, i64) {
 
 /// Parses the routes of one spec.
 pub(crate) fn parse_declaration(id: &str, spec: &ServiceSpec, traefik: Option<&TraefikConfig>) -> Declaration {
-    let published = spec.endpoint.ports.iter().filter(|port| port.protocol == PortProtocol::Tcp);
+    let published_tcp_ports = spec.endpoint.ports.iter().filter(|port| port.protocol == PortProtocol::Tcp);
     let input = ServiceInput {
         id,
         name: &spec.annotations.name,
         aliases: spec.task.networks.iter().flat_map(|network| &network.aliases).map(String::as_str).collect(),
         labels: &spec.annotations.labels,
         routes: &spec.routes,
-        published_targets: published.filter_map(|port| port.target_port.try_into().ok()).unique().collect(),
+        published_targets: published_tcp_ports.filter_map(|port| port.target_port.try_into().ok()).unique().collect(),
     };
     Declaration::parse_with(&input, traefik)
 }
@@ -131,28 +135,28 @@ pub(crate) fn ports_to_open(view: &View, resolved: &Resolved, service: &Service)
 /// The container port on which a task receives the requests for one of its service's target ports. An outdated task receives them on the
 /// port to which its own spec sent the same routes. All routes of a target share their backends, so the result is `None` unless one port is
 /// right for all of those routes. A route must never reach a port that another route protected.
-pub(crate) fn serving_port(service: &Service, task: &Task, target: u32) -> Option<u32> {
+pub(crate) fn serving_port(service: &Service, task: &Task, target_port: u32) -> Option<u32> {
     let task_ports = task.endpoint.route_ports.as_slice();
     // The node is not passed to `is_dirty`, because the endpoint table is not rebuilt when a node's labels change.
-    if task_ports.iter().any(|old| old.port == target)
+    if task_ports.iter().any(|task_port| task_port.port == target_port)
         && (task_ports == service.route_ports() || !is_dirty(service, task, None))
     {
-        return Some(target);
+        return Some(target_port);
     }
     let (mut ports, mut has_new_route) = (BTreeSet::new(), false);
-    for desired in service.route_ports().iter().filter(|desired| desired.port == target) {
+    for desired in service.route_ports().iter().filter(|desired| desired.port == target_port) {
         // Traefik's routers can share a name and differ in their ports.
         let is_unchanged = task_ports.contains(desired);
         let mut same_route_ports = task_ports
             .iter()
-            .filter(|old| old.route == desired.route && (!is_unchanged || old.port == target))
+            .filter(|task_port| task_port.route == desired.route && (!is_unchanged || task_port.port == target_port))
             .peekable();
         has_new_route |= same_route_ports.peek().is_none();
-        ports.extend(same_route_ports.map(|old| old.port));
+        ports.extend(same_route_ports.map(|task_port| task_port.port));
     }
-    let was_public = |port: u32| task_ports.iter().any(|old| old.port == port && old.is_public);
+    let was_public = |port: u32| task_ports.iter().any(|task_port| task_port.port == port && task_port.is_public);
     match ports.into_iter().at_most_one().ok()? {
-        Some(port) => (port == target || !has_new_route || was_public(port)).then_some(port),
-        None => was_public(target).then_some(target),
+        Some(port) => (port == target_port || !has_new_route || was_public(port)).then_some(port),
+        None => was_public(target_port).then_some(target_port),
     }
 }

@@ -18,45 +18,46 @@ pub(crate) fn check_no_route_breaks(view: &View, resolve: impl FnOnce() -> [Arc<
     if !view.reads_traefik_labels() || view.enabled_proxy().is_none() {
         return Ok(());
     }
-    let [before, after] = resolve();
-    before.breakage_in(&after).map_or(Ok(()), |message| Err(Error::bad_argument(message)))
+    let [old_routes, new_routes] = resolve();
+    old_routes.breakage_in(&new_routes).map_or(Ok(()), |message| Err(Error::bad_argument(message)))
 }
 
-/// Finds the routes that the `new` configuration would expose or stop serving, and describes the effect on each.
-pub(crate) fn find_regressions(view: &View, new: &TraefikConfig) -> BTreeMap<String, String> {
-    let stored = view.record::<TraefikConfig>("");
-    let is_live = view.reads_traefik_labels() && view.enabled_proxy().is_some();
+/// Finds the routes that the `new_config` configuration would expose or stop serving, and describes the effect on each.
+pub(crate) fn find_regressions(view: &View, new_config: &TraefikConfig) -> BTreeMap<String, String> {
+    let stored_config = view.record::<TraefikConfig>("");
+    let serves_traefik_routes = view.reads_traefik_labels() && view.enabled_proxy().is_some();
     let mut regressions = BTreeMap::new();
-    if stored.is_none() && !is_live {
+    if stored_config.is_none() && !serves_traefik_routes {
         return regressions;
     }
-    let old = stored.cloned().unwrap_or_default();
-    let (before, after) = (resolve(view, &old), resolve(view, new));
-    let (before, after) = (served_routes(&before), served_routes(&after));
+    let old_config = stored_config.cloned().unwrap_or_default();
+    let (old_routes, new_routes) = (resolve(view, &old_config), resolve(view, new_config));
+    let (old_routes, new_routes) = (served_routes(&old_routes), served_routes(&new_routes));
     let mut add_regression = |(service, matcher, _): &Key<'_>, effect: &str| {
         // Pick the same effect for a route regardless of the order in which the tables are read.
         let recorded_effect = regressions.entry(format!("route {matcher} of {service}")).or_insert_with(String::new);
         *recorded_effect = effect.max(recorded_effect.as_str()).to_owned();
     };
-    for (key, route) in &before {
-        match after.get(key) {
+    for (key, route) in &old_routes {
+        match new_routes.get(key) {
             Some(new_route) if !new_route.protection().covers(&route.protection()) => {
                 add_regression(key, "its authentication or allow list would be removed or changed");
             }
             // Another route may take over the requests of a route that disappears. HTTP requests are merely redirected if HTTPS is still
             // served.
-            None if (is_live || !route.protection().is_empty())
-                && !after.contains_key(&(key.0, key.1.clone(), Schemes::Https)) =>
+            None if (serves_traefik_routes || !route.protection().is_empty())
+                && !new_routes.contains_key(&(key.0, key.1.clone(), Schemes::Https)) =>
             {
                 add_regression(key, "it would no longer be served");
             }
             _ => {}
         }
     }
-    let had_restrictions = !old.static_options.is_empty() && old.static_options != new.static_options
-        || old.dynamic_options.keys().any(|key| !new.dynamic_options.contains_key(key));
-    for key in after.keys().filter(|key| !before.contains_key(key)) {
-        if key.2 == Schemes::Http && before.contains_key(&(key.0, key.1.clone(), Schemes::Https)) {
+    let had_restrictions = !old_config.static_options.is_empty()
+        && old_config.static_options != new_config.static_options
+        || old_config.dynamic_options.keys().any(|key| !new_config.dynamic_options.contains_key(key));
+    for key in new_routes.keys().filter(|key| !old_routes.contains_key(key)) {
+        if key.2 == Schemes::Http && old_routes.contains_key(&(key.0, key.1.clone(), Schemes::Https)) {
             add_regression(key, "it would also be served over plain HTTP");
         } else if had_restrictions {
             add_regression(key, "it is hidden, redirected or refused now, and would be served");
@@ -78,17 +79,17 @@ type Key<'a> = (&'a str, Matcher, Schemes);
 
 /// The routes by which requests reach a task.
 fn served_routes(resolved: &Resolved) -> HashMap<Key<'_>, &Route> {
-    let mut served = HashMap::new();
+    let mut routes_by_key = HashMap::new();
     for service in &resolved.services {
         for route in service.routes.iter().filter(|route| route.error.is_none() && route.target.is_some()) {
-            let http =
+            let http_scheme =
                 (route.matcher.schemes != Schemes::Https && !route.redirects_to_https()).then_some(Schemes::Http);
-            let https = (route.matcher.schemes != Schemes::Http).then_some(Schemes::Https);
-            for scheme in http.into_iter().chain(https) {
+            let https_scheme = (route.matcher.schemes != Schemes::Http).then_some(Schemes::Https);
+            for scheme in http_scheme.into_iter().chain(https_scheme) {
                 let matcher = Matcher { schemes: Schemes::Both, ..route.matcher.clone() };
-                served.insert((service.service_name.as_str(), matcher, scheme), route);
+                routes_by_key.insert((service.service_name.as_str(), matcher, scheme), route);
             }
         }
     }
-    served
+    routes_by_key
 }

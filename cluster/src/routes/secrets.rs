@@ -24,12 +24,12 @@ pub(crate) enum SecretUse {
 
 /// The names of a route's secrets, with their uses.
 pub(crate) fn secret_uses(route: &Route) -> impl Iterator<Item = (&str, SecretUse)> {
-    let users = route.middlewares.iter().filter_map(|middleware| match middleware {
+    let basic_auth_secrets = route.middlewares.iter().filter_map(|middleware| match middleware {
         Middleware::BasicAuth(auth) => Some((auth.secret.as_deref()?, SecretUse::Users)),
         _ => None,
     });
-    let roots = route.target.as_ref().and_then(|target| target.tls.as_ref()?.ca_secret.as_deref());
-    users.chain(roots.map(|name| (name, SecretUse::Roots))).chain(match &route.tls {
+    let ca_secret = route.target.as_ref().and_then(|target| target.tls.as_ref()?.ca_secret.as_deref());
+    basic_auth_secrets.chain(ca_secret.map(|name| (name, SecretUse::Roots))).chain(match &route.tls {
         Tls::Secret(name) => Some((name.as_str(), SecretUse::Certificate(route.matcher.host.to_string()))),
         _ => None,
     })

@@ -10,40 +10,47 @@ use crate::store::View;
 /// Node IDs, by slot.
 pub(super) type SlotNodes<'a> = BTreeMap<u64, &'a str>;
 
-/// The nodes on which the service's new slots find data. Two slots get the same copy only if two slots have shared it before.
+/// The nodes on which the service's new slots find existing volume data. Two slots get the same volume copy only if two slots have shared
+/// it before.
 pub(super) fn nodes_with_existing_data<'a>(view: &'a View, service: &'a Service) -> SlotNodes<'a> {
     let mut nodes = SlotNodes::new();
     if !service.has_volume_affinity() {
         return nodes;
     }
     nodes.extend(service.volume_nodes.iter().map(|(slot, node)| (*slot, node.as_str())));
-    let mut candidates = BTreeMap::new();
+    let mut candidates_by_slot = BTreeMap::new();
     for task in view.tasks_of_service(&service.id).filter(|task| task.is_desired_to_run()) {
         if task.is_on_its_node() {
             nodes.insert(task.slot, task.node_id.as_str());
         } else if !nodes.contains_key(&task.slot) {
             let satisfies_constraints = task.spec.constraint_filter();
-            let is_admitted = |copy: &&VolumeCopy| view.node(&copy.node_id).is_some_and(&satisfies_constraints);
-            let used_before = view.copies_of_slot(task, None).into_iter().find(is_admitted);
-            let copies = inheritable_copies(view, service, task);
+            let is_on_eligible_node =
+                |volume_copy: &&VolumeCopy| view.node(&volume_copy.node_id).is_some_and(&satisfies_constraints);
+            let used_before = view.copies_of_slot(task, None).into_iter().find(is_on_eligible_node);
+            let volume_copies = inheritable_copies(view, service, task);
             // Prefer a volume copy that only this slot number has used, because another replica probably needs a copy that other slots have
             // used too.
             let find_same_slot_copy = || {
-                let matching = copies.iter().copied().filter(|it| it.parsed_slots().any(|(_, slot)| slot == task.slot));
-                matching.min_by_key(|copy| copy.parsed_slots().any(|(_, slot)| slot != task.slot))
+                let same_slot_copies = volume_copies
+                    .iter()
+                    .copied()
+                    .filter(|slot_copy| slot_copy.parsed_slots().any(|(_, slot)| slot == task.slot));
+                same_slot_copies.min_by_key(|volume_copy| volume_copy.parsed_slots().any(|(_, slot)| slot != task.slot))
             };
-            nodes.extend(used_before.or_else(find_same_slot_copy).map(|copy| (task.slot, copy.node_id.as_str())));
-            candidates.insert(task.slot, (task, copies));
+            nodes.extend(
+                used_before.or_else(find_same_slot_copy).map(|volume_copy| (task.slot, volume_copy.node_id.as_str())),
+            );
+            candidates_by_slot.insert(task.slot, (task, volume_copies));
         }
     }
     let mut assigned_nodes: BTreeSet<&str> = nodes.values().copied().collect();
-    for (slot, (task, copies)) in candidates {
-        let is_free = |copy: &&VolumeCopy| {
-            !assigned_nodes.contains(copy.node_id.as_str()) || !is_same_for_all_slots(task, &copy.name)
+    for (slot, (task, volume_copies)) in candidates_by_slot {
+        let is_free = |volume_copy: &&VolumeCopy| {
+            !assigned_nodes.contains(volume_copy.node_id.as_str()) || !is_same_for_all_slots(task, &volume_copy.name)
         };
-        if let Some(copy) = copies.into_iter().find(is_free).filter(|_| !nodes.contains_key(&slot)) {
-            nodes.insert(slot, &copy.node_id);
-            assigned_nodes.insert(&copy.node_id);
+        if let Some(volume_copy) = volume_copies.into_iter().find(is_free).filter(|_| !nodes.contains_key(&slot)) {
+            nodes.insert(slot, &volume_copy.node_id);
+            assigned_nodes.insert(&volume_copy.node_id);
         }
     }
     nodes
@@ -51,14 +58,14 @@ pub(super) fn nodes_with_existing_data<'a>(view: &'a View, service: &'a Service)
 
 /// The volume copies that a new slot may take over, best first. Writable volumes come before read-only ones.
 fn inheritable_copies<'a>(view: &'a View, service: &Service, task: &Task) -> Vec<&'a VolumeCopy> {
-    let (mut names, writable) = (task.volume_names(None), task.writable_volume_names(None));
-    names.sort_by_key(|name| !writable.contains(name));
+    let (mut names, writable_names) = (task.volume_names(None), task.writable_volume_names(None));
+    names.sort_by_key(|name| !writable_names.contains(name));
     let (mut free_copies, mut shared_copies) = (Vec::new(), Vec::new());
     for name in names {
-        let copies = current_copies(view, task, &name);
+        let volume_copies = current_copies(view, task, &name);
         let is_for_one_slot = service.replica_count() == 1 || !is_same_for_all_slots(task, &name);
-        shared_copies.extend(copies.first().copied().filter(|_| copies.len() == 1 && is_for_one_slot));
-        free_copies.extend(copies.into_iter().filter(|copy| is_free_for(view, copy, service)));
+        shared_copies.extend(volume_copies.first().copied().filter(|_| volume_copies.len() == 1 && is_for_one_slot));
+        free_copies.extend(volume_copies.into_iter().filter(|copy| is_free_for(view, copy, service)));
     }
     if free_copies.is_empty() { shared_copies } else { free_copies }
 }
@@ -72,27 +79,29 @@ fn is_free_for(view: &View, copy: &VolumeCopy, service: &Service) -> bool {
 /// took most recently is first.
 fn current_copies<'a>(view: &'a View, task: &Task, name: &str) -> Vec<&'a VolumeCopy> {
     let satisfies_constraints = task.spec.constraint_filter();
-    let mut copies = Vec::from_iter(view.copies_of_volume(name).filter(|copy| !view.is_superseded(copy)));
-    if copies.iter().any(|copy| !copy.slots.is_empty()) {
-        copies.retain(|copy| !copy.slots.is_empty());
+    let mut volume_copies = Vec::from_iter(view.copies_of_volume(name).filter(|copy| !view.is_superseded(copy)));
+    if volume_copies.iter().any(|copy| !copy.slots.is_empty()) {
+        volume_copies.retain(|copy| !copy.slots.is_empty());
     }
-    copies.retain(|copy| view.node(&copy.node_id).is_some_and(&satisfies_constraints));
-    copies.sort_by_key(|copy| Reverse(copy.meta.unwrap_or_default().version));
-    copies
+    volume_copies.retain(|copy| view.node(&copy.node_id).is_some_and(&satisfies_constraints));
+    volume_copies.sort_by_key(|copy| Reverse(copy.meta.unwrap_or_default().version));
+    volume_copies
 }
 
-/// Another volume copy that a slot could have taken over instead of `chosen`, if there are more such copies than replicas.
+/// Another volume copy that a slot could have taken over instead of `chosen_copy`, if there are more such copies than replicas.
 pub(super) fn rival_copy<'a>(
     view: &'a View,
     service: &Service,
     task: &Task,
-    chosen: &VolumeCopy,
+    chosen_copy: &VolumeCopy,
 ) -> Option<&'a VolumeCopy> {
-    let mut copies = current_copies(view, task, &chosen.name);
-    copies.retain(|copy| is_free_for(view, copy, service));
-    let slots = if is_same_for_all_slots(task, &chosen.name) { service.replica_count() } else { 1 };
-    let has_surplus = copies.len() as u64 > slots;
-    copies.into_iter().rfind(|copy| has_surplus && copy.id != chosen.id && view.recorded_users(copy).is_empty())
+    let mut volume_copies = current_copies(view, task, &chosen_copy.name);
+    volume_copies.retain(|copy| is_free_for(view, copy, service));
+    let slot_count = if is_same_for_all_slots(task, &chosen_copy.name) { service.replica_count() } else { 1 };
+    let has_surplus = volume_copies.len() as u64 > slot_count;
+    volume_copies
+        .into_iter()
+        .rfind(|copy| has_surplus && copy.id != chosen_copy.id && view.recorded_users(copy).is_empty())
 }
 
 /// Whether the other replicas of the task's service mount a volume of this name too.

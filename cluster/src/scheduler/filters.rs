@@ -54,7 +54,7 @@ pub(super) struct Filter {
 }
 
 impl Filter {
-    /// The requirements of `task`.
+    /// Builds the node filter from the placement requirements of `task`.
     pub(super) fn new(task: &Task, affinity_rules: &AffinityRules<'_>) -> Self {
         let placement = &task.spec.placement;
         let constraints = parse_stored_constraints(&placement.constraints);
@@ -112,8 +112,8 @@ impl Filter {
 
     /// The first feature of the task that the node's agent does not support.
     pub(super) fn unsupported_feature(&self, info: &NodeInfo) -> Option<&str> {
-        let level = usize::try_from(info.node.description.as_ref()?.level).ok()?;
-        self.left_out.get(level)?.as_deref()
+        let feature_level = usize::try_from(info.node.description.as_ref()?.level).ok()?;
+        self.left_out.get(feature_level)?.as_deref()
     }
 
     fn matches_platform(&self, info: &NodeInfo) -> bool {

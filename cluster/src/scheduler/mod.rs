@@ -73,47 +73,47 @@ impl Reconciler for Scheduler {
         self.survey.mark_changed_nodes_stale(self.reader.read_changes(view, now_ns));
         // Refresh the nodes even when no task is pending, so that the next task is not delayed by all the accumulated changes.
         let nodes = self.survey.refresh_stale_nodes(view, now_ns);
-        let groups = pending_task_groups(view);
-        if groups.is_empty() {
+        let task_groups = pending_task_groups(view);
+        if task_groups.is_empty() {
             return Decision::default();
         }
         let affinity_rules = AffinityRules::new(view);
         let (hint_source, used_nodes) = (self.hint_source.as_ref(), BTreeSet::new());
-        let mut pass =
+        let mut scheduling_pass =
             SchedulingPass { affinity_rules, nodes, hint_source, now_ns, used_nodes, decision: Decision::default() };
-        let has_unschedulable_tasks = groups.values().flatten().any(|task| !task.status.err.is_empty());
+        let has_unschedulable_tasks = task_groups.values().flatten().any(|task| !task.status.err.is_empty());
         let mut awaiting_successors =
             if has_unschedulable_tasks { find_tasks_awaiting_successors(view) } else { Vec::new() };
-        for ((priority, ..), tasks) in groups {
+        for ((priority, ..), tasks) in task_groups {
             if priority >= SchedulingPriority::Displaced {
-                pass.reserve_capacity_of(std::mem::take(&mut awaiting_successors));
+                scheduling_pass.reserve_capacity_of(std::mem::take(&mut awaiting_successors));
             }
             let Some(first_task) = tasks.first() else { continue };
-            let filter = Filter::new(first_task, &pass.affinity_rules);
+            let filter = Filter::new(first_task, &scheduling_pass.affinity_rules);
             let service = view.services().get(&first_task.service_id).map(AsRef::as_ref);
             let data_nodes = service.map(|service| nodes_with_existing_data(view, service)).unwrap_or_default();
             let (bound_tasks, mut unbound_tasks): (Vec<&Task>, Vec<&Task>) =
                 tasks.into_iter().partition(|task| required_node(view, service, task, &data_nodes).is_some());
             let moving_slots = OnceCell::new();
             for task in bound_tasks {
-                let fallback_node = pass
+                let fallback_node = scheduling_pass
                     .find_fallback_node(service, task, &filter, &moving_slots)
                     .filter(|_| !data_nodes.contains_key(&task.slot));
                 let node = fallback_node
                     .as_ref()
                     .map(NodeId::as_str)
                     .or_else(|| required_node(view, service, task, &data_nodes));
-                pass.assign_to_bound_node(task, node, &filter);
+                scheduling_pass.assign_to_bound_node(task, node, &filter);
             }
             if priority == SchedulingPriority::Succeeds {
-                awaiting_successors.extend(pass.defer_until_predecessor_stops(&mut unbound_tasks, &filter));
+                awaiting_successors.extend(scheduling_pass.defer_until_predecessor_stops(&mut unbound_tasks, &filter));
             }
-            let followers = service
+            let dependent_services = service
                 .filter(|_| matches!(priority, SchedulingPriority::Succeeds | SchedulingPriority::Displaced))
-                .map(|it| pass.affinity_rules.services_with_affinity_to(it));
-            pass.place_tasks(unbound_tasks, &filter, followers.unwrap_or_default());
+                .map(|it| scheduling_pass.affinity_rules.services_with_affinity_to(it));
+            scheduling_pass.place_tasks(unbound_tasks, &filter, dependent_services.unwrap_or_default());
         }
-        let SchedulingPass { used_nodes, decision, .. } = pass;
+        let SchedulingPass { used_nodes, decision, .. } = scheduling_pass;
         self.survey.mark_nodes_stale(used_nodes);
         decision
     }
@@ -131,7 +131,7 @@ enum SchedulingPriority {
 
 /// The pending tasks in groups of equivalent ones, in scheduling order.
 fn pending_task_groups(view: &View) -> BTreeMap<(SchedulingPriority, &ServiceId, u64), Vec<&Task>> {
-    let (mut groups, mut predecessors) = (BTreeMap::<_, Vec<&Task>>::new(), BTreeMap::new());
+    let (mut task_groups, mut predecessors) = (BTreeMap::<_, Vec<&Task>>::new(), BTreeMap::new());
     for task in view.unassigned_tasks().filter(|task| task.state() == TaskState::Pending && task.is_desired_to_run()) {
         let predecessors: &BTreeMap<TaskSlot, &Task> = predecessors.entry(&task.service_id).or_insert_with(|| {
             let previous_tasks = view
@@ -155,9 +155,9 @@ fn pending_task_groups(view: &View) -> BTreeMap<(SchedulingPriority, &ServiceId,
                 None => SchedulingPriority::None,
             },
         };
-        groups.entry((priority, &task.service_id, task.spec_version)).or_default().push(task);
+        task_groups.entry((priority, &task.service_id, task.spec_version)).or_default().push(task);
     }
-    groups
+    task_groups
 }
 
 /// The tasks whose replacements have been created and await address allocation.
@@ -175,7 +175,10 @@ fn find_tasks_awaiting_successors(view: &View) -> Vec<&Task> {
             .filter(|it| it.keeps_reservation_for_successor() && slots.contains(&it.task_slot()))
         {
             let key = (service, task.task_slot());
-            if last_task_by_slot.get(&key).is_none_or(|other| other.creation_order_key() < task.creation_order_key()) {
+            if last_task_by_slot
+                .get(&key)
+                .is_none_or(|latest_task| latest_task.creation_order_key() < task.creation_order_key())
+            {
                 last_task_by_slot.insert(key, task);
             }
         }
@@ -198,8 +201,8 @@ impl<'a> SchedulingPass<'a> {
     /// Reserves these tasks' capacity so that tasks placed later in this pass cannot use it.
     fn reserve_capacity_of(&mut self, tasks: Vec<&Task>) {
         for task in tasks {
-            let Some(info) = self.nodes.get_mut(&task.node_id) else { continue };
-            info.reserve_for_successor(task);
+            let Some(node_info) = self.nodes.get_mut(&task.node_id) else { continue };
+            node_info.reserve_for_successor(task);
             self.used_nodes.insert(task.node_id.clone());
         }
     }
@@ -209,19 +212,27 @@ impl<'a> SchedulingPass<'a> {
     fn defer_until_predecessor_stops(&self, tasks: &mut Vec<&Task>, filter: &Filter) -> Vec<&'a Task> {
         let may_be_deferred =
             |task: &Task| task.desired_state == TaskState::Ready && !task.spec.placement.spread.is_empty();
-        let slots: BTreeSet<u64> = tasks.iter().filter(|it| may_be_deferred(it)).map(|it| it.slot).collect();
-        if slots.is_empty() {
+        let deferrable_slots: BTreeSet<u64> = tasks
+            .iter()
+            .filter(|pending_task| may_be_deferred(pending_task))
+            .map(|pending_task| pending_task.slot)
+            .collect();
+        if deferrable_slots.is_empty() {
             return Vec::new();
         }
         let is_full = |info: &NodeInfo| {
             matches!(filter.reject_reason(info), Some(RejectReason::Resources | RejectReason::HostPort))
         };
-        let service_tasks = self.affinity_rules.view.tasks_of_service(&filter.service).map(|it| &**it);
-        let stopping_tasks =
-            service_tasks.filter(|it| !it.is_desired_to_run() && it.is_on_its_node() && slots.contains(&it.slot));
+        let service_tasks =
+            self.affinity_rules.view.tasks_of_service(&filter.service).map(|pending_task| &**pending_task);
+        let stopping_tasks = service_tasks.filter(|pending_task| {
+            !pending_task.is_desired_to_run()
+                && pending_task.is_on_its_node()
+                && deferrable_slots.contains(&pending_task.slot)
+        });
         let blocking_tasks: Vec<&Task> =
-            stopping_tasks.filter(|it| self.nodes.get(&it.node_id).is_some_and(is_full)).collect();
-        let blocked_slots: BTreeSet<u64> = blocking_tasks.iter().map(|it| it.slot).collect();
+            stopping_tasks.filter(|pending_task| self.nodes.get(&pending_task.node_id).is_some_and(is_full)).collect();
+        let blocked_slots: BTreeSet<u64> = blocking_tasks.iter().map(|pending_task| pending_task.slot).collect();
         tasks.retain(|task| !may_be_deferred(task) || !blocked_slots.contains(&task.slot));
         blocking_tasks
     }
@@ -237,9 +248,10 @@ impl<'a> SchedulingPass<'a> {
         moving_slots: &OnceCell<BTreeSet<u64>>,
     ) -> Option<NodeId> {
         let pinned_node = self.nodes.get(&task.preferred_node).filter(|_| task.node_id.is_empty())?;
-        let is_faulty = |info: &NodeInfo| info.has_repeated_service_failures(&task.service_id, task.spec_version);
+        let has_repeated_failures =
+            |info: &NodeInfo| info.has_repeated_service_failures(&task.service_id, task.spec_version);
         if service?.node_holding_slot_volumes(task.slot).is_some()
-            || filter.reject_reason(pinned_node).is_none() && !is_faulty(pinned_node)
+            || filter.reject_reason(pinned_node).is_none() && !has_repeated_failures(pinned_node)
         {
             return None;
         }
@@ -259,13 +271,13 @@ impl<'a> SchedulingPass<'a> {
             .values()
             .filter(|info| task.has_load_balancers_on(&info.node) && filter.reject_reason(info).is_none());
         let best_node = eligible_nodes
-            .min_by_key(|info| (is_faulty(info), info.service_task_count(&task.service_id), info.tasks))?;
+            .min_by_key(|info| (has_repeated_failures(info), info.service_task_count(&task.service_id), info.tasks))?;
         Some(best_node.node.id.clone())
     }
 
     /// Assigns a task whose node is predetermined (global, moving or with volumes), if it fits there.
     fn assign_to_bound_node(&mut self, task: &Task, node: Option<&str>, filter: &Filter) {
-        let Some(info) = node.and_then(|node| self.nodes.get_mut(node)) else {
+        let Some(node_info) = node.and_then(|node| self.nodes.get_mut(node)) else {
             return set_pending_reason(
                 task,
                 TaskReason::NoSuitableNode,
@@ -274,54 +286,56 @@ impl<'a> SchedulingPass<'a> {
                 &mut self.decision,
             );
         };
-        if let Some((reason, text)) = volumes::wait_reason(self.affinity_rules.view, task, &info.node) {
+        if let Some((reason, text)) = volumes::wait_reason(self.affinity_rules.view, task, &node_info.node) {
             // The task can run on no other node, so reserve its resources while it waits.
-            if filter.reject_reason(info).is_none() {
-                info.account_for_task(task);
-                self.used_nodes.insert(info.node.id.clone());
+            if filter.reject_reason(node_info).is_none() {
+                node_info.account_for_task(task);
+                self.used_nodes.insert(node_info.node.id.clone());
             }
             set_pending_reason(task, reason, &text, self.now_ns, &mut self.decision);
-        } else if filter.reject_reason(info).is_some() {
-            let mut reason = explain_unschedulable(filter, [&*info]);
+        } else if filter.reject_reason(node_info).is_some() {
+            let mut reason = explain_unschedulable(filter, [&*node_info]);
             if task.node_id.is_empty() && task.preferred_node.is_empty() {
-                reason = format!("its volumes are on {}: {reason}", info.node.hostname());
+                reason = format!("its volumes are on {}: {reason}", node_info.node.hostname());
             }
             set_pending_reason(task, TaskReason::NoSuitableNode, &reason, self.now_ns, &mut self.decision);
-        } else if let Some(assigned) = assign_task(self.affinity_rules.view, task, info, self.now_ns) {
-            info.account_for_task(&assigned);
-            self.used_nodes.insert(info.node.id.clone());
-            self.decision.push_action(update(assigned));
+        } else if let Some(assigned_task) = assign_task(self.affinity_rules.view, task, node_info, self.now_ns) {
+            node_info.account_for_task(&assigned_task);
+            self.used_nodes.insert(node_info.node.id.clone());
+            self.decision.push_action(update(assigned_task));
         }
     }
 
-    /// Assigns the tasks to nodes. `followers` are the services that were co-located with the tasks being replaced, so their tasks are no
+    /// Assigns the tasks to nodes. `dependent_services` are the services that were co-located with the tasks being replaced, so their tasks are no
     /// reason to prefer an emptier node.
-    fn place_tasks(&mut self, mut tasks: Vec<&Task>, filter: &Filter, followers: Vec<ServiceId>) {
+    fn place_tasks(&mut self, mut tasks: Vec<&Task>, filter: &Filter, dependent_services: Vec<ServiceId>) {
         let Some(first_task) = tasks.first() else { return };
         let hints = self.hint_source.map(|hints_for| hints_for(&first_task.spec.container.image)).unwrap_or_default();
         let mut preferences = build_ranking_preferences(&self.affinity_rules, first_task, hints);
-        preferences
-            .pulls
-            .extend((!followers.is_empty()).then_some(AffinityPreference { services: followers, weight: 1 }));
-        let mut queue = rank::NodeQueue::new(first_task, self.nodes, filter, preferences, tasks.len());
+        preferences.pulls.extend(
+            (!dependent_services.is_empty()).then_some(AffinityPreference { services: dependent_services, weight: 1 }),
+        );
+        let mut node_queue = rank::NodeQueue::new(first_task, self.nodes, filter, preferences, tasks.len());
         tasks.sort_by(|a, b| (a.slot, &a.id).cmp(&(b.slot, &b.id)));
         let mut reason = None;
         for task in tasks {
-            let Some(info) = queue.pop_eligible_node(self.nodes, filter) else {
+            let Some(node_info) = node_queue.pop_eligible_node(self.nodes, filter) else {
                 let reason = reason.get_or_insert_with(|| explain_unschedulable(filter, self.nodes.values()));
                 set_pending_reason(task, TaskReason::NoSuitableNode, reason, self.now_ns, &mut self.decision);
                 continue;
             };
-            if let Some((reason, text)) = volumes::wait_reason(self.affinity_rules.view, task, &info.node) {
-                queue.record_placement(info);
+            if let Some((reason, text)) = volumes::wait_reason(self.affinity_rules.view, task, &node_info.node) {
+                node_queue.record_placement(node_info);
                 set_pending_reason(task, reason, &text, self.now_ns, &mut self.decision);
                 continue;
             }
-            let Some(assigned) = assign_task(self.affinity_rules.view, task, info, self.now_ns) else { continue };
-            info.account_for_task(&assigned);
-            self.used_nodes.insert(info.node.id.clone());
-            queue.record_placement(info);
-            self.decision.push_action(update(assigned));
+            let Some(assigned_task) = assign_task(self.affinity_rules.view, task, node_info, self.now_ns) else {
+                continue;
+            };
+            node_info.account_for_task(&assigned_task);
+            self.used_nodes.insert(node_info.node.id.clone());
+            node_queue.record_placement(node_info);
+            self.decision.push_action(update(assigned_task));
         }
     }
 }
@@ -355,9 +369,9 @@ fn build_ranking_preferences(
 }
 
 fn assign_task(view: &View, task: &Task, info: &NodeInfo, now_ns: i64) -> Option<Task> {
-    let expectations = view.task_expectations(task, &info.node);
+    let volume_expectations = view.task_expectations(task, &info.node);
     let mut task = task.with_later_state(TaskState::Assigned, "scheduler assigned task to node", now_ns)?;
-    data_guard::attach_expectations(&mut task, &expectations);
+    data_guard::attach_expectations(&mut task, &volume_expectations);
     let assigned_resources = info.available.select_generic_resources(&task.spec.resources.reservations);
     let volume_warning = volumes::data_warning(view, &task, info);
     Some(Task {

@@ -16,7 +16,7 @@ pub(super) struct AffinityRules<'a> {
 pub(super) struct AffinityConstraint {
     /// The constraint as the user wrote it.
     pub text: String,
-    /// The matching services; any one of them counts.
+    /// The services that the affinity constraint matches; a task of any one of them counts.
     pub services: Vec<ServiceId>,
     /// True for affinity, false for anti-affinity.
     pub is_affinity: bool,
@@ -25,9 +25,9 @@ pub(super) struct AffinityConstraint {
 /// A preference for nodes that run a service, weighted in number of tasks.
 #[derive(Debug)]
 pub(super) struct AffinityPreference {
-    /// The matching services; any one of them counts.
+    /// The services that the affinity preference matches; a task of any one of them counts.
     pub services: Vec<ServiceId>,
-    /// A negative weight avoids such nodes.
+    /// The preference's weight. A negative weight avoids nodes that run the matching services.
     pub weight: i64,
 }
 
@@ -58,12 +58,12 @@ impl<'a> AffinityRules<'a> {
             affinity_constraints.push(AffinityConstraint { text: rule.text().to_owned(), services, is_affinity });
         }
         let Some(service) = self.view.services().get(&task.service_id) else { return affinity_constraints };
-        for (other, rule) in self.all.iter().filter(|(other, _)| other.id != service.id) {
+        for (other_service, rule) in self.all.iter().filter(|(other_service, _)| other_service.id != service.id) {
             if rule.service_affinity(service) == Some((true, false)) {
-                let text = format!("{} of service {}", rule.text(), other.name());
+                let text = format!("{} of service {}", rule.text(), other_service.name());
                 affinity_constraints.push(AffinityConstraint {
                     text,
-                    services: vec![other.id.clone()],
+                    services: vec![other_service.id.clone()],
                     is_affinity: false,
                 });
             }
@@ -75,22 +75,26 @@ impl<'a> AffinityRules<'a> {
     pub(super) fn services_with_affinity_to(&self, service: &Service) -> Vec<ServiceId> {
         let required_affinities =
             self.all.iter().filter(|(_, rule)| rule.service_affinity(service) == Some((true, true)));
-        let has_preference = |other: &&Service| {
-            let mut affinities = other.spec.task.placement.affinities.iter();
+        let has_preference = |other_service: &&Service| {
+            let mut affinities = other_service.spec.task.placement.affinities.iter();
             affinities.any(|affinity| affinity.weight > 0 && constraints::matches_service(service, &affinity.service))
         };
-        let related_services =
-            required_affinities.map(|(other, _)| *other).chain(self.live_services().filter(has_preference));
-        related_services.filter(|other| other.id != service.id).map(|other| other.id.clone()).collect()
+        let related_services = required_affinities
+            .map(|(other_service, _)| *other_service)
+            .chain(self.live_services().filter(has_preference));
+        related_services
+            .filter(|other_service| other_service.id != service.id)
+            .map(|other_service| other_service.id.clone())
+            .collect()
     }
 
     /// A task's weighted affinity preferences.
     pub(super) fn preferences_for(&self, task: &Task) -> Vec<AffinityPreference> {
         let to_preference = |affinity: &crate::model::Affinity| {
-            let matching =
+            let matching_services =
                 self.live_services().filter(|service| constraints::matches_service(service, &affinity.service));
             AffinityPreference {
-                services: matching.map(|service| service.id.clone()).collect(),
+                services: matching_services.map(|service| service.id.clone()).collect(),
                 weight: affinity.weight,
             }
         };

@@ -105,16 +105,16 @@ pub(crate) struct NodeInfoCache {
 impl NodeInfoCache {
     /// Marks the nodes that changed since the last call as stale.
     pub(super) fn mark_changed_nodes_stale(&mut self, changes: Option<ViewChanges>) {
-        self.stale = self.stale.take().zip(changes).map(|(mut stale, changes)| {
-            stale.extend(changes.nodes);
-            stale
+        self.stale = self.stale.take().zip(changes).map(|(mut stale_nodes, changes)| {
+            stale_nodes.extend(changes.nodes);
+            stale_nodes
         });
     }
 
     /// Marks these nodes as stale, because the assignments that were counted on them may not get committed.
     pub(super) fn mark_nodes_stale(&mut self, nodes: BTreeSet<NodeId>) {
-        if let Some(stale) = &mut self.stale {
-            stale.extend(nodes);
+        if let Some(stale_nodes) = &mut self.stale {
+            stale_nodes.extend(nodes);
         }
     }
 
@@ -122,11 +122,11 @@ impl NodeInfoCache {
     pub(super) fn refresh_stale_nodes(&mut self, view: &View, now_ns: i64) -> &mut BTreeMap<NodeId, NodeInfo> {
         match self.stale.replace(BTreeSet::new()) {
             None => self.nodes = collect_node_infos(view, now_ns),
-            Some(mut stale) => {
+            Some(mut stale_nodes) => {
                 // Failures expire over time, so nodes with failures are always refreshed.
                 let nodes_with_failures = self.nodes.values().filter(|info| !info.failures.is_empty());
-                stale.extend(nodes_with_failures.map(|info| info.node.id.clone()));
-                for id in stale {
+                stale_nodes.extend(nodes_with_failures.map(|info| info.node.id.clone()));
+                for id in stale_nodes {
                     match view.nodes().get(&id) {
                         Some(node) => self.nodes.insert(id, compute_node_info(view, node, now_ns)),
                         None => self.nodes.remove(&id),
@@ -144,10 +144,10 @@ pub(crate) fn collect_node_infos(view: &View, now_ns: i64) -> BTreeMap<NodeId, N
 }
 
 fn compute_node_info(view: &View, node: &Arc<Node>, now_ns: i64) -> NodeInfo {
-    let available = node.resources().map(FreeResources::from_total).unwrap_or_default();
+    let free_resources = node.resources().map(FreeResources::from_total).unwrap_or_default();
     let mut info = NodeInfo {
         node: node.clone(),
-        available,
+        available: free_resources,
         tasks: 0,
         by_service: HashMap::new(),
         leaving: BTreeMap::new(),
@@ -163,10 +163,10 @@ fn compute_node_info(view: &View, node: &Arc<Node>, now_ns: i64) -> NodeInfo {
         if task.state() > TaskState::Running && task.is_desired_to_run() && task.keeps_reservation_for_successor() {
             info.reserve_for_successor(task);
         }
-        let failed = matches!(task.state(), TaskState::Failed | TaskState::Rejected);
+        let has_failed = matches!(task.state(), TaskState::Failed | TaskState::Rejected);
         // Use the absolute difference, so that a failure which a wrong clock dated far in the future does not keep counting until that
         // date.
-        if failed && task.applied_at_ns().abs_diff(now_ns) < FAILURE_WINDOW_NS.unsigned_abs() {
+        if has_failed && task.applied_at_ns().abs_diff(now_ns) < FAILURE_WINDOW_NS.unsigned_abs() {
             *info.failures.entry((task.service_id.clone(), task.spec_version)).or_default() += 1;
         }
     }

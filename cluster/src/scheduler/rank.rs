@@ -21,7 +21,7 @@ type Score = (bool, i64, Reverse<i64>, usize, usize);
 type TieBreaker = (bool, u32);
 /// A queued node, ordered by score, then by tie breaker, then by node ID.
 type Candidate = (Score, TieBreaker, NodeId);
-/// How badly a task is placed: the number of its service's tasks in each of its branches, and its node's score.
+/// How badly a task is placed: the number of its service's tasks in each spread tree branch above its node, and its node's score.
 pub(super) type Imbalance = (Vec<usize>, Score);
 
 /// How nodes are compared for one group of tasks.
@@ -46,7 +46,7 @@ pub(super) struct NodeQueue<'a> {
 /// A branch of the spread tree: the nodes with equal values for the preceding preferences.
 #[derive(Default)]
 struct SpreadBranch {
-    /// The service's task count on these nodes.
+    /// The service's task count on the nodes of this spread tree branch.
     tasks: usize,
     /// Child branches, by the next preference's value.
     children: BTreeMap<String, SpreadBranch>,
@@ -57,14 +57,14 @@ struct SpreadBranch {
 }
 
 impl SpreadBranch {
-    /// Whether a node with this score may be among the `limit` best at the end of `path`.
+    /// Whether a node with this score may be among the `limit` best nodes in the spread tree leaf at `path`.
     fn may_rank_among_best(&self, path: &[String], score: &Score, limit: usize) -> bool {
         let leaf = path.iter().try_fold(self, |branch, value| branch.children.get(value));
-        let worst = leaf.filter(|leaf| leaf.nodes.len() >= limit).and_then(|leaf| leaf.nodes.last());
-        worst.is_none_or(|(worst, ..)| score <= worst)
+        let worst_queued = leaf.filter(|leaf| leaf.nodes.len() >= limit).and_then(|leaf| leaf.nodes.last());
+        worst_queued.is_none_or(|(worst_queued, ..)| score <= worst_queued)
     }
 
-    /// Counts a node's tasks, and queues it if it is among the `limit` best at the end of `path`.
+    /// Counts a node's tasks, and queues the node if it is among the `limit` best nodes in the spread tree leaf at `path`.
     fn add_node(&mut self, path: &[String], tasks: usize, node: Option<Candidate>, limit: usize) {
         self.tasks += tasks;
         let Some((value, remaining_path)) = path.split_first() else {
@@ -98,23 +98,29 @@ impl SpreadBranch {
         }
         let (tasks, value) = self.order.pop_first()?;
         let child = self.children.get_mut(&value)?;
-        let best = child.pop_best_node();
+        let best_candidate = child.pop_best_node();
         if !child.is_empty() {
             self.order.insert((tasks, value));
         }
-        best
+        best_candidate
     }
 
-    /// The best node that beats a task's current node. `path` leads to the current node, and `current` is its score without
+    /// The best node that beats a task's current node. `path` leads to the current node, and `current_candidate` is its score without
     /// that task.
-    fn find_better_node(&self, path: &[String], current: &Candidate) -> Option<&Candidate> {
+    fn find_better_node(&self, path: &[String], current_candidate: &Candidate) -> Option<&Candidate> {
         let Some((value, remaining_path)) = path.split_first() else {
-            return self.nodes.iter().find(|(.., id)| *id != current.2).filter(|(score, ..)| *score < current.0);
+            return self
+                .nodes
+                .iter()
+                .find(|(.., id)| *id != current_candidate.2)
+                .filter(|(score, ..)| *score < current_candidate.0);
         };
         let child = self.children.get(value)?;
-        match self.order.iter().find(|(_, other)| other != value) {
-            Some((tasks, other)) if tasks + 1 < child.tasks => self.children.get(other)?.best_node(),
-            _ => child.find_better_node(remaining_path, current),
+        match self.order.iter().find(|(_, other_value)| other_value != value) {
+            Some((task_count, other_value)) if task_count + 1 < child.tasks => {
+                self.children.get(other_value)?.best_node()
+            }
+            _ => child.find_better_node(remaining_path, current_candidate),
         }
     }
 
@@ -152,20 +158,22 @@ impl<'a> NodeQueue<'a> {
         queue
     }
 
-    /// The node's value of each preference.
+    /// The node's value for each spread preference, such as its zone label.
     fn spread_preference_values(&self, info: &NodeInfo) -> Vec<String> {
-        let levels = self.task.spec.placement.spread.iter();
-        levels.filter_map(|level| node_spread_attribute(&info.node, level).map(str::to_owned)).collect()
+        let spread_descriptors = self.task.spec.placement.spread.iter();
+        spread_descriptors
+            .filter_map(|descriptor| node_spread_attribute(&info.node, descriptor).map(str::to_owned))
+            .collect()
     }
 
     /// Builds the node's candidate as if it had the given number of this group's tasks removed.
-    fn build_candidate(&self, info: &NodeInfo, fewer: usize) -> Candidate {
-        let tasks = info.service_task_count(&self.task.service_id).saturating_sub(fewer);
-        self.candidate_with_score(info, self.score_node(info, tasks, fewer))
+    fn build_candidate(&self, info: &NodeInfo, removed_count: usize) -> Candidate {
+        let task_count = info.service_task_count(&self.task.service_id).saturating_sub(removed_count);
+        self.candidate_with_score(info, self.score_node(info, task_count, removed_count))
     }
 
-    /// Scores the node as if it ran `tasks` tasks of the group, which is its actual count minus `removed_count`.
-    fn score_node(&self, info: &NodeInfo, tasks: usize, removed_count: usize) -> Score {
+    /// Scores the node as if it ran `task_count` tasks of the group, which is its actual count minus `removed_count`.
+    fn score_node(&self, info: &NodeInfo, task_count: usize, removed_count: usize) -> Score {
         let this_service = &self.task.service_id;
         // Missing route support lowers the node's rank instead of excluding it, because a service can become a route's target without a
         // change of its spec, and must keep running.
@@ -173,28 +181,28 @@ impl<'a> NodeQueue<'a> {
         let is_penalized =
             lacks_route_support || info.has_repeated_service_failures(this_service, self.task.spec_version);
         let runs_on_node = |service: &ServiceId| {
-            if service == this_service { tasks > 0 } else { info.service_task_count(service) > 0 }
+            if service == this_service { task_count > 0 } else { info.service_task_count(service) > 0 }
         };
         let matching_affinities = self.taste.pulls.iter().filter(|affinity| affinity.services.iter().any(runs_on_node));
         let affinity: i64 = matching_affinities.map(|affinity| affinity.weight).sum();
         match &self.taste.packed_by {
-            Some(reserved) => {
-                let total = info.node.resources().map(FreeResources::from_total).unwrap_or_default();
+            Some(reservation) => {
+                let total_resources = info.node.resources().map(FreeResources::from_total).unwrap_or_default();
                 (
                     is_penalized,
                     affinity.saturating_neg(),
-                    Reverse(info.available.utilization_permille(&total, reserved, removed_count)),
+                    Reverse(info.available.utilization_permille(&total_resources, reservation, removed_count)),
                     0,
                     0,
                 )
             }
             None => {
-                let adjusted_count = i64::try_from(tasks).unwrap_or(i64::MAX).saturating_sub(affinity);
+                let adjusted_count = i64::try_from(task_count).unwrap_or(i64::MAX).saturating_sub(affinity);
                 (
                     is_penalized,
                     adjusted_count,
                     Reverse(-i64::from(self.taste.avoided.contains(&info.node.id))),
-                    tasks,
+                    task_count,
                     info.tasks.saturating_sub(removed_count),
                 )
             }
@@ -236,8 +244,8 @@ impl<'a> NodeQueue<'a> {
     /// A better node for one of this node's tasks, and that task's current imbalance.
     pub(super) fn find_better_node(&self, info: &NodeInfo) -> Option<(Imbalance, NodeId)> {
         let path = self.spread_preference_values(info);
-        let current = self.build_candidate(info, 1);
-        let (.., destination) = self.root.find_better_node(&path, &current)?;
-        Some(((self.root.task_counts_along_path(&path), current.0), destination.clone()))
+        let current_candidate = self.build_candidate(info, 1);
+        let (.., destination) = self.root.find_better_node(&path, &current_candidate)?;
+        Some(((self.root.task_counts_along_path(&path), current_candidate.0), destination.clone()))
     }
 }

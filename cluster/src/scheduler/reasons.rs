@@ -34,13 +34,13 @@ pub(super) fn explain_unschedulable<'n>(filter: &Filter, nodes: impl IntoIterato
 
 /// Strips a reason's nested parenthesized details, which change whenever a task starts or ends.
 pub(super) fn strip_reason_details(reason: &str) -> String {
-    let mut depth = 0_i32;
-    let is_outside = |c: &char| {
-        let previous_depth = depth;
-        depth += i32::from(*c == '(') - i32::from(*c == ')');
-        previous_depth.max(depth) < 2
+    let mut paren_depth = 0_i32;
+    let is_outside_details = |c: &char| {
+        let previous_depth = paren_depth;
+        paren_depth += i32::from(*c == '(') - i32::from(*c == ')');
+        previous_depth.max(paren_depth) < 2
     };
-    reason.chars().filter(is_outside).collect()
+    reason.chars().filter(is_outside_details).collect()
 }
 
 fn describe_reason(filter: &Filter, rejection: RejectReason, nodes: &[&NodeInfo]) -> String {
@@ -55,17 +55,21 @@ fn describe_reason(filter: &Filter, rejection: RejectReason, nodes: &[&NodeInfo]
             format!("insufficient resources on {node_count} ({})", describe_shortages(filter, nodes))
         }
         RejectReason::Constraint => {
-            let unmet = count_by_frequency(nodes.iter().flat_map(|info| filter.unmet_constraints(info)));
-            let unmet = unmet.into_iter().take(LISTED_MAX).map(|(text, count)| format!("{text} on {count}"));
-            format!("scheduling constraints not satisfied on {node_count} ({})", unmet.collect::<Vec<_>>().join(", "))
+            let unmet_summary = count_by_frequency(nodes.iter().flat_map(|info| filter.unmet_constraints(info)));
+            let unmet_summary =
+                unmet_summary.into_iter().take(LISTED_MAX).map(|(text, count)| format!("{text} on {count}"));
+            format!(
+                "scheduling constraints not satisfied on {node_count} ({})",
+                unmet_summary.collect::<Vec<_>>().join(", ")
+            )
         }
         RejectReason::Device => {
-            let missing = count_by_frequency(nodes.iter().flat_map(|info| filter.missing_devices(info)));
-            let missing = missing
+            let missing_summary = count_by_frequency(nodes.iter().flat_map(|info| filter.missing_devices(info)));
+            let missing_summary = missing_summary
                 .into_iter()
                 .take(LISTED_MAX)
                 .map(|(format_platform, count)| format!("{format_platform} on {count}"));
-            format!("devices missing on {node_count} ({})", missing.collect::<Vec<_>>().join(", "))
+            format!("devices missing on {node_count} ({})", missing_summary.collect::<Vec<_>>().join(", "))
         }
         RejectReason::Platform => {
             let format_platform = |platform: &Platform| format!("{}/{}", platform.os, platform.architecture);
@@ -73,13 +77,15 @@ fn describe_reason(filter: &Filter, rejection: RejectReason, nodes: &[&NodeInfo]
             format!("unsupported platform on {node_count} (the image is for {})", platforms.join(", "))
         }
         RejectReason::Release => {
-            let unsupported = count_by_frequency(nodes.iter().filter_map(|info| filter.unsupported_feature(info)));
-            let unsupported: Vec<&str> = unsupported.into_iter().map(|(feature, _)| feature).collect();
-            format!("outdated release of skep on {node_count} (without {})", unsupported.join(", "))
+            let unsupported_features =
+                count_by_frequency(nodes.iter().filter_map(|info| filter.unsupported_feature(info)));
+            let unsupported_features: Vec<&str> =
+                unsupported_features.into_iter().map(|(feature, _)| feature).collect();
+            format!("outdated release of skep on {node_count} (without {})", unsupported_features.join(", "))
         }
         RejectReason::HostPort => {
-            let is_taken = |port| nodes.iter().any(|info| info.host_ports.contains(port));
-            let used_ports = filter.host_ports.iter().filter(|port| is_taken(*port));
+            let is_port_taken = |port| nodes.iter().any(|info| info.host_ports.contains(port));
+            let used_ports = filter.host_ports.iter().filter(|port| is_port_taken(*port));
             let used_ports: Vec<String> = used_ports.map(|(_, port)| port.to_string()).collect();
             format!("host-mode port already in use on {node_count} ({})", used_ports.join(", "))
         }
@@ -113,18 +119,19 @@ fn unavailability_label(node: &Node) -> &'static str {
 fn describe_shortages(filter: &Filter, nodes: &[&NodeInfo]) -> String {
     let mut most_free: BTreeMap<ResourceKind, (i64, i64, &NodeInfo)> = BTreeMap::new();
     for info in nodes {
-        for (kind, needed) in info.available.find_resource_shortages(&filter.reserved) {
-            let free = info.available.free_amount(&kind);
-            let best = most_free.entry(kind).or_insert((needed, free, info));
-            if free > best.1 {
-                *best = (needed, free, info);
+        for (kind, needed_amount) in info.available.find_resource_shortages(&filter.reserved) {
+            let free_quantity = info.available.free_amount(&kind);
+            let best_entry = most_free.entry(kind).or_insert((needed_amount, free_quantity, info));
+            if free_quantity > best_entry.1 {
+                *best_entry = (needed_amount, free_quantity, info);
             }
         }
     }
-    let descriptions = most_free.into_iter().map(|(kind, (needed, free, info))| {
+    let descriptions = most_free.into_iter().map(|(kind, (needed_amount, free_quantity, info))| {
         let node = if info.node.hostname().is_empty() { &*info.node.id } else { info.node.hostname() };
-        let (needed, free) = (format_amount(&kind, needed), format_amount(&kind, free.max(0)));
-        format!("{}: needs {needed}, most free {free} on {node}", resource_name(&kind))
+        let (needed_amount, free_quantity) =
+            (format_amount(&kind, needed_amount), format_amount(&kind, free_quantity.max(0)));
+        format!("{}: needs {needed_amount}, most free {free_quantity} on {node}", resource_name(&kind))
     });
     descriptions.collect::<Vec<_>>().join("; ")
 }

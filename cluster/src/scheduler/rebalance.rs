@@ -48,8 +48,9 @@ impl Reconciler for Rebalancer {
                 }
                 // End the request, or its client would wait until a user resolves the paused update.
                 Phase::Paused if service.rebalance == Some(request) => {
-                    let completed = Rebalance { completed_at_ns: now_ns, ..request };
-                    decision.push_action(update(Service { rebalance: Some(completed), ..Service::clone(service) }));
+                    let completed_request = Rebalance { completed_at_ns: now_ns, ..request };
+                    decision
+                        .push_action(update(Service { rebalance: Some(completed_request), ..Service::clone(service) }));
                 }
                 // An update schedules the service's tasks again anyway.
                 Phase::Paused | Phase::Active { .. } => {}
@@ -61,10 +62,11 @@ impl Reconciler for Rebalancer {
 
 /// The request with future timestamps clamped to `now_ns`; `None` if it has none. Tasks moved for a request dated in
 /// the future would look older than it, and would not be monitored.
-fn clamp_request_timestamps(last: Rebalance, now_ns: i64) -> Option<Rebalance> {
-    let (requested_at_ns, completed_at_ns) = (last.requested_at_ns.min(now_ns), last.completed_at_ns.min(now_ns));
-    let now = Rebalance { requested_at_ns, completed_at_ns, ..last };
-    (now != last).then_some(now)
+fn clamp_request_timestamps(last_request: Rebalance, now_ns: i64) -> Option<Rebalance> {
+    let (requested_at_ns, completed_at_ns) =
+        (last_request.requested_at_ns.min(now_ns), last_request.completed_at_ns.min(now_ns));
+    let now = Rebalance { requested_at_ns, completed_at_ns, ..last_request };
+    (now != last_request).then_some(now)
 }
 
 /// The service's current rebalance request, if any.
@@ -96,8 +98,11 @@ fn task_monitor_deadlines(view: &View, service: &Service, request: &Rebalance, n
     let monitor_period_ns = service.spec.update.and_then(|config| config.monitor_ns).unwrap_or(MONITOR_DEFAULT_NS);
     let is_new = |task: &Task| task.meta.created_at_ns >= request.requested_at_ns || task.failures > 0;
     let tasks = view.tasks_of_service(&service.id).filter(|task| task.is_running_as_desired() && is_new(task));
-    let start_times = tasks.map(|task| task.status.running_at_ns).filter(|since| *since <= now_ns);
-    start_times.map(|since| since.saturating_add(monitor_period_ns)).filter(|until| *until > now_ns).collect()
+    let start_times = tasks.map(|task| task.status.running_at_ns).filter(|started_ns| *started_ns <= now_ns);
+    start_times
+        .map(|started_ns| started_ns.saturating_add(monitor_period_ns))
+        .filter(|deadline_ns| *deadline_ns > now_ns)
+        .collect()
 }
 
 /// Starts as many moves as the parallelism allows, or marks the request as complete.
@@ -109,21 +114,21 @@ fn advance_rebalance(
     now_ns: i64,
     decision: &mut Decision,
 ) {
-    let (mut staying, moving) = partition_staying_and_moving(view, service, &request);
-    for task in moving.iter().filter(|(_, has_arrived)| !has_arrived) {
+    let (mut staying_tasks, moving_tasks) = partition_staying_and_moving(view, service, &request);
+    for task in moving_tasks.iter().filter(|(_, has_arrived)| !has_arrived) {
         count_task_at_destination(nodes, task.0);
     }
     let mut monitor_deadlines = task_monitor_deadlines(view, service, &request, now_ns);
     let tasks = view.tasks_of_service(&service.id).map(AsRef::as_ref);
     if !may_move_tasks(service) || Task::should_stop_rebalance(tasks, request.requested_at_ns) {
-        staying.clear();
+        staying_tasks.clear();
         monitor_deadlines.clear();
     }
-    monitor_deadlines.iter().for_each(|until| decision.schedule_wakeup(*until));
+    monitor_deadlines.iter().for_each(|deadline_ns| decision.schedule_wakeup(*deadline_ns));
     let mut marked_tasks = Vec::new();
     let limit = usize::try_from(request.parallelism).unwrap_or(usize::MAX).clamp(1, TRANSACTION_ACTIONS_MAX - 1);
-    while moving.len() + monitor_deadlines.len() + marked_tasks.len() < limit {
-        let Some((task, destination)) = take_worst_placed_task(view, service, &mut staying, nodes) else { break };
+    while moving_tasks.len() + monitor_deadlines.len() + marked_tasks.len() < limit {
+        let Some((task, destination)) = take_worst_placed_task(view, service, &mut staying_tasks, nodes) else { break };
         let marked_task = Task { preferred_node: destination, ..task.clone() };
         if let Some(info) = nodes.get_mut(&task.node_id) {
             info.mark_task_leaving(task);
@@ -131,7 +136,7 @@ fn advance_rebalance(
         count_task_at_destination(nodes, &marked_task);
         marked_tasks.push(marked_task);
     }
-    let is_complete = moving.is_empty() && monitor_deadlines.is_empty() && marked_tasks.is_empty();
+    let is_complete = moving_tasks.is_empty() && monitor_deadlines.is_empty() && marked_tasks.is_empty();
     let has_stayed = |task: &&Arc<Task>| {
         task.is_running_as_desired()
             && task.preferred_node == task.node_id
@@ -146,7 +151,7 @@ fn advance_rebalance(
     if service.rebalance == Some(progress) {
         return;
     }
-    // Commit both in one transaction, or the count of moved tasks could stay wrong.
+    // Commit the rebalance progress and the task moves in one transaction, or the count of moved tasks could stay wrong.
     let mut actions = vec![update(Service { rebalance: Some(progress), ..service.clone() })];
     actions.extend(marked_tasks.into_iter().map(update));
     decision.changes.push(actions);
@@ -162,26 +167,28 @@ fn partition_staying_and_moving<'a>(
     service: &Service,
     request: &Rebalance,
 ) -> (ByNode<'a>, Vec<(&'a Task, bool)>) {
-    let mut slots: BTreeMap<TaskSlot, Vec<&Task>> = BTreeMap::new();
+    let mut tasks_by_slot: BTreeMap<TaskSlot, Vec<&Task>> = BTreeMap::new();
     for task in view.tasks_of_service(&service.id).filter(|task| task.is_desired_to_run()) {
-        slots.entry(task.task_slot()).or_default().push(task);
+        tasks_by_slot.entry(task.task_slot()).or_default().push(task);
     }
-    let mut staying = ByNode::new();
-    let mut moving = Vec::new();
-    for tasks in slots.into_values() {
+    let mut staying_tasks = ByNode::new();
+    let mut moving_tasks = Vec::new();
+    for tasks in tasks_by_slot.into_values() {
         if let Some(task) = tasks.iter().find(|task| task.is_moving_to_other_node()) {
-            moving
-                .push((*task, tasks.iter().any(|other| !other.is_moving_to_other_node() && !other.node_id.is_empty())));
+            moving_tasks.push((
+                *task,
+                tasks.iter().any(|slot_task| !slot_task.is_moving_to_other_node() && !slot_task.node_id.is_empty()),
+            ));
         } else if let [task] = tasks[..]
             && task.is_running_as_desired()
             && task.meta.created_at_ns < request.requested_at_ns
-            // A task that was marked after the request has already tried to move.
+            // A task that was marked for a move after the rebalance request has already tried to move.
             && (task.preferred_node.is_empty() || task.meta.updated_at_ns < request.requested_at_ns)
         {
-            staying.entry(&task.node_id).or_default().push(task);
+            staying_tasks.entry(&task.node_id).or_default().push(task);
         }
     }
-    (staying, moving)
+    (staying_tasks, moving_tasks)
 }
 
 /// Counts a task on its destination node.
@@ -195,40 +202,43 @@ fn count_task_at_destination(nodes: &mut BTreeMap<NodeId, NodeInfo>, task: &Task
 fn take_worst_placed_task<'a>(
     view: &View,
     service: &Service,
-    staying: &mut ByNode<'a>,
+    staying_tasks: &mut ByNode<'a>,
     nodes: &BTreeMap<NodeId, NodeInfo>,
 ) -> Option<(&'a Task, NodeId)> {
-    let first_task = *staying.values().flatten().next()?;
+    let first_task = *staying_tasks.values().flatten().next()?;
     // Rank the nodes as for a new task of the current spec.
     let template_task =
         Task { spec: service.spec.task.clone(), spec_version: service.spec_version, ..first_task.clone() };
-    let affinity = AffinityRules::new(view);
-    let filter = Filter::new(&template_task, &affinity);
+    let affinity_rules = AffinityRules::new(view);
+    let filter = Filter::new(&template_task, &affinity_rules);
     let queue = NodeQueue::new(
         &template_task,
         nodes,
         &filter,
-        build_ranking_preferences(&affinity, &template_task, PlacementHints::default()),
+        build_ranking_preferences(&affinity_rules, &template_task, PlacementHints::default()),
         nodes.len(),
     );
-    let dependent_services = affinity.services_with_affinity_to(service);
-    let improvable = staying.keys().filter_map(|from| {
-        let info = nodes.get(*from)?;
+    let dependent_services = affinity_rules.services_with_affinity_to(service);
+    let possible_moves = staying_tasks.keys().filter_map(|source_node| {
+        let info = nodes.get(*source_node)?;
         // Do not move the service's only task on a node that also runs services with affinity to it. That would strand them, and the task
         // would move away again once they had followed.
         let is_affinity_anchor =
             info.service_task_count(&service.id) == 1 && info.runs_any_service_of(&dependent_services);
-        let (imbalance, to) = queue.find_better_node(info).filter(|_| !is_affinity_anchor)?;
-        Some((imbalance, *from, to))
+        let (imbalance, target_node) = queue.find_better_node(info).filter(|_| !is_affinity_anchor)?;
+        Some((imbalance, *source_node, target_node))
     });
-    let violating_node =
-        staying.keys().find(|from| nodes.get(**from).is_some_and(|info| filter.violates_affinity(info)));
-    let (from, to) =
-        violating_node.copied().zip(queue.best_node()).or_else(|| improvable.max().map(|(_, from, to)| (from, to)))?;
-    let tasks = staying.get_mut(from)?;
+    let violating_node = staying_tasks
+        .keys()
+        .find(|source_node| nodes.get(**source_node).is_some_and(|info| filter.violates_affinity(info)));
+    let (source_node, target_node) = violating_node
+        .copied()
+        .zip(queue.best_node())
+        .or_else(|| possible_moves.max().map(|(_, source_node, target_node)| (source_node, target_node)))?;
+    let tasks = staying_tasks.get_mut(source_node)?;
     let task = tasks.pop()?;
     if tasks.is_empty() {
-        staying.remove(from);
+        staying_tasks.remove(source_node);
     }
-    Some((task, to))
+    Some((task, target_node))
 }

@@ -16,8 +16,8 @@ pub(super) fn wait_reason(view: &View, task: &Task, node: &Node) -> Option<(Task
     let id = node.id.as_str();
     let blocks_task = |operation: &&VolumeOperation| {
         let may_be_locked = operation.has_switched && operation.source == id || operation.failed_while_finalizing;
-        (may_be_locked && operation.cleanup_nodes.iter().any(|other| other == id)
-            || operation.holds_tasks() && operation.nodes().any(|other| other == id))
+        (may_be_locked && operation.cleanup_nodes.iter().any(|other_node_id| other_node_id == id)
+            || operation.holds_tasks() && operation.nodes().any(|other_node_id| other_node_id == id))
             && operation.has_any_volume(&names)
     };
     if let Some(operation) = view.operations().find(blocks_task) {
@@ -29,20 +29,21 @@ pub(super) fn wait_reason(view: &View, task: &Task, node: &Node) -> Option<(Task
         return Some((TaskReason::DataUnavailable, problem));
     }
     let service = view.services().get(&task.service_id).filter(|service| service.guards_data())?;
-    let is_pinned = service.node_holding_slot_volumes(task.slot).is_some();
-    let mut copies = view.copies_of_slot(task, Some(node));
+    let has_volume_node = service.node_holding_slot_volumes(task.slot).is_some();
+    let mut volume_copies = view.copies_of_slot(task, Some(node));
     // Also look up the volume copies by name, because a renamed service has no slot recorded on the copy that it takes over.
-    copies.extend(names.iter().filter_map(|name| view.volume_copy(name, id)).filter(|copy| !copy.slots.is_empty()));
-    let unavailable = copies.into_iter().find_map(|copy| {
+    volume_copies
+        .extend(names.iter().filter_map(|name| view.volume_copy(name, id)).filter(|copy| !copy.slots.is_empty()));
+    let unavailable_reason = volume_copies.into_iter().find_map(|copy| {
         let VolumeCopy { name, node_id, hostname, .. } = copy;
-        let has_rejoined = || view.find_rejoined_node(node_id).is_some_and(|rejoined| rejoined.id == node.id);
+        let has_rejoined = || view.find_rejoined_node(node_id).is_some_and(|rejoined_node| rejoined_node.id == node.id);
         if copy.is_unconfirmed && node_id == id || has_rejoined() {
             data_guard::describe(DataProblem::Missing, name, hostname)
         } else if task.slot != 0 && view.node(node_id).is_none() {
             // A service that was removed and created again starts afresh, with a warning.
             view.data_problem(copy).filter(|_| !view.volume_data(copy).is_some_and(|data| data.is_released))
         } else {
-            (is_pinned && view.volume_copy(name, id).is_none()).then(|| {
+            (has_volume_node && view.volume_copy(name, id).is_none()).then(|| {
                 let (target_host, accept_hint) = (node.hostname(), data_guard::accept_command(name, hostname));
                 format!(
                     "volume {name} is on {hostname}, and the task's other volumes are on {target_host}: run `skep volume move {name} \
@@ -51,7 +52,7 @@ pub(super) fn wait_reason(view: &View, task: &Task, node: &Node) -> Option<(Task
             })
         }
     });
-    unavailable.map(|text| (TaskReason::DataUnavailable, text)).or_else(|| {
+    unavailable_reason.map(|text| (TaskReason::DataUnavailable, text)).or_else(|| {
         let writer = earlier_writer(view, task, node)?.name();
         Some((TaskReason::PreviousTask, format!("waits until task {writer} has stopped writing to its volumes")))
     })
@@ -59,17 +60,23 @@ pub(super) fn wait_reason(view: &View, task: &Task, node: &Node) -> Option<(Task
 
 /// A stopping task that still writes to the task's volumes: of a removed service, or of its slot on a node that was down.
 fn earlier_writer<'a>(view: &'a View, task: &Task, node: &Node) -> Option<&'a Task> {
-    let precedes = |other: &Task| match view.services().get(&other.service_id).filter(|it| !it.pending_delete) {
+    let is_earlier_writer = |other_task: &Task| match view
+        .services()
+        .get(&other_task.service_id)
+        .filter(|other_service| !other_service.pending_delete)
+    {
         None => true,
         // Check only a task whose desired state is Running, because the orchestrator already holds back one whose desired state is Ready.
         Some(service) => {
-            (&service.id, other.slot, task.desired_state) == (&task.service_id, task.slot, TaskState::Running)
-                && !other.is_desired_to_run()
+            (&service.id, other_task.slot, task.desired_state) == (&task.service_id, task.slot, TaskState::Running)
+                && !other_task.is_desired_to_run()
         }
     };
-    let mut node_tasks =
-        view.tasks_of_node(&node.id).map(AsRef::as_ref).filter(|it: &&Task| it.is_on_its_node() && !node.is_down());
-    node_tasks.find(|other| precedes(other) && task.shares_writable_volume(other, Some(node)))
+    let mut node_tasks = view
+        .tasks_of_node(&node.id)
+        .map(AsRef::as_ref)
+        .filter(|other_service: &&Task| other_service.is_on_its_node() && !node.is_down());
+    node_tasks.find(|other_task| is_earlier_writer(other_task) && task.shares_writable_volume(other_task, Some(node)))
 }
 
 /// The nodes with a copy of the task's volumes that a restore or a move has replaced.
@@ -81,59 +88,64 @@ pub(super) fn nodes_with_superseded_copies<'a>(view: &'a View, task: &Task) -> V
 
 /// The warning for a task that starts on this node with other data than its slot had; empty if there is none.
 pub(super) fn data_warning(view: &View, task: &Task, info: &NodeInfo) -> String {
-    let warning = |name: &String| {
-        let changed = || view.changed_data_warning(view.volume_copy(name, &info.node.id)?);
+    let warning_for_volume = |name: &String| {
+        let changed_warning = || view.changed_data_warning(view.volume_copy(name, &info.node.id)?);
         left_behind_warning(view, task, &info.node, name)
-            .or_else(changed)
+            .or_else(changed_warning)
             .or_else(|| sharing_warning(view, task, info, name))
             .or_else(|| predecessor_warning(view, task, &info.node, name))
             .or_else(|| other_service_warning(view, task, &info.node, name))
             .or_else(|| ambiguous_copy_warning(view, task, &info.node, name))
             .or_else(|| earlier_run_warning(view, task, &info.node, name))
     };
-    task.volume_names(Some(&info.node)).iter().find_map(warning).unwrap_or_default()
+    task.volume_names(Some(&info.node)).iter().find_map(warning_for_volume).unwrap_or_default()
 }
 
 fn left_behind_warning(view: &View, task: &Task, node: &Node, name: &str) -> Option<String> {
     let service = view.services().get(&task.service_id).filter(|_| task.slot != 0)?;
-    let (slot, local) = (task.slot_name(), view.volume_copy(name, &node.id));
+    let (slot, local_copy) = (task.slot_name(), view.volume_copy(name, &node.id));
     let remote_copies =
         || view.copies_of_volume(name).filter(|copy| node.id != copy.node_id.as_str() && !view.is_superseded(copy));
     let unused_copies = || remote_copies().filter(|copy| view.recorded_users(copy).is_empty());
-    let fallback_copy = || match local {
+    let fallback_copy = || match local_copy {
         None => unused_copies().max_by_key(|copy| !copy.slots.is_empty()),
-        Some(local) if local.slots.contains(&slot) => None,
-        Some(local) => {
-            let current = unused_copies().find(|copy| local.slots.is_empty() && !copy.slots.is_empty());
-            current.or_else(|| rival_copy(view, service, task, local).filter(|_| !service.spec.mode.is_job()))
+        Some(local_copy) if local_copy.slots.contains(&slot) => None,
+        Some(local_copy) => {
+            let current_copy = unused_copies().find(|copy| local_copy.slots.is_empty() && !copy.slots.is_empty());
+            current_copy.or_else(|| rival_copy(view, service, task, local_copy).filter(|_| !service.spec.mode.is_job()))
         }
     };
     let previous_copy = remote_copies().find(|copy| copy.slots.contains(&slot)).or_else(fallback_copy)?;
-    let (from, to) = (&previous_copy.hostname, node.hostname());
+    let (previous_host, new_host) = (&previous_copy.hostname, node.hostname());
     let remedy = match view.node(&previous_copy.node_id) {
         Some(_) if view.is_known_loss(previous_copy) => {
             "it is missing there; use `skep volume restore` if there is a backup".to_owned()
         }
-        Some(_) => format!("`skep volume move {name} --from {from} --to {to} --replace` brings it here"),
+        Some(_) => format!("`skep volume move {name} --from {previous_host} --to {new_host} --replace` brings it here"),
         None => "that node was removed; use `skep volume restore` if there is a backup".to_owned(),
     };
-    let qualifier = if local.is_none() { "a new" } else { "a different" };
-    Some(format!("data left behind on {from}: started on {qualifier} volume {name}; {remedy}"))
+    let qualifier = if local_copy.is_none() { "a new" } else { "a different" };
+    Some(format!("data left behind on {previous_host}: started on {qualifier} volume {name}; {remedy}"))
 }
 
 /// The warning for a slot's first task on a volume if the same-numbered slot of a removed service used another copy. The task's service may
 /// be the removed service under a new name.
 fn predecessor_warning(view: &View, task: &Task, node: &Node, name: &str) -> Option<String> {
-    let local = view.volume_copy(name, &node.id);
-    if task.slot == 0 || task.job_iteration.is_some() || local.is_some_and(|it| it.slots.contains(&task.slot_name())) {
+    let local_copy = view.volume_copy(name, &node.id);
+    if task.slot == 0
+        || task.job_iteration.is_some()
+        || local_copy.is_some_and(|it| it.slots.contains(&task.slot_name()))
+    {
         return None;
     }
     let predecessor_slot = |copy: &VolumeCopy| {
-        let is_predecessor = |(user, slot): &(&str, u64)| *slot == task.slot && view.existing_service(user).is_none();
-        copy.parsed_slots().find(is_predecessor).map(|(user, slot)| format!("{user}.{slot}"))
+        let is_predecessor =
+            |(service_name, slot): &(&str, u64)| *slot == task.slot && view.existing_service(service_name).is_none();
+        copy.parsed_slots().find(is_predecessor).map(|(service_name, slot)| format!("{service_name}.{slot}"))
     };
     // Constraints distinguish services that are renamed at the same time.
-    let (meets_constraints, takes_over) = (task.spec.constraint_filter(), local.and_then(predecessor_slot).is_some());
+    let (meets_constraints, takes_over) =
+        (task.spec.constraint_filter(), local_copy.and_then(predecessor_slot).is_some());
     let is_candidate = |copy: &&VolumeCopy| {
         node.id != copy.node_id.as_str() && (!takes_over || view.node(&copy.node_id).is_none_or(&meets_constraints))
     };
@@ -148,8 +160,12 @@ fn predecessor_warning(view: &View, task: &Task, node: &Node, name: &str) -> Opt
 /// The warning for a task without volume affinity, such as a job that creates a dump, on a node that lacks another service's volume.
 fn other_service_warning(view: &View, task: &Task, node: &Node, name: &str) -> Option<String> {
     view.services().get(&task.service_id).filter(|service| !service.guards_data())?;
-    let owner =
-        |copy: &VolumeCopy| view.recorded_users(copy).into_iter().map(|(user, _)| user).find(|user| user.guards_data());
+    let owner = |copy: &VolumeCopy| {
+        view.recorded_users(copy)
+            .into_iter()
+            .map(|(using_service, _)| using_service)
+            .find(|using_service| using_service.guards_data())
+    };
     if view.volume_copy(name, &node.id).and_then(owner).is_some() {
         return None;
     }
@@ -181,8 +197,9 @@ fn earlier_run_warning(view: &View, task: &Task, node: &Node, name: &String) -> 
     if task.job_iteration.is_none() || task.slot == 0 || view.volume_copy(name, &node.id).is_some() {
         return None;
     }
-    let runs = view.tasks_of_service(&task.service_id).filter(|run| run.slot == task.slot && run.has_started());
-    let last_run = runs.max_by(|a, b| a.creation_order_key().cmp(&b.creation_order_key()))?;
+    let started_tasks =
+        view.tasks_of_service(&task.service_id).filter(|run| run.slot == task.slot && run.has_started());
+    let last_run = started_tasks.max_by(|a, b| a.creation_order_key().cmp(&b.creation_order_key()))?;
     (last_run.node_id != node.id && last_run.writable_volume_names(view.node_of(last_run)).contains(name)).then(|| {
         let host = view.node_name(&last_run.node_id);
         format!(
@@ -196,11 +213,11 @@ fn sharing_warning(view: &View, task: &Task, info: &NodeInfo, name: &String) -> 
     let service = view.services().get(&task.service_id).filter(|service| service.has_volume_affinity())?;
     let has_other_slot = info.service_task_count(&service.id) > 0
         || service.volume_nodes.values().any(|node| info.node.id == node.as_str());
-    let shares = has_other_slot
+    let shares_volume = has_other_slot
         && !service.volume_nodes.contains_key(&task.slot)
         && is_same_for_all_slots(task, name)
         && task.writable_volume_names(Some(&info.node)).contains(name);
-    shares.then(|| {
+    shares_volume.then(|| {
         format!(
             "shares volume {name} on {} with another replica; for separate data, use --replicas-max-per-node 1 or put \
              {{{{.Task.Slot}}}} in the volume's name",

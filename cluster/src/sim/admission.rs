@@ -73,7 +73,7 @@ fn assert_runs_only(world: &mut World, image: &str, count: usize) {
 }
 
 #[test]
-fn replacement_tasks_use_admitted_spec_while_migration_runs_or_has_failed() {
+fn replacement_tasks_use_the_old_spec_while_a_migration_job_runs_or_has_failed() {
     let orders = [UpdateOrder::StopFirst, UpdateOrder::StartFirst];
     for (level, order, migration) in itertools::iproduct!(LEVELS, orders, ["slow", "bad"]) {
         let world = &mut migrated(level, with_policy(replicated(2, "v1"), order, UpdateFailureAction::Continue));
@@ -103,7 +103,7 @@ fn replacement_tasks_use_admitted_spec_while_migration_runs_or_has_failed() {
 }
 
 #[test]
-fn a_global_service_keeps_its_nodes_and_fills_new_ones_with_the_admitted_spec() {
+fn global_service_runs_its_old_spec_on_old_and_new_nodes_after_a_failed_migration_job() {
     let world = &mut migrated(LEVEL, ServiceSpec { mode: Mode::Global, ..replicated(0, "v1") });
     deploy(world, "bad", "v2");
     world.update_service("app", |spec| spec.task.placement.constraints = vec!["node.id==node0".into()]).unwrap();
@@ -154,7 +154,7 @@ fn retried_dependency_job_does_not_abort_the_dependent_update() {
 }
 
 #[test]
-fn rolled_back_dependency_job_does_not_admit_the_dependent_update() {
+fn service_update_stays_blocked_when_its_dependency_job_is_rolled_back() {
     for migration in ["slow", "bad"] {
         let world = &mut migrated(LEVEL, replicated(1, "v1"));
         deploy(world, migration, "v2");
@@ -188,7 +188,7 @@ fn dependency_rollback_within_monitor_period_pauses_dependent_update() {
 }
 
 #[test]
-fn scaling_admitted_spec_does_not_wait_for_later_run_of_dependency_job() {
+fn scaling_a_running_service_does_not_wait_for_a_later_run_of_its_dependency_job() {
     let world = &mut migrated(LEVEL, replicated(1, "v1"));
     world.update_service("migrate", image("bad")).unwrap();
     for replicas in [2, 0, 1] {
@@ -201,7 +201,7 @@ fn scaling_admitted_spec_does_not_wait_for_later_run_of_dependency_job() {
 }
 
 #[test]
-fn service_scaled_to_zero_for_migration_starts_only_an_admitted_spec() {
+fn service_scaled_up_from_zero_starts_no_tasks_until_its_migration_job_succeeds() {
     for level in LEVELS {
         let world = &mut migrated(level, replicated(1, "v1"));
         world.update_service("app", scale(0)).unwrap();
@@ -218,7 +218,7 @@ fn service_scaled_to_zero_for_migration_starts_only_an_admitted_spec() {
 }
 
 #[test]
-fn cron_runs_use_admitted_spec_and_forced_run_waits_for_dependency() {
+fn cron_job_runs_its_old_spec_while_its_update_waits_for_a_dependency() {
     for level in LEVELS {
         let world = &mut migrated(level, cron("v1"));
         world.ticks(60);
@@ -244,7 +244,7 @@ fn cron_runs_use_admitted_spec_and_forced_run_waits_for_dependency() {
 }
 
 #[test]
-fn a_skipped_run_stops_the_job_and_counts_as_completed() {
+fn skipping_a_job_run_stops_its_tasks_and_satisfies_dependent_services() {
     for mode in [job("").mode, Mode::GlobalJob] {
         let world = &mut World::at_level(2, 0, LEVEL);
         world.add_service("migrate", ServiceSpec { mode, ..replicated(0, "slow") }).unwrap();
@@ -263,7 +263,7 @@ fn a_skipped_run_stops_the_job_and_counts_as_completed() {
 }
 
 #[test]
-fn a_slot_that_a_leader_of_0_2_left_waiting_gets_the_admitted_spec() {
+fn task_slot_left_waiting_by_a_0_2_leader_runs_the_spec_from_before_the_blocked_update() {
     let world = &mut migrated(RECORDS_SINCE - 1, replicated(1, "v1"));
     deploy(world, "slow", "v3");
     let mut service = Service::clone(&world.view.services()["app"]);

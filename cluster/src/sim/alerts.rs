@@ -297,7 +297,7 @@ fn single_short_outage_sends_no_alert_but_repeated_outages_do() {
 }
 
 #[test]
-fn elections_within_the_delay_do_not_suppress_an_alert() {
+fn leader_elections_during_the_alert_delay_do_not_suppress_the_alert() {
     let mut swarm = Swarm::new(0);
     swarm.world.cut("node1");
     for _ in 0..8 {
@@ -444,7 +444,7 @@ fn alert_webhook_retry_after_is_honored_up_to_an_hour() {
 }
 
 #[test]
-fn alert_silence_delays_opening_until_expiry_but_not_resolution() {
+fn alert_silence_postpones_the_firing_message_but_not_the_resolved_message() {
     let mut swarm = Swarm::new(0);
     swarm.add_pinned_service("db", "node1");
     swarm.run(10);

@@ -151,7 +151,7 @@ fn cron_history_of_one_keeps_several_failed_attempts_of_a_run() {
 }
 
 #[test]
-fn rollback_to_a_forced_spec_starts_no_cron_run() {
+fn cron_job_does_not_run_when_rolled_back_to_a_force_updated_spec() {
     let mut world = World::new(1, 0);
     world.set_fate("done", Fate::Completes);
     until_second(&mut world, 5);

@@ -31,7 +31,7 @@ fn tasks_wait_in_ready_state_for_service_dependency() {
 }
 
 #[test]
-fn completed_dependency_requires_all_job_completions() {
+fn service_that_depends_on_a_job_waits_for_all_of_its_completions() {
     let mut world = World::new(2, 0);
     let mode = Mode::ReplicatedJob(ReplicatedJob { max_concurrent: 1, total_completions: 2 });
     world.add_service("load", ServiceSpec { mode, ..replicated(0, "work") }).unwrap();
@@ -72,7 +72,7 @@ fn missing_dependency_blocks_updates_but_not_restarts() {
 }
 
 #[test]
-fn replacement_of_task_failed_while_waiting_also_waits_for_dependency() {
+fn replacement_of_a_rejected_task_still_waits_for_the_service_dependency() {
     let mut world = World::new(1, 0);
     world.set_fate("db", Fate::NeverReady);
     world.set_fate("x", Fate::IsRejected);

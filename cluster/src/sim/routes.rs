@@ -153,7 +153,7 @@ fn service_scaling_reuses_resolved_routes() {
 }
 
 #[test]
-fn forward_auth_target_pinned_to_older_node_runs_unrouted() {
+fn forward_auth_service_pinned_to_an_outdated_node_runs_but_has_no_proxy_backends() {
     let mut world = World::new(2, 0);
     world.change_node("node0", |node| node.description.as_mut().unwrap().level = 1);
     let mut spec = replicated(3, "x");
@@ -225,7 +225,7 @@ fn public_route_never_reaches_restricted_port_of_old_tasks() {
 }
 
 #[test]
-fn outdated_tasks_serve_through_added_routes_further_updates_and_rollbacks() {
+fn old_tasks_remain_proxy_backends_across_route_changes_and_rollbacks() {
     let mut world = started(routed(3, "a.localhost:80"));
     let mut directory = Directory::new(world.view.clone());
     update_with_canary(&mut world, "y", &["a.localhost:8080", "b.localhost:8080"]);

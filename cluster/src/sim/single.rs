@@ -47,7 +47,7 @@ impl Slots {
 }
 
 #[test]
-fn single_task_is_replaced_only_after_lost_node_lease_expires() {
+fn singleton_task_is_replaced_only_after_the_lease_of_its_lost_node_expires() {
     let mut world = World::new(2, 0);
     world.add_service("s", single(1)).unwrap();
     let mut slots = Slots::default();
@@ -90,7 +90,7 @@ fn recreated_single_service_waits_for_the_removed_services_task() {
 }
 
 #[test]
-fn enabling_single_waits_for_a_partitioned_node_unaware_of_it() {
+fn task_is_not_replaced_if_the_single_flag_was_set_while_its_node_was_partitioned() {
     let mut world = World::new(2, 0);
     let mut spec = single(1);
     spec.task.single = false;
@@ -111,7 +111,7 @@ fn enabling_single_waits_for_a_partitioned_node_unaware_of_it() {
 }
 
 #[test]
-fn enabling_single_waits_for_a_node_lost_before_acknowledging() {
+fn task_is_not_replaced_if_its_node_was_lost_before_acknowledging_the_single_flag() {
     let mut world = World::new(2, 0);
     let mut spec = single(1);
     spec.task.single = false;
@@ -175,7 +175,7 @@ fn backward_clock_jump_does_not_delay_single_task_replacement() {
 }
 
 #[test]
-fn single_task_wait_is_recomputed_after_a_clock_change() {
+fn replacement_delay_of_a_singleton_task_is_recomputed_after_a_clock_change() {
     let mut world = World::new(4, 0);
     let mut slots = Slots::default();
     world.add_service("s", single(2)).unwrap();
@@ -192,7 +192,7 @@ fn single_task_wait_is_recomputed_after_a_clock_change() {
 }
 
 #[test]
-fn self_fenced_single_task_restarts_under_on_failure_policy() {
+fn singleton_task_stopped_by_its_partitioned_node_restarts_under_on_failure_policy() {
     let mut world = World::new(1, 0);
     let mut spec = single(1);
     let condition = RestartCondition::OnFailure;
@@ -288,7 +288,7 @@ impl ManagerLink for Nowhere {
 }
 
 #[tokio::test]
-async fn restarted_agent_without_managers_stops_only_single_tasks() {
+async fn restarted_agent_without_managers_stops_only_singleton_tasks() {
     let state = tempfile::tempdir().unwrap();
     let (host, clock) = (Machine::new("alone"), ManualClock::starting_at(1_000_000_000_000));
     std::fs::create_dir(state.path().join("tasks")).unwrap();

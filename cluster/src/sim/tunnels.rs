@@ -46,7 +46,7 @@ async fn with_a_task() -> Swarm {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn tunnel_relays_bytes_both_ways_and_signals_to_the_container() {
+async fn tunnel_relays_bytes_in_both_directions_and_forwards_signals_to_the_container() {
     let swarm = with_a_task().await;
     let tunnel = enter(&swarm).await;
     let signals = tunnel.signals();

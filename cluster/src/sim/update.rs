@@ -222,7 +222,7 @@ fn automatic_rollback_omits_port_taken_by_another_service() {
 }
 
 #[test]
-fn rollback_that_omits_last_port_leaves_tasks_only_on_internal_network() {
+fn rollback_that_drops_the_last_published_port_detaches_tasks_from_the_ingress_network() {
     let mut world = World::new(3, 0);
     world.set_fate("bad", Fate::Fails);
     world.add_network("inner", false);
@@ -443,7 +443,7 @@ fn global_task_on_paused_node_is_updated_when_node_is_active() {
 }
 
 #[test]
-fn failed_update_does_not_spread_on_drain_or_resume() {
+fn failed_update_replaces_no_more_tasks_after_a_node_drain_or_when_resumed() {
     let mut world = World::new(3, 0);
     world.set_fate("bad", Fate::FailsToStart);
     world.add_service("s", ServiceSpec { mode: Mode::Global, ..replicated(0, "v1") }).unwrap();
@@ -478,7 +478,7 @@ fn changing_limits_retries_permanently_failed_task() {
 }
 
 #[test]
-fn node_eligible_only_under_failed_update_gets_no_global_task() {
+fn global_service_gets_no_task_on_a_node_that_only_its_failed_update_allows() {
     let mut world = World::new(3, 0);
     world.set_fate("bad", Fate::FailsToStart);
     let mut spec = ServiceSpec { mode: Mode::Global, ..replicated(0, "v1") };
@@ -517,7 +517,7 @@ fn node_paused_during_rollback_is_rolled_back_later() {
 }
 
 #[test]
-fn recovered_paused_update_becomes_next_rollback_target() {
+fn paused_update_whose_tasks_have_recovered_becomes_the_next_rollback_target() {
     let mut world = World::new(1, 0);
     world.add_service("s", replicated(1, "v1")).unwrap();
     world.ticks(6);
@@ -563,7 +563,7 @@ fn scaling_up_after_failed_update_uses_previous_spec() {
 }
 
 #[test]
-fn port_change_during_canary_survives_abort() {
+fn port_change_during_a_canary_update_is_kept_when_the_update_is_aborted() {
     let mut world = World::new(3, 0);
     let config = UpdateConfig { canary: 1, ..one_by_one() };
     world.add_service("s", with_update(published(replicated(3, "v1"), 8080), config)).unwrap();
@@ -578,7 +578,7 @@ fn port_change_during_canary_survives_abort() {
 }
 
 #[test]
-fn fully_failed_update_keeps_rollback_spec_through_other_changes() {
+fn rollback_spec_survives_label_limit_and_scale_changes_after_a_failed_update() {
     let changes: [fn(&mut ServiceSpec, i64); 3] = [
         |spec, iteration| _ = spec.annotations.labels.insert("round".into(), iteration.to_string()),
         |spec, iteration| spec.task.resources.limits.memory_bytes = (100 + iteration) << 20,
@@ -649,7 +649,7 @@ fn start_first_update_completes_after_new_tasks_node_is_lost() {
 }
 
 #[test]
-fn rolling_update_completes_without_node_with_read_only_disk() {
+fn rolling_update_completes_by_avoiding_a_node_whose_disk_is_read_only() {
     let mut world = World::new(2, 0);
     world.set_fate("v2", Fate::NeverReady);
     world.add_service("s", with_update(replicated(2, "v1"), one_by_one())).unwrap();
@@ -673,7 +673,7 @@ fn rolling_update_completes_without_node_with_read_only_disk() {
 }
 
 #[test]
-fn paused_updates_unstarted_task_does_not_block_rescheduling() {
+fn unstarted_task_of_a_paused_update_does_not_block_rescheduling_the_old_task() {
     let unschedulable: fn(&mut ServiceSpec) =
         |spec| spec.task.placement.constraints = vec!["node.hostname==none".into()];
     let drain: fn(&mut World, &str) = |world, node| world.set_availability(node, NodeAvailability::Drain).unwrap();

@@ -147,7 +147,7 @@ fn node_blocks_task_and_job_before_leader_detects_volume_loss() {
 }
 
 #[test]
-fn volume_gets_identity_after_upgrade_and_revert_is_detected_in_few_writes() {
+fn upgrade_assigns_volume_data_ids_in_two_writes_and_then_detects_a_reverted_disk() {
     let mut world = World::with_disks(3, 0);
     change_cluster(&mut world, |cluster| cluster.level = 2);
     deploy(&mut world, "s", stateful(3));
@@ -160,7 +160,7 @@ fn volume_gets_identity_after_upgrade_and_revert_is_detected_in_few_writes() {
 }
 
 #[test]
-fn task_without_affinity_starts_on_lost_volume_with_warning_and_new_data_id() {
+fn task_without_volume_affinity_starts_with_a_warning_after_its_volume_data_is_lost() {
     for (damage, _) in DAMAGES {
         let mut world = world_with(1, ServiceSpec { volume_affinity: false, ..stateful(1) });
         let original = data_ids(&mut world, "s");
@@ -248,7 +248,7 @@ fn recreated_service_gets_volume_loss_warning() {
 }
 
 #[test]
-fn renamed_service_leaving_shared_volume_copy_gets_warning() {
+fn renamed_service_gets_a_warning_when_it_starts_away_from_its_shared_volume() {
     let spec = ServiceSpec { volume_affinity: false, ..stateful(1) };
     let mut world = world_with(2, spec.clone());
     deploy(&mut world, "sidecar", stateful(1));
@@ -258,7 +258,7 @@ fn renamed_service_leaving_shared_volume_copy_gets_warning() {
 }
 
 #[test]
-fn slot_number_gap_neither_orphans_nor_shares_volume_copies() {
+fn recreated_service_reuses_each_volume_once_despite_a_gap_in_old_slot_numbers() {
     for name in ["s", "new"] {
         let mut world = world_with(3, stateful(3));
         world.cut("node1");
@@ -309,7 +309,7 @@ fn volume_copy_replaced_by_restore_is_unused_and_prunable() {
 }
 
 #[test]
-fn volume_move_source_revived_by_disk_revert_is_outdated() {
+fn source_of_a_moved_volume_counts_as_outdated_if_a_disk_revert_brings_it_back() {
     let mut world = world_with(2, stateful(1));
     let before = world.disk("node0").clone();
     switch(&mut world, VolumeOperationKind::Move, &["data"]);
@@ -323,7 +323,7 @@ fn volume_move_source_revived_by_disk_revert_is_outdated() {
 }
 
 #[test]
-fn task_gets_warning_on_node_without_other_services_volume() {
+fn task_gets_a_warning_if_another_service_has_the_same_volume_on_a_different_node() {
     for mode in [Mode::GlobalJob, Mode::Replicated(2)] {
         let mut world = world_with(2, stateful(1));
         deploy(&mut world, "dump", ServiceSpec { mode, volume_affinity: false, ..stateful(1) });
@@ -374,7 +374,7 @@ fn start_first_update_never_runs_two_writers_with_volume_affinity() {
 }
 
 #[test]
-fn scale_down_keeps_restarting_slot_with_original_volume() {
+fn scale_down_keeps_the_replica_with_the_original_volume_even_while_it_restarts() {
     let mut world = world_with(2, stateful(1));
     let original = data_ids(&mut world, "s");
     change(&mut world, scale(2));
@@ -385,7 +385,7 @@ fn scale_down_keeps_restarting_slot_with_original_volume() {
 }
 
 #[test]
-fn volume_probes_write_only_to_raise_generation_of_guarded_data_in_use() {
+fn periodic_volume_checks_write_to_the_store_only_for_running_tasks_with_volume_affinity() {
     // Four periods of 30 seconds.
     let writes = |world: &mut World| {
         let version = world.view.version();

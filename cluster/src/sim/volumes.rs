@@ -165,7 +165,7 @@ fn start_first_update_with_volume_affinity_ignores_spare_nodes() {
 }
 
 #[test]
-fn other_slots_cannot_displace_a_task_from_its_volumes_node() {
+fn new_replicas_cannot_displace_a_task_from_the_node_that_has_its_volume() {
     let mut world = world_of(1, 1);
     world.update_service("s", |spec| spec.task.placement.max_replicas_per_node = 1).unwrap();
     world.update_service("s", scale(2)).unwrap();

@@ -58,7 +58,7 @@ impl View {
         }
         let is_withheld = !service.spec.after.is_empty()
             && !service.has_rollback_status()
-            && service.previous_spec.as_ref().is_some_and(|previous| requires_replacement(previous, &service.spec))
+            && service.previous_spec.as_ref().is_some_and(|old_spec| requires_replacement(old_spec, &service.spec))
             && !self.has_started_current_spec(service);
         if is_withheld { AdmissionState::Withheld } else { AdmissionState::Admitted }
     }
@@ -69,23 +69,23 @@ impl View {
         if self.admission(service) != AdmissionState::Withheld {
             return Cow::Borrowed(service);
         }
-        let mut admitted = service.clone();
-        let previous = admitted.previous_spec.take().unwrap_or_default();
-        let spec = &mut admitted.spec;
-        (spec.task, spec.endpoint, spec.routes) = (previous.task, previous.endpoint, previous.routes);
-        (spec.annotations, spec.after) = (previous.annotations, previous.after);
-        admitted.spec_version = service.previous_spec_version;
-        admitted.update_status = Some(UpdateStatus { state: UpdateState::Paused, ..UpdateStatus::default() });
+        let mut effective_service = service.clone();
+        let old_spec = effective_service.previous_spec.take().unwrap_or_default();
+        let spec = &mut effective_service.spec;
+        (spec.task, spec.endpoint, spec.routes) = (old_spec.task, old_spec.endpoint, old_spec.routes);
+        (spec.annotations, spec.after) = (old_spec.annotations, old_spec.after);
+        effective_service.spec_version = service.previous_spec_version;
+        effective_service.update_status = Some(UpdateStatus { state: UpdateState::Paused, ..UpdateStatus::default() });
         // If a leader running skep 0.2.0 stored two updates that both had to wait, only the tasks still have the spec that is allowed to
         // run.
         if self.record::<Admission>(&service.id).is_none()
-            && self.admitted_tasks(service).all(|task| self.is_task_outdated(&admitted, task))
+            && self.admitted_tasks(service).all(|task| self.is_task_outdated(&effective_service, task))
             && let Some(task) = self.admitted_tasks(service).max_by_key(|task| task.spec_version)
-            && !admitted.spec.after.is_empty()
+            && !effective_service.spec.after.is_empty()
         {
-            (admitted.spec.task, admitted.spec_version) = (task.spec.clone(), task.spec_version);
+            (effective_service.spec.task, effective_service.spec_version) = (task.spec.clone(), task.spec_version);
         }
-        Cow::Owned(admitted)
+        Cow::Owned(effective_service)
     }
 
     /// The service's admission record, if it applies to the current spec or, for a one-time job, the current run.
@@ -110,9 +110,10 @@ impl View {
     fn has_started_current_spec(&self, service: &Service) -> bool {
         let is_current = |task: &Task| !self.is_task_outdated(service, task);
         // A leader running skep 0.2.0 started replacement tasks with the new spec although the update was waiting.
-        let is_held = |task: &Task| task.is_desired_to_run() && !task.waits_for.is_empty() && is_current(task);
+        let waits_for_dependency =
+            |task: &Task| task.is_desired_to_run() && !task.waits_for.is_empty() && is_current(task);
         let is_waiting = service.has_waiting_status()
-            || service.phase().is_active() && self.tasks_of_service(&service.id).any(|task| is_held(task));
+            || service.phase().is_active() && self.tasks_of_service(&service.id).any(|task| waits_for_dependency(task));
         let is_recent =
             |task: &Task| task.is_desired_to_run() || task.spec_version >= service.update_start_spec_version();
         !is_waiting && self.admitted_tasks(service).any(|task| is_recent(task) && is_current(task))
@@ -121,8 +122,8 @@ impl View {
     /// The action that admits the service's spec, and the current run of a one-time job. `None` if the managers do not all support records
     /// yet.
     pub(crate) fn admit_spec(&self, service: &Service) -> Option<StoreAction> {
-        let current = self.current_admission(service).filter(|_| service.is_one_time_job());
-        self.put_admission(service, current.copied().unwrap_or_default())
+        let job_admission = self.current_admission(service).filter(|_| service.is_one_time_job());
+        self.put_admission(service, job_admission.copied().unwrap_or_default())
     }
 
     /// The store action that allows a spec restored by a rollback to run. `None` if not all managers support `Admission` records yet.

@@ -33,12 +33,12 @@ impl View {
     }
 
     pub(crate) fn is_silenced(&self, problem: &Problem, now_ns: i64) -> bool {
-        let matches = |selector: &str, value: &str| selector.is_empty() || selector == value;
+        let selector_matches = |selector: &str, value: &str| selector.is_empty() || selector == value;
         self.active_silences(now_ns).any(|silence| {
-            matches(&silence.kind, &problem.kind)
-                && matches(&silence.stack, &problem.stack)
-                && matches(&silence.service_id, &problem.service_id)
-                && (matches(&silence.node_id, &problem.node_id) || silence.node_id == problem.caused_by_node)
+            selector_matches(&silence.kind, &problem.kind)
+                && selector_matches(&silence.stack, &problem.stack)
+                && selector_matches(&silence.service_id, &problem.service_id)
+                && (selector_matches(&silence.node_id, &problem.node_id) || silence.node_id == problem.caused_by_node)
         })
     }
 
@@ -50,8 +50,10 @@ impl View {
 
     /// The actions that pause the selected alert targets, so that a swarm that may be a copy of another does not send to the original's
     /// targets.
-    pub(crate) fn pause_alert_targets(&self, select: impl Fn(&AlertTarget) -> bool) -> Vec<StoreAction> {
-        let selected = self.alert_targets().filter(|target| select(target));
-        selected.map(|target| self.put_record(&target.id, AlertTarget { is_paused: true, ..target.clone() })).collect()
+    pub(crate) fn pause_alert_targets(&self, should_pause: impl Fn(&AlertTarget) -> bool) -> Vec<StoreAction> {
+        let selected_targets = self.alert_targets().filter(|target| should_pause(target));
+        selected_targets
+            .map(|target| self.put_record(&target.id, AlertTarget { is_paused: true, ..target.clone() }))
+            .collect()
     }
 }

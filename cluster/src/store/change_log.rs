@@ -44,8 +44,8 @@ impl<K> ChangeLog<K> {
 
     /// The keys changed after `version`, possibly with duplicates; `None` if they are no longer retained.
     pub(crate) fn keys_changed_since(&self, version: u64) -> Option<impl Iterator<Item = &K>> {
-        let steps = || self.steps.range(version.saturating_add(1)..);
-        (version >= self.forgotten).then(|| steps().flat_map(|(_, keys)| keys.iter()))
+        let newer_versions = || self.steps.range(version.saturating_add(1)..);
+        (version >= self.forgotten).then(|| newer_versions().flat_map(|(_, keys)| keys.iter()))
     }
 }
 
@@ -141,21 +141,23 @@ impl ChangedObjects {
     }
 
     pub(super) fn from_object_ids<'a>(changes: impl Iterator<Item = &'a ObjectId>) -> Self {
-        let mut changed = Self::default();
+        let mut changed_objects = Self::default();
         for id in changes {
             match id {
-                ObjectId::Cluster => changed.cluster = true,
-                ObjectId::Node(id) => _ = changed.nodes.insert(id.clone()),
-                ObjectId::Service(id) => _ = changed.services.insert(id.clone()),
-                ObjectId::Task(id) => _ = changed.tasks.insert(id.clone()),
-                ObjectId::Network(id) => _ = changed.networks.insert(id.clone()),
-                ObjectId::Attachment(id) => _ = changed.attachments.insert(id.clone()),
-                ObjectId::Blob(id) => _ = changed.blobs.insert(id.clone()),
-                ObjectId::VolumeCopy(_) | ObjectId::VolumeOperation(_) | ObjectId::Record(_) => changed.volumes = true,
-                ObjectId::RouteCertificate(_) | ObjectId::RouteAuthority(_) => changed.certificates = true,
+                ObjectId::Cluster => changed_objects.cluster = true,
+                ObjectId::Node(id) => _ = changed_objects.nodes.insert(id.clone()),
+                ObjectId::Service(id) => _ = changed_objects.services.insert(id.clone()),
+                ObjectId::Task(id) => _ = changed_objects.tasks.insert(id.clone()),
+                ObjectId::Network(id) => _ = changed_objects.networks.insert(id.clone()),
+                ObjectId::Attachment(id) => _ = changed_objects.attachments.insert(id.clone()),
+                ObjectId::Blob(id) => _ = changed_objects.blobs.insert(id.clone()),
+                ObjectId::VolumeCopy(_) | ObjectId::VolumeOperation(_) | ObjectId::Record(_) => {
+                    changed_objects.volumes = true
+                }
+                ObjectId::RouteCertificate(_) | ObjectId::RouteAuthority(_) => changed_objects.certificates = true,
             }
         }
-        changed
+        changed_objects
     }
 }
 

@@ -20,9 +20,9 @@ struct UrgencyLimiter {
 impl UrgencyLimiter {
     /// Whether an urgent service change has occurred since the last call.
     fn poll_urgent_change(&mut self, view: &View, now: Instant) -> bool {
-        let is_new = std::mem::replace(&mut self.last_version, view.services_version()) != self.last_version;
-        let budget_start = self.spent_until.map_or(now, |until| until.max(now));
-        let is_urgent = is_new && budget_start < now + URGENT_INTERVAL * URGENT_BURST;
+        let services_changed = std::mem::replace(&mut self.last_version, view.services_version()) != self.last_version;
+        let budget_start = self.spent_until.map_or(now, |budget_end| budget_end.max(now));
+        let is_urgent = services_changed && budget_start < now + URGENT_INTERVAL * URGENT_BURST;
         if is_urgent {
             self.spent_until = Some(budget_start + URGENT_INTERVAL);
         }
@@ -39,7 +39,7 @@ pub(crate) struct DebounceBypass {
 }
 
 impl DebounceBypass {
-    /// Allows this many bypasses initially and after each reset.
+    /// Allows debouncing to be skipped `max_skips` times, initially and after each reset.
     pub(crate) fn new(max_skips: usize) -> Self {
         Self { max_skips, skips_left: max_skips, urgency: UrgencyLimiter::default() }
     }
@@ -61,7 +61,7 @@ impl DebounceBypass {
         self.skips_left.checked_sub(1).map(|remaining| self.skips_left = remaining).is_some()
     }
 
-    /// Discards the remaining bypasses.
+    /// Discards the remaining allowance for skipping the debounce delay.
     pub(crate) fn discard_remaining_bypasses(&mut self) {
         self.skips_left = 0;
     }

@@ -44,19 +44,19 @@ impl EventSubject {
         }
     }
 
-    /// Whether the change from `before` is worth an event.
-    fn is_significant_change(&self, before: &Self) -> bool {
-        match (before, self) {
-            (Self::Service(before), Self::Service(current)) => {
-                before.spec != current.spec || event_attributes(before) != event_attributes(current)
+    /// Whether the change from `previous` is worth an event.
+    fn is_significant_change(&self, previous: &Self) -> bool {
+        match (previous, self) {
+            (Self::Service(previous), Self::Service(current)) => {
+                previous.spec != current.spec || event_attributes(previous) != event_attributes(current)
             }
-            (Self::Node(before), Self::Node(current)) => {
-                before.spec != current.spec || node_event_attributes(before) != node_event_attributes(current)
+            (Self::Node(previous), Self::Node(current)) => {
+                previous.spec != current.spec || node_event_attributes(previous) != node_event_attributes(current)
             }
-            (Self::Network(before), Self::Network(current)) => before.spec != current.spec,
-            (Self::Blob(before), Self::Blob(current)) => before.version != current.version,
-            (Self::Task(before), Self::Task(current)) => {
-                before.state() != current.state() || container_id(before) != container_id(current)
+            (Self::Network(previous), Self::Network(current)) => previous.spec != current.spec,
+            (Self::Blob(previous), Self::Blob(current)) => previous.version != current.version,
+            (Self::Task(previous), Self::Task(current)) => {
+                previous.state() != current.state() || container_id(previous) != container_id(current)
             }
             _ => false,
         }
@@ -117,27 +117,27 @@ pub(super) fn is_task_event(event: &SwarmEvent) -> bool {
 /// Reconstructs a task's history when its events are gone: that it ran, and its current state.
 pub(crate) fn reconstruct_task_events(task: &Arc<Task>) -> Vec<SwarmEvent> {
     let current_facts = EventSubject::Task(task.clone()).event_attributes();
-    let facts_in_state = |state: TaskState| {
+    let facts_in_state = |state_event: TaskState| {
         let mut facts = current_facts.clone();
         if let Some(Object::Task(task)) = &mut facts.object {
-            task.set_state(state);
+            task.set_state(state_event);
         }
         facts
     };
-    let id = || task.id.to_string();
+    let task_id = || task.id.to_string();
     let ran_at = Some(task.status.running_at_ns).filter(|time_ns| *time_ns != 0);
-    let event_at = |time_ns, before, current_facts| SwarmEvent {
-        id: id(),
+    let event_at = |time_ns, previous_facts, current_facts| SwarmEvent {
+        id: task_id(),
         time_ns,
-        before,
+        before: previous_facts,
         now: Some(current_facts),
         converged_after_ns: None,
     };
     let running_event = ran_at.map(|time_ns| event_at(time_ns, None, facts_in_state(TaskState::Running)));
-    let before = ran_at.map(|_| facts_in_state(TaskState::Running));
-    let is_over = task.state() != TaskState::Running;
-    let state = is_over.then(|| event_at(task.applied_at_ns(), before, current_facts.clone()));
-    running_event.into_iter().chain(state).collect()
+    let previous_facts = ran_at.map(|_| facts_in_state(TaskState::Running));
+    let is_not_running = task.state() != TaskState::Running;
+    let state_event = is_not_running.then(|| event_at(task.applied_at_ns(), previous_facts, current_facts.clone()));
+    running_event.into_iter().chain(state_event).collect()
 }
 
 /// The event for a service that has converged: all its tasks run as specified, `after_ns` after the change began.
@@ -178,7 +178,7 @@ fn task_event_attributes(task: &Task) -> TaskFacts {
         service_id: task.service_id.to_string(),
         service_name: task.service_annotations.name.clone(),
         node_id: task.node_id.to_string(),
-        // Filled in when the event is sent to a client.
+        // The node's name is filled in when the event is sent to a client.
         node_name: String::new(),
         image: task.spec.container.image.clone(),
         state: task.state().into(),

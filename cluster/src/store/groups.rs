@@ -38,8 +38,8 @@ impl ServiceGroup {
             (!spec.routes.is_empty()).then_some(Self::Routed),
             spec.has_traefik_labels().then_some(Self::WithTraefikLabels),
         ];
-        let networks = service.virtual_ips().iter().map(|vip| Self::AddressedOn(vip.network_id.clone()));
-        groups.into_iter().flatten().chain(networks).collect()
+        let network_groups = service.virtual_ips().iter().map(|vip| Self::AddressedOn(vip.network_id.clone()));
+        groups.into_iter().flatten().chain(network_groups).collect()
     }
 }
 

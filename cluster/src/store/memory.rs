@@ -58,23 +58,23 @@ impl MemoryStore {
     }
 
     fn commit_transaction(&self, transaction: &StoreTransaction) -> Result<u64, ProposeError> {
-        let mut outcome = Ok(0);
-        self.views.send_if_modified(|current| {
-            let mut next = View::clone(current);
-            let version = next.version() + 1;
-            match next.apply_transaction(transaction, version) {
+        let mut commit_result = Ok(0);
+        self.views.send_if_modified(|current_view| {
+            let mut next_view = View::clone(current_view);
+            let version = next_view.version() + 1;
+            match next_view.apply_transaction(transaction, version) {
                 Ok(()) => {
-                    *current = Arc::new(next);
-                    outcome = Ok(version);
+                    *current_view = Arc::new(next_view);
+                    commit_result = Ok(version);
                     true
                 }
                 Err(error) => {
-                    outcome = Err(error.into());
+                    commit_result = Err(error.into());
                     false
                 }
             }
         });
-        outcome
+        commit_result
     }
 }
 

@@ -54,27 +54,28 @@ impl<K: Ord + Clone + Default + Borrow<str>, V: Named> NamedTable<K, V> {
     /// The objects with this name, ordered by ID.
     pub(super) fn called<'a, 'n>(&'a self, name: &'n str) -> impl Iterator<Item = &'a Arc<V>> + use<'a, 'n, K, V> {
         let name_range = self.names.range((Arc::from(name), K::default())..);
-        let ids = name_range.take_while(move |(other, _)| **other == *name).map(|(_, id)| id);
+        let ids = name_range.take_while(move |(indexed_name, _)| **indexed_name == *name).map(|(_, id)| id);
         ids.filter_map(|id| self.objects.get::<str>(id.borrow()))
     }
 
     /// Inserts the object, replacing any with the same ID.
     pub(super) fn upsert(&mut self, id: K, object: V) {
-        let current = Arc::new(object);
-        let previous = self.objects.insert(id.clone(), current.clone());
+        let new_object = Arc::new(object);
+        let previous = self.objects.insert(id.clone(), new_object.clone());
         let previous = previous.as_ref().map(|previous| previous.called());
-        if previous != Some(current.called()) {
+        if previous != Some(new_object.called()) {
             if let Some(name) = previous {
                 self.names.remove(&(Arc::from(name), id.clone()));
             }
-            self.names.insert((current.called().into(), id));
+            self.names.insert((new_object.called().into(), id));
         }
     }
 
     /// Removes an object; returns whether it existed.
     pub(super) fn remove(&mut self, id: &str) -> bool {
-        let removed = self.objects.remove_with_key(id);
-        removed.is_some_and(|(id, removed)| self.names.remove(&(Arc::from(removed.called()), id)).is_some())
+        let removed_entry = self.objects.remove_with_key(id);
+        removed_entry
+            .is_some_and(|(id, removed_entry)| self.names.remove(&(Arc::from(removed_entry.called()), id)).is_some())
     }
 }
 

@@ -7,7 +7,7 @@ use crate::api::ProxyOptions;
 use crate::model::Node;
 
 impl View {
-    /// The stored options, or the defaults.
+    /// The proxy's stored options, or the defaults.
     pub(crate) fn proxy_options(&self) -> &ProxyOptions {
         static DEFAULT: LazyLock<ProxyOptions> = LazyLock::new(ProxyOptions::default);
         self.record("").unwrap_or(&*DEFAULT)
@@ -18,7 +18,7 @@ impl Node {
     /// Whether the node's proxy would ignore one of these options. Such a node gets no proxy: it would mistake a front proxy for the
     /// client, and so admit every client to a route that allows the front proxy's network.
     pub(crate) fn ignores_proxy_options(&self, options: &ProxyOptions) -> bool {
-        let is_old = self.description.as_ref().is_some_and(|description| description.level < RECORDS_SINCE);
-        is_old && self.supports_routes() && options.affect_proxies()
+        let is_older_release = self.description.as_ref().is_some_and(|description| description.level < RECORDS_SINCE);
+        is_older_release && self.supports_routes() && options.affect_proxies()
     }
 }

@@ -59,24 +59,24 @@ impl View {
     /// replaced. The notification method is known only for the current version.
     pub(crate) fn restrict_in_place_updates(&self, container: &mut ContainerSpec) {
         for reference in container.secrets.iter_mut().chain(&mut container.configs) {
-            let blob = self.blobs().get(reference.blob_id.as_str());
-            reference.in_place &=
-                blob.is_some_and(|it| it.version == reference.version && is_in_place_on_change(&it.on_change));
+            let secret_or_config = self.blobs().get(reference.blob_id.as_str());
+            reference.in_place &= secret_or_config
+                .is_some_and(|it| it.version == reference.version && is_in_place_on_change(&it.on_change));
         }
     }
 
     /// Forces task replacement when a service with only internal networks gets its first ingress port or loses its last.
     /// Those ports need external access, which a running task neither gains nor loses.
-    pub(crate) fn force_update_to_change_egress(&self, before: &ServiceSpec, desired: &mut ServiceSpec) {
+    pub(crate) fn force_update_to_change_egress(&self, previous_spec: &ServiceSpec, desired_spec: &mut ServiceSpec) {
         let has_ingress_port = |spec: &ServiceSpec| spec.endpoint.ports.iter().any(PortConfig::is_ingress);
         let is_internal = |id: &str| self.networks().get(id).is_some_and(|network| network.spec.internal);
-        let networks = &desired.task.networks;
+        let networks = &desired_spec.task.networks;
         let is_internal_only = !networks.is_empty() && networks.iter().all(|network| is_internal(&network.target));
         if is_internal_only
-            && has_ingress_port(before) != has_ingress_port(desired)
-            && desired.task.force_update == before.task.force_update
+            && has_ingress_port(previous_spec) != has_ingress_port(desired_spec)
+            && desired_spec.task.force_update == previous_spec.task.force_update
         {
-            desired.task.force_update = desired.task.force_update.wrapping_add(1);
+            desired_spec.task.force_update = desired_spec.task.force_update.wrapping_add(1);
         }
     }
 
@@ -92,9 +92,10 @@ impl View {
             .get(id)
             .map(|node| node.meta.created_at_ns)
             .filter(|_| !hostname.is_empty() && !address.is_empty());
-        self.nodes().values().map(AsRef::as_ref).filter(move |other: &&Node| {
-            let is_earlier = Some(other.meta.created_at_ns) < joined_at && other.status.state != NodeState::Ready;
-            is_earlier && other.hostname() == hostname && other.status.addr == address
+        self.nodes().values().map(AsRef::as_ref).filter(move |other_node: &&Node| {
+            let is_earlier =
+                Some(other_node.meta.created_at_ns) < joined_at && other_node.status.state != NodeState::Ready;
+            is_earlier && other_node.hostname() == hostname && other_node.status.addr == address
         })
     }
 

@@ -39,9 +39,10 @@ impl ChangeReader {
         }
         let ChangedObjects { cluster, nodes, services, tasks, networks, attachments, volumes, .. } =
             view.objects_changed_since(last_view.version())?;
-        let is_altered = |id: &&NodeId| !is_same_for_tasks(last_view.nodes().get(*id), view.nodes().get(*id));
-        let altered = nodes.iter().filter(is_altered).cloned().collect();
-        let mut view_changes = ViewChanges { cluster, services, nodes, altered, networks, volumes };
+        let affects_tasks = |id: &&NodeId| !is_same_for_tasks(last_view.nodes().get(*id), view.nodes().get(*id));
+        let task_affecting_nodes = nodes.iter().filter(affects_tasks).cloned().collect();
+        let mut view_changes =
+            ViewChanges { cluster, services, nodes, altered: task_affecting_nodes, networks, volumes };
         for id in &tasks {
             view_changes.add_task_change(last_view.tasks().get(id), view.tasks().get(id));
         }
@@ -54,9 +55,10 @@ impl ChangeReader {
 }
 
 impl ViewChanges {
-    fn add_task_change(&mut self, before: Option<&Arc<Task>>, after: Option<&Arc<Task>>) {
-        let has_same_usage = before.zip(after).is_some_and(|(before, after)| uses_same_node_resources(before, after));
-        for task in before.into_iter().chain(after) {
+    fn add_task_change(&mut self, old_task: Option<&Arc<Task>>, new_task: Option<&Arc<Task>>) {
+        let has_same_usage =
+            old_task.zip(new_task).is_some_and(|(old_task, new_task)| uses_same_node_resources(old_task, new_task));
+        for task in old_task.into_iter().chain(new_task) {
             if !self.services.contains(&task.service_id) {
                 self.services.insert(task.service_id.clone());
             }
@@ -68,30 +70,30 @@ impl ViewChanges {
 }
 
 /// Whether a task uses the same node resources as before. Most task changes are only state transitions.
-fn uses_same_node_resources(before: &Task, after: &Task) -> bool {
+fn uses_same_node_resources(old_task: &Task, new_task: &Task) -> bool {
     let is_on_node = |task: &Task| task.is_on_its_node();
-    let placement = |task: &Task| (task.node_id.clone(), task.preferred_node.clone(), task.is_desired_to_run());
-    is_on_node(before)
-        && is_on_node(after)
-        && placement(before) == placement(after)
-        && before.networks == after.networks
-        && before.endpoint.ports == after.endpoint.ports
-        && before.assigned_resources == after.assigned_resources
-        && before.spec.resources == after.spec.resources
+    let placement_of = |task: &Task| (task.node_id.clone(), task.preferred_node.clone(), task.is_desired_to_run());
+    is_on_node(old_task)
+        && is_on_node(new_task)
+        && placement_of(old_task) == placement_of(new_task)
+        && old_task.networks == new_task.networks
+        && old_task.endpoint.ports == new_task.endpoint.ports
+        && old_task.assigned_resources == new_task.assigned_resources
+        && old_task.spec.resources == new_task.spec.resources
 }
 
 /// Whether a node is unchanged in all that affects its tasks.
-fn is_same_for_tasks(before: Option<&Arc<Node>>, after: Option<&Arc<Node>>) -> bool {
-    match (before, after) {
-        (Some(before), Some(after)) => {
+fn is_same_for_tasks(old_node: Option<&Arc<Node>>, new_node: Option<&Arc<Node>>) -> bool {
+    match (old_node, new_node) {
+        (Some(old_node), Some(new_node)) => {
             let relevant_fields =
                 |node: &'_ Node| (node.role, node.status.state, node.status.since_ns, node.is_unready());
-            relevant_fields(before) == relevant_fields(after)
-                && before.spec == after.spec
-                && before.description == after.description
-                && before.status.addr == after.status.addr
+            relevant_fields(old_node) == relevant_fields(new_node)
+                && old_node.spec == new_node.spec
+                && old_node.description == new_node.description
+                && old_node.status.addr == new_node.status.addr
         }
-        (before, after) => before.is_none() && after.is_none(),
+        (old_node, new_node) => old_node.is_none() && new_node.is_none(),
     }
 }
 

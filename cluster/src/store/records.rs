@@ -77,9 +77,13 @@ impl View {
     /// The action that creates or replaces a record. It conflicts if the record has changed since this view.
     pub(crate) fn put_record<T: RecordBody>(&self, key: &str, body: T) -> StoreAction {
         let id = record_id::<T>(key);
-        let stored = self.records.get(&id);
-        let record = Record { id, meta: stored.and_then(|stored| stored.meta), body: Some(body.into_body()) };
-        let action = if stored.is_some() { Action::Update } else { Action::Create };
+        let stored_record = self.records.get(&id);
+        let record = Record {
+            id,
+            meta: stored_record.and_then(|stored_record| stored_record.meta),
+            body: Some(body.into_body()),
+        };
+        let action = if stored_record.is_some() { Action::Update } else { Action::Create };
         StoreAction { action: Some(action(Object::from(record))) }
     }
 }

@@ -29,9 +29,9 @@ pub(crate) fn is_active(release: &Release) -> bool {
 
 impl View {
     fn records_under<T: RecordBody>(&self, prefix: &str) -> Vec<(&str, &T)> {
-        let start = [T::PREFIX, prefix].concat();
-        let from_prefix = self.records.range(start.clone()..);
-        from_prefix.map_while(|(id, record)| id.strip_prefix(&start).zip(T::from_record(record))).collect()
+        let start_key = [T::PREFIX, prefix].concat();
+        let from_prefix = self.records.range(start_key.clone()..);
+        from_prefix.map_while(|(id, record)| id.strip_prefix(&start_key).zip(T::from_record(record))).collect()
     }
 
     /// The stack's releases, oldest first.
@@ -46,18 +46,27 @@ impl View {
     /// The latest release of each stack. Only these can be active.
     pub(crate) fn latest_releases(&self) -> impl Iterator<Item = &Release> {
         let releases = self.records::<Release>().map(|(_, release)| release);
-        releases.coalesce(|older, newer| if older.stack == newer.stack { Ok(newer) } else { Err((older, newer)) })
+        releases.coalesce(|older_release, newer_release| {
+            if older_release.stack == newer_release.stack {
+                Ok(newer_release)
+            } else {
+                Err((older_release, newer_release))
+            }
+        })
     }
 
     /// The last good releases that differ from each other, newest first.
     pub(crate) fn restorable_releases(&self, stack: &str) -> Vec<&Release> {
-        let succeeded = self.releases_of(stack).into_iter().rev().filter(|it| it.state() == ReleaseState::Succeeded);
-        succeeded.unique_by(|release| &release.content_digest).take(RESTORABLE_MAX).collect()
+        let successful_releases =
+            self.releases_of(stack).into_iter().rev().filter(|candidate| candidate.state() == ReleaseState::Succeeded);
+        successful_releases.unique_by(|release| &release.content_digest).take(RESTORABLE_MAX).collect()
     }
 
     fn active_and_restorable_releases(&self) -> impl Iterator<Item = &Release> {
-        self.latest_releases().flat_map(|latest| {
-            self.restorable_releases(&latest.stack).into_iter().chain(is_active(latest).then_some(latest))
+        self.latest_releases().flat_map(|newest_release| {
+            self.restorable_releases(&newest_release.stack)
+                .into_iter()
+                .chain(is_active(newest_release).then_some(newest_release))
         })
     }
 
@@ -71,12 +80,15 @@ impl View {
 
     /// The versions of a secret, config or registry login that stack releases need for their pending steps or for a rollback.
     pub(crate) fn versions_kept_by_releases(&self, blob_id: &str) -> BTreeSet<u64> {
-        let configs = self.records::<Release>().flat_map(|(_, release)| &release.blobs).filter(|it| !it.is_secret);
-        let recent = self.active_and_restorable_releases().flat_map(|release| &release.blobs);
-        let needed = self.latest_releases().flat_map(|release| &release.needed_blobs);
+        let configs = self
+            .records::<Release>()
+            .flat_map(|(_, release)| &release.blobs)
+            .filter(|blob_version| !blob_version.is_secret);
+        let recent_versions = self.active_and_restorable_releases().flat_map(|release| &release.blobs);
+        let needed_versions = self.latest_releases().flat_map(|release| &release.needed_blobs);
         configs
-            .chain(recent)
-            .chain(needed)
+            .chain(recent_versions)
+            .chain(needed_versions)
             .filter(|reference| reference.id == blob_id)
             .map(|reference| reference.version)
             .collect()

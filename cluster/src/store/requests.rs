@@ -38,13 +38,13 @@ impl CompletedRequests {
         {
             self.insert_response(id, response, version, *time_ns);
         }
-        while let Some((oldest, done_ns)) =
+        while let Some((oldest_request, done_ns)) =
             self.by_version.get_min().map(|(request, done_ns)| (request.clone(), *done_ns))
             && (self.by_version.len() > RETAINED_MAX
                 || self.by_version.len() > RETAINED_MIN && done_ns.saturating_add(RETENTION_NS) < *time_ns)
         {
-            self.by_version.remove(&oldest);
-            self.responses.remove(&oldest.1);
+            self.by_version.remove(&oldest_request);
+            self.responses.remove(&oldest_request.1);
         }
     }
 

@@ -11,17 +11,17 @@ pub(crate) fn list_job_runs(view: &View, service: &Service) -> Vec<JobRun> {
     if service.spec.schedule.is_none() {
         return Vec::new();
     }
-    let mut runs = Vec::new();
-    let mut iterations: BTreeMap<u64, Vec<&Task>> = BTreeMap::new();
+    let mut job_runs = Vec::new();
+    let mut tasks_by_iteration: BTreeMap<u64, Vec<&Task>> = BTreeMap::new();
     for task in view.tasks_of_service(&service.id) {
         match task.job_iteration {
-            Some(iteration) => iterations.entry(iteration).or_default().push(task),
-            None => runs.push(to_job_run(view, None, &[task])),
+            Some(iteration) => tasks_by_iteration.entry(iteration).or_default().push(task),
+            None => job_runs.push(to_job_run(view, None, &[task])),
         }
     }
-    runs.extend(iterations.iter().map(|(iteration, tasks)| to_job_run(view, Some(*iteration), tasks)));
-    runs.sort_by_key(|run| std::cmp::Reverse((run.started_ns, run.iteration)));
-    runs
+    job_runs.extend(tasks_by_iteration.iter().map(|(iteration, tasks)| to_job_run(view, Some(*iteration), tasks)));
+    job_runs.sort_by_key(|run| std::cmp::Reverse((run.started_ns, run.iteration)));
+    job_runs
 }
 
 fn to_job_run(view: &View, iteration: Option<u64>, tasks: &[&Task]) -> JobRun {
@@ -52,17 +52,18 @@ fn to_job_run(view: &View, iteration: Option<u64>, tasks: &[&Task]) -> JobRun {
 
 /// The state of a job run, which is the worst outcome of any of its slots. A successful retry cancels a slot's earlier failure.
 fn job_run_state(view: &View, tasks: &[&Task]) -> TaskState {
-    let completed: BTreeSet<_> =
+    let completed_slots: BTreeSet<_> =
         tasks.iter().filter(|task| task.has_completed()).map(|task| task.task_slot()).collect();
-    let incomplete: Vec<&&Task> = tasks.iter().filter(|task| !completed.contains(&task.task_slot())).collect();
-    let any_in_state = |state: TaskState| incomplete.iter().any(|task| task.state() == state);
+    let incomplete_tasks: Vec<&&Task> =
+        tasks.iter().filter(|task| !completed_slots.contains(&task.task_slot())).collect();
+    let any_in_state = |state: TaskState| incomplete_tasks.iter().any(|task| task.state() == state);
     match () {
-        () if incomplete.is_empty() => TaskState::Complete,
-        () if incomplete.iter().any(|task| task.is_desired_to_run()) => TaskState::Running,
+        () if incomplete_tasks.is_empty() => TaskState::Complete,
+        () if incomplete_tasks.iter().any(|task| task.is_desired_to_run()) => TaskState::Running,
         () if any_in_state(TaskState::Missed) => TaskState::Missed,
         () if any_in_state(TaskState::Failed) || any_in_state(TaskState::Rejected) => TaskState::Failed,
-        () if incomplete.iter().any(|task| is_task_lost(view, task)) => TaskState::Failed,
-        () if incomplete.iter().any(|task| !task.waits_for.is_empty()) => TaskState::Missed,
+        () if incomplete_tasks.iter().any(|task| is_task_lost(view, task)) => TaskState::Failed,
+        () if incomplete_tasks.iter().any(|task| !task.waits_for.is_empty()) => TaskState::Missed,
         () => TaskState::Shutdown,
     }
 }

@@ -83,16 +83,19 @@ pub(crate) fn schema_level(view: &View) -> u32 {
     view.cluster().map_or(LEVEL, |cluster| cluster.level.min(LEVEL))
 }
 
-/// Checks that these actions write only what exists at `level`.
+/// Checks that these actions write only what exists at `schema_version`.
 ///
 /// # Errors
 /// The first field that some manager may not know.
-pub(crate) fn check_actions_fit_level(level: u32, actions: &[StoreAction]) -> Result<(), UnsupportedByManagers> {
-    if level == LEVEL {
+pub(crate) fn check_actions_fit_level(
+    schema_version: u32,
+    actions: &[StoreAction],
+) -> Result<(), UnsupportedByManagers> {
+    if schema_version == LEVEL {
         return Ok(());
     }
     let transaction = StoreTransaction { actions: actions.to_vec(), ..StoreTransaction::default() };
-    downgrade_to_level(&transaction, level).map(|_| ())
+    downgrade_to_level(&transaction, schema_version).map(|_| ())
 }
 
 /// For each earlier schema version, the first task field that an agent of that version would ignore. Placement and
@@ -103,16 +106,21 @@ pub(crate) fn unsupported_field_per_level(spec: &TaskSpec) -> Vec<Option<String>
     let has_options = spec.networks.iter().any(|network| !network.driver_opts.is_empty());
     let options = has_options.then(|| "NetworkAttachmentSpec.driver_opts".to_owned());
     let actions = [create(Task { spec, ..Task::default() })];
-    let newer = |level| check_actions_fit_level(level, &actions).err().map(|newer| newer.part);
-    (0..LEVEL).map(|level| newer(level).or_else(|| options.clone().filter(|_| level == 0))).collect()
+    let unsupported_field =
+        |level| check_actions_fit_level(level, &actions).err().map(|unsupported_field| unsupported_field.part);
+    (0..LEVEL).map(|level| unsupported_field(level).or_else(|| options.clone().filter(|_| level == 0))).collect()
 }
 
-/// Checks that the schema level is at least `since`, for a feature `part` that has no field of its own.
+/// Checks that the schema level is at least `min_level`, for a feature `feature_name` that has no field of its own.
 ///
 /// # Errors
 /// Some manager may not support the feature.
-pub(crate) fn require_min_schema_level(view: &View, since: u32, part: &str) -> Result<(), UnsupportedByManagers> {
-    if schema_level(view) >= since { Ok(()) } else { Err(UnsupportedByManagers { part: part.to_owned() }) }
+pub(crate) fn require_min_schema_level(
+    view: &View,
+    min_level: u32,
+    feature_name: &str,
+) -> Result<(), UnsupportedByManagers> {
+    if schema_level(view) >= min_level { Ok(()) } else { Err(UnsupportedByManagers { part: feature_name.to_owned() }) }
 }
 
 /// Reduces the transaction to what every manager knows. Updates that become no-ops are dropped, since the reconciler
@@ -133,14 +141,16 @@ pub(crate) fn downgrade_for_managers(
     if level >= LEVEL {
         return Ok(transaction);
     }
-    let mut downgraded = downgrade_to_level(&transaction, level)?;
-    downgraded.actions.retain(|action| match &action.action {
-        Some(store_action::Action::Update(Object { object: Some(updated), .. })) => ObjectId::from_action(action)
-            .and_then(|id| view.object_as_proto(&id))
-            .is_none_or(|stored| stored != *updated),
+    let mut downgraded_transaction = downgrade_to_level(&transaction, level)?;
+    downgraded_transaction.actions.retain(|action| match &action.action {
+        Some(store_action::Action::Update(Object { object: Some(updated_object), .. })) => {
+            ObjectId::from_action(action)
+                .and_then(|id| view.object_as_proto(&id))
+                .is_none_or(|stored_object| stored_object != *updated_object)
+        }
         _ => true,
     });
-    Ok(downgraded)
+    Ok(downgraded_transaction)
 }
 
 fn written_object(action: &StoreAction) -> Option<&object::Object> {
@@ -151,10 +161,10 @@ fn written_object(action: &StoreAction) -> Option<&object::Object> {
 }
 
 fn downgrade_to_level(transaction: &StoreTransaction, level: u32) -> Result<StoreTransaction, UnsupportedByManagers> {
-    let mut downgraded = Vec::new();
-    copy_known_fields(&MESSAGES[0], &transaction.encode_to_vec(), level, &mut downgraded)?;
+    let mut downgraded_bytes = Vec::new();
+    copy_known_fields(&MESSAGES[0], &transaction.encode_to_vec(), level, &mut downgraded_bytes)?;
     // Decoding cannot fail: the bytes were just encoded.
-    Ok(StoreTransaction::decode(downgraded.as_slice()).unwrap_or_default())
+    Ok(StoreTransaction::decode(downgraded_bytes.as_slice()).unwrap_or_default())
 }
 
 /// Copies those fields of an encoded `message` that exist at schema `level`.
@@ -197,13 +207,16 @@ fn copy_known_fields(
 
 impl Field {
     fn is_supported_at_level(&self, mut value: &[u8], wire_type: WireType, level: u32) -> bool {
-        let values = match self.kind {
-            Kind::Enum(values) if wire_type == WireType::Varint => values,
+        let enum_values = match self.kind {
+            Kind::Enum(enum_values) if wire_type == WireType::Varint => enum_values,
             _ => return self.since <= level,
         };
         let value = decode_varint(&mut value).unwrap_or_default();
-        let since = values.iter().find(|(number, _)| u64::try_from(*number) == Ok(value)).map(|(_, since)| *since);
-        self.since <= level && since.is_none_or(|since| since <= level)
+        let since_level = enum_values
+            .iter()
+            .find(|(number, _)| u64::try_from(*number) == Ok(value))
+            .map(|(_, since_level)| *since_level);
+        self.since <= level && since_level.is_none_or(|since_level| since_level <= level)
     }
 }
 

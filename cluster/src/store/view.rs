@@ -113,14 +113,14 @@ impl View {
         self.version
     }
 
-    /// The version produced by the log entry at `index`.
+    /// The store version that results from applying the Raft log entry at `index`.
     pub(crate) fn version_at_log_index(&self, index: u64) -> u64 {
         self.base + index
     }
 
-    /// Ensures that all later versions are greater than `base`.
-    pub(crate) fn raise_version_base(&mut self, base: u64) {
-        self.base = self.base.max(base);
+    /// Ensures that all later versions are greater than `version_base`.
+    pub(crate) fn raise_version_base(&mut self, version_base: u64) {
+        self.base = self.base.max(version_base);
     }
 
     /// The one cluster object; absent only before the first transaction of a new swarm.
@@ -276,15 +276,15 @@ impl View {
         for action in &transaction.actions {
             self.check_action_conflicts(action)?;
         }
-        let changed: Vec<ObjectId> = transaction.actions.iter().filter_map(ObjectId::from_action).collect();
+        let changed_ids: Vec<ObjectId> = transaction.actions.iter().filter_map(ObjectId::from_action).collect();
         // An object that several actions change gets one event.
-        let before: BTreeMap<&ObjectId, Option<EventSubject>> =
-            changed.iter().map(|id| (id, EventSubject::find_in_view(self, id))).collect();
+        let state_before: BTreeMap<&ObjectId, Option<EventSubject>> =
+            changed_ids.iter().map(|id| (id, EventSubject::find_in_view(self, id))).collect();
         self.apply_actions(&transaction.actions, version, transaction.time_ns);
-        let new_events = before.into_iter().filter_map(|(id, before)| {
+        let new_events = state_before.into_iter().filter_map(|(id, state_before)| {
             events::event_for_change(
                 id,
-                before.as_ref(),
+                state_before.as_ref(),
                 EventSubject::find_in_view(self, id).as_ref(),
                 transaction.time_ns,
             )
@@ -292,10 +292,10 @@ impl View {
         let (task_events, object_events) = new_events.partition(events::is_task_event);
         self.events.record_changed_keys(version, object_events, EVENTS_MAX);
         self.task_events.record_changed_keys(version, task_events, EVENTS_MAX);
-        if changed.iter().any(|id| matches!(id, ObjectId::Service(_))) {
+        if changed_ids.iter().any(|id| matches!(id, ObjectId::Service(_))) {
             self.services_version = version;
         }
-        self.recent.record_changed_keys(version, changed, RECENT_MAX);
+        self.recent.record_changed_keys(version, changed_ids, RECENT_MAX);
         self.requests.record_transaction(transaction, version);
         self.version = version;
         Ok(())
@@ -329,7 +329,7 @@ impl View {
     /// Serializes the whole state, for writing to disk or sending to a follower.
     pub(crate) fn to_snapshot(&self) -> StoreSnapshot {
         fn all<K: Ord, V: Clone + Into<object::Object>>(table: &Table<K, V>) -> impl Iterator<Item = Object> {
-            table.values().map(|stored| Object::from(V::clone(stored).into()))
+            table.values().map(|stored_object| Object::from(V::clone(stored_object).into()))
         }
         let objects = all(&self.clusters)
             .chain(all(&self.nodes))
@@ -351,7 +351,7 @@ impl View {
         }
     }
 
-    /// The view that [`View::to_snapshot`] was taken of.
+    /// Rebuilds the store's state from a snapshot created by [`View::to_snapshot`].
     pub(crate) fn from_snapshot(snapshot: StoreSnapshot) -> Self {
         let mut view = Self {
             version: snapshot.version,
@@ -371,7 +371,7 @@ impl View {
     /// The object in its protobuf form; `None` for a record.
     pub(super) fn object_as_proto(&self, id: &ObjectId) -> Option<object::Object> {
         fn to_proto<K: Ord, V: Clone + Into<object::Object>>(table: &Table<K, V>, id: &K) -> Option<object::Object> {
-            table.get(id).map(|stored| V::clone(stored).into())
+            table.get(id).map(|stored_object| V::clone(stored_object).into())
         }
         match id {
             ObjectId::Cluster => self.cluster().map(|cluster| Cluster::clone(cluster).into()),
@@ -392,24 +392,24 @@ impl View {
     /// The stored object's version; `None` if there is none.
     fn stored_version(&self, kind: ObjectKind, id: &str) -> Option<u64> {
         match kind {
-            ObjectKind::Cluster => self.clusters.get(id).map(|stored| stored.meta.version),
-            ObjectKind::Node => self.nodes.get(id).map(|stored| stored.meta.version),
-            ObjectKind::Service => self.services.objects_by_id().get(id).map(|stored| stored.meta.version),
-            ObjectKind::Task => self.tasks.get(id).map(|stored| stored.meta.version),
-            ObjectKind::Network => self.networks.objects_by_id().get(id).map(|stored| stored.meta.version),
-            ObjectKind::Attachment => self.attachments.get(id).map(|stored| stored.meta.version),
-            ObjectKind::Blob => self.secrets_and_configs.objects_by_id().get(id).map(|stored| stored.meta.version),
+            ObjectKind::Cluster => self.clusters.get(id).map(|object| object.meta.version),
+            ObjectKind::Node => self.nodes.get(id).map(|object| object.meta.version),
+            ObjectKind::Service => self.services.objects_by_id().get(id).map(|object| object.meta.version),
+            ObjectKind::Task => self.tasks.get(id).map(|object| object.meta.version),
+            ObjectKind::Network => self.networks.objects_by_id().get(id).map(|object| object.meta.version),
+            ObjectKind::Attachment => self.attachments.get(id).map(|object| object.meta.version),
+            ObjectKind::Blob => self.secrets_and_configs.objects_by_id().get(id).map(|object| object.meta.version),
             ObjectKind::VolumeOperation => {
-                self.volume_operations.get(id).map(|stored| stored.meta.unwrap_or_default().version)
+                self.volume_operations.get(id).map(|object| object.meta.unwrap_or_default().version)
             }
-            ObjectKind::VolumeCopy => self.volume_copies.get(id).map(|stored| stored.meta.unwrap_or_default().version),
+            ObjectKind::VolumeCopy => self.volume_copies.get(id).map(|object| object.meta.unwrap_or_default().version),
             ObjectKind::RouteAuthority => {
-                self.route_authorities.get(id).map(|stored| stored.meta.unwrap_or_default().version)
+                self.route_authorities.get(id).map(|object| object.meta.unwrap_or_default().version)
             }
             ObjectKind::RouteCertificate => {
-                self.route_certificates.get(id).map(|stored| stored.meta.unwrap_or_default().version)
+                self.route_certificates.get(id).map(|object| object.meta.unwrap_or_default().version)
             }
-            ObjectKind::Record => self.records.get(id).map(|stored| stored.meta.unwrap_or_default().version),
+            ObjectKind::Record => self.records.get(id).map(|object| object.meta.unwrap_or_default().version),
             ObjectKind::Unspecified => None,
         }
     }
@@ -425,12 +425,15 @@ impl View {
             }
             Some(store_action::Action::Update(object)) => {
                 let (kind, id, meta) = object_identity(object).ok_or(ApplyError::Unknown)?;
-                let expected = meta.map_or(0, |meta| meta.version);
+                let expected_version = meta.map_or(0, |meta| meta.version);
                 match self.stored_version(kind, id) {
                     None => Err(ApplyError::NotFound { kind: kind_name(kind), id: id.to_owned() }),
-                    Some(stored) if stored != expected => {
-                        Err(ApplyError::Version { kind: kind_name(kind), id: id.to_owned(), stored, expected })
-                    }
+                    Some(current_version) if current_version != expected_version => Err(ApplyError::Version {
+                        kind: kind_name(kind),
+                        id: id.to_owned(),
+                        stored: current_version,
+                        expected: expected_version,
+                    }),
                     Some(_) => Ok(()),
                 }
             }
@@ -492,12 +495,12 @@ impl View {
 
     fn insert_service(&mut self, service: Service) {
         let id = service.id.clone();
-        let previous = self.services.objects_by_id().get(&id).cloned();
+        let previous_service = self.services.objects_by_id().get(&id).cloned();
         self.services.upsert(id.clone(), service);
         let now = self.services.objects_by_id().get(&id);
         update_index(
             &mut self.services_by_group,
-            previous.as_ref(),
+            previous_service.as_ref(),
             now,
             |service| &service.id,
             ServiceGroup::groups_of,
@@ -505,29 +508,29 @@ impl View {
     }
 
     fn insert_node(&mut self, node: Node) {
-        let current = Arc::new(node);
-        let previous = self.nodes.insert(current.id.clone(), current.clone());
-        self.reindex_node(previous.as_ref(), Some(&current));
+        let new_node = Arc::new(node);
+        let previous_node = self.nodes.insert(new_node.id.clone(), new_node.clone());
+        self.reindex_node(previous_node.as_ref(), Some(&new_node));
     }
 
     fn insert_task(&mut self, task: Task) {
-        let current = Arc::new(task);
-        let previous = self.tasks.insert(current.id.clone(), current.clone());
-        self.reindex_task(previous.as_ref(), Some(&current));
+        let new_task = Arc::new(task);
+        let previous_task = self.tasks.insert(new_task.id.clone(), new_task.clone());
+        self.reindex_task(previous_task.as_ref(), Some(&new_task));
     }
 
     fn delete_object(&mut self, kind: ObjectKind, id: &str) {
         match kind {
             ObjectKind::Cluster => _ = self.clusters.remove(id),
             ObjectKind::Node => {
-                let removed = self.nodes.remove(id);
-                self.reindex_node(removed.as_ref(), None);
+                let removed_object = self.nodes.remove(id);
+                self.reindex_node(removed_object.as_ref(), None);
             }
             ObjectKind::Service => {
-                let removed = self.services.objects_by_id().get(id);
+                let removed_object = self.services.objects_by_id().get(id);
                 update_index(
                     &mut self.services_by_group,
-                    removed,
+                    removed_object,
                     None,
                     |service| &service.id,
                     ServiceGroup::groups_of,
@@ -542,30 +545,31 @@ impl View {
             ObjectKind::RouteAuthority => _ = self.route_authorities.remove(id),
             ObjectKind::Blob => _ = self.secrets_and_configs.remove(id),
             ObjectKind::Task => {
-                let removed = self.tasks.remove(id);
-                self.reindex_task(removed.as_ref(), None);
+                let removed_object = self.tasks.remove(id);
+                self.reindex_task(removed_object.as_ref(), None);
             }
             ObjectKind::Record => _ = self.records.remove(id),
             ObjectKind::Unspecified => {}
         }
     }
 
-    /// Updates the indexes for a node that changed from `before` to `now`.
-    fn reindex_node(&mut self, before: Option<&Arc<Node>>, now: Option<&Arc<Node>>) {
-        update_index(&mut self.nodes_by_network, before, now, |node| &node.id, node_network_ids);
-        update_index(&mut self.nodes_by_group, before, now, |node| &node.id, NodeGroup::groups_of);
+    /// Updates the indexes for a node that changed from `old_node` to `new_node`.
+    fn reindex_node(&mut self, old_node: Option<&Arc<Node>>, new_node: Option<&Arc<Node>>) {
+        update_index(&mut self.nodes_by_network, old_node, new_node, |node| &node.id, node_network_ids);
+        update_index(&mut self.nodes_by_group, old_node, new_node, |node| &node.id, NodeGroup::groups_of);
     }
 
-    /// Updates the indexes for a task that changed from `before` to `now`.
-    fn reindex_task(&mut self, before: Option<&Arc<Task>>, now: Option<&Arc<Task>>) {
-        let service = |task: &Arc<Task>| vec![task.service_id.clone()];
+    /// Updates the indexes for a task that changed from `old_task` to `new_task`.
+    fn reindex_task(&mut self, old_task: Option<&Arc<Task>>, new_task: Option<&Arc<Task>>) {
+        let service_ids_of = |task: &Arc<Task>| vec![task.service_id.clone()];
         let node = |task: &Arc<Task>| Some(task.node_id.clone()).filter(|node| !node.is_empty()).into_iter().collect();
-        let networks = |task: &Arc<Task>| task.networks.iter().map(|network| network.network_id.clone()).collect();
-        update_index(&mut self.tasks_by_service, before, now, |task| &task.id, service);
-        update_index(&mut self.tasks_by_node, before, now, |task| &task.id, node);
-        update_index(&mut self.tasks_by_network, before, now, |task| &task.id, networks);
+        let network_ids_of =
+            |task: &Arc<Task>| task.networks.iter().map(|network| network.network_id.clone()).collect();
+        update_index(&mut self.tasks_by_service, old_task, new_task, |task| &task.id, service_ids_of);
+        update_index(&mut self.tasks_by_node, old_task, new_task, |task| &task.id, node);
+        update_index(&mut self.tasks_by_network, old_task, new_task, |task| &task.id, network_ids_of);
         let is_unassigned = |task: &&Arc<Task>| task.state() < TaskState::Assigned;
-        match (before.filter(is_unassigned), now.filter(is_unassigned)) {
+        match (old_task.filter(is_unassigned), new_task.filter(is_unassigned)) {
             (None, Some(task)) => _ = self.unassigned.insert(task.id.clone()),
             (Some(task), None) => _ = self.unassigned.remove(&task.id),
             _ => {}
@@ -573,8 +577,8 @@ impl View {
     }
 }
 
-fn put_object<K: Ord + Clone, V>(table: &mut Table<K, V>, object: V, id: impl Fn(&V) -> &K) {
-    table.insert(id(&object).clone(), Arc::new(object));
+fn put_object<K: Ord + Clone, V>(table: &mut Table<K, V>, object: V, id_of: impl Fn(&V) -> &K) {
+    table.insert(id_of(&object).clone(), Arc::new(object));
 }
 
 /// The networks on which a node has an address.
@@ -582,34 +586,34 @@ fn node_network_ids(node: &Arc<Node>) -> Vec<NetworkId> {
     node.attachments.iter().map(|attachment| attachment.network_id.clone()).collect()
 }
 
-/// Files the object under all its current owners in `index`, and removes it from its former ones.
+/// Indexes the object under the ID of each current owner, and removes it from the entries of its former owners.
 fn update_index<Owner: Ord + Clone, K: Ord + Clone, V>(
     index: &mut Index<Owner, K, V>,
-    before: Option<&Arc<V>>,
-    now: Option<&Arc<V>>,
+    old_object: Option<&Arc<V>>,
+    new_object: Option<&Arc<V>>,
     id: impl Fn(&V) -> &K,
     owners: impl Fn(&Arc<V>) -> Vec<Owner>,
 ) {
-    let current_owners = now.map(&owners).unwrap_or_default();
-    if let Some(before) = before {
-        for old_owner in owners(before).iter().filter(|old_owner| !current_owners.contains(old_owner)) {
+    let current_owners = new_object.map(&owners).unwrap_or_default();
+    if let Some(old_object) = old_object {
+        for old_owner in owners(old_object).iter().filter(|old_owner| !current_owners.contains(old_owner)) {
             let Some(objects) = index.get_mut(old_owner) else { continue };
-            objects.remove(id(before));
+            objects.remove(id(old_object));
             if objects.is_empty() {
                 index.remove(old_owner);
             }
         }
     }
-    let Some(now) = now else { return };
+    let Some(new_object) = new_object else { return };
     for owner in current_owners {
         match index.get_mut(&owner) {
-            Some(objects) => _ = objects.insert(id(now).clone(), now.clone()),
-            None => _ = index.insert(owner, Table::unit(id(now).clone(), now.clone())),
+            Some(objects) => _ = objects.insert(id(new_object).clone(), new_object.clone()),
+            None => _ = index.insert(owner, Table::unit(id(new_object).clone(), new_object.clone())),
         }
     }
 }
 
-/// Names a kind in an error.
+/// The name of an object kind, for error messages.
 fn kind_name(kind: ObjectKind) -> &'static str {
     match kind {
         ObjectKind::Cluster => "cluster",

@@ -27,7 +27,7 @@ impl View {
         self.volume_data(copy)?.identity.as_ref()
     }
 
-    /// Whether a restore or a move has put the copy's data on another node.
+    /// Whether a restore or a move has put this volume copy's data on another node.
     pub(crate) fn is_superseded(&self, copy: &VolumeCopy) -> bool {
         self.volume_data(copy).is_some_and(|data| data.is_superseded && !data.is_loss_accepted)
     }
@@ -68,20 +68,20 @@ impl View {
     }
 
     pub(crate) fn data_expectation(&self, copy: &VolumeCopy, is_guarded: bool) -> DataExpectation {
-        let data = self.volume_data(copy).cloned().unwrap_or_default();
+        let data_record = self.volume_data(copy).cloned().unwrap_or_default();
         let rule = match () {
-            () if data.is_loss_accepted => DataRule::Replace,
+            () if data_record.is_loss_accepted => DataRule::Replace,
             () if !is_guarded => DataRule::Adopt,
-            () if data.is_released => DataRule::RefuseOutdated,
+            () if data_record.is_released => DataRule::RefuseOutdated,
             () => DataRule::Require,
         };
-        let identity = data.identity.map(|DataIdentity { id, generation, replaced_ids, .. }| DataIdentity {
+        let identity = data_record.identity.map(|DataIdentity { id, generation, replaced_ids, .. }| DataIdentity {
             id,
             generation,
             replaced_ids,
             ..DataIdentity::default()
         });
-        DataExpectation { identity, rule: rule.into(), is_superseded: data.is_superseded }
+        DataExpectation { identity, rule: rule.into(), is_superseded: data_record.is_superseded }
     }
 
     /// The data that a task must find on a node, by volume name.
@@ -96,9 +96,9 @@ impl View {
 
     /// Why a task must not start with a node's copies of its volumes, as far as the leader knows.
     pub(crate) fn blocking_problem(&self, task: &Task, node: &Node) -> Option<String> {
-        self.task_expectations(task, node).iter().find_map(|(name, expected)| {
+        self.task_expectations(task, node).iter().find_map(|(name, expectation)| {
             let copy = self.volume_copy(name, &node.id)?;
-            self.data_problem(copy).filter(|_| data_guard::blocks(expected.rule(), self.probed_problem(copy)))
+            self.data_problem(copy).filter(|_| data_guard::blocks(expectation.rule(), self.probed_problem(copy)))
         })
     }
 
@@ -138,23 +138,24 @@ impl View {
 
     /// Why no prune may remove this copy of a volume, if it is protected.
     pub(crate) fn prune_protection(&self, copy: &VolumeCopy) -> Option<String> {
-        let slots = self.slots_keeping(copy).take(NAMED_SLOTS_MAX).map(|(service, slot)| match slot {
+        let slot_names = self.slots_keeping(copy).take(NAMED_SLOTS_MAX).map(|(service, slot)| match slot {
             0 => service.name().to_owned(),
             _ => format!("{}.{slot}", service.name()),
         });
-        let slots = slots.collect_vec();
-        if !slots.is_empty() {
-            return Some(format!("it has the data of {}", slots.join(", ")));
+        let slot_names = slot_names.collect_vec();
+        if !slot_names.is_empty() {
+            return Some(format!("it has the data of {}", slot_names.join(", ")));
         }
         if self.is_superseded(copy) {
             return None;
         }
-        // No move or restore has replaced this copy, so the service's volume may lack its data.
+        // No move or restore has replaced this volume copy, so it may hold data that the service's current copy lacks.
         if let Some((service, _)) = self.copies_of_volume(&copy.name).find_map(|it| self.slots_keeping(it).next()) {
             return Some(format!("it may have data that {} left behind", service.name()));
         }
-        let is_older =
-            |other: &&VolumeCopy| self.is_superseded(other) || other.slots.is_empty() && !copy.slots.is_empty();
+        let is_older = |other_copy: &&VolumeCopy| {
+            self.is_superseded(other_copy) || other_copy.slots.is_empty() && !copy.slots.is_empty()
+        };
         let older_copy = self.copies_of_volume(&copy.name).find(is_older)?;
         Some(format!("it is the current copy, and {} still has an older one", older_copy.hostname))
     }

@@ -44,7 +44,7 @@ impl View {
 
     /// The copies of a volume on all nodes.
     pub(crate) fn copies_of_volume<'a>(&'a self, name: &str) -> impl Iterator<Item = &'a VolumeCopy> + use<'a> {
-        // IDs are NAME@NODE, and 'A' follows '@'.
+        // Volume copy IDs are `NAME@NODE`, and `A` follows `@` in ASCII, so this range covers all copies of the volume.
         self.volume_copies.range(format!("{name}@")..format!("{name}A")).map(|(_, copy)| copy.as_ref())
     }
 
@@ -78,20 +78,21 @@ impl View {
     /// The slots that have their data in these volumes on a node, whether or not that is recorded yet. Jobs have no such slots.
     pub(crate) fn volume_users(&self, names: &[String], node: &str) -> Vec<ServiceSlot<'_>> {
         let copies = names.iter().filter_map(|name| self.volume_copy(name, node));
-        let mut users: Vec<ServiceSlot<'_>> = copies.flat_map(|copy| self.recorded_users(copy)).collect();
+        let mut user_slots: Vec<ServiceSlot<'_>> = copies.flat_map(|copy| self.recorded_users(copy)).collect();
         for task in self.tasks_using_volumes(names, node).into_iter().filter(|task| task.is_desired_to_run()) {
-            users.extend(self.services().get(&task.service_id).map(|service| (service.as_ref(), task.slot)));
+            user_slots.extend(self.services().get(&task.service_id).map(|service| (service.as_ref(), task.slot)));
         }
         for service in self.services().values() {
             for (slot, _) in service.volume_nodes.iter().filter(|(_, pinned_node)| *pinned_node == node) {
-                let mounted = service.sample_task(*slot).volume_names(self.node(node));
-                if service.has_volume_affinity() && mounted.iter().any(|name| names.contains(name)) {
-                    users.push((service, *slot));
+                let mounted_volumes = service.sample_task(*slot).volume_names(self.node(node));
+                if service.has_volume_affinity() && mounted_volumes.iter().any(|name| names.contains(name)) {
+                    user_slots.push((service, *slot));
                 }
             }
         }
-        let users = users.into_iter().filter(|(service, _)| !service.pending_delete && !service.spec.mode.is_job());
-        users.map(|user| ((user.0.name(), user.1), user)).collect::<BTreeMap<_, _>>().into_values().collect()
+        let user_slots =
+            user_slots.into_iter().filter(|(service, _)| !service.pending_delete && !service.spec.mode.is_job());
+        user_slots.map(|user| ((user.0.name(), user.1), user)).collect::<BTreeMap<_, _>>().into_values().collect()
     }
 
     /// A task's volumes, except those that its slot has only on another node, as after a rollback.
@@ -103,14 +104,14 @@ impl View {
         names
     }
 
-    /// These volumes and, transitively, the others that their users mount on the node. Sorted.
+    /// Returns the named volumes plus, transitively, the other volumes that their task slots mount on the node, in sorted order.
     pub(crate) fn connected_volumes(&self, names: &[String], node: &str) -> Vec<String> {
         let mut names = names.to_vec();
         loop {
-            let users = self.volume_users(&names, node);
-            let mounted =
-                users.iter().flat_map(|(service, slot)| self.volumes_on_node(&service.sample_task(*slot), node));
-            let expanded_names = Vec::from_iter(mounted.chain(names.clone()).collect::<BTreeSet<_>>());
+            let user_slots = self.volume_users(&names, node);
+            let mounted_volumes =
+                user_slots.iter().flat_map(|(service, slot)| self.volumes_on_node(&service.sample_task(*slot), node));
+            let expanded_names = Vec::from_iter(mounted_volumes.chain(names.clone()).collect::<BTreeSet<_>>());
             if expanded_names == names {
                 return expanded_names;
             }

@@ -175,7 +175,7 @@ async fn force_new_cluster_can_enable_autolock() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn manager_promoted_after_backup_discards_log_and_lock_on_restore() {
+async fn swarm_restore_resets_raft_log_and_autolock_of_a_manager_promoted_after_the_backup() {
     let [mut first, mut newcomer] = ["m1", "m2"].map(TestNode::start);
     first.init().await;
     newcomer.join(&first.tokens().await.0, &first).await.unwrap();

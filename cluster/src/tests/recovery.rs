@@ -246,7 +246,7 @@ async fn worker_retries_saving_manager_list_after_failure() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn managers_with_changed_addresses_reconnect_through_single_old_address() {
+async fn managers_that_all_changed_address_reconnect_once_one_gets_its_old_address_back() {
     let mut nodes = swarm(&["m1", "m2", "m3"]).await;
     nodes[0].create_service("before", 0).await.unwrap();
     for node in &mut nodes {

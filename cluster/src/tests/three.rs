@@ -163,7 +163,7 @@ async fn manager_with_corrupt_raft_file_recovers_by_demote_and_promote() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn managers_elect_node_that_is_worker_in_their_snapshot() {
+async fn managers_can_elect_a_leader_that_their_raft_snapshot_still_lists_as_a_worker() {
     let mut nodes = promoted_after_the_snapshot().await;
     let first = nodes[0].id().await;
     set_role(&nodes[0], &first, NodeRole::Worker).await.unwrap();

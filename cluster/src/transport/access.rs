@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn manager_failover_is_decided_by_access_table_not_method_name() {
+    fn rpc_fails_over_to_another_manager_only_if_the_authorization_table_allows_it() {
         assert!(allows_failover("/skep.v1.Control/ListNodes"));
         assert!(!allows_failover("/skep.v1.Control/RemoveNode") && !allows_failover("/skep.v1.Control/GetOrCreate"));
     }

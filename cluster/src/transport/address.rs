@@ -12,8 +12,8 @@ const HOSTS: &str = "/etc/hosts";
 /// # Errors
 /// If `text` is neither an IP address nor a name in the hosts file.
 pub(crate) fn parse(text: &str, default_port: u16) -> Result<SocketAddr, WireError> {
-    let hosts = std::fs::read_to_string(HOSTS).unwrap_or_default();
-    parse_with_hosts_file(text, default_port, &hosts)
+    let hosts_file = std::fs::read_to_string(HOSTS).unwrap_or_default();
+    parse_with_hosts_file(text, default_port, &hosts_file)
 }
 
 /// Joins a host and a port, with brackets around IPv6.
@@ -26,13 +26,13 @@ pub(crate) fn join_host_port(host: IpAddr, port: u16) -> String {
 /// # Errors
 /// If there is no route to `target`.
 pub fn address_towards(target: SocketAddr) -> std::io::Result<IpAddr> {
-    let wildcard: SocketAddr = if target.is_ipv4() { ([0, 0, 0, 0], 0).into() } else { ([0u16; 8], 0).into() };
-    let socket = UdpSocket::bind(wildcard)?;
+    let wildcard_addr: SocketAddr = if target.is_ipv4() { ([0, 0, 0, 0], 0).into() } else { ([0u16; 8], 0).into() };
+    let socket = UdpSocket::bind(wildcard_addr)?;
     socket.connect(target)?;
     Ok(socket.local_addr()?.ip())
 }
 
-fn parse_with_hosts_file(text: &str, default_port: u16, hosts: &str) -> Result<SocketAddr, WireError> {
+fn parse_with_hosts_file(text: &str, default_port: u16, hosts_file: &str) -> Result<SocketAddr, WireError> {
     if let Ok(address) = text.parse::<SocketAddr>() {
         return Ok(address);
     }
@@ -44,12 +44,12 @@ fn parse_with_hosts_file(text: &str, default_port: u16, hosts: &str) -> Result<S
         Some((name, port)) => (name, port.parse().map_err(|_| invalid_address())?),
         None => (text, default_port),
     };
-    let ip = resolve_from_hosts(name, hosts).ok_or_else(invalid_address)?;
+    let ip = resolve_from_hosts(name, hosts_file).ok_or_else(invalid_address)?;
     Ok(SocketAddr::new(ip, port))
 }
 
-fn resolve_from_hosts(name: &str, hosts: &str) -> Option<IpAddr> {
-    hosts.lines().find_map(|line| {
+fn resolve_from_hosts(name: &str, hosts_file: &str) -> Option<IpAddr> {
+    hosts_file.lines().find_map(|line| {
         let mut fields = line.split('#').next()?.split_whitespace();
         let ip = fields.next()?.parse().ok()?;
         fields.any(|alias| alias.eq_ignore_ascii_case(name)).then_some(ip)

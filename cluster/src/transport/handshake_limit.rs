@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
-/// A pool of permits. Clones share it.
+/// A pool of permits that evicts an existing holder when it is full. Clones share the pool.
 #[derive(Debug, Clone)]
 pub(crate) struct EvictingLimiter {
     state: Arc<Mutex<LimiterState>>,
@@ -38,9 +38,9 @@ pub(crate) struct EvictablePermit {
 }
 
 impl EvictingLimiter {
-    /// Creates a pool of `max` permits.
-    pub(crate) fn new(max: usize) -> Self {
-        Self { state: Arc::default(), max }
+    /// Creates a pool of `max_permits` permits.
+    pub(crate) fn new(max_permits: usize) -> Self {
+        Self { state: Arc::default(), max: max_permits }
     }
 
     /// Takes a permit, evicting another holder if none is free.
@@ -48,15 +48,17 @@ impl EvictingLimiter {
         let mut state = lock_state(&self.state);
         if state.holders.len() >= self.max
             && let Some(holder_id) = state.eviction_candidate()
-            && let Some(holder) = state.holders.remove(&holder_id)
+            && let Some(evicted_holder) = state.holders.remove(&holder_id)
         {
-            holder.out.cancel();
+            evicted_holder.out.cancel();
         }
         let holder_id = state.next;
         state.next += 1;
-        let evicted = CancellationToken::new();
-        state.holders.insert(holder_id, PermitHolder { from: client_address_prefix(client_ip), out: evicted.clone() });
-        EvictablePermit { number: holder_id, state: self.state.clone(), out: evicted }
+        let eviction_token = CancellationToken::new();
+        state
+            .holders
+            .insert(holder_id, PermitHolder { from: client_address_prefix(client_ip), out: eviction_token.clone() });
+        EvictablePermit { number: holder_id, state: self.state.clone(), out: eviction_token }
     }
 }
 
@@ -75,10 +77,13 @@ impl Drop for EvictablePermit {
 
 impl LimiterState {
     fn eviction_candidate(&self) -> Option<u64> {
-        let mut counts: HashMap<IpAddr, usize> = HashMap::new();
-        self.holders.values().for_each(|holder| *counts.entry(holder.from).or_default() += 1);
-        let max_count = counts.values().max()?;
-        self.holders.iter().find(|(_, holder)| counts.get(&holder.from) == Some(max_count)).map(|(number, _)| *number)
+        let mut permits_by_ip: HashMap<IpAddr, usize> = HashMap::new();
+        self.holders.values().for_each(|holder| *permits_by_ip.entry(holder.from).or_default() += 1);
+        let max_count = permits_by_ip.values().max()?;
+        self.holders
+            .iter()
+            .find(|(_, holder)| permits_by_ip.get(&holder.from) == Some(max_count))
+            .map(|(holder_id, _)| *holder_id)
     }
 }
 

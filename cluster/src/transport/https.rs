@@ -31,7 +31,7 @@ pub(crate) async fn post_json(
     addr: SocketAddr,
     uri: &Uri,
     tls: Arc<ClientConfig>,
-    json: Vec<u8>,
+    json_body: Vec<u8>,
 ) -> io::Result<(StatusCode, Bytes)> {
     let name = ServerName::try_from(host_of(uri).to_owned()).map_err(io::Error::other)?;
     let stream = TlsConnector::from(tls).connect(name, TcpStream::connect(addr).await?).await?;
@@ -39,14 +39,14 @@ pub(crate) async fn post_json(
     let request = Request::post(uri.path_and_query().map_or("/", |path| path.as_str()))
         .header(HOST, uri.authority().map(|authority| authority.as_str()).unwrap_or_default())
         .header(CONTENT_TYPE, "application/json")
-        .body(Full::new(Bytes::from(json)))
+        .body(Full::new(Bytes::from(json_body)))
         .map_err(io::Error::other)?;
-    let exchange = async move {
+    let send_and_receive = async move {
         let response = sender.send_request(request).await.map_err(io::Error::other)?;
         let status = response.status();
         let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX).collect().await.map_err(io::Error::other)?;
         Ok::<_, io::Error>((status, body.to_bytes()))
     };
-    // The connection ends with the exchange, which owns its only sender.
-    tokio::join!(exchange, connection).0
+    // The HTTP connection closes when `send_and_receive` finishes, because that future owns the only request sender.
+    tokio::join!(send_and_receive, connection).0
 }

@@ -52,10 +52,11 @@ pub(crate) fn parse_certificate_identity(certificate: &CertificateDer<'_>) -> Re
         X509Certificate::from_der(certificate).map_err(|error| IdentityError::Malformed(error.to_string()))?;
     let subject = certificate.subject();
     let node_id = single_attribute_value(subject.iter_common_name()).ok_or(IdentityError::Subject("node id (CN)"))?;
-    let unit = single_attribute_value(subject.iter_organizational_unit()).ok_or(IdentityError::Subject("role (OU)"))?;
+    let org_unit =
+        single_attribute_value(subject.iter_organizational_unit()).ok_or(IdentityError::Subject("role (OU)"))?;
     let cluster_id =
         single_attribute_value(subject.iter_organization()).ok_or(IdentityError::Subject("cluster id (O)"))?;
-    let role = match unit {
+    let role = match org_unit {
         MANAGER_UNIT => NodeRole::Manager,
         WORKER_UNIT => NodeRole::Worker,
         _ => return Err(IdentityError::Subject("role (OU)")),

@@ -39,23 +39,23 @@ impl LogThrottle {
     /// If a rejection should be logged now, returns how many like it were suppressed since the last one.
     pub(crate) fn should_log(&self, source: Option<SocketAddr>, reason: &str) -> Option<u64> {
         let now = self.clock.instant();
-        let mut logged = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut log_records = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
         let mut key = (source.map(|source| source.ip()), reason.to_owned());
-        if logged.len() >= KINDS_MAX && !logged.contains_key(&key) {
-            logged.retain(|_, logged| now.saturating_duration_since(logged.at) < REPEAT_INTERVAL);
-            if logged.len() >= KINDS_MAX {
+        if log_records.len() >= KINDS_MAX && !log_records.contains_key(&key) {
+            log_records.retain(|_, log_records| now.saturating_duration_since(log_records.at) < REPEAT_INTERVAL);
+            if log_records.len() >= KINDS_MAX {
                 key = (None, String::new());
             }
         }
-        match logged.get_mut(&key) {
+        match log_records.get_mut(&key) {
             Some(last_logged) if now.saturating_duration_since(last_logged.at) < REPEAT_INTERVAL => {
                 last_logged.suppressed += 1;
                 None
             }
             last_logged => {
-                let suppressed = last_logged.map_or(0, |last_logged| last_logged.suppressed);
-                logged.insert(key, LastLogged { at: now, suppressed: 0 });
-                Some(suppressed)
+                let suppressed_count = last_logged.map_or(0, |last_logged| last_logged.suppressed);
+                log_records.insert(key, LastLogged { at: now, suppressed: 0 });
+                Some(suppressed_count)
             }
         }
     }

@@ -17,7 +17,7 @@ use crate::api::{GetRootCaRequest, ManagerPeer, UpdateTaskStatusRequest};
 use crate::env::Clock;
 use crate::timing::Timing;
 
-/// How long to wait for a manager before also trying the next, in milliseconds before scaling.
+/// How long to wait for a manager before also trying the next one, in milliseconds before the time scale is applied.
 const HEAD_START_MS: u64 = 200;
 
 /// The managers known to this node, and which of them is used now.
@@ -43,8 +43,8 @@ impl Managers {
 
     /// Sets the addresses through which a worker joined, used when no manager answers at its own address. A load
     /// balancer or forwarded port may be the only route.
-    pub(crate) fn with_fallback_addrs(self, detours: Vec<String>) -> Self {
-        self.lock_list().set_fallback_addrs(detours);
+    pub(crate) fn with_fallback_addrs(self, fallback_addrs: Vec<String>) -> Self {
+        self.lock_list().set_fallback_addrs(fallback_addrs);
         self
     }
 
@@ -61,9 +61,9 @@ impl Managers {
     ///
     /// # Errors
     /// If no manager is known or its address is invalid.
-    pub(crate) async fn current_manager_channel(&self, lane: ConnectionKind) -> Result<Channel, WireError> {
+    pub(crate) async fn current_manager_channel(&self, connection_kind: ConnectionKind) -> Result<Channel, WireError> {
         let addr = self.lock_list().current_addr().ok_or(WireError::NoManagers)?;
-        self.peers.channel_of_kind(&addr, lane)
+        self.peers.channel_of_kind(&addr, connection_kind)
     }
 
     /// The address of the manager in use.
@@ -110,15 +110,15 @@ impl Managers {
             self.clock.timeout(self.timing.connect_timeout(), client.update_task_status(empty_request)).await;
         let reaches_leader = matches!(response, Ok(Ok(_)));
         if reaches_leader {
-            let previous = self.lock_list().current_addr();
+            let previous_addr = self.lock_list().current_addr();
             self.lock_list().select_manager(&preferred_addr);
             // Close the connection to the previous manager, which would otherwise stay open unused.
-            previous.iter().for_each(|addr| self.peers.drop_connections_to(addr));
+            previous_addr.iter().for_each(|addr| self.peers.drop_connections_to(addr));
         }
         reaches_leader
     }
 
-    /// Replaces the list; the manager in use stays in use if it is still in it.
+    /// Replaces the list of managers. The current manager stays selected if it is in the new list.
     pub(crate) fn set_managers(&self, managers: Vec<ManagerPeer>) {
         if !managers.is_empty() {
             self.lock_list().set_managers(managers);
@@ -133,7 +133,7 @@ impl Managers {
 
 #[derive(Debug, Default)]
 struct ManagerList {
-    /// The ID of the node that the order is computed for.
+    /// This node's ID, which determines the order in which it tries the managers.
     node: String,
     managers: Vec<ManagerPeer>,
     /// The managers' addresses, in the order to try.
@@ -173,11 +173,11 @@ impl ManagerList {
 
     /// Sets the fallback addresses. Managers' own addresses are excluded, because they must be dropped when their manager is removed. A
     /// manager node keeps no fallbacks, because they would reconnect it to the old cluster if it formed a new one.
-    fn set_fallback_addrs(&mut self, mut detours: Vec<String>) {
+    fn set_fallback_addrs(&mut self, mut fallback_addrs: Vec<String>) {
         for manager in self.managers.iter().filter(|manager| !manager.node_id.is_empty()) {
-            detours.retain(|addr| *addr != manager.addr && manager.node_id != self.node);
+            fallback_addrs.retain(|addr| *addr != manager.addr && manager.node_id != self.node);
         }
-        self.detours = detours;
+        self.detours = fallback_addrs;
     }
 
     fn current_addr(&self) -> Option<String> {
@@ -198,9 +198,9 @@ impl ManagerList {
     }
 
     fn addrs_to_try(&self) -> Vec<String> {
-        let (before, after) = self.order.split_at(self.used);
+        let (earlier_addrs, remaining_addrs) = self.order.split_at(self.used);
         let fallbacks = self.detours.iter().filter(|addr| !self.order.contains(addr));
-        after.iter().chain(before).chain(fallbacks).cloned().collect()
+        remaining_addrs.iter().chain(earlier_addrs).chain(fallbacks).cloned().collect()
     }
 
     /// The preferred manager's address, if another is in use.

@@ -36,7 +36,8 @@ const BULK_WINDOW: u32 = 4 * BULK_BYTES;
 pub(crate) enum ConnectionKind {
     /// Calls that get a prompt response.
     Calls,
-    /// Streams paced by their reader. They can fill the connection's window and would delay heartbeats.
+    /// A connection for streams that are paced by their reader. They can fill the HTTP/2 flow control window, and would delay heartbeats on
+    /// a shared connection.
     Output,
     /// A separate connection for Raft's heartbeats, used while a large entry fills the `Calls` connection.
     Heartbeats,
@@ -66,11 +67,11 @@ impl std::fmt::Debug for Peers {
 impl Peers {
     /// Creates a pool whose connections present the certificate in `tls`.
     pub fn new(tls: Arc<Tls>, timing: Timing, clock: Arc<dyn Clock>) -> Self {
-        let (address_override, overrides) = watch::channel(None::<AddressOverride>);
+        let (address_override, override_receiver) = watch::channel(None::<AddressOverride>);
         let peers = Self::with_connector(move |addr| {
-            let (tls, overrides) = (tls.clone(), overrides.clone());
+            let (tls, override_receiver) = (tls.clone(), override_receiver.clone());
             lazy_channel(addr, timing, clock.clone(), move |target| {
-                let address_override = *overrides.borrow();
+                let address_override = *override_receiver.borrow();
                 let target = address_override.filter(|(from, _)| *from == target).map_or(target, |(_, to)| to);
                 (target, tls.current_credentials().client.clone())
             })
@@ -84,8 +85,8 @@ impl Peers {
     }
 
     /// Redirects new connections from the first address to the second.
-    pub(crate) fn set_address_override(&self, shortcut: Option<AddressOverride>) {
-        self.shortcut.send_replace(shortcut);
+    pub(crate) fn set_address_override(&self, address_override: Option<AddressOverride>) {
+        self.shortcut.send_replace(address_override);
     }
 
     /// The connection to the manager at `addr`. It connects lazily, so the first request reports any connection error.

@@ -22,10 +22,10 @@ struct CertificateRefusal {
 
 /// Adds the cause to the error of a TLS handshake that failed because of either side's certificate.
 pub(super) fn explain_handshake_error(error: io::Error) -> io::Error {
-    let Some(detail) = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>()).cloned() else {
+    let Some(tls_error) = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>()).cloned() else {
         return error;
     };
-    let cause = match &detail {
+    let cause = match &tls_error {
         // All of skep's root certificates have the same name, so a certificate from another root looks like a bad signature.
         rustls::Error::AlertReceived(AlertDescription::DecryptError | AlertDescription::UnknownCA)
         | rustls::Error::InvalidCertificate(CertificateError::BadSignature | CertificateError::UnknownIssuer) => {
@@ -41,7 +41,7 @@ pub(super) fn explain_handshake_error(error: io::Error) -> io::Error {
         rustls::Error::AlertReceived(_) | rustls::Error::InvalidCertificate(_) => "the TLS handshake was refused",
         _ => return error,
     };
-    io::Error::new(error.kind(), CertificateRefusal { cause, detail })
+    io::Error::new(error.kind(), CertificateRefusal { cause, detail: tls_error })
 }
 
 /// Why a running peer has refused a call, or was refused. `None` for all other failures.

@@ -61,9 +61,9 @@ struct LivenessState {
 }
 
 impl ConnectionLiveness {
-    fn record_read_result(&self, read: &Poll<io::Result<()>>, nothing: bool, now: Instant) {
-        match read {
-            Poll::Ready(Ok(())) if !nothing => self.record_activity(now),
+    fn record_read_result(&self, read_result: &Poll<io::Result<()>>, read_no_bytes: bool, now: Instant) {
+        match read_result {
+            Poll::Ready(Ok(())) if !read_no_bytes => self.record_activity(now),
             Poll::Ready(Ok(())) => self.mark_closed(),
             Poll::Ready(Err(error))
                 if matches!(error.kind(), io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset) =>
@@ -130,12 +130,12 @@ impl AsyncRead for Connection {
         if self.cut.as_mut().poll(cx).is_ready() {
             return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
         }
-        let (filled, has_capacity) = (buf.filled().len(), buf.remaining() > 0);
-        let read = Pin::new(&mut self.stream).poll_read(cx, buf);
-        if has_capacity && read.is_ready() {
-            self.peer.line.record_read_result(&read, buf.filled().len() == filled, self.clock.instant());
+        let (filled_before, has_capacity) = (buf.filled().len(), buf.remaining() > 0);
+        let read_result = Pin::new(&mut self.stream).poll_read(cx, buf);
+        if has_capacity && read_result.is_ready() {
+            self.peer.line.record_read_result(&read_result, buf.filled().len() == filled_before, self.clock.instant());
         }
-        read
+        read_result
     }
 }
 
@@ -177,7 +177,7 @@ pub(crate) async fn bind_node_listener(addr: SocketAddr) -> io::Result<TcpListen
     Ok(listener)
 }
 
-/// Serves `service` on `listener` until `stop`. Every request carries a [`Peer`] in its extensions.
+/// Serves `service` on `listener` until `stop_token`. Every request carries a [`Peer`] in its extensions.
 ///
 /// # Errors
 /// If the server itself fails; errors on individual connections do not count.
@@ -187,7 +187,7 @@ pub(crate) async fn serve_grpc_over_tls<S>(
     timing: Timing,
     clock: Arc<dyn Clock>,
     service: S,
-    stop: CancellationToken,
+    stop_token: CancellationToken,
 ) -> Result<(), Error>
 where
     S: Service<Request<Body>, Response = Response<Body>, Error = Infallible> + Clone + Send + 'static,
@@ -197,12 +197,13 @@ where
     let force_close = CancellationToken::new();
     let acceptor_config = AcceptorConfig { tls, timing, clock: clock.clone() };
     #[expect(clippy::disallowed_methods, reason = "aborted below, when the server has ended")]
-    let accept_task = tokio::spawn(accept_loop(listener, acceptor_config, sender, stop.clone(), force_close.clone()));
+    let accept_task =
+        tokio::spawn(accept_loop(listener, acceptor_config, sender, stop_token.clone(), force_close.clone()));
     #[expect(clippy::disallowed_methods, reason = "aborted below, when the server has ended")]
     let force_close_task = tokio::spawn({
-        let (stop, force_close) = (stop.clone(), force_close.clone());
+        let (stop_token, force_close) = (stop_token.clone(), force_close.clone());
         async move {
-            stop.cancelled().await;
+            stop_token.cancelled().await;
             clock.sleep(DRAIN_TIMEOUT).await;
             force_close.cancel();
         }
@@ -214,9 +215,9 @@ where
         .initial_connection_window_size(CONNECTION_WINDOW)
         .http2_keepalive_interval(Some(timing.keepalive_interval()))
         .http2_keepalive_timeout(Some(timing.keepalive_timeout()))
-        .serve_with_incoming_shutdown(service, ReceiverStream::new(receiver), stop.clone().cancelled_owned())
+        .serve_with_incoming_shutdown(service, ReceiverStream::new(receiver), stop_token.clone().cancelled_owned())
         .await;
-    stop.cancel();
+    stop_token.cancel();
     force_close.cancel();
     force_close_task.abort();
     if let Err(error) = accept_task.await {
@@ -237,24 +238,24 @@ async fn accept_loop(
     listener: TcpListener,
     config: AcceptorConfig,
     sender: mpsc::Sender<Result<Connection, io::Error>>,
-    stop: CancellationToken,
+    stop_token: CancellationToken,
     force_close: CancellationToken,
 ) {
     let connection_permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     let (handshake_limiter, anonymous_limiter) =
         (EvictingLimiter::new(HANDSHAKES_MAX), EvictingLimiter::new(ANONYMOUS_MAX));
-    let throttle = LogThrottle::new(config.clock.clone());
+    let log_throttle = LogThrottle::new(config.clock.clone());
     // The handshake tasks are aborted with this loop, because their connections would no longer be served.
     let mut handshake_tasks = JoinSet::new();
     loop {
         let Ok(permit) = connection_permits.clone().acquire_owned().await else { return };
         // Cancel safe: a connection is taken out of the queue only when `accept` returns it.
-        let accepted = tokio::select! {
-            () = stop.cancelled() => return,
-            accepted = listener.accept() => accepted,
+        let new_connection = tokio::select! {
+            () = stop_token.cancelled() => return,
+            new_connection = listener.accept() => new_connection,
         };
-        let (stream, addr) = match accepted {
-            Ok(accepted) => accepted,
+        let (stream, addr) = match new_connection {
+            Ok(new_connection) => new_connection,
             Err(error) => {
                 tracing::warn!(%error, "cannot accept a connection");
                 config.clock.sleep(config.timing.scaled_millis(100)).await;
@@ -264,24 +265,24 @@ async fn accept_loop(
         let (config, sender, force_close, anonymous_limiter) =
             (config.clone(), sender.clone(), force_close.clone(), anonymous_limiter.clone());
         while handshake_tasks.try_join_next().is_some() {}
-        let (handshake_permit, throttle) = (handshake_limiter.acquire(addr.ip()), throttle.clone());
+        let (handshake_permit, log_throttle) = (handshake_limiter.acquire(addr.ip()), log_throttle.clone());
         handshake_tasks.spawn(async move {
             // Cancel safe: an abandoned handshake closes its connection.
-            let admitted = tokio::select! {
-                admitted = tls_handshake(stream, addr, &config) => admitted,
+            let handshake_result = tokio::select! {
+                handshake_result = tls_handshake(stream, addr, &config) => handshake_result,
                 () = handshake_permit.wait_until_evicted() => Err("too many concurrent TLS handshakes, most of them from this client's \
                          address".into()),
             };
             drop(handshake_permit);
-            match admitted {
+            match handshake_result {
                 // The send fails only if the server has stopped.
                 Ok((stream, peer)) => {
                     let connection = build_connection(stream, peer, permit, &anonymous_limiter, force_close, &config);
                     drop(sender.send(Ok(connection)).await);
                 }
                 Err(reason) => {
-                    if let Some(suppressed) = throttle.should_log(Some(addr), &reason) {
-                        tracing::warn!(%addr, reason, unsaid = suppressed, "refused a connection");
+                    if let Some(suppressed_count) = log_throttle.should_log(Some(addr), &reason) {
+                        tracing::warn!(%addr, reason, unsaid = suppressed_count, "refused a connection");
                     }
                 }
             }
@@ -313,31 +314,31 @@ fn build_connection(
     stream: TlsStream<TcpStream>,
     peer: Peer,
     permit: OwnedSemaphorePermit,
-    anonymous: &EvictingLimiter,
+    anonymous_limiter: &EvictingLimiter,
     force_close: CancellationToken,
     config: &AcceptorConfig,
 ) -> Connection {
     if let Some(is_manager) = peer.caller.as_ref().map(Caller::is_manager) {
-        let chain = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
+        let cert_chain = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
         let (tls, clock) = (config.tls.clone(), config.clock.clone());
         let force_close = Box::pin(async move {
             // Cancel safe: both arms only wait.
             tokio::select! {
                 () = force_close.cancelled_owned() => {}
-                () = wait_until_certificate_untrusted(&tls, &chain, is_manager, clock.as_ref()) => {}
+                () = wait_until_certificate_untrusted(&tls, &cert_chain, is_manager, clock.as_ref()) => {}
             }
         });
         let clock = config.clock.clone();
         return Connection { stream, peer, clock, cut: force_close, _permit: permit, _anonymous: None };
     }
-    let anonymous_permit = anonymous.acquire(peer.addr.map_or(Ipv4Addr::UNSPECIFIED.into(), |addr| addr.ip()));
-    let (limit, clock, evicted) =
+    let anonymous_permit = anonymous_limiter.acquire(peer.addr.map_or(Ipv4Addr::UNSPECIFIED.into(), |addr| addr.ip()));
+    let (max_lifetime, clock, eviction_signal) =
         (config.timing.anonymous_connection_timeout(), config.clock.clone(), anonymous_permit.wait_until_evicted());
     let force_close = Box::pin(async move {
         // Cancel safe: both arms only wait.
         tokio::select! {
-            _ = clock.timeout(limit, force_close.cancelled_owned()) => {}
-            () = evicted => {}
+            _ = clock.timeout(max_lifetime, force_close.cancelled_owned()) => {}
+            () = eviction_signal => {}
         }
     });
     Connection {

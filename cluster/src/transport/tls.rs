@@ -40,8 +40,8 @@ impl Credentials {
     ///
     /// # Errors
     /// If a PEM input is invalid or the key does not match the certificate.
-    pub fn from_pem(root: &[u8], chain: &[u8], key: &[u8], clock: &Arc<dyn Clock>) -> Result<Self, WireError> {
-        let roots = Arc::new(parse_root_store(root)?);
+    pub fn from_pem(root_pem: &[u8], chain: &[u8], key: &[u8], clock: &Arc<dyn Clock>) -> Result<Self, WireError> {
+        let roots = Arc::new(parse_root_store(root_pem)?);
         let chain = parse_certificates("the node's certificate", chain)?;
         let leaf = chain.first().ok_or(WireError::Credentials(Error::NoCertificatesPresented))?;
         let identity = parse_certificate_identity(leaf)?;
@@ -101,12 +101,13 @@ impl Tls {
     }
 }
 
-/// A client without a certificate which trusts `root` (PEM): for the request of the first certificate.
+/// A TLS client configuration that trusts `root_pem` and has no client certificate. A joining node uses it to request its first
+/// certificate.
 ///
 /// # Errors
 /// If the root certificate is invalid.
-pub fn pinned_client(root: &[u8], clock: &Arc<dyn Clock>) -> Result<Arc<ClientConfig>, WireError> {
-    let verifier = server_verifier(Arc::new(parse_root_store(root)?))?;
+pub fn pinned_client(root_pem: &[u8], clock: &Arc<dyn Clock>) -> Result<Arc<ClientConfig>, WireError> {
+    let verifier = server_verifier(Arc::new(parse_root_store(root_pem)?))?;
     Ok(finish_client_config(client_builder(clock)?.with_webpki_verifier(verifier).with_no_client_auth()))
 }
 

@@ -35,7 +35,7 @@ impl<'a> CopyEdits<'a> {
             copy.slots.dedup();
             match self.view.volume_copies().get(&copy.id) {
                 None => Some(create(copy)),
-                Some(stored) => (**stored != copy).then(|| update(copy)),
+                Some(stored_copy) => (**stored_copy != copy).then(|| update(copy)),
             }
         })
     }
@@ -43,37 +43,37 @@ impl<'a> CopyEdits<'a> {
 
 /// The groups of store actions that bring the copies in line with the nodes, and with the tasks of these services.
 pub(super) fn reconcile_copies(view: &View, services: &[&Service]) -> Vec<Vec<StoreAction>> {
-    if let Some(unit) = view.volume_copies().values().find_map(|copy| follow_node_change(view, copy)) {
-        return vec![unit];
+    if let Some(actions) = view.volume_copies().values().find_map(|copy| follow_node_change(view, copy)) {
+        return vec![actions];
     }
-    let mut edits = CopyEdits::new(view);
-    services.iter().for_each(|service| record_started_tasks(view, service, &mut edits));
-    data::remove_orphaned_records(view).chain(edits.into_actions()).map(|action| vec![action]).collect()
+    let mut copy_edits = CopyEdits::new(view);
+    services.iter().for_each(|service| record_started_tasks(view, service, &mut copy_edits));
+    data::remove_orphaned_records(view).chain(copy_edits.into_actions()).map(|action| vec![action]).collect()
 }
 
 /// Transfers a copy to its host's new node after a rejoin. Deletes the copy of a removed node, unless a slot has lost its data there.
 fn follow_node_change(view: &View, copy: &VolumeCopy) -> Option<Vec<StoreAction>> {
-    let removal = || remove(ObjectKind::VolumeCopy, &copy.id);
+    let remove_copy = || remove(ObjectKind::VolumeCopy, &copy.id);
     if view.node(&copy.node_id).is_none() {
         if view.slots_keeping(copy).any(|(_, slot)| slot != 0) {
             return Some(vec![data::edit_record(view, &copy.id, |data| data.set_problem(DataProblem::Missing))?]);
         }
-        return (!view.is_known_loss(copy)).then(|| vec![removal()]);
+        return (!view.is_known_loss(copy)).then(|| vec![remove_copy()]);
     }
     let mut edits = CopyEdits::new(view);
-    let inherited = edits.on_node(&copy.name, view.find_rejoined_node(&copy.node_id)?);
-    inherited.slots.extend(copy.slots.iter().cloned());
+    let inherited_copy = edits.on_node(&copy.name, view.find_rejoined_node(&copy.node_id)?);
+    inherited_copy.slots.extend(copy.slots.iter().cloned());
     // The rejoined host may have been reinstalled, so it may no longer have the volume.
-    inherited.is_unconfirmed = true;
-    let record = view.volume_data(copy).and_then(|old| {
+    inherited_copy.is_unconfirmed = true;
+    let record_action = view.volume_data(copy).and_then(|old_data| {
         // The new node may have got the volume from a restore or a move.
-        data::edit_record(view, &inherited.id, |new| {
-            if new.identity.is_none() {
-                new.clone_from(old)
+        data::edit_record(view, &inherited_copy.id, |new_data| {
+            if new_data.identity.is_none() {
+                new_data.clone_from(old_data)
             }
         })
     });
-    Some(edits.into_actions().chain(record).chain([removal()]).collect())
+    Some(edits.into_actions().chain(record_action).chain([remove_copy()]).collect())
 }
 
 /// Removes a deleted service's slots from a copy that a slot with another number takes over. Otherwise a later replica with the old number
@@ -105,10 +105,10 @@ fn record_started_tasks(view: &View, service: &Service, edits: &mut CopyEdits<'_
         };
         let slot = task.slot_name();
         for name in task.volume_names(Some(node)) {
-            if !view.volume_copy(&name, &node.id).is_some_and(|copy| copy.slots.contains(&slot)) {
-                let copy = edits.on_node(&name, node);
-                forget_renumbered_slots(view, service, task.slot, copy);
-                copy.slots.push(slot.clone());
+            if !view.volume_copy(&name, &node.id).is_some_and(|volume_copy| volume_copy.slots.contains(&slot)) {
+                let volume_copy = edits.on_node(&name, node);
+                forget_renumbered_slots(view, service, task.slot, volume_copy);
+                volume_copy.slots.push(slot.clone());
             }
             if task.slot != 0 {
                 nodes_by_volume.entry(name).or_default().insert(task.slot, node.id.as_str());
@@ -116,16 +116,19 @@ fn record_started_tasks(view: &View, service: &Service, edits: &mut CopyEdits<'_
         }
     }
     for (name, nodes) in &nodes_by_volume {
-        for copy in view.copies_of_volume(name) {
-            let has_left = |(user, slot): (&str, u64)| {
-                user == service.name() && nodes.get(&slot).is_some_and(|slot_node| *slot_node != copy.node_id)
+        for volume_copy in view.copies_of_volume(name) {
+            let has_left = |(service_name, slot): (&str, u64)| {
+                service_name == service.name()
+                    && nodes.get(&slot).is_some_and(|slot_node| *slot_node != volume_copy.node_id)
             };
-            if copy.parsed_slots().any(has_left) {
+            if volume_copy.parsed_slots().any(has_left) {
                 // Also remove slots recorded under the service's earlier names, which would make the copy look current.
-                let stale_slots =
-                    copy.parsed_slots().filter(|slot| has_left(*slot) || view.existing_service(slot.0).is_none());
-                let stale_slots: Vec<String> = stale_slots.map(|(user, slot)| format!("{user}.{slot}")).collect();
-                edits.existing(copy).slots.retain(|slot| !stale_slots.contains(slot));
+                let stale_slots = volume_copy
+                    .parsed_slots()
+                    .filter(|slot| has_left(*slot) || view.existing_service(slot.0).is_none());
+                let stale_slots: Vec<String> =
+                    stale_slots.map(|(service_name, slot)| format!("{service_name}.{slot}")).collect();
+                edits.existing(volume_copy).slots.retain(|slot| !stale_slots.contains(slot));
             }
         }
     }

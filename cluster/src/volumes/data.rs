@@ -12,10 +12,10 @@ use crate::store::{View, remove_record, update};
 /// The store action that edits the `VolumeData` of a volume copy. `None` if the edit changes nothing, or if not all managers can store it
 /// yet.
 pub(super) fn edit_record(view: &View, copy_id: &str, edit: impl FnOnce(&mut VolumeData)) -> Option<StoreAction> {
-    let stored = view.record::<VolumeData>(copy_id).cloned().unwrap_or_default();
-    let mut data = stored.clone();
+    let stored_data = view.record::<VolumeData>(copy_id).cloned().unwrap_or_default();
+    let mut data = stored_data.clone();
     edit(&mut data);
-    (data != stored && view.tracks_data()).then(|| view.put_record(copy_id, data))
+    (data != stored_data && view.tracks_data()).then(|| view.put_record(copy_id, data))
 }
 
 /// Stores the data identity that a node has reported for each volume after a backup, unless a probe of the volume has already seen a later
@@ -25,14 +25,14 @@ pub(crate) fn record_identities(
     node_id: &str,
     identities: &BTreeMap<String, DataIdentity>,
 ) -> Vec<StoreAction> {
-    let record_identity = |(name, reported): (&String, &DataIdentity)| {
+    let record_identity = |(name, reported_identity): (&String, &DataIdentity)| {
         edit_record(view, &view.volume_copy(name, node_id)?.id, |data| {
-            let is_later = |known: &DataIdentity| match known.id == reported.id {
-                true => reported.generation >= known.generation,
-                false => data_guard::replaces(reported, known),
+            let is_later = |known_identity: &DataIdentity| match known_identity.id == reported_identity.id {
+                true => reported_identity.generation >= known_identity.generation,
+                false => data_guard::replaces(reported_identity, known_identity),
             };
             if data.identity.as_ref().is_none_or(is_later) {
-                data.identity = Some(reported.clone());
+                data.identity = Some(reported_identity.clone());
             }
         })
     };
@@ -42,9 +42,9 @@ pub(crate) fn record_identities(
 /// The store actions that record which data a volume's copies hold, after an operation has switched the volume's slots to the destination
 /// node.
 pub(super) fn record_switch(view: &View, operation: &VolumeOperation, name: &String) -> Vec<StoreAction> {
-    let destination = VolumeCopy::id_of(name, &operation.destination);
+    let destination_copy_id = VolumeCopy::id_of(name, &operation.destination);
     let set_identity = |identity: Option<&DataIdentity>| {
-        edit_record(view, &destination, |data| {
+        edit_record(view, &destination_copy_id, |data| {
             *data = VolumeData { identity: identity.cloned(), ..VolumeData::default() }
         })
     };
@@ -58,40 +58,40 @@ pub(super) fn record_switch(view: &View, operation: &VolumeOperation, name: &Str
     let is_replaced = |copy: &&VolumeCopy| {
         let has_same_data = view.data_identity(copy).zip(installed_identity).is_some_and(|(old, new)| old.id == new.id);
         let is_abandoned = copy.node_id == operation.source || has_same_data && copy.slots.is_empty();
-        operation.is_installing_restore() && copy.id != destination && is_abandoned
+        operation.is_installing_restore() && copy.id != destination_copy_id && is_abandoned
     };
-    let superseded = view.copies_of_volume(name).filter(is_replaced).filter_map(|copy| {
+    let supersede_actions = view.copies_of_volume(name).filter(is_replaced).filter_map(|copy| {
         edit_record(view, &copy.id, |data| {
             (data.is_superseded, data.is_loss_accepted) = (true, false);
             data.set_problem(DataProblem::Outdated);
         })
     });
-    superseded.chain(set_identity(installed_identity)).collect()
+    supersede_actions.chain(set_identity(installed_identity)).collect()
 }
 
 /// The store actions that remove the `VolumeData` of volume copies that no longer exist.
 pub(super) fn remove_orphaned_records(view: &View) -> impl Iterator<Item = StoreAction> {
-    let orphaned = view.records::<VolumeData>().filter(|(id, _)| !view.volume_copies().contains_key(*id));
-    orphaned.map(|(id, _)| remove_record::<VolumeData>(id))
+    let orphaned_records = view.records::<VolumeData>().filter(|(id, _)| !view.volume_copies().contains_key(*id));
+    orphaned_records.map(|(id, _)| remove_record::<VolumeData>(id))
 }
 
 /// The groups of store actions that the `VolumeData` records require. The copies must be up to date.
 pub(super) fn reconcile_data(view: &View, now_ns: i64, ids: IdSource<'_>) -> Vec<Vec<StoreAction>> {
-    let copies = || view.volume_copies().values().filter(|_| view.tracks_data());
-    let unused = copies().filter(|copy| view.slots_keeping(copy).next().is_none());
-    let mut units: Vec<_> = unused
+    let tracked_copies = || view.volume_copies().values().filter(|_| view.tracks_data());
+    let unused_copies = tracked_copies().filter(|copy| view.slots_keeping(copy).next().is_none());
+    let mut action_groups: Vec<_> = unused_copies
         .filter_map(|copy| edit_record(view, &copy.id, |data| data.is_released = true))
         .map(|it| vec![it])
         .collect();
-    if units.is_empty() {
-        units.extend(copies().find_map(|copy| warn_started_task(view, copy)));
+    if action_groups.is_empty() {
+        action_groups.extend(tracked_copies().find_map(|copy| warn_started_task(view, copy)));
     }
-    if units.is_empty() {
-        let nodes: BTreeSet<&str> = copies().map(|copy| copy.node_id.as_str()).collect();
+    if action_groups.is_empty() {
+        let nodes: BTreeSet<&str> = tracked_copies().map(|copy| copy.node_id.as_str()).collect();
         let tasks = nodes.into_iter().flat_map(|node| view.tasks_of_node(node));
-        units.extend(tasks.filter_map(|task| reschedule_waiting_task(view, task, now_ns, ids)));
+        action_groups.extend(tasks.filter_map(|task| reschedule_waiting_task(view, task, now_ns, ids)));
     }
-    units
+    action_groups
 }
 
 /// Adds a warning to a task that started on changed data before the leader knew of the change. Each call handles one task.
@@ -114,10 +114,13 @@ fn reschedule_waiting_task(view: &View, task: &Task, now_ns: i64, ids: IdSource<
     }
     let service = view.services().get(&task.service_id).filter(|service| !service.pending_delete)?;
     let node = view.node_of(task)?;
-    let (attached, current) = (data_guard::expectations(task).ok()?, view.task_expectations(task, node));
-    let is_stale = attached.iter().any(|(name, old)| {
+    let (attached_expectations, current_expectations) =
+        (data_guard::expectations(task).ok()?, view.task_expectations(task, node));
+    let is_stale = attached_expectations.iter().any(|(name, old)| {
         let id_of = |identity: &Option<DataIdentity>| identity.as_ref().map(|identity| identity.id.clone());
-        current.get(name).is_none_or(|new| new.rule != old.rule || id_of(&new.identity) != id_of(&old.identity))
+        current_expectations
+            .get(name)
+            .is_none_or(|new| new.rule != old.rule || id_of(&new.identity) != id_of(&old.identity))
     });
     (is_stale || view.blocking_problem(task, node).is_some()).then(|| replace_task(view, service, task, now_ns, ids))
 }

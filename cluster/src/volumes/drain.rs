@@ -45,35 +45,38 @@ fn plan_drain_move(
     view: &View,
     service: &Service,
     slot: u64,
-    home: &Node,
+    source_node: &Node,
     now_ns: i64,
     decision: &mut Decision,
 ) -> Result<VolumeOperation, (TaskReason, String)> {
     let waiting_reason = |text: String| (TaskReason::VolumeOperation, text);
     let blocked_reason = |text: String| (TaskReason::DrainBlocked, text);
-    let names = view.connected_volumes(&service.sample_task(slot).volume_names(Some(home)), &home.id);
-    let moves = || view.operations().filter(|operation| operation.kind() == VolumeOperationKind::Move);
-    let slot_moves =
-        || moves().filter(|operation| home.id == operation.source.as_str() && operation.has_any_volume(&names));
+    let names = view.connected_volumes(&service.sample_task(slot).volume_names(Some(source_node)), &source_node.id);
+    let move_operations = || view.operations().filter(|operation| operation.kind() == VolumeOperationKind::Move);
+    let slot_moves = || {
+        move_operations()
+            .filter(|operation| source_node.id == operation.source.as_str() && operation.has_any_volume(&names))
+    };
     if let Some(active_move) = slot_moves().find(|operation| !operation.has_ended()) {
         return Err(waiting_reason(format!(
             "its volumes are being copied to {}",
             view.node_name(&active_move.destination)
         )));
     }
-    let failure =
-        slot_moves().max_by_key(|operation| operation.ended_ns).filter(|last| last.phase() == VolumePhase::Failed);
+    let failure = slot_moves()
+        .max_by_key(|operation| operation.ended_ns)
+        .filter(|last_move| last_move.phase() == VolumePhase::Failed);
     if let Some(failure) = failure.filter(|failure| now_ns < failure.ended_ns.saturating_add(RETRY_DELAY_NS)) {
         decision.schedule_wakeup(failure.ended_ns.saturating_add(RETRY_DELAY_NS));
         return Err(blocked_reason(format!("the move of its volumes failed, and will be retried: {}", failure.error)));
     }
-    if moves().any(|operation| !operation.has_ended() && operation.service == service.name()) {
+    if move_operations().any(|operation| !operation.has_ended() && operation.service == service.name()) {
         return Err(waiting_reason("another slot of the service is moving".to_owned()));
     }
     let is_candidate = |node: &Node| {
         supports_volume_steps(node) && names.iter().all(|name| view.volume_copy(name, &node.id).is_none())
     };
-    let mut nodes = nodes_for_slots(view, &view.volume_users(&names, &home.id), is_candidate, now_ns)
+    let mut nodes = nodes_for_slots(view, &view.volume_users(&names, &source_node.id), is_candidate, now_ns)
         .map_err(|reason| blocked_reason(format!("no node without a volume of the same name can run {reason}")))?;
     // Prefer nodes on which this move has not failed, and then those with the fewest incoming moves.
     nodes.sort_by_cached_key(|node| {
@@ -83,14 +86,14 @@ fn plan_drain_move(
             .filter(|it| it.phase() == VolumePhase::Failed)
             .map(|it| it.ended_ns)
             .max();
-        (last_failure_ns, moves().filter(targets_node).filter(|it| !it.has_ended()).count())
+        (last_failure_ns, move_operations().filter(targets_node).filter(|it| !it.has_ended()).count())
     });
     let (destination_node, name) = nodes
         .first()
         .and_then(|node| view.node(node))
         .zip(names.first())
         .ok_or_else(|| blocked_reason("no node can take its volumes".to_owned()))?;
-    let operation =
-        plan_move(view, name, &home.id, destination_node, now_ns).map_err(|error| blocked_reason(error.to_string()))?;
+    let operation = plan_move(view, name, &source_node.id, destination_node, now_ns)
+        .map_err(|error| blocked_reason(error.to_string()))?;
     Ok(VolumeOperation { is_for_drain: true, service: service.name().to_owned(), ..operation })
 }

@@ -15,16 +15,16 @@ use crate::api::{StoreAction, VolumeOperation, VolumeStep, VolumeStepResult};
 use crate::env::Clock;
 use crate::store::{Store, View, update};
 
-/// An operation fails once its steps have failed for this long without getting any further.
+/// A volume operation, such as a move or backup, fails once its steps have kept failing for this long without making progress.
 const RETRY_LIMIT: Duration = Duration::from_secs(30);
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
 const BACKOFF_MAX: Duration = Duration::from_secs(3);
 /// The interval between progress reports, each of which costs a Raft entry.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
-/// Bounds the cost of scanning the operations while the store is busy.
+/// The minimum time between scans of the volume operations, which bounds their cost while the store is busy.
 const SCAN_INTERVAL: Duration = Duration::from_millis(20);
 
-/// How the leader reaches nodes.
+/// The transport by which the leader runs the steps of volume operations on nodes.
 #[async_trait]
 pub(crate) trait StepTransport: Send + Sync + 'static {
     /// Runs a step on a node, or on [`LEADER`](super::steps::LEADER). A lost connection is a retryable result.
@@ -38,29 +38,29 @@ pub(crate) struct Driver {
 }
 
 impl Driver {
-    /// Runs until `stop`, which cancels the steps in progress.
-    pub(crate) async fn run(self, stop: CancellationToken) {
-        stop.run_until_cancelled(futures::future::join(self.run_jobs(), probes::run(&self))).await;
+    /// Runs until `stop_token`, which cancels the steps in progress.
+    pub(crate) async fn run(self, stop_token: CancellationToken) {
+        stop_token.run_until_cancelled(futures::future::join(self.run_jobs(), probes::run(&self))).await;
     }
 
     async fn run_jobs(&self) {
-        let mut views = self.store.watch();
+        let mut view_updates = self.store.watch();
         let mut running_jobs = BTreeMap::new();
         let mut futures = FuturesUnordered::new();
         loop {
-            views.mark_unchanged();
+            view_updates.mark_unchanged();
             let jobs: Vec<Job> = self.store.view().operations().flat_map(pending_jobs).collect();
             running_jobs.retain(|job, _| jobs.contains(job));
             for job in jobs {
                 running_jobs.entry(job.clone()).or_insert_with(|| {
-                    let cancel = CancellationToken::new();
-                    futures.push(cancel.clone().run_until_cancelled_owned(self.run_job(job)));
-                    cancel.drop_guard()
+                    let cancel_token = CancellationToken::new();
+                    futures.push(cancel_token.clone().run_until_cancelled_owned(self.run_job(job)));
+                    cancel_token.drop_guard()
                 });
             }
             let store_changed = async {
                 self.clock.sleep(SCAN_INTERVAL).await;
-                views.changed().await
+                view_updates.changed().await
             };
             // Cancel safe: the jobs stay in `futures`.
             tokio::select! {
@@ -75,7 +75,7 @@ impl Driver {
         let (mut backoff, mut max_bytes, mut failing_since) = (BACKOFF_MIN, 0, None);
         loop {
             let Some(operation) = job.operation(&self.store.view()).cloned() else { return };
-            let (progress, started) = (AtomicU64::new(0), self.clock.instant());
+            let (progress, started_at) = (AtomicU64::new(0), self.clock.instant());
             // Cancel safe: a progress report may be lost.
             let result = tokio::select! {
                 biased;
@@ -84,7 +84,7 @@ impl Driver {
             };
             let (bytes, now) = (progress.into_inner(), self.clock.instant());
             // A resumed transfer counts its bytes from zero, so a long attempt that transferred anything also counts as progress.
-            if bytes > max_bytes || bytes > 0 && now.duration_since(started) > 2 * RETRY_LIMIT {
+            if bytes > max_bytes || bytes > 0 && now.duration_since(started_at) > 2 * RETRY_LIMIT {
                 (max_bytes, failing_since) = (bytes, None);
             }
             let may_retry = operation.is_installing_restore()
@@ -106,9 +106,11 @@ impl Driver {
     async fn run_steps(&self, job: &Job, operation: &VolumeOperation, progress: &AtomicU64) -> VolumeStepResult {
         let mut result = VolumeStepResult::default();
         for (node, action) in &job.steps {
-            let step = build_step(&self.store.view(), operation, *action);
-            result = match step {
-                Ok(step) => crate::liveness::waiting("a node", self.transport.run_step(node, step, progress)).await,
+            let volume_step = build_step(&self.store.view(), operation, *action);
+            result = match volume_step {
+                Ok(volume_step) => {
+                    crate::liveness::waiting("a node", self.transport.run_step(node, volume_step, progress)).await
+                }
                 Err(error) => VolumeStepResult { error: error.to_string(), ..VolumeStepResult::default() },
             };
             if !result.error.is_empty() {
@@ -128,21 +130,21 @@ impl Driver {
         }
     }
 
-    /// Changes what a running operation shows to users.
-    async fn set_status(&self, job: &Job, change: impl Fn(&mut VolumeOperation)) {
+    /// Updates the user-visible status of a running volume operation.
+    async fn set_status(&self, job: &Job, update_status: impl Fn(&mut VolumeOperation)) {
         self.commit(|view| {
-            let stored = job.operation(view).filter(|operation| !operation.has_ended())?;
-            let mut changed = stored.clone();
-            change(&mut changed);
-            (changed != *stored).then(|| update(changed))
+            let stored_operation = job.operation(view).filter(|operation| !operation.has_ended())?;
+            let mut updated_operation = stored_operation.clone();
+            update_status(&mut updated_operation);
+            (updated_operation != *stored_operation).then(|| update(updated_operation))
         })
         .await;
     }
 
-    /// Commits a change, deciding it again after each failure.
-    async fn commit<A: IntoIterator<Item = StoreAction>>(&self, decide: impl Fn(&View) -> A) {
+    /// Commits the store actions that `plan_actions` returns, computing them again after each failed commit.
+    async fn commit<A: IntoIterator<Item = StoreAction>>(&self, plan_actions: impl Fn(&View) -> A) {
         loop {
-            let actions = Vec::from_iter(decide(&self.store.view()));
+            let actions = Vec::from_iter(plan_actions(&self.store.view()));
             if actions.is_empty() {
                 return;
             }

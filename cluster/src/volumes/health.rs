@@ -17,47 +17,52 @@ use crate::store::View;
 const OVERDUE_NS: i64 = 3600 * SECOND_NS;
 
 pub(crate) fn backup_health(view: &View, now_ns: i64) -> Vec<BackupHealth> {
-    let history = History::new(view);
+    let operation_history = History::new(view);
     // Each reported target and subject, with the next runs of its schedules.
-    let mut reported: BTreeMap<(&str, Subject<'_>), Vec<&VolumeOperation>> = BTreeMap::new();
-    for ((purpose, target, subject), runs) in &history.by_key {
+    let mut runs_to_report: BTreeMap<(&str, Subject<'_>), Vec<&VolumeOperation>> = BTreeMap::new();
+    for ((purpose, target, subject), runs) in &operation_history.by_key {
         let has_health = matches!(purpose, Backup | SwarmBackup | Check | Prune | Verify);
         if has_health && runs.first().is_some_and(|run| is_reported(view, *subject, run)) {
-            reported.entry((target, *subject)).or_default();
+            runs_to_report.entry((target, *subject)).or_default();
         }
     }
-    for upcoming in next_runs(view).filter(|upcoming| upcoming.is_backup() || upcoming.purpose() == Verify) {
-        for subject in subjects(view, upcoming).into_iter().filter(|subject| is_reported(view, *subject, upcoming)) {
-            reported.entry((upcoming.target(), subject)).or_default().push(upcoming);
+    for upcoming_run in
+        next_runs(view).filter(|upcoming_run| upcoming_run.is_backup() || upcoming_run.purpose() == Verify)
+    {
+        for subject in
+            subjects(view, upcoming_run).into_iter().filter(|subject| is_reported(view, *subject, upcoming_run))
+        {
+            runs_to_report.entry((upcoming_run.target(), subject)).or_default().push(upcoming_run);
         }
     }
-    reported.retain(|(name, _), _| view.backup_targets().iter().any(|target| target.name == *name));
-    let describe =
-        |((target, subject), upcoming)| Backups { history: &history, target, subject, next: upcoming }.health(now_ns);
-    let mut health: Vec<BackupHealth> = reported.into_iter().map(describe).collect();
-    add_policies_without_data(view, &mut health);
+    runs_to_report.retain(|(name, _), _| view.backup_targets().iter().any(|target| target.name == *name));
+    let to_health = |((target, subject), upcoming_run)| {
+        Backups { history: &operation_history, target, subject, next: upcoming_run }.health(now_ns)
+    };
+    let mut health_entries: Vec<BackupHealth> = runs_to_report.into_iter().map(to_health).collect();
+    add_policies_without_data(view, &mut health_entries);
     if backup_role(view).is_undecided {
-        for entry in &mut health {
+        for entry in &mut health_entries {
             (entry.problem, entry.operation_id) = (format!("backup failed: {UNDECIDED}"), String::new());
         }
     }
-    health
+    health_entries
 }
 
 /// Whether the backup health of `subject` is reported. For data that no copy has, it is reported only for a manual backup of a volume that
 /// no task has used.
-pub(super) fn is_reported(view: &View, subject: Subject<'_>, run: &VolumeOperation) -> bool {
+pub(super) fn is_reported(view: &View, subject: Subject<'_>, operation: &VolumeOperation) -> bool {
     let Subject::Untracked { volume, node } = subject else { return true };
-    run.service.is_empty() && view.volume_copy(volume, node).is_none()
+    operation.service.is_empty() && view.volume_copy(volume, node).is_none()
 }
 
-/// Adds the policies of services that have not started a task yet.
-fn add_policies_without_data(view: &View, health: &mut Vec<BackupHealth>) {
+/// Adds health entries for the backup policies of services that have not started a task yet.
+fn add_policies_without_data(view: &View, health_entries: &mut Vec<BackupHealth>) {
     let slots = view.volume_copies().values().flat_map(|copy| copy.parsed_slots());
     let with_data: BTreeSet<&str> = slots.map(|(name, _)| name).collect();
     for service in view.services().values().filter(|it| !it.pending_delete && !it.spec.backups.is_empty()) {
         if !with_data.contains(service.name()) {
-            health.extend(service.spec.backups.iter().map(|policy| BackupHealth {
+            health_entries.extend(service.spec.backups.iter().map(|policy| BackupHealth {
                 target: policy.target.clone(),
                 volume: policy.volume.clone(),
                 is_scheduled: true,
@@ -78,40 +83,45 @@ struct Backups<'a> {
 impl<'a> Backups<'a> {
     fn health(&self, now_ns: i64) -> BackupHealth {
         let key = (if self.subject == Subject::Swarm { SwarmBackup } else { Backup }, self.target, self.subject);
-        let (latest, last_successful) = (self.history.runs(key).next(), self.history.last_good(key));
+        let (latest_run, last_successful) = (self.history.runs(key).next(), self.history.last_good(key));
         let unretried_failure =
-            || self.next.iter().find_map(|next| self.history.failures_before(next).first().copied());
-        let failure = latest
+            || self.next.iter().find_map(|next_run| self.history.failures_before(next_run).first().copied());
+        let failure = latest_run
             .filter(has_failed)
             .or_else(unretried_failure)
             .or_else(|| self.failed_verification(last_successful))
             .or_else(|| self.failed_maintenance());
         let problem = failure.map(|run| (format!("{} failed: {}", run.kind_name(), run.error), run.id.clone()));
         let overdue_problem =
-            || self.next.iter().find_map(|next| Some((overdue_reason(next, now_ns)?, next.id.clone())));
+            || self.next.iter().find_map(|next_run| Some((overdue_reason(next_run, now_ns)?, next_run.id.clone())));
         let (problem, operation_id) = problem.or_else(overdue_problem).unwrap_or_default();
         BackupHealth {
             target: self.target.to_owned(),
             last_good_ns: last_successful
                 .filter(|run| !is_inherited(self.history.view, run))
                 .map_or(0, |run| run.started_ns),
-            is_scheduled: self.next.iter().any(|next| next.is_backup()),
+            is_scheduled: self.next.iter().any(|next_run| next_run.is_backup()),
             problem,
             operation_id,
-            ..self.describe_subject(latest).unwrap_or_default()
+            ..self.describe_subject(latest_run).unwrap_or_default()
         }
     }
 
-    fn describe_subject(&self, latest: Option<&VolumeOperation>) -> Option<BackupHealth> {
+    fn describe_subject(&self, latest_run: Option<&VolumeOperation>) -> Option<BackupHealth> {
         let view = self.history.view;
         let (volume, node, data_id, series) = match self.subject {
             Subject::Swarm => return None,
             Subject::Copy(id) => {
-                let copy = view.volume_copies().get(id)?;
-                (&*copy.name, &*copy.node_id, view.data_identity(copy).map(|data| &*data.id), copy.series())
+                let volume_copy = view.volume_copies().get(id)?;
+                (
+                    &*volume_copy.name,
+                    &*volume_copy.node_id,
+                    view.data_identity(volume_copy).map(|data| &*data.id),
+                    volume_copy.series(),
+                )
             }
             Subject::Untracked { volume, node } => {
-                (volume, node, data_id_of_run(view, latest?, volume), latest?.series.clone())
+                (volume, node, data_id_of_run(view, latest_run?, volume), latest_run?.series.clone())
             }
         };
         Some(BackupHealth {
@@ -126,8 +136,8 @@ impl<'a> Backups<'a> {
     /// The latest verification of these backups, if it failed. Without a schedule that repeats it, the failure counts until a verification
     /// passes or there is a newer backup.
     fn failed_verification(&self, last_good_backup: Option<&VolumeOperation>) -> Option<&'a VolumeOperation> {
-        let latest = self.history.runs((Verify, self.target, self.subject)).find(|run| !run.is_cancelled);
-        latest
+        let latest_verification = self.history.runs((Verify, self.target, self.subject)).find(|run| !run.is_cancelled);
+        latest_verification
             .filter(has_failed)
             .filter(|run| last_good_backup.is_none_or(|last_good_backup| last_good_backup.ended_ns <= run.ended_ns))
     }
@@ -138,24 +148,24 @@ impl<'a> Backups<'a> {
         let last_failure = |purpose| {
             self.history.runs((purpose, self.target, Subject::Swarm)).find(|run| !run.is_cancelled).filter(has_failed)
         };
-        let applies = |check: &&VolumeOperation| {
+        let applies_to_subject = |check: &&VolumeOperation| {
             self.subject == Subject::Swarm
-                || last_report(self.history.view, self.target).is_none_or(|(last, _)| last.id != check.id)
+                || last_report(self.history.view, self.target).is_none_or(|(last_check, _)| last_check.id != check.id)
         };
-        last_failure(Check).filter(applies).or_else(|| last_failure(Prune))
+        last_failure(Check).filter(applies_to_subject).or_else(|| last_failure(Prune))
     }
 }
 
 /// Whether the backup was made by the swarm that this one was restored from. That swarm may have removed the backup, or found it damaged,
 /// after its state was saved.
 fn is_inherited(view: &View, backup: &VolumeOperation) -> bool {
-    let ancestors = backup_role(view).writer.unwrap_or_default().ancestors;
-    let saved = view.record::<OperationDetails>(&backup.id).and_then(|details| details.saved.first());
-    saved.is_some_and(|entry| ancestors.iter().any(|id| id == Snapshot::parse(entry).writer()))
+    let writer_ancestors = backup_role(view).writer.unwrap_or_default().ancestors;
+    let saved_snapshot = view.record::<OperationDetails>(&backup.id).and_then(|details| details.saved.first());
+    saved_snapshot.is_some_and(|entry| writer_ancestors.iter().any(|id| id == Snapshot::parse(entry).writer()))
 }
 
-fn has_failed(run: &&VolumeOperation) -> bool {
-    run.phase() == VolumePhase::Failed
+fn has_failed(operation: &&VolumeOperation) -> bool {
+    operation.phase() == VolumePhase::Failed
 }
 
 fn overdue_reason(next_run: &VolumeOperation, now_ns: i64) -> Option<String> {
@@ -168,6 +178,6 @@ fn overdue_reason(next_run: &VolumeOperation, now_ns: i64) -> Option<String> {
         return None;
     }
     let cause = if next_run.error.is_empty() { "see `skep volume ps`" } else { &next_run.error };
-    let is_in_time = next_run.is_running() && now_ns < timetable(next_run).0.next_run_after(next_run.started_ns);
-    (!is_in_time).then(|| format!("backup is overdue: {cause}"))
+    let is_on_schedule = next_run.is_running() && now_ns < timetable(next_run).0.next_run_after(next_run.started_ns);
+    (!is_on_schedule).then(|| format!("backup is overdue: {cause}"))
 }

@@ -21,14 +21,14 @@ use crate::store::{View, remove, remove_record, update};
 const SUPERSEDED_RETENTION_NS: i64 = 600 * SECOND_NS;
 const RETENTION_NS: i64 = 7 * 24 * 3600 * SECOND_NS;
 
-/// The data that an operation is about.
+/// The data that a volume operation, such as a backup, applies to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Subject<'a> {
-    /// The swarm's state, or the repository.
+    /// The swarm's state, or the backup repository itself.
     Swarm,
-    /// The data that is now in the copy with this ID.
+    /// The data that is now in the volume copy (a volume on one node) with this ID.
     Copy(&'a str),
-    /// Data that no copy has: it was removed or replaced, or no task has used it.
+    /// Data that no recorded volume copy holds: it was removed or replaced, or no task has used it.
     Untracked { volume: &'a str, node: &'a str },
 }
 
@@ -81,16 +81,16 @@ impl<'a> History<'a> {
         self.runs((next_run.purpose(), next_run.target(), subject)).filter(is_relevant).take(RETRY_DELAYS.len())
     }
 
-    /// The failures in a row that a scheduled run has to make up for, newest first.
-    pub(super) fn failures_before(&self, next: &'a VolumeOperation) -> Vec<&'a VolumeOperation> {
-        self.predecessors(next).take_while(|run| needs_retry(run)).collect()
+    /// The consecutive failed runs that precede a scheduled run and that it retries, newest first.
+    pub(super) fn failures_before(&self, next_run: &'a VolumeOperation) -> Vec<&'a VolumeOperation> {
+        self.predecessors(next_run).take_while(|run| needs_retry(run)).collect()
     }
 }
 
 /// Whether a manual run can replace a scheduled one. It must have run the policy's hooks, and have been consistent if the policy requires
 /// that.
-fn can_replace(manual: &VolumeOperation, scheduled: &VolumeOperation) -> bool {
-    manual.backup.as_ref().zip(scheduled.backup.as_ref()).is_none_or(|(manual_options, policy)| {
+fn can_replace(manual_run: &VolumeOperation, scheduled_run: &VolumeOperation) -> bool {
+    manual_run.backup.as_ref().zip(scheduled_run.backup.as_ref()).is_none_or(|(manual_options, policy)| {
         (!has_hooks(policy)
             || (&manual_options.pre_hook, &manual_options.post_hook) == (&policy.pre_hook, &policy.post_hook))
             && (manual_options.consistency() != BackupConsistency::None
@@ -98,64 +98,66 @@ fn can_replace(manual: &VolumeOperation, scheduled: &VolumeOperation) -> bool {
     })
 }
 
-fn needs_retry(run: &VolumeOperation) -> bool {
-    run.phase() == VolumePhase::Failed && !run.is_cancelled
+fn needs_retry(operation: &VolumeOperation) -> bool {
+    operation.phase() == VolumePhase::Failed && !operation.is_cancelled
 }
 
-/// The runs of schedules that are waiting or in progress.
+/// The scheduled volume operations that are waiting or in progress.
 pub(super) fn next_runs(view: &View) -> impl Iterator<Item = &VolumeOperation> {
     view.operations().filter(|operation| operation.is_recurring() && !operation.has_ended())
 }
 
-pub(super) fn subjects<'a>(view: &'a View, run: &'a VolumeOperation) -> Vec<Subject<'a>> {
-    let subject_of = |volume: &'a String| match copy_with_data(view, run, volume) {
-        Some(copy) => Subject::Copy(&copy.id),
-        None => Subject::Untracked { volume, node: &run.source },
+pub(super) fn subjects<'a>(view: &'a View, operation: &'a VolumeOperation) -> Vec<Subject<'a>> {
+    let subject_of = |volume: &'a String| match copy_with_data(view, operation, volume) {
+        Some(volume_copy) => Subject::Copy(&volume_copy.id),
+        None => Subject::Untracked { volume, node: &operation.source },
     };
-    if run.volumes.is_empty() { vec![Subject::Swarm] } else { run.volumes.iter().map(subject_of).collect() }
+    if operation.volumes.is_empty() { vec![Subject::Swarm] } else { operation.volumes.iter().map(subject_of).collect() }
 }
 
-/// The ID of the data that a run has saved, or was to save or verify.
-pub(super) fn data_id_of_run<'a>(view: &'a View, run: &VolumeOperation, volume: &str) -> Option<&'a str> {
-    let details = view.record::<OperationDetails>(&run.id)?;
+/// The ID of the volume data that an operation has backed up, or was meant to back up or verify.
+pub(super) fn data_id_of_run<'a>(view: &'a View, operation: &VolumeOperation, volume: &str) -> Option<&'a str> {
+    let details = view.record::<OperationDetails>(&operation.id)?;
     Some(&details.identities.get(volume).or(details.expected.get(volume))?.id)
 }
 
-/// The volume copy that now holds the data that `run` was about.
-fn copy_with_data<'a>(view: &'a View, run: &VolumeOperation, volume: &str) -> Option<&'a VolumeCopy> {
-    if let Some(id) = data_id_of_run(view, run, volume) {
+/// The volume copy that now holds the data that `operation` was about.
+fn copy_with_data<'a>(view: &'a View, operation: &VolumeOperation, volume: &str) -> Option<&'a VolumeCopy> {
+    if let Some(id) = data_id_of_run(view, operation, volume) {
         let identified_copies = view
             .copies_of_volume(volume)
-            .filter(|copy| !is_left_behind(view, copy))
-            .filter_map(|copy| Some((copy, view.data_identity(copy)?)));
+            .filter(|volume_copy| !is_left_behind(view, volume_copy))
+            .filter_map(|volume_copy| Some((volume_copy, view.data_identity(volume_copy)?)));
         // If the source node of a move was reverted, two copies with the same data ID can be in use. The run then belongs to the copy that
         // descends from the run's snapshot.
         let saved_position =
-            view.record::<OperationDetails>(&run.id).and_then(|it| it.identities.get(volume)?.positions.last());
-        let current = identified_copies.filter(|(_, data)| data.id == id).max_by_key(|(copy, data)| {
-            let descends = saved_position.is_some_and(|saved_position| {
+            view.record::<OperationDetails>(&operation.id).and_then(|it| it.identities.get(volume)?.positions.last());
+        let current_copy = identified_copies.filter(|(_, data)| data.id == id).max_by_key(|(volume_copy, data)| {
+            let descends_from_backup = saved_position.is_some_and(|saved_position| {
                 data.positions
                     .iter()
                     .any(|it| it.origin == saved_position.origin && it.sequence >= saved_position.sequence)
             });
-            (!copy.slots.is_empty(), descends, data.generation)
+            (!volume_copy.slots.is_empty(), descends_from_backup, data.generation)
         });
-        return current.map(|(copy, _)| copy);
+        return current_copy.map(|(volume_copy, _)| volume_copy);
     }
-    let on_source = view.volume_copy(volume, &run.source);
-    if run.snapshot_id.is_empty() {
-        return on_source.filter(|copy| !copy.slots.is_empty() || copy.series() == run.series);
+    let on_source = view.volume_copy(volume, &operation.source);
+    if operation.snapshot_id.is_empty() {
+        return on_source
+            .filter(|volume_copy| !volume_copy.slots.is_empty() || volume_copy.series() == operation.series);
     }
-    // Release 0.2.0 knew only the volume's name and the slot's number.
-    let has_slot = |copy: &&VolumeCopy| {
-        copy.series() == run.series && copy.parsed_slots().any(|(service, _)| service == run.service)
+    // Operations recorded by skep 0.2.0 identify their data only by volume name and slot number.
+    let has_slot = |volume_copy: &&VolumeCopy| {
+        volume_copy.series() == operation.series
+            && volume_copy.parsed_slots().any(|(service, _)| service == operation.service)
     };
     let moved_copy =
         || view.copies_of_volume(volume).filter(has_slot).exactly_one().ok().filter(|_| on_source.is_none());
-    let copy = on_source.filter(|copy| copy.series() == run.series).or_else(moved_copy)?;
-    view.data_identity(copy)
-        .is_none_or(|data| data.predates_ids || data.parent_snapshot == run.snapshot_id)
-        .then_some(copy)
+    let volume_copy = on_source.filter(|volume_copy| volume_copy.series() == operation.series).or_else(moved_copy)?;
+    view.data_identity(volume_copy)
+        .is_none_or(|data| data.predates_ids || data.parent_snapshot == operation.snapshot_id)
+        .then_some(volume_copy)
 }
 
 /// After the clock was set back, moves the times of future-dated operations to just before now, keeping their order. They would otherwise
@@ -178,12 +180,13 @@ pub(super) fn remove_old_operations(history: &History<'_>, now_ns: i64, decision
     for ((purpose, target, subject), runs) in &history.by_key {
         let is_needed = *purpose != OperationPurpose::Restore
             && !matches!(subject, Subject::Untracked { .. })
-            && view.backup_targets().iter().any(|known| known.name == *target);
-        let outcomes = runs.iter().unique_by(|run| (run.phase, run.is_cancelled)).map(|run| &run.id);
-        if is_needed { needed_ids.extend(outcomes) } else { latest_ids.extend(outcomes) }
+            && view.backup_targets().iter().any(|configured_target| configured_target.name == *target);
+        let newest_per_outcome = runs.iter().unique_by(|run| (run.phase, run.is_cancelled)).map(|run| &run.id);
+        if is_needed { needed_ids.extend(newest_per_outcome) } else { latest_ids.extend(newest_per_outcome) }
     }
-    for next in next_runs(view) {
-        needed_ids.extend(history.predecessors(next).take_while_inclusive(|run| needs_retry(run)).map(|run| &run.id));
+    for next_run in next_runs(view) {
+        needed_ids
+            .extend(history.predecessors(next_run).take_while_inclusive(|run| needs_retry(run)).map(|run| &run.id));
     }
     needed_ids.extend(view.backup_targets().iter().filter_map(|target| Some(&last_report(view, &target.name)?.0.id)));
     for run in

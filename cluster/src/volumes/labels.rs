@@ -25,8 +25,9 @@ fn excluded_names(spec: &ServiceSpec) -> impl Iterator<Item = &str> {
 
 /// The mount source for a name in a label. A stack file names its volumes without the stack's prefix.
 fn find_source<'a>(spec: &'a ServiceSpec, name: &str) -> Option<&'a str> {
-    let find = |name: &str| spec.task.data_mounts().map(|mount| mount.source.as_str()).find(|source| *source == name);
-    find(name).or_else(|| find(&format!("{}_{name}", label(spec, STACK))))
+    let find_mount_source =
+        |name: &str| spec.task.data_mounts().map(|mount| mount.source.as_str()).find(|source| *source == name);
+    find_mount_source(name).or_else(|| find_mount_source(&format!("{}_{name}", label(spec, STACK))))
 }
 
 /// The mount sources that are not saved together with the service's other volumes.
@@ -64,7 +65,9 @@ pub(crate) fn check_backup_labels(view: &View, spec: &ServiceSpec) -> Result<(),
 }
 
 fn find_error(view: &View, spec: &ServiceSpec, key: &str, value: &str) -> Option<String> {
-    let require_label = |other: &str| label(spec, other).is_empty().then(|| format!("it needs the label {other}"));
+    let require_label = |required_label: &str| {
+        label(spec, required_label).is_empty().then(|| format!("it needs the label {required_label}"))
+    };
     match key {
         EXCLUDE => excluded_names(spec)
             .find(|name| find_source(spec, name).is_none())

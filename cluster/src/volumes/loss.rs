@@ -17,44 +17,47 @@ pub(crate) fn accept(
     view: &View,
     request: &AcceptLossRequest,
 ) -> Result<(Vec<StoreAction>, AcceptLossResponse), Error> {
-    let copy = find_affected_copy(view, request)?;
-    let VolumeCopy { name, hostname, .. } = copy;
+    let volume_copy = find_affected_copy(view, request)?;
+    let VolumeCopy { name, hostname, .. } = volume_copy;
     let mut operations = view.operations().filter(|it| !it.has_ended() && !it.is_backup() && it.volumes.contains(name));
-    if let Some(operation) = operations.find(|it| it.nodes().contains(&copy.node_id.as_str())) {
-        let (kind, id) = (operation.kind_name(), &operation.id);
+    if let Some(operation) = operations.find(|it| it.nodes().contains(&volume_copy.node_id.as_str())) {
+        let (operation_kind, id) = (operation.kind_name(), &operation.id);
         return Err(Error::conflict(format!(
-            "a {kind} of volume {name} is in progress: wait, or run `skep volume cancel {id}`"
+            "a {operation_kind} of volume {name} is in progress: wait, or run `skep volume cancel {id}`"
         )));
     }
     let loss_note = format!("tasks start without the data that volume {name} had on {hostname}");
-    let (actions, outcome) = if view.node(&copy.node_id).is_none() {
-        (vec![remove(ObjectKind::VolumeCopy, &copy.id)], loss_note)
-    } else if let stranded @ [_, ..] = stranded_slots(view, copy).as_slice() {
-        let slots = copy.slots.iter().filter(|slot| !stranded.contains(slot)).cloned().collect();
-        (vec![update(VolumeCopy { slots, ..copy.clone() })], loss_note)
+    let (actions, outcome_message) = if view.node(&volume_copy.node_id).is_none() {
+        (vec![remove(ObjectKind::VolumeCopy, &volume_copy.id)], loss_note)
+    } else if let stranded_slot_names @ [_, ..] = stranded_slots(view, volume_copy).as_slice() {
+        let slots = volume_copy.slots.iter().filter(|slot| !stranded_slot_names.contains(slot)).cloned().collect();
+        (vec![update(VolumeCopy { slots, ..volume_copy.clone() })], loss_note)
     } else {
-        check_node_is_up(view, copy)?;
-        let mut actions = vec![update(VolumeCopy { is_unconfirmed: false, ..copy.clone() })];
-        actions.extend(edit_record(view, &copy.id, |data| data.is_loss_accepted = true));
-        let has_files = matches!(view.probed_problem(copy), DataProblem::Outdated | DataProblem::OtherData);
+        check_node_is_up(view, volume_copy)?;
+        let mut actions = vec![update(VolumeCopy { is_unconfirmed: false, ..volume_copy.clone() })];
+        actions.extend(edit_record(view, &volume_copy.id, |data| data.is_loss_accepted = true));
+        let has_files = matches!(view.probed_problem(volume_copy), DataProblem::Outdated | DataProblem::OtherData);
         (actions, if has_files { format!("tasks use volume {name} on {hostname} as it is") } else { loss_note })
     };
     let backups_note = "the backups of the earlier data are kept: see `skep backup ls`".to_owned();
-    Ok((actions, AcceptLossResponse { notes: vec![outcome, backups_note] }))
+    Ok((actions, AcceptLossResponse { notes: vec![outcome_message, backups_note] }))
 }
 
 fn find_affected_copy<'a>(view: &'a View, request: &AcceptLossRequest) -> Result<&'a VolumeCopy, Error> {
-    let AcceptLossRequest { volume, from } = request;
+    let AcceptLossRequest { volume, from: requested_node } = request;
     let is_on_named_node = |copy: &&VolumeCopy| {
-        from.is_empty() || [&copy.hostname, &copy.node_id, view.node_name(&copy.node_id)].contains(&from.as_str())
+        requested_node.is_empty()
+            || [&copy.hostname, &copy.node_id, view.node_name(&copy.node_id)].contains(&requested_node.as_str())
     };
-    let copies = view.copies_of_volume(volume).filter(is_on_named_node).collect_vec();
-    let location = if from.is_empty() { String::new() } else { format!(" on {from}") };
-    if copies.is_empty() {
-        return Err(Error::not_found(format!("no such volume: {volume}{location}: see `skep volume ls --all-nodes`")));
+    let volume_copies = view.copies_of_volume(volume).filter(is_on_named_node).collect_vec();
+    let node_suffix = if requested_node.is_empty() { String::new() } else { format!(" on {requested_node}") };
+    if volume_copies.is_empty() {
+        return Err(Error::not_found(format!(
+            "no such volume: {volume}{node_suffix}: see `skep volume ls --all-nodes`"
+        )));
     }
     let is_affected = |copy: &&VolumeCopy| {
-        // A task may report the problem before a probe does.
+        // A task may report a problem with the volume's data before the leader's probe of the node finds it.
         let is_reported = || {
             view.tasks_of_node(&copy.node_id)
                 .filter(|task| waits_for_data(task))
@@ -65,24 +68,24 @@ fn find_affected_copy<'a>(view: &'a View, request: &AcceptLossRequest) -> Result
             || is_reported()
             || !stranded_slots(view, copy).is_empty()
     };
-    let mut affected = copies.iter().copied().filter(is_affected).collect_vec();
+    let mut affected_copies = volume_copies.iter().copied().filter(is_affected).collect_vec();
     // A removed node may have the same host name as a later one.
-    if affected.iter().map(|copy| &copy.hostname).all_equal() {
-        affected.sort_by_key(|copy| view.node(&copy.node_id).is_some());
-        affected.truncate(1);
+    if affected_copies.iter().map(|copy| &copy.hostname).all_equal() {
+        affected_copies.sort_by_key(|copy| view.node(&copy.node_id).is_some());
+        affected_copies.truncate(1);
     }
-    match affected[..] {
+    match affected_copies[..] {
         [copy] => Ok(copy),
         [] => {
-            copies.iter().try_for_each(|copy| check_node_is_up(view, copy))?;
+            volume_copies.iter().try_for_each(|copy| check_node_is_up(view, copy))?;
             Err(Error::conflict(format!(
-                "volume {volume}{location} is not known to be missing or outdated: see `skep volume ls --all-nodes`"
+                "volume {volume}{node_suffix} is not known to be missing or outdated: see `skep volume ls --all-nodes`"
             )))
         }
         _ => {
-            let nodes = affected.iter().map(|copy| &copy.hostname).sorted().join(", ");
+            let hostnames = affected_copies.iter().map(|copy| &copy.hostname).sorted().join(", ");
             Err(Error::bad_argument(format!(
-                "volume {volume} has a problem on several nodes ({nodes}): choose one with --from"
+                "volume {volume} has a problem on several nodes ({hostnames}): choose one with --from"
             )))
         }
     }
@@ -98,12 +101,12 @@ fn check_node_is_up(view: &View, copy: &VolumeCopy) -> Result<(), Error> {
     }
 }
 
-/// The slots that need this copy, but have their other volumes on another node.
+/// The replica slots that need this volume copy, but have their other volumes on another node.
 fn stranded_slots(view: &View, copy: &VolumeCopy) -> Vec<String> {
-    let stranded = view.recorded_users(copy).into_iter().filter_map(|(service, slot)| {
+    let slot_names = view.recorded_users(copy).into_iter().filter_map(|(service, slot)| {
         let task = service.sample_task(slot);
         let node = view.node_with_earlier_volumes(service, &task).or(service.node_holding_slot_volumes(slot))?;
         (node != copy.node_id).then(|| task.slot_name())
     });
-    stranded.collect()
+    slot_names.collect()
 }

@@ -44,7 +44,7 @@ pub(crate) struct VolumeReconciler {
     reader: ChangeReader,
     /// The services with data volumes.
     stateful: BTreeSet<ServiceId>,
-    /// The services in `stateful` whose copies may be out of date.
+    /// The services in `stateful` whose volume copy records may be out of date.
     dirty: BTreeSet<ServiceId>,
     /// The scheduled operations are known to match the backup policies.
     is_schedule_current: bool,
@@ -52,7 +52,7 @@ pub(crate) struct VolumeReconciler {
 
 impl VolumeReconciler {
     fn read_changes(&mut self, view: &View, now_ns: i64) {
-        let changed = match self.reader.read_changes(view, now_ns) {
+        let changed_services = match self.reader.read_changes(view, now_ns) {
             Some(changes) if !changes.volumes && !changes.cluster && changes.altered.is_empty() => changes.services,
             Some(changes) => {
                 self.is_schedule_current = false;
@@ -63,7 +63,7 @@ impl VolumeReconciler {
                 view.services().keys().chain(&self.stateful).cloned().collect()
             }
         };
-        for id in changed {
+        for id in changed_services {
             let service = view.services().get(&id).filter(|it| !it.pending_delete && !it.spec.mode.is_job());
             if service.is_some_and(|service| service.spec.task.data_mounts().next().is_some()) {
                 self.dirty.insert(id.clone());
@@ -96,17 +96,17 @@ impl Reconciler for VolumeReconciler {
         if view.operations().next().is_some() {
             decision.schedule_wakeup(now_ns.saturating_add(RECHECK_NS));
         }
-        let history = History::new(view);
+        let operation_history = History::new(view);
         for operation in view.operations().filter(|operation| !is_waiting_run(operation)) {
-            phases::advance_operation(&history, operation, now_ns, ids, &mut decision);
+            phases::advance_operation(&operation_history, operation, now_ns, ids, &mut decision);
             if !decision.changes.is_empty() {
                 return decision;
             }
         }
-        let services = |ids: &BTreeSet<ServiceId>| -> Vec<&Service> {
+        let lookup_services = |ids: &BTreeSet<ServiceId>| -> Vec<&Service> {
             ids.iter().filter_map(|id| view.services().get(id)).map(AsRef::as_ref).collect()
         };
-        decision.changes = copies::reconcile_copies(view, &services(&self.dirty));
+        decision.changes = copies::reconcile_copies(view, &lookup_services(&self.dirty));
         if !decision.changes.is_empty() {
             return decision;
         }
@@ -115,22 +115,22 @@ impl Reconciler for VolumeReconciler {
         if !decision.changes.is_empty() {
             return decision;
         }
-        let stateful_services = services(&self.stateful);
+        let stateful_services = lookup_services(&self.stateful);
         if !self.is_schedule_current {
-            schedule::reconcile_schedules(&history, &stateful_services, now_ns, ids, &mut decision);
+            schedule::reconcile_schedules(&operation_history, &stateful_services, now_ns, ids, &mut decision);
             self.is_schedule_current = decision.changes.is_empty();
         }
         // Start waiting runs last, so that none starts with an outdated node, volume set or policy.
         for run in view.operations().filter(|operation| is_waiting_run(operation)) {
             if decision.changes.is_empty() {
-                phases::advance_operation(&history, run, now_ns, ids, &mut decision);
+                phases::advance_operation(&operation_history, run, now_ns, ids, &mut decision);
             }
         }
         if !decision.changes.is_empty() {
             return decision;
         }
         drain::move_off_drained_nodes(view, &stateful_services, now_ns, ids, &mut decision);
-        history::remove_old_operations(&history, now_ns, &mut decision);
+        history::remove_old_operations(&operation_history, now_ns, &mut decision);
         decision
     }
 }

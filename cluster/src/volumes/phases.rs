@@ -20,7 +20,7 @@ const NODE_GRACE_NS: i64 = 30 * SECOND_NS;
 /// Backups that a node runs at the same time.
 const BACKUPS_PER_NODE: usize = 2;
 
-/// Adds the operation's next change to `decision`, or the time at which there may be one.
+/// Adds the volume operation's next state change to `decision`, or schedules a wakeup for when one may be due.
 pub(super) fn advance_operation<'a>(
     history: &History<'a>,
     operation: &'a VolumeOperation,
@@ -42,10 +42,10 @@ pub(super) fn advance_operation<'a>(
             return decision.schedule_wakeup(operation.due_ns);
         }
         // One failed run is enough to show the problem to users, so the retry waits until the obstacle is gone.
-        if let Some(obstacle) =
+        if let Some(blocking_reason) =
             find_obstacle(view, operation).filter(|_| !history.failures_before(operation).is_empty())
         {
-            return decision.changes.extend(wait(operation, obstacle));
+            return decision.changes.extend(wait(operation, blocking_reason));
         }
     }
     if let Some(error) = failure_reason(view, operation, now_ns, decision) {
@@ -57,8 +57,8 @@ pub(super) fn advance_operation<'a>(
         decision.changes = checks::apply_findings(view, operation);
     }
     if decision.changes.is_empty() {
-        let unit = next_phase(history, operation, now_ns, decision);
-        decision.changes.extend(unit);
+        let phase_actions = next_phase(history, operation, now_ns, decision);
+        decision.changes.extend(phase_actions);
     }
 }
 
@@ -75,8 +75,9 @@ fn next_phase<'a>(
 ) -> Option<Vec<StoreAction>> {
     let view = history.view;
     let enter_phase = |phase| vec![update(in_phase(operation, phase, now_ns))];
-    let may_run = |task: &&Task| task.is_on_its_node() && operation.working_nodes().any(|node| task.node_id == node);
-    let live_tasks = || tasks::affected_tasks(view, operation).into_iter().filter(may_run);
+    let may_be_running =
+        |task: &&Task| task.is_on_its_node() && operation.working_nodes().any(|node| task.node_id == node);
+    let live_tasks = || tasks::affected_tasks(view, operation).into_iter().filter(may_be_running);
     match operation.phase() {
         VolumePhase::Scheduled => {
             match find_obstacle(view, operation).or_else(|| queue_reason(view, operation, now_ns)) {
@@ -85,7 +86,9 @@ fn next_phase<'a>(
             }
         }
         VolumePhase::Stopping => live_tasks().next().is_none().then(|| enter_phase(VolumePhase::Finalizing)),
-        VolumePhase::Verifying => verify_move(view, operation, now_ns, decision).map(|ended| vec![update(ended)]),
+        VolumePhase::Verifying => {
+            verify_move(view, operation, now_ns, decision).map(|ended_operation| vec![update(ended_operation)])
+        }
         _ if !operation.is_phase_done => None,
         // A job cannot be restarted, so the other tasks keep running until it has ended.
         VolumePhase::Copying => match live_tasks().find(|task| task.job_iteration.is_some()) {
@@ -129,47 +132,52 @@ pub(super) fn failed(operation: &VolumeOperation, error: String, now_ns: i64) ->
 
 /// Whether the operation has a phase in which the volume's tasks are stopped.
 pub(super) fn stops_tasks(operation: &VolumeOperation) -> bool {
-    let is_stop = operation.backup.as_ref().is_some_and(|policy| policy.consistency() == BackupConsistency::Stop);
-    matches!(operation.purpose(), Move | Restore) || operation.purpose() == Backup && is_stop
+    let is_stop_consistency =
+        operation.backup.as_ref().is_some_and(|policy| policy.consistency() == BackupConsistency::Stop);
+    matches!(operation.purpose(), Move | Restore) || operation.purpose() == Backup && is_stop_consistency
 }
 
 fn start<'a>(history: &History<'a>, operation: &'a VolumeOperation, now_ns: i64) -> Option<Vec<StoreAction>> {
     let view = history.view;
     let phase = if stops_tasks(operation) { VolumePhase::Copying } else { VolumePhase::Uploading };
     let cleanup_nodes = operation.working_nodes().map(str::to_owned).collect();
-    let mut started = VolumeOperation { started_ns: now_ns, cleanup_nodes, ..in_phase(operation, phase, now_ns) };
+    let mut started_operation =
+        VolumeOperation { started_ns: now_ns, cleanup_nodes, ..in_phase(operation, phase, now_ns) };
     let details = match operation.purpose() {
         Backup => {
-            sets::add_compatibility_notes(view, &mut started);
+            sets::add_compatibility_notes(view, &mut started_operation);
             sets::source_details(view, operation)
         }
         Verify if operation.is_recurring() => match verify::scheduled_details(history, operation) {
             Some(details) => details,
             None => return wait(operation, "waits for the next backup".to_owned()),
         },
-        _ => return Some(vec![update(started)]),
+        _ => return Some(vec![update(started_operation)]),
     };
-    Some(store_details(view, &operation.id, details).into_iter().chain([update(started)]).collect())
+    Some(store_details(view, &operation.id, details).into_iter().chain([update(started_operation)]).collect())
 }
 
-/// Whether `operation` has to wait for `other`, which works on the same repository.
-fn conflicts_in_repository(operation: &VolumeOperation, other: &VolumeOperation, now_ns: i64) -> bool {
-    let is_about_to_start =
-        || other.phase() == VolumePhase::Scheduled && other.due_ns <= now_ns && other.error.is_empty();
-    match (operation.purpose(), other.purpose()) {
+/// Whether `operation` has to wait for `other_operation`, which works on the same repository.
+fn conflicts_in_repository(operation: &VolumeOperation, other_operation: &VolumeOperation, now_ns: i64) -> bool {
+    let is_about_to_start = || {
+        other_operation.phase() == VolumePhase::Scheduled
+            && other_operation.due_ns <= now_ns
+            && other_operation.error.is_empty()
+    };
+    match (operation.purpose(), other_operation.purpose()) {
         (Prune, _) | (_, Prune) | (Check, Check | Backup | SwarmBackup) | (Backup | SwarmBackup, Check) => {
-            other.is_running()
+            other_operation.is_running()
         }
         // The backup's retention could remove the snapshots that the restore has chosen.
         (Backup, Restore) => {
-            other.phase() <= VolumePhase::Copying
-                && operation.volumes.contains(&other.snapshot_volume)
-                && other.nodes().any(|node| node == operation.source)
+            other_operation.phase() <= VolumePhase::Copying
+                && operation.volumes.contains(&other_operation.snapshot_volume)
+                && other_operation.nodes().any(|node| node == operation.source)
         }
         (Verify, Backup) => {
             operation.is_recurring()
-                && other.source == operation.source
-                && other.has_any_volume(&operation.volumes)
+                && other_operation.source == operation.source
+                && other_operation.has_any_volume(&operation.volumes)
                 && is_about_to_start()
         }
         _ => false,
@@ -178,16 +186,25 @@ fn conflicts_in_repository(operation: &VolumeOperation, other: &VolumeOperation,
 
 /// Why `operation` has to wait for another operation on the same copy of a volume, or on the same repository.
 fn queue_reason(view: &View, operation: &VolumeOperation, now_ns: i64) -> Option<String> {
-    let conflicts = |other: &VolumeOperation| {
+    let conflicts_with = |other_operation: &VolumeOperation| {
         // A backup verification does not conflict here, because it works on scratch volumes.
-        let is_busy = |node: &str| other.purpose() != Verify && other.cleanup_nodes.iter().any(|busy| busy == node);
-        operation.working_nodes().any(is_busy) && other.has_any_volume(&operation.volumes)
-            || other.target() == operation.target() && conflicts_in_repository(operation, other, now_ns)
+        let awaits_cleanup = |node: &str| {
+            other_operation.purpose() != Verify
+                && other_operation.cleanup_nodes.iter().any(|cleanup_node| cleanup_node == node)
+        };
+        operation.working_nodes().any(awaits_cleanup) && other_operation.has_any_volume(&operation.volumes)
+            || other_operation.target() == operation.target()
+                && conflicts_in_repository(operation, other_operation, now_ns)
     };
-    let is_backup_on_same_node =
-        |other: &&VolumeOperation| other.is_running() && other.is_backup() && other.source == operation.source;
-    if let Some(other) = view.operations().find(|other| conflicts(other)) {
-        return Some(format!("waits for the {} {} to end and clean up", other.kind_name(), other.id));
+    let is_backup_on_same_node = |other_operation: &&VolumeOperation| {
+        other_operation.is_running() && other_operation.is_backup() && other_operation.source == operation.source
+    };
+    if let Some(other_operation) = view.operations().find(|other_operation| conflicts_with(other_operation)) {
+        return Some(format!(
+            "waits for the {} {} to end and clean up",
+            other_operation.kind_name(),
+            other_operation.id
+        ));
     }
     let is_node_busy =
         operation.is_backup() && view.operations().filter(is_backup_on_same_node).count() >= BACKUPS_PER_NODE;
@@ -205,7 +222,7 @@ fn failure_reason(view: &View, operation: &VolumeOperation, now_ns: i64, decisio
     if operation.is_cancelled {
         return Some("cancelled".to_owned());
     }
-    let mut has_passed = |time_ns: i64| {
+    let mut is_time_reached = |time_ns: i64| {
         if now_ns < time_ns {
             decision.schedule_wakeup(time_ns);
         }
@@ -216,7 +233,7 @@ fn failure_reason(view: &View, operation: &VolumeOperation, now_ns: i64, decisio
     let is_waiting_or_running = operation.is_running() || !operation.error.is_empty() && !operation.is_recurring();
     let since_ns =
         if operation.is_running() { operation.started_ns } else { operation.meta.unwrap_or_default().updated_at_ns };
-    if is_waiting_or_running && has_passed(since_ns.saturating_add(timeout_ns)) {
+    if is_waiting_or_running && is_time_reached(since_ns.saturating_add(timeout_ns)) {
         let cause = if operation.error.is_empty() { "raise --timeout" } else { &operation.error };
         return Some(format!(
             "timed out after {} while {}: {cause}",
@@ -229,13 +246,13 @@ fn failure_reason(view: &View, operation: &VolumeOperation, now_ns: i64, decisio
         // If a move's destination is down while its tasks are stopped, fail without a grace period, because the tasks could be running on
         // the source instead.
         let costs_downtime = operation.purpose() == Move && operation.holds_tasks() && id == operation.destination;
-        if node.is_down() && (costs_downtime || has_passed(node.status.since_ns.saturating_add(NODE_GRACE_NS))) {
+        if node.is_down() && (costs_downtime || is_time_reached(node.status.since_ns.saturating_add(NODE_GRACE_NS))) {
             return Some(format!("node {} is down", node.hostname()));
         }
     }
     if !operation.is_running() {
-        let is_in_grace = operation.working_nodes().filter_map(|id| view.node(id)).any(Node::is_down);
-        return find_obstacle(view, operation).filter(|_| !is_in_grace);
+        let has_down_node = operation.working_nodes().filter_map(|id| view.node(id)).any(Node::is_down);
+        return find_obstacle(view, operation).filter(|_| !has_down_node);
     }
     (operation.phase() <= VolumePhase::Finalizing).then(|| changed_precondition(view, operation))?
 }

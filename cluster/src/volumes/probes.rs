@@ -58,7 +58,7 @@ struct Trigger {
 struct LastProbe {
     trigger: Trigger,
     round: u64,
-    /// The copy is probed in every round up to this one.
+    /// The last probe round in which this volume copy is probed again, even if nothing changes.
     repeats_until: u64,
     /// Whether a task may have written to the volume since its generation was last known to have increased.
     owes_generation: bool,
@@ -76,33 +76,37 @@ pub(crate) struct ProbePlanner {
 impl ProbePlanner {
     /// The probes to send now. `elapsed` is monotonic. Each must be passed to [`Self::finish`].
     pub(crate) fn plan(&mut self, view: &View, elapsed: Duration) -> Vec<Probe> {
-        let round = elapsed.as_secs() / ROUND.as_secs();
+        let probe_round = elapsed.as_secs() / ROUND.as_secs();
         let held_copies = copies_of_operations(view, VolumeOperation::holds_tasks);
         // The generation of these copies must not change, because the destination's generation is derived from it.
         let frozen_copies =
             copies_of_operations(view, |it| it.is_running() && !it.destination.is_empty() && !it.has_switched);
         self.last.retain(|id, _| view.volume_copies().contains_key(id) && !held_copies.contains(id));
-        self.surveys.refresh(view, round / ROUNDS_PER_PERIOD);
+        self.surveys.refresh(view, probe_round / ROUNDS_PER_PERIOD);
         let mut by_node: BTreeMap<&str, Vec<&VolumeCopy>> =
             view.nodes().values().map(|node| (node.id.as_str(), Vec::new())).collect();
-        for copy in view.volume_copies().values().filter(|copy| !held_copies.contains(&copy.id)) {
-            by_node.entry(&copy.node_id).or_default().push(copy);
+        for volume_copy in view.volume_copies().values().filter(|volume_copy| !held_copies.contains(&volume_copy.id)) {
+            by_node.entry(&volume_copy.node_id).or_default().push(volume_copy);
         }
         let mut probes = Vec::new();
         for (id, copies) in by_node {
-            let is_free = self.busy_nodes.len() < CONCURRENT_NODES && !self.busy_nodes.contains(id);
-            let Some(node) = view.node(id).filter(|node| is_free && node.status.state == NodeState::Ready) else {
+            let can_probe_node = self.busy_nodes.len() < CONCURRENT_NODES && !self.busy_nodes.contains(id);
+            let Some(node) = view.node(id).filter(|node| can_probe_node && node.status.state == NodeState::Ready)
+            else {
                 continue;
             };
             let tasks = if copies.is_empty() { BTreeMap::new() } else { live_tasks_by_volume(view, node) };
-            let survey = self.surveys.request_if_due(view, node);
-            let mut probe = Probe { node_id: id.to_owned(), volumes: BTreeMap::new(), survey, basis: Vec::new() };
-            for copy in copies {
-                let tasks = tasks.get(&copy.name).map_or(&[][..], Vec::as_slice);
-                let Some(mut request) = self.request_if_due(view, node, copy, tasks, round) else { continue };
-                request.raises_generation &= !frozen_copies.contains(&copy.id);
-                probe.volumes.insert(copy.name.clone(), request);
-                probe.basis.push((copy.clone(), view.volume_data(copy).cloned()));
+            let volume_survey = self.surveys.request_if_due(view, node);
+            let mut probe =
+                Probe { node_id: id.to_owned(), volumes: BTreeMap::new(), survey: volume_survey, basis: Vec::new() };
+            for volume_copy in copies {
+                let tasks = tasks.get(&volume_copy.name).map_or(&[][..], Vec::as_slice);
+                let Some(mut request) = self.request_if_due(view, node, volume_copy, tasks, probe_round) else {
+                    continue;
+                };
+                request.raises_generation &= !frozen_copies.contains(&volume_copy.id);
+                probe.volumes.insert(volume_copy.name.clone(), request);
+                probe.basis.push((volume_copy.clone(), view.volume_data(volume_copy).cloned()));
             }
             if !probe.volumes.is_empty() || probe.survey.is_some() {
                 self.busy_nodes.insert(id.to_owned());
@@ -118,46 +122,50 @@ impl ProbePlanner {
         node: &Node,
         copy: &VolumeCopy,
         tasks: &[&Task],
-        round: u64,
+        probe_round: u64,
     ) -> Option<VolumeProbe> {
         let started_tasks = tasks.iter().filter(|task| task.has_started() && !data_guard::waits_for_data(task));
         let started_tasks: Vec<_> = started_tasks.map(|task| (task.id.clone(), task.is_running_as_desired())).collect();
         let (is_guarded, is_in_use, problem) =
             (view.is_guarded(copy), !started_tasks.is_empty(), view.probed_problem(copy));
-        let mut expected = view.data_expectation(copy, is_guarded);
+        let mut expected_data = view.data_expectation(copy, is_guarded);
         // After a rejoin or a restore of the swarm, an operator may create or import a missing volume.
         let may_be_created = copy.is_unconfirmed && problem == DataProblem::Missing;
-        if may_be_created || expected.rule() == DataRule::Adopt && !is_in_use {
-            expected.set_rule(DataRule::RefuseOutdated);
+        if may_be_created || expected_data.rule() == DataRule::Adopt && !is_in_use {
+            expected_data.set_rule(DataRule::RefuseOutdated);
         }
         let protection = view.prune_protection(copy).unwrap_or_default();
-        let trigger = Trigger {
+        let probe_trigger = Trigger {
             copy_version: copy.meta.unwrap_or_default().version,
             node_since_ns: node.status.since_ns,
-            rule: expected.rule(),
+            rule: expected_data.rule(),
             prune_protection: protection.clone(),
             started: started_tasks,
             has_waiting_task: tasks.iter().any(|task| data_guard::waits_for_data(task)),
         };
         let last_probe = self.last.get(&copy.id);
-        let (repeats_until, has_written) = match last_probe.filter(|last_probe| last_probe.trigger == trigger) {
+        let (repeats_until, has_written) = match last_probe.filter(|last_probe| last_probe.trigger == probe_trigger) {
             None => (
-                round + FOLLOW_UP_ROUNDS,
+                probe_round + FOLLOW_UP_ROUNDS,
                 is_in_use || last_probe.is_some_and(|last_probe| !last_probe.trigger.started.is_empty()),
             ),
-            Some(last_probe) if round / ROUNDS_PER_PERIOD > last_probe.round / ROUNDS_PER_PERIOD => {
+            Some(last_probe) if probe_round / ROUNDS_PER_PERIOD > last_probe.round / ROUNDS_PER_PERIOD => {
                 (last_probe.repeats_until, is_in_use && is_guarded)
             }
             Some(last_probe) => {
-                let is_unsettled = copy.is_unconfirmed || problem != DataProblem::None || trigger.has_waiting_task;
-                (round > last_probe.round && (is_unsettled || last_probe.round < last_probe.repeats_until))
+                let needs_repeat_probe =
+                    copy.is_unconfirmed || problem != DataProblem::None || probe_trigger.has_waiting_task;
+                (probe_round > last_probe.round && (needs_repeat_probe || last_probe.round < last_probe.repeats_until))
                     .then_some((last_probe.repeats_until, false))?
             }
         };
         let owes_generation = has_written || last_probe.is_some_and(|last_probe| last_probe.owes_generation);
-        self.last.insert(copy.id.clone(), LastProbe { trigger, round, repeats_until, owes_generation });
+        self.last.insert(
+            copy.id.clone(),
+            LastProbe { trigger: probe_trigger, round: probe_round, repeats_until, owes_generation },
+        );
         Some(VolumeProbe {
-            expected: Some(expected),
+            expected: Some(expected_data),
             raises_generation: owes_generation && view.tracks_data(),
             kept_for: protection,
         })
@@ -172,46 +180,53 @@ impl ProbePlanner {
     ) -> Vec<Vec<StoreAction>> {
         self.busy_nodes.remove(&probe.node_id);
         let held_copies = copies_of_operations(view, VolumeOperation::holds_tasks);
-        let mut units = Vec::new();
-        for (copy, data) in &probe.basis {
-            let Some(last_probe) = self.last.get_mut(&copy.id).filter(|_| !held_copies.contains(&copy.id)) else {
+        let mut action_groups = Vec::new();
+        for (volume_copy, data) in &probe.basis {
+            let Some(last_probe) =
+                self.last.get_mut(&volume_copy.id).filter(|_| !held_copies.contains(&volume_copy.id))
+            else {
                 continue;
             };
-            let is_current =
-                view.volume_copy(&copy.name, &copy.node_id) == Some(copy) && view.volume_data(copy) == data.as_ref();
-            let unit = result.filter(|_| is_current).and_then(|result| match &result.probe {
-                Some(findings) => findings.volumes.get(&copy.name).map(|finding| record_finding(view, copy, finding)),
-                None => Some(record_existence(view, copy, result.volumes.contains(&copy.name))),
+            let is_current = view.volume_copy(&volume_copy.name, &volume_copy.node_id) == Some(volume_copy)
+                && view.volume_data(volume_copy) == data.as_ref();
+            let actions = result.filter(|_| is_current).and_then(|result| match &result.probe {
+                Some(findings) => {
+                    findings.volumes.get(&volume_copy.name).map(|finding| record_finding(view, volume_copy, finding))
+                }
+                None => Some(record_existence(view, volume_copy, result.volumes.contains(&volume_copy.name))),
             });
-            match unit {
+            match actions {
                 Some(_) => last_probe.owes_generation = false,
                 None => last_probe.repeats_until = last_probe.repeats_until.max(last_probe.round + 1),
             }
-            units.extend(unit.filter(|unit| !unit.is_empty()));
+            action_groups.extend(actions.filter(|actions| !actions.is_empty()));
         }
-        let protected = result.and_then(|result| result.probe.as_ref()).into_iter().flat_map(|it| &it.protected);
-        units.extend(
-            protected
+        let protected_volumes =
+            result.and_then(|result| result.probe.as_ref()).into_iter().flat_map(|it| &it.protected);
+        action_groups.extend(
+            protected_volumes
                 .filter_map(|(name, found_identity)| record_returned_copy(view, &probe.node_id, name, found_identity)),
         );
-        units
+        action_groups
     }
 
     /// Schedules every copy to be probed again in the next round.
     fn repeat_all(&mut self) {
-        self.last.values_mut().for_each(|last| last.repeats_until = last.repeats_until.max(last.round + 1));
+        self.last
+            .values_mut()
+            .for_each(|last_probe| last_probe.repeats_until = last_probe.repeats_until.max(last_probe.round + 1));
     }
 }
 
-/// The IDs of the copies that the selected operations affect.
+/// The IDs of the volume copies that the selected operations affect.
 fn copies_of_operations(view: &View, is_selected: impl Fn(&VolumeOperation) -> bool) -> BTreeSet<String> {
-    let mut ids = BTreeSet::new();
+    let mut copy_ids = BTreeSet::new();
     for operation in view.operations().filter(|operation| is_selected(operation)) {
         for node in operation.nodes() {
-            ids.extend(operation.volumes.iter().map(|name| VolumeCopy::id_of(name, node)));
+            copy_ids.extend(operation.volumes.iter().map(|name| VolumeCopy::id_of(name, node)));
         }
     }
-    ids
+    copy_ids
 }
 
 fn live_tasks_by_volume<'a>(view: &'a View, node: &Node) -> BTreeMap<String, Vec<&'a Task>> {
@@ -225,8 +240,8 @@ fn live_tasks_by_volume<'a>(view: &'a View, node: &Node) -> BTreeMap<String, Vec
 }
 
 /// The store actions to apply after a node running skep 0.2.0, which has no volume identities, has reported whether it has a volume.
-pub(crate) fn record_existence(view: &View, copy: &VolumeCopy, exists: bool) -> Vec<StoreAction> {
-    let problem = match exists {
+pub(crate) fn record_existence(view: &View, copy: &VolumeCopy, volume_exists: bool) -> Vec<StoreAction> {
+    let problem = match volume_exists {
         false => DataProblem::Missing,
         true if view.is_superseded(copy) && copy.slots.is_empty() => DataProblem::Outdated,
         true => DataProblem::None,
@@ -245,13 +260,15 @@ fn record_finding(view: &View, copy: &VolumeCopy, finding: &DataFinding) -> Vec<
         // A user has removed the volume. The update is included only for its version check.
         return vec![update(copy.clone()), remove(ObjectKind::VolumeCopy, &copy.id)];
     }
-    // Compares the number, because a later release may report a problem that this one does not know.
+    // Compare the raw enum number, because a later skep release may report a problem that this release does not know.
     if finding.problem != i32::from(DataProblem::None) {
         return Vec::from_iter(edit_record(view, &copy.id, |data| data.problem = finding.problem));
     }
     let record = edit_record(view, &copy.id, |data| {
         let identities = data.identity.as_ref().zip(finding.identity.as_ref());
-        let has_changed = identities.is_some_and(|(old, new)| old.id != new.id && !data_guard::replaces(new, old));
+        let has_changed = identities.is_some_and(|(stored_identity, probed_identity)| {
+            stored_identity.id != probed_identity.id && !data_guard::replaces(probed_identity, stored_identity)
+        });
         // Docker's way to start afresh: remove the service and its volume, and create the service again.
         let is_fresh_start = data.is_released && is_retained && !view.is_guarded(copy);
         *data = VolumeData {
@@ -261,24 +278,25 @@ fn record_finding(view: &View, copy: &VolumeCopy, finding: &DataFinding) -> Vec<
             ..VolumeData::default()
         };
     });
-    let confirmation = copy.is_unconfirmed.then(|| update(VolumeCopy { is_unconfirmed: false, ..copy.clone() }));
-    record.into_iter().chain(confirmation).collect()
+    let confirm_action = copy.is_unconfirmed.then(|| update(VolumeCopy { is_unconfirmed: false, ..copy.clone() }));
+    record.into_iter().chain(confirm_action).collect()
 }
 
 /// Probes the nodes' volumes for as long as the store exists. A node that hangs does not delay the others.
 pub(crate) async fn run(driver: &Driver) {
-    let (mut planner, mut views, started) = (ProbePlanner::default(), driver.store.watch(), driver.clock.instant());
+    let (mut planner, mut store_watch, started_at) =
+        (ProbePlanner::default(), driver.store.watch(), driver.clock.instant());
     let mut pending_probes = FuturesUnordered::new();
     loop {
-        views.mark_unchanged();
-        let due_probes = planner.plan(&driver.store.view(), driver.clock.instant().duration_since(started));
+        store_watch.mark_unchanged();
+        let due_probes = planner.plan(&driver.store.view(), driver.clock.instant().duration_since(started_at));
         pending_probes.extend(due_probes.into_iter().map(|probe| send(driver, probe)));
         let mut results = Vec::new();
         // Cancel safe: the probes stay in `pending_probes`.
         tokio::select! {
             biased;
             Some(result) = pending_probes.next() => results.push(result),
-            changed = views.changed() => if changed.is_err() { return },
+            changed = store_watch.changed() => if changed.is_err() { return },
             () = driver.clock.sleep(ROUND) => continue,
         }
         let mut batch_timer = driver.clock.sleep(BATCH_WINDOW);
@@ -289,11 +307,11 @@ pub(crate) async fn run(driver: &Driver) {
                 () = &mut batch_timer => break,
             }
         }
-        let (view, mut units) = (driver.store.view(), Vec::new());
+        let (view, mut action_groups) = (driver.store.view(), Vec::new());
         for (probe, result) in results {
-            units.extend(planner.finish(&view, &probe, result.as_ref()));
+            action_groups.extend(planner.finish(&view, &probe, result.as_ref()));
         }
-        for batch in batch_into_transactions(units, TRANSACTION_ACTIONS_MAX) {
+        for batch in batch_into_transactions(action_groups, TRANSACTION_ACTIONS_MAX) {
             if let Err(error) = driver.store.propose(batch.actions).await {
                 tracing::debug!(%error, "cannot store the results of volume probes; repeating them");
                 planner.repeat_all();
@@ -308,18 +326,18 @@ async fn send(driver: &Driver, probe: Probe) -> (Probe, Option<VolumeStepResult>
     if !driver.store.view().node(&probe.node_id).is_some_and(supports_volume_steps) {
         return (probe, Some(VolumeStepResult { volumes, ..VolumeStepResult::default() }));
     }
-    let step = VolumeStep {
+    let probe_step = VolumeStep {
         action: VolumeAction::Probe.into(),
         operation: Some(VolumeOperation { volumes, ..VolumeOperation::default() }),
         probe: Some(DataProbe { volumes: probe.volumes.clone(), survey: probe.survey.clone() }),
         ..VolumeStep::default()
     };
     let progress = AtomicU64::new(0);
-    let result = driver.clock.timeout(TIMEOUT, driver.transport.run_step(&probe.node_id, step, &progress)).await;
+    let result = driver.clock.timeout(TIMEOUT, driver.transport.run_step(&probe.node_id, probe_step, &progress)).await;
     match result {
         Ok(result) if result.error.is_empty() => (probe, Some(result)),
-        other => {
-            tracing::debug!(node = probe.node_id, result = ?other, "cannot probe the volumes of a node");
+        failed_result => {
+            tracing::debug!(node = probe.node_id, result = ?failed_result, "cannot probe the volumes of a node");
             (probe, None)
         }
     }

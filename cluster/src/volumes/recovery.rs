@@ -29,8 +29,8 @@ pub(crate) fn distrust_saved_volumes(view: &View, now_ns: i64) -> Vec<StoreActio
     }
     // These tasks are already scheduled, and would create their volumes on a reinstalled node.
     let starting_tasks = view.tasks().values().filter(|task| {
-        let is_pinned = view.services().get(&task.service_id).is_some_and(|service| service.has_volume_affinity());
-        is_pinned && task.is_on_its_node() && task.state() < TaskState::Running
+        let has_affinity = view.services().get(&task.service_id).is_some_and(|service| service.has_volume_affinity());
+        has_affinity && task.is_on_its_node() && task.state() < TaskState::Running
     });
     actions.extend(starting_tasks.map(|task| remove(ObjectKind::Task, task.id.as_str())));
     actions

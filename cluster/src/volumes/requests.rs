@@ -21,52 +21,56 @@ const SLOTS_MAX: usize = 40;
 /// volume, and their records.
 const VOLUMES_MAX: usize = 40;
 
-/// The operations for a request, without IDs. `from` and `to` are the nodes that it names.
+/// The operations for a request, without IDs. `source_node` and `destination_node` are the nodes that it names.
 ///
 /// # Errors
 /// The request is ambiguous, or cannot succeed.
 pub(crate) fn plan_operations(
     view: &View,
     request: &StartOperationRequest,
-    (from, to): (Option<&Node>, Option<&Node>),
+    (source_node, destination_node): (Option<&Node>, Option<&Node>),
     now_ns: i64,
 ) -> Result<Vec<VolumeOperation>, Error> {
-    let backup = request.backup.clone().map(|policy| BackupPolicy { schedule: String::new(), ..policy });
-    let base = VolumeOperation {
+    let backup_policy = request.backup.clone().map(|policy| BackupPolicy { schedule: String::new(), ..policy });
+    let base_operation = VolumeOperation {
         kind: request.kind,
-        backup,
+        backup: backup_policy,
         timeout_ns: request.timeout_ns,
         due_ns: now_ns,
         ..Default::default()
     };
     if request.kind() != VolumeOperationKind::Move {
-        find_target(view, base.target())?;
+        find_target(view, base_operation.target())?;
     }
-    let volume = || valid_name(&request.volume);
+    let valid_volume_name = || valid_name(&request.volume);
     let operations = match request.kind() {
         VolumeOperationKind::Move => {
-            let to = to.ok_or_else(|| Error::bad_argument("a move needs a destination: pass --to NODE"))?;
-            let source = match from {
+            let destination_node =
+                destination_node.ok_or_else(|| Error::bad_argument("a move needs a destination: pass --to NODE"))?;
+            let source = match source_node {
                 Some(node) => node.id.as_str(),
-                None => &only_copy(&located_copies(view, volume()?)?, "--from")?.node_id,
+                None => &only_copy(&located_copies(view, valid_volume_name()?)?, "--from")?.node_id,
             };
-            let planned = plan_move(view, volume()?, source, to, now_ns)?;
-            vec![VolumeOperation { replace: request.replace, timeout_ns: request.timeout_ns, ..planned }]
+            let planned_move = plan_move(view, valid_volume_name()?, source, destination_node, now_ns)?;
+            vec![VolumeOperation { replace: request.replace, timeout_ns: request.timeout_ns, ..planned_move }]
         }
         VolumeOperationKind::Backup => {
-            let name = volume()?;
-            let copies = match from {
+            let name = valid_volume_name()?;
+            let copies = match source_node {
                 Some(node) => {
                     vec![view.volume_copy(name, &node.id).cloned().unwrap_or_else(|| node.new_volume_copy(name))]
                 }
                 None => located_copies(view, name)?.into_iter().cloned().collect(),
             };
-            copies.iter().map(|copy| plan_backup(view, copy, request.inherit_consistency, base.clone())).collect()
+            copies
+                .iter()
+                .map(|copy| plan_backup(view, copy, request.inherit_consistency, base_operation.clone()))
+                .collect()
         }
         VolumeOperationKind::Restore => {
             return Err(Error::bad_argument("a restore needs the listing of its repository"));
         }
-        VolumeOperationKind::SwarmBackup | VolumeOperationKind::Prune => vec![base],
+        VolumeOperationKind::SwarmBackup | VolumeOperationKind::Prune => vec![base_operation],
     };
     operations.iter().try_for_each(|operation| check_operation(view, operation))?;
     Ok(operations)
@@ -89,18 +93,18 @@ pub(super) fn valid_name(name: &str) -> Result<&str, Error> {
     check_volume_name(name).map(|()| name).map_err(|error| Error::bad_argument(error.to_string()))
 }
 
-/// Whether a restore on another node has replaced this copy, and no slot has come back to it.
+/// Whether a restore on another node has replaced this volume copy, and no replica slot uses it again.
 pub(super) fn is_left_behind(view: &View, copy: &VolumeCopy) -> bool {
     view.is_superseded(copy) && copy.slots.is_empty()
 }
 
 /// The copies of the named volume that services use or, if none is in use, its other copies.
 pub(super) fn relevant_copies<'a>(view: &'a View, name: &str) -> Vec<&'a VolumeCopy> {
-    let (unused, used): (Vec<_>, Vec<_>) = view
+    let (unused_copies, used_copies): (Vec<_>, Vec<_>) = view
         .copies_of_volume(name)
         .filter(|copy| !is_left_behind(view, copy))
         .partition(|copy| view.recorded_users(copy).is_empty());
-    if used.is_empty() { unused } else { used }
+    if used_copies.is_empty() { unused_copies } else { used_copies }
 }
 
 fn located_copies<'a>(view: &'a View, name: &str) -> Result<Vec<&'a VolumeCopy>, Error> {
@@ -110,54 +114,61 @@ fn located_copies<'a>(view: &'a View, name: &str) -> Result<Vec<&'a VolumeCopy>,
 
 pub(super) fn only_copy<'a>(copies: &[&'a VolumeCopy], flag: &str) -> Result<&'a VolumeCopy, Error> {
     copies.iter().copied().exactly_one().map_err(|candidates| {
-        let nodes = candidates.map(|copy| &copy.hostname).sorted().join(", ");
-        Error::bad_argument(format!("the volume exists on several nodes ({nodes}): choose one with {flag}"))
+        let hostnames = candidates.map(|copy| &copy.hostname).sorted().join(", ");
+        Error::bad_argument(format!("the volume exists on several nodes ({hostnames}): choose one with {flag}"))
     })
 }
 
 pub(super) fn plan_move(
     view: &View,
     name: &str,
-    source: &str,
-    to: &Node,
+    source_node: &str,
+    destination_node: &Node,
     now_ns: i64,
 ) -> Result<VolumeOperation, Error> {
-    if to.id == source {
-        return Err(Error::conflict(format!("volume {name} is already on {}", to.hostname())));
+    if destination_node.id == source_node {
+        return Err(Error::conflict(format!("volume {name} is already on {}", destination_node.hostname())));
     }
-    if to.spec.availability != NodeAvailability::Active {
-        let node = to.hostname();
+    if destination_node.spec.availability != NodeAvailability::Active {
+        let node = destination_node.hostname();
         return Err(Error::conflict(format!(
             "node {node} is not active: run `skep node update --availability active {node}`"
         )));
     }
     let operation = VolumeOperation {
-        volumes: view.connected_volumes(&[name.to_owned()], source),
-        source: source.to_owned(),
-        destination: to.id.to_string(),
+        volumes: view.connected_volumes(&[name.to_owned()], source_node),
+        source: source_node.to_owned(),
+        destination: destination_node.id.to_string(),
         due_ns: now_ns,
         ..VolumeOperation::default()
     };
     check_operation(view, &operation)?;
-    check_slots_fit(view, &operation, to, now_ns)?;
+    check_slots_fit(view, &operation, destination_node, now_ns)?;
     Ok(operation)
 }
 
-/// Checks that the source's slots can run on the destination, with the same volumes.
-pub(super) fn check_slots_fit(view: &View, operation: &VolumeOperation, to: &Node, now_ns: i64) -> Result<(), Error> {
+/// Checks that the replica slots on the source node can run on the destination node, with the same volumes.
+pub(super) fn check_slots_fit(
+    view: &View,
+    operation: &VolumeOperation,
+    destination_node: &Node,
+    now_ns: i64,
+) -> Result<(), Error> {
     let source = &operation.source;
-    let mut users = view.volume_users(&view.connected_volumes(&operation.volumes, source), source);
-    users.retain(|(_, slot)| *slot != 0);
-    for task in users.iter().map(|(service, slot)| service.sample_task(*slot)) {
-        if task.volume_names(view.node(source)) != task.volume_names(Some(to)) {
+    let mut using_slots = view.volume_users(&view.connected_volumes(&operation.volumes, source), source);
+    using_slots.retain(|(_, slot)| *slot != 0);
+    for task in using_slots.iter().map(|(service, slot)| service.sample_task(*slot)) {
+        if task.volume_names(view.node(source)) != task.volume_names(Some(destination_node)) {
             let slot = task.slot_name();
             return Err(Error::conflict(format!(
                 "the volume names of {slot} depend on its node: use `skep volume export` and `import`"
             )));
         }
     }
-    let suitable_nodes = nodes_for_slots(view, &users, |node| node.id == to.id, now_ns);
-    suitable_nodes.map(drop).map_err(|reason| Error::conflict(format!("node {} cannot run {reason}", to.hostname())))
+    let suitable_nodes = nodes_for_slots(view, &using_slots, |node| node.id == destination_node.id, now_ns);
+    suitable_nodes
+        .map(drop)
+        .map_err(|reason| Error::conflict(format!("node {} cannot run {reason}", destination_node.hostname())))
 }
 
 fn plan_backup(
@@ -166,15 +177,15 @@ fn plan_backup(
     inherit_consistency: bool,
     mut operation: VolumeOperation,
 ) -> VolumeOperation {
-    let set = backup_set(view, copy);
-    let policies = merged_policies(view, &set);
+    let backup_copies = backup_set(view, copy);
+    let policies = merged_policies(view, &backup_copies);
     let inherited = policies.iter().max_by_key(|(_, it)| (it.target == operation.target(), it.volume == copy.name));
-    if let (Some((_, policy)), Some(requested)) = (inherited, &mut operation.backup) {
+    if let (Some((_, policy)), Some(requested_policy)) = (inherited, &mut operation.backup) {
         if inherit_consistency {
-            requested.consistency = policy.consistency;
+            requested_policy.consistency = policy.consistency;
         }
         for (hook, inherited) in
-            [(&mut requested.pre_hook, &policy.pre_hook), (&mut requested.post_hook, &policy.post_hook)]
+            [(&mut requested_policy.pre_hook, &policy.pre_hook), (&mut requested_policy.post_hook, &policy.post_hook)]
         {
             if hook.is_empty() {
                 hook.clone_from(inherited);
@@ -186,7 +197,7 @@ fn plan_backup(
         series: copy.series(),
         snapshot_volume: copy.name.clone(),
         service: service.map(|service| service.name().to_owned()).unwrap_or_default(),
-        ..for_set(&set, operation)
+        ..for_set(&backup_copies, operation)
     }
 }
 
@@ -221,17 +232,18 @@ pub(super) fn wrong_source_data(view: &View, operation: &VolumeOperation) -> Opt
 }
 
 pub(super) fn check_operation(view: &View, operation: &VolumeOperation) -> Result<(), Error> {
-    if let Some(obstacle) = find_obstacle(view, operation) {
-        return Err(Error::conflict(obstacle));
+    if let Some(blocking_reason) = find_obstacle(view, operation) {
+        return Err(Error::conflict(blocking_reason));
     }
-    let conflicts = |other: &&VolumeOperation| {
-        !other.has_ended()
-            && matches!(other.purpose(), Move | Restore)
-            && other.has_any_volume(&operation.volumes)
-            && other.nodes().any(|node| operation.nodes().contains(&node))
+    let conflicts_with = |other_operation: &&VolumeOperation| {
+        !other_operation.has_ended()
+            && matches!(other_operation.purpose(), Move | Restore)
+            && other_operation.has_any_volume(&operation.volumes)
+            && other_operation.nodes().any(|node| operation.nodes().contains(&node))
     };
-    if let Some(other) = view.operations().find(conflicts) {
-        let (kind, volumes, id) = (other.kind_name(), other.volumes.join(", "), &other.id);
+    if let Some(other_operation) = view.operations().find(conflicts_with) {
+        let (kind, volumes, id) =
+            (other_operation.kind_name(), other_operation.volumes.join(", "), &other_operation.id);
         return Err(Error::conflict(format!(
             "a {kind} of volume {volumes} is in progress: wait, or run `skep volume cancel {id}`"
         )));
@@ -243,16 +255,17 @@ pub(super) fn check_operation(view: &View, operation: &VolumeOperation) -> Resul
 pub(super) fn check_tasks_can_stop(view: &View, operation: &VolumeOperation) -> Result<(), Error> {
     check_no_second_writer(view, operation)?;
     for node in operation.nodes().filter(|_| stops_tasks(operation)) {
-        let users = view.volume_users(&operation.volumes, node);
-        let (volumes, leaves) = (operation.volumes.join(", "), node == operation.source && !operation.is_backup());
-        if users.len() > SLOTS_MAX || operation.volumes.len() > VOLUMES_MAX {
+        let using_slots = view.volume_users(&operation.volumes, node);
+        let (volumes, data_leaves_node) =
+            (operation.volumes.join(", "), node == operation.source && !operation.is_backup());
+        if using_slots.len() > SLOTS_MAX || operation.volumes.len() > VOLUMES_MAX {
             return Err(Error::conflict(format!(
                 "more than {SLOTS_MAX} slots or {VOLUMES_MAX} volumes depend on {volumes} on one node"
             )));
         }
-        for (service, slot) in users {
+        for (service, slot) in using_slots {
             let name = service.name();
-            if slot == 0 && leaves && operation.kind() == VolumeOperationKind::Move {
+            if slot == 0 && data_leaves_node && operation.kind() == VolumeOperationKind::Move {
                 return Err(Error::conflict(format!(
                     "the global service {name} uses volume {volumes}, and cannot move with it"
                 )));
@@ -275,14 +288,16 @@ fn check_no_second_writer(view: &View, operation: &VolumeOperation) -> Result<()
     }
     let writers_on = |node: &str| {
         let users = view.volume_users(&operation.volumes, node).into_iter();
-        let writing = users.filter(|(service, _)| service.spec.task.has_writable_local_volumes());
-        writing.map(|(service, slot)| format!("{}.{slot}", service.name())).collect_vec()
+        let writing_slots = users.filter(|(service, _)| service.spec.task.has_writable_local_volumes());
+        writing_slots.map(|(service, slot)| format!("{}.{slot}", service.name())).collect_vec()
     };
-    let (arriving, existing) = (writers_on(&operation.source), writers_on(&operation.destination));
-    match (arriving.iter().find(|slot| !existing.contains(slot)), existing.iter().find(|slot| !arriving.contains(slot)))
-    {
-        (Some(arriving), Some(existing)) => Err(Error::conflict(format!(
-            "another replica uses volume {} on {}, so {arriving} and {existing} would write to the same files: choose another node",
+    let (source_writer, destination_writer) = (writers_on(&operation.source), writers_on(&operation.destination));
+    match (
+        source_writer.iter().find(|slot| !destination_writer.contains(slot)),
+        destination_writer.iter().find(|slot| !source_writer.contains(slot)),
+    ) {
+        (Some(source_writer), Some(destination_writer)) => Err(Error::conflict(format!(
+            "another replica uses volume {} on {}, so {source_writer} and {destination_writer} would write to the same files: choose another node",
             operation.volumes.join(", "),
             view.node_name(&operation.destination)
         ))),

@@ -19,75 +19,82 @@ use crate::store::View;
 /// Snapshots made by skep 0.2.0 are not grouped into backup sets. Those of one task count as one backup if their dates are this close.
 const LEGACY_SET_SPAN_NS: u64 = 3600 * SECOND_NS.unsigned_abs();
 
-/// The replica whose backups a user means.
+/// The service replica whose backups the user has selected.
 pub(crate) struct Replica<'a> {
     pub(super) view: &'a View,
     pub(super) volume: &'a str,
     /// The replica's volume copy. `None` if no task has used the volume, or if it has several copies and none is on the named nodes.
     pub(super) copy: Option<&'a VolumeCopy>,
-    /// Set if the user has named a host without a replica, and so means the backups made there.
+    /// Set if the user has named a host that has no replica; the backups taken on that host are then selected.
     host: &'a str,
-    /// Where the snapshots are downloaded.
+    /// The node to which the snapshots are downloaded.
     pub(super) node: &'a Node,
 }
 
 impl<'a> Replica<'a> {
-    /// Finds the replica. `host` is the value of `--from`, and `to` is the node named by `--node`.
-    pub(crate) fn find(view: &'a View, volume: &'a str, host: &'a str, to: Option<&'a Node>) -> Result<Self, Error> {
+    /// Finds the replica. `host` is the value of `--from`, and `destination_node` is the node named by `--node`.
+    pub(crate) fn find(
+        view: &'a View,
+        volume: &'a str,
+        host: &'a str,
+        destination_node: Option<&'a Node>,
+    ) -> Result<Self, Error> {
         let mut copies = relevant_copies(view, valid_name(volume)?);
-        let is_on_host = |copy: &&VolumeCopy| copy.hostname == host || view.node_name(&copy.node_id) == host;
-        let is_on_destination = |copy: &&VolumeCopy| to.is_some_and(|node| node.id == copy.node_id.as_str());
+        let is_on_host =
+            |volume_copy: &&VolumeCopy| volume_copy.hostname == host || view.node_name(&volume_copy.node_id) == host;
+        let is_on_destination =
+            |volume_copy: &&VolumeCopy| destination_node.is_some_and(|node| node.id == volume_copy.node_id.as_str());
         let names_replica = copies.iter().any(is_on_host);
         if names_replica {
             copies.retain(is_on_host);
         } else if copies.iter().any(is_on_destination) || copies.len() > 1 && !host.is_empty() {
             copies.retain(is_on_destination);
         }
-        let copy = if copies.is_empty() { None } else { Some(only_copy(&copies, "--from")?) };
-        let node_of_copy = || view.node(&copy?.node_id).filter(|node| !node.is_down());
+        let volume_copy = if copies.is_empty() { None } else { Some(only_copy(&copies, "--from")?) };
+        let node_of_copy = || view.node(&volume_copy?.node_id).filter(|node| !node.is_down());
         let only_node = || view.nodes().values().map(AsRef::as_ref).exactly_one().ok();
-        let node = to.or_else(node_of_copy).or_else(only_node).ok_or_else(|| {
+        let node = destination_node.or_else(node_of_copy).or_else(only_node).ok_or_else(|| {
             Error::bad_argument(format!("cannot tell on which running node to restore volume {volume}: pass --node"))
         })?;
-        Ok(Self { view, volume, copy, host: if names_replica { "" } else { host }, node })
+        Ok(Self { view, volume, copy: volume_copy, host: if names_replica { "" } else { host }, node })
     }
 
     /// Selects the snapshots of the volume and of the other volumes of its task. `query` has the user's choices.
     pub(super) fn select(
         &self,
         target: &str,
-        listing: &VolumeStepResult,
+        snapshot_listing: &VolumeStepResult,
         query: RestoreQuery<'_>,
     ) -> Result<Selection, Error> {
         let view = self.view;
         let is_other_replica =
             |other: &&VolumeCopy| !other.slots.is_empty() && self.copy.is_some_and(|copy| copy.id != other.id);
         let replicas = view.copies_of_volume(self.volume).filter(is_other_replica).collect_vec();
-        let current = self.copy.and_then(|copy| view.data_identity(copy));
+        let current_identity = self.copy.and_then(|copy| view.data_identity(copy));
         let identities = replicas.iter().filter_map(|copy| view.data_identity(copy));
         let mut other_data_ids =
             identities.flat_map(|data| data.replaced_ids.iter().chain([&data.id])).cloned().collect_vec();
-        other_data_ids.retain(|id| current.is_none_or(|data| data.id != *id));
-        let series = self.copy.filter(|_| !replicas.is_empty() && self.host.is_empty()).map(VolumeCopy::series);
+        other_data_ids.retain(|id| current_identity.is_none_or(|data| data.id != *id));
+        let backup_series = self.copy.filter(|_| !replicas.is_empty() && self.host.is_empty()).map(VolumeCopy::series);
         let writer = backup_role(view).writer;
         let query = RestoreQuery {
             volume: self.volume,
             host: self.host,
-            current,
+            current: current_identity,
             current_host: self.copy.map_or("", |copy| &copy.hostname),
             others: &other_data_ids,
             writer: writer.as_ref(),
-            series: series.as_deref().unwrap_or_default(),
+            series: backup_series.as_deref().unwrap_or_default(),
             damaged: damaged_snapshots(view, target),
             ..query
         };
-        let mut selection = catalog::select(&listing.entries, &query)?;
-        selection.notes.extend(Some(listing.note.clone()).filter(|note| !note.is_empty()));
+        let mut snapshot_selection = catalog::select(&snapshot_listing.entries, &query)?;
+        snapshot_selection.notes.extend(Some(snapshot_listing.note.clone()).filter(|note| !note.is_empty()));
         if !query.is_single_volume {
-            self.drop_foreign_volumes(&mut selection);
-            self.add_legacy_siblings(&listing.entries, &mut selection);
+            self.drop_foreign_volumes(&mut snapshot_selection);
+            self.add_legacy_siblings(&snapshot_listing.entries, &mut snapshot_selection);
         }
-        Ok(selection)
+        Ok(snapshot_selection)
     }
 
     /// Drops from `selection` the volumes that the replica has stopped mounting since the backup, or that were handed to another service.
@@ -98,41 +105,42 @@ impl<'a> Replica<'a> {
             [owner_node, &self.node.id].map(|node| self.view.connected_volumes(&[self.volume.to_owned()], node));
         selection.entries.retain(|entry| {
             let name = volume_of(entry);
-            let belongs = (at_home.contains(&name) || !is_used(self.volume, owner_node))
+            let belongs_to_replica = (at_home.contains(&name) || !is_used(self.volume, owner_node))
                 && (at_destination.contains(&name) || !is_used(&name, &self.node.id));
-            if !belongs {
+            if !belongs_to_replica {
                 selection.notes.push(format!(
                     "volume {name} is left out, because no task mounts it with {} on {}",
                     self.volume,
                     self.node.hostname()
                 ));
             }
-            belongs
+            belongs_to_replica
         });
     }
 
     /// The volumes that must be consistent with this one, and have no snapshot in the selection.
     pub(super) fn missing_volumes(&self, selection: &Selection) -> Vec<&'a str> {
-        let unit = self.copy.into_iter().flat_map(|copy| unit_of_copy(self.view, copy)).map(|copy| copy.name.as_str());
-        unit.filter(|name| selection.entries.iter().all(|entry| volume_of(entry) != *name)).collect()
+        let consistency_group =
+            self.copy.into_iter().flat_map(|copy| unit_of_copy(self.view, copy)).map(|copy| copy.name.as_str());
+        consistency_group.filter(|name| selection.entries.iter().all(|entry| volume_of(entry) != *name)).collect()
     }
 
     fn add_legacy_siblings(&self, entries: &[CatalogEntry], selection: &mut Selection) {
-        let Some(first) = selection.entries.first().filter(|it| Snapshot::parse(it).is_legacy()).cloned() else {
+        let Some(first_entry) = selection.entries.first().filter(|it| Snapshot::parse(it).is_legacy()).cloned() else {
             return;
         };
-        let (chosen, distance) =
-            (Snapshot::parse(&first), |entry: &&CatalogEntry| entry.time_ns.abs_diff(first.time_ns));
+        let (chosen_snapshot, time_distance) =
+            (Snapshot::parse(&first_entry), |entry: &&CatalogEntry| entry.time_ns.abs_diff(first_entry.time_ns));
         for name in self.missing_volumes(selection) {
             let is_sibling = |entry: &&CatalogEntry| {
-                let other = Snapshot::parse(entry);
-                other.is_legacy()
-                    && other.volume() == name
-                    && other.series() == chosen.series()
-                    && entry.hostname == first.hostname
+                let other_snapshot = Snapshot::parse(entry);
+                other_snapshot.is_legacy()
+                    && other_snapshot.volume() == name
+                    && other_snapshot.series() == chosen_snapshot.series()
+                    && entry.hostname == first_entry.hostname
             };
-            let nearest = entries.iter().filter(is_sibling).min_by_key(distance);
-            if let Some(sibling) = nearest.filter(|entry| distance(entry) <= LEGACY_SET_SPAN_NS) {
+            let nearest_entry = entries.iter().filter(is_sibling).min_by_key(time_distance);
+            if let Some(sibling) = nearest_entry.filter(|entry| time_distance(entry) <= LEGACY_SET_SPAN_NS) {
                 selection.entries.push(sibling.clone());
                 selection.notes.push(format!(
                     "volumes {} and {name} were saved separately, so they match only if the task did not write in between",
@@ -168,27 +176,29 @@ impl<'a> Replica<'a> {
         notes: &mut Vec<String>,
         now_ns: i64,
     ) -> Result<(), Error> {
-        let (view, to) = (self.view, self.node);
-        let Some(copy) = self.copy.filter(|copy| !copy.slots.is_empty() && to.id != copy.node_id.as_str()) else {
+        let (view, destination_node) = (self.view, self.node);
+        let Some(copy) =
+            self.copy.filter(|copy| !copy.slots.is_empty() && destination_node.id != copy.node_id.as_str())
+        else {
             return Ok(());
         };
         if has_current_data(view, &operation.volumes, &copy.node_id) {
             notes.push(format!("{} still uses the volume on {}", copy.slots.join(", "), copy.hostname));
             return Ok(());
         }
-        let mut needed = view.connected_volumes(&operation.volumes, &copy.node_id);
-        needed.retain(|name| !operation.volumes.contains(name));
-        if let Some(name) = needed.iter().find(|name| view.volume_copy(name, &to.id).is_some()) {
+        let mut needed_volumes = view.connected_volumes(&operation.volumes, &copy.node_id);
+        needed_volumes.retain(|name| !operation.volumes.contains(name));
+        if let Some(name) = needed_volumes.iter().find(|name| view.volume_copy(name, &destination_node.id).is_some()) {
             return Err(Error::conflict(format!(
                 "the task also needs volume {name}, and {} has a different one: choose another node",
-                to.hostname()
+                destination_node.hostname()
             )));
         }
-        notes.extend(needed.iter().map(|name| {
+        notes.extend(needed_volumes.iter().map(|name| {
             format!("the task waits for volume {name}: restore it too, or run `skep volume accept-loss {name}`")
         }));
         operation.source.clone_from(&copy.node_id);
-        check_slots_fit(view, operation, to, now_ns)
+        check_slots_fit(view, operation, destination_node, now_ns)
     }
 }
 
@@ -204,77 +214,80 @@ pub(super) fn has_current_data(view: &View, volumes: &[String], node: &str) -> b
         && copies.iter().all(|copy| !copy.is_unconfirmed && view.data_problem(copy).is_none())
 }
 
-/// The operation, without an ID, and what it will do. `listing` has the snapshots of the request's target.
+/// The operation, without an ID, and what it will do. `snapshot_listing` has the snapshots of the request's target.
 ///
 /// # Errors
 /// The request is ambiguous, or cannot succeed.
 pub(crate) fn plan_restore(
     replica: &Replica<'_>,
     request: &StartRestoreRequest,
-    listing: &VolumeStepResult,
+    snapshot_listing: &VolumeStepResult,
     now_ns: i64,
 ) -> Result<(VolumeOperation, StartRestoreResponse), Error> {
-    let (view, restore) = (replica.view, request.restore.clone().unwrap_or_default());
-    let target = find_target(view, &restore.backup.unwrap_or_default().target)?.name.clone();
-    let new_name = Some(restore.restore_as).filter(|name| !name.is_empty() && name != replica.volume);
+    let (view, restore_request) = (replica.view, request.restore.clone().unwrap_or_default());
+    let target = find_target(view, &restore_request.backup.unwrap_or_default().target)?.name.clone();
+    let new_name = Some(restore_request.restore_as).filter(|name| !name.is_empty() && name != replica.volume);
     let is_single_volume = request.is_single_volume || new_name.is_some();
     let query = RestoreQuery {
-        at: &restore.snapshot,
+        at: &restore_request.snapshot,
         origin: &request.origin,
         is_single_volume,
         now_ns,
         ..RestoreQuery::default()
     };
-    let mut selection = replica.select(&target, listing, query)?;
-    if selection.entries.len() > 1 && !supports_data_ids(view, &replica.node.id) {
-        replica.limit_to_one_volume(&mut selection)?;
+    let mut snapshot_selection = replica.select(&target, snapshot_listing, query)?;
+    if snapshot_selection.entries.len() > 1 && !supports_data_ids(view, &replica.node.id) {
+        replica.limit_to_one_volume(&mut snapshot_selection)?;
     }
-    let names = selection.entries.iter().map(|it| new_name.clone().unwrap_or_else(|| volume_of(it))).collect_vec();
+    let names =
+        snapshot_selection.entries.iter().map(|it| new_name.clone().unwrap_or_else(|| volume_of(it))).collect_vec();
     names.iter().try_for_each(|name| valid_name(name).map(drop))?;
     let mut operation = VolumeOperation {
         volumes: names.clone(),
         destination: replica.node.id.to_string(),
         backup: Some(BackupPolicy { target, ..BackupPolicy::default() }),
-        snapshot: selection.entries.first().map(|entry| entry.id.clone()).unwrap_or_default(),
+        snapshot: snapshot_selection.entries.first().map(|entry| entry.id.clone()).unwrap_or_default(),
         snapshot_volume: replica.volume.to_owned(),
-        replace: restore.replace || new_name.is_none(),
-        timeout_ns: restore.timeout_ns,
+        replace: restore_request.replace || new_name.is_none(),
+        timeout_ns: restore_request.timeout_ns,
         due_ns: now_ns,
         ..VolumeOperation::with_purpose(OperationPurpose::Restore)
     };
     if new_name.is_none() {
-        for name in replica.missing_volumes(&selection) {
-            selection
+        for name in replica.missing_volumes(&snapshot_selection) {
+            snapshot_selection
                 .notes
                 .push(format!("the task's volume {name} is not restored, and may not match the restored data"));
         }
-        replica.hand_over_slots(&mut operation, &mut selection.notes, now_ns)?;
+        replica.hand_over_slots(&mut operation, &mut snapshot_selection.notes, now_ns)?;
     }
     check_operation(view, &operation)?;
-    selection.notes.iter().for_each(|note| operation.add_note(note));
-    let users = operation.nodes().flat_map(|node| view.volume_users(&operation.volumes, node));
+    snapshot_selection.notes.iter().for_each(|note| operation.add_note(note));
+    let using_slots = operation.nodes().flat_map(|node| view.volume_users(&operation.volumes, node));
     let response = StartRestoreResponse {
         id: String::new(),
         items: names
             .into_iter()
-            .zip(selection.entries)
+            .zip(snapshot_selection.entries)
             .map(|(name, entry)| plan_item(view, &operation, name, entry))
             .collect(),
         node: replica.node.hostname().to_owned(),
-        slots: users.map(|(service, slot)| format!("{}.{slot}", service.name())).unique().collect(),
-        notes: selection.notes,
+        slots: using_slots.map(|(service, slot)| format!("{}.{slot}", service.name())).unique().collect(),
+        notes: snapshot_selection.notes,
     };
     Ok((operation, response))
 }
 
-fn plan_item(view: &View, restore: &VolumeOperation, volume: String, entry: CatalogEntry) -> RestoreItem {
+fn plan_item(view: &View, restore_operation: &VolumeOperation, volume: String, entry: CatalogEntry) -> RestoreItem {
     let snapshot = Snapshot::parse(&entry);
     let keeps_data = |copy: &VolumeCopy| {
-        let data =
-            view.data_identity(copy).filter(|_| !copy.slots.is_empty() && !restore.nodes().contains(&&*copy.node_id));
+        let data = view
+            .data_identity(copy)
+            .filter(|_| !copy.slots.is_empty() && !restore_operation.nodes().contains(&&*copy.node_id));
         data.is_some_and(|data| data.replaced_ids.iter().chain([&data.id]).any(|id| id == snapshot.data_id()))
     };
     let is_fork = snapshot.volume() != volume || view.copies_of_volume(&volume).any(keeps_data);
-    let replaces = restore.nodes().find_map(|node| view.data_identity(view.volume_copy(&volume, node)?)).cloned();
-    RestoreItem { volume, is_fork, replaces, snapshot: Some(entry) }
+    let replaced_identity =
+        restore_operation.nodes().find_map(|node| view.data_identity(view.volume_copy(&volume, node)?)).cloned();
+    RestoreItem { volume, is_fork, replaces: replaced_identity, snapshot: Some(entry) }
 }

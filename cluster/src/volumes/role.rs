@@ -48,18 +48,16 @@ pub(super) fn suspend_writes(view: &View) -> StoreAction {
 /// run backups.
 pub(crate) fn separate_writer(view: &View, new_id: String) -> Option<StoreAction> {
     let role = backup_role(view);
-    let mut original = role.writer.filter(|_| maintains_repositories(view))?;
+    let mut original_writer = role.writer.filter(|_| maintains_repositories(view))?;
     // The operator's single decision covers several consecutive recoveries.
-    if let Some(earlier) = role.original.filter(|_| role.is_recovered) {
-        original.predecessors = earlier.predecessors.into_iter().chain([earlier.id]).collect();
+    if let Some(earlier_writer) = role.original.filter(|_| role.is_recovered) {
+        original_writer.predecessors = earlier_writer.predecessors.into_iter().chain([earlier_writer.id]).collect();
     }
-    let writer = Some(descendant(original.clone(), new_id));
-    Some(
-        view.put_record(
-            ROLE_KEY,
-            BackupRole { writer, original: Some(original), is_undecided: false, is_recovered: true },
-        ),
-    )
+    let writer = Some(descendant(original_writer.clone(), new_id));
+    Some(view.put_record(
+        ROLE_KEY,
+        BackupRole { writer, original: Some(original_writer), is_undecided: false, is_recovered: true },
+    ))
 }
 
 fn descendant(parent: BackupWriter, id: String) -> BackupWriter {
@@ -68,26 +66,27 @@ fn descendant(parent: BackupWriter, id: String) -> BackupWriter {
 
 /// The action that stores the operator's decision to resume backups; `None` if it is stored already. A later decision may replace it.
 pub(crate) fn resume_writes(view: &View, is_drill: bool, new_id: String) -> Result<Option<StoreAction>, Error> {
-    let BackupRole { writer: Some(current), original: Some(original), is_undecided, is_recovered } = backup_role(view)
+    let BackupRole { writer: Some(current_writer), original: Some(original_writer), is_undecided, is_recovered } =
+        backup_role(view)
     else {
         return Err(Error::conflict(
             "this swarm was neither restored from a snapshot nor recovered, so its backups are not suspended",
         ));
     };
-    if !is_undecided && !is_recovered && current.is_drill == is_drill {
+    if !is_undecided && !is_recovered && current_writer.is_drill == is_drill {
         return Ok(None);
     }
     let mut predecessors = Vec::new();
     if !is_drill {
-        predecessors.extend(original.predecessors.iter().chain([&original.id]).cloned());
-        predecessors.extend((!is_recovered).then(|| current.id.clone()));
+        predecessors.extend(original_writer.predecessors.iter().chain([&original_writer.id]).cloned());
+        predecessors.extend((!is_recovered).then(|| current_writer.id.clone()));
         predecessors.dedup();
     }
     // A recovered swarm already has a separate writer ID, so unless this is a drill it keeps that ID and continues its backup origins.
-    let writer = if is_recovered && !is_drill { current } else { descendant(current, new_id) };
+    let writer = if is_recovered && !is_drill { current_writer } else { descendant(current_writer, new_id) };
     let writer = Some(BackupWriter { predecessors, is_drill, ..writer });
     Ok(Some(view.put_record(
         ROLE_KEY,
-        BackupRole { writer, original: Some(original), is_undecided: false, is_recovered: false },
+        BackupRole { writer, original: Some(original_writer), is_undecided: false, is_recovered: false },
     )))
 }

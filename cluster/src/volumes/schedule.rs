@@ -31,38 +31,39 @@ const CLOCK_TOLERANCE_NS: i64 = 60 * SECOND_NS;
 
 /// The next run of each schedule, without an ID or a time.
 fn desired_runs(view: &View, services: &[&Service]) -> Vec<VolumeOperation> {
-    let mut desired = view.backup_targets().iter().flat_map(|target| runs_of_target(view, target)).collect_vec();
+    let mut desired_operations =
+        view.backup_targets().iter().flat_map(|target| runs_of_target(view, target)).collect_vec();
     if services.iter().all(|service| service.spec.backups.is_empty()) {
-        return desired;
+        return desired_operations;
     }
-    let mut covered = BTreeSet::new();
+    let mut covered_copy_ids = BTreeSet::new();
     for copy in view.volume_copies().values() {
-        if !covered.contains(&copy.id) && !policies_of_copy(view, copy).is_empty() {
-            let set = backup_set(view, copy);
-            covered.extend(set.iter().map(|member| &member.id));
-            desired.extend(backups_of_set(view, &set, &copy.series()));
-            desired.extend(scheduled_verifications(view, &set));
+        if !covered_copy_ids.contains(&copy.id) && !policies_of_copy(view, copy).is_empty() {
+            let backup_copies = backup_set(view, copy);
+            covered_copy_ids.extend(backup_copies.iter().map(|member| &member.id));
+            desired_operations.extend(backups_of_set(view, &backup_copies, &copy.series()));
+            desired_operations.extend(scheduled_verifications(view, &backup_copies));
         }
     }
-    desired
+    desired_operations
 }
 
-fn backups_of_set(view: &View, set: &[&VolumeCopy], series: &str) -> Vec<VolumeOperation> {
-    let mut base = for_set(set, VolumeOperation::with_purpose(Backup));
+fn backups_of_set(view: &View, backup_copies: &[&VolumeCopy], series: &str) -> Vec<VolumeOperation> {
+    let mut base_operation = for_set(backup_copies, VolumeOperation::with_purpose(Backup));
     let without_policy =
-        set.iter().filter(|copy| policies_of_copy(view, copy).is_empty()).map(|copy| &copy.name).join(", ");
+        backup_copies.iter().filter(|copy| policies_of_copy(view, copy).is_empty()).map(|copy| &copy.name).join(", ");
     if !without_policy.is_empty() {
-        base.note =
+        base_operation.note =
             format!("includes {without_policy} of the same task, which the service label {EXCLUDE} can leave out");
     }
-    let backup = |(service, policy): (&Service, BackupPolicy)| VolumeOperation {
+    let to_backup_operation = |(service, policy): (&Service, BackupPolicy)| VolumeOperation {
         backup: Some(policy),
         service: service.name().to_owned(),
         series: series.to_owned(),
         timeout_ns: TIMEOUT_NS,
-        ..base.clone()
+        ..base_operation.clone()
     };
-    merged_policies(view, set).into_iter().map(backup).collect()
+    merged_policies(view, backup_copies).into_iter().map(to_backup_operation).collect()
 }
 
 fn runs_of_target(view: &View, target: &BackupTarget) -> Vec<VolumeOperation> {
@@ -76,8 +77,8 @@ fn runs_of_target(view: &View, target: &BackupTarget) -> Vec<VolumeOperation> {
     // Once repository checks or prunes have started, keep scheduling them, because snapshots outlive the operations that saved them.
     let has_started = |purpose| view.operations().any(|run| run.purpose() == purpose && run.target() == name);
     let is_in_use = schema_level(view) >= RECORDS_SINCE && saved_backups(view, name).next().is_some();
-    let has_garbage = saved_backups(view, name).any(|run| run.backup.as_ref().and_then(retention).is_some());
-    for (purpose, is_needed) in [(Check, is_in_use), (Prune, has_garbage)] {
+    let has_retention_policy = saved_backups(view, name).any(|run| run.backup.as_ref().and_then(retention).is_some());
+    for (purpose, is_needed) in [(Check, is_in_use), (Prune, has_retention_policy)] {
         if (is_needed || has_started(purpose)) && maintains_repositories(view) {
             runs.push(repository_operation(purpose, name, DAILY));
         }
@@ -95,24 +96,27 @@ pub(super) fn reconcile_schedules(
 ) {
     let mut missing_runs = desired_runs(history.view, services);
     let mut unmatched_runs = next_runs(history.view).collect_vec();
-    // A run keeps its time if its volumes have moved, or if its policy has changed in anything but the schedule.
+    // A scheduled run keeps its due time if its volumes have moved, or if its policy has changed in anything but the schedule.
     let matchers: [fn(&VolumeOperation, &VolumeOperation) -> bool; 3] = [
         |a, b| a.source == b.source && a.service == b.service && a.backup == b.backup,
         |a, b| a.source == b.source,
         |a, b| a.service == b.service && a.series == b.series,
     ];
-    for matches in matchers {
-        unmatched_runs.retain(|stored| {
-            let match_index =
-                missing_runs.iter().position(|desired| matches(stored, desired) && has_same_schedule(stored, desired));
+    for is_match in matchers {
+        unmatched_runs.retain(|stored_run| {
+            let match_index = missing_runs
+                .iter()
+                .position(|desired| is_match(stored_run, desired) && has_same_schedule(stored_run, desired));
             let Some(desired) = match_index.map(|index| missing_runs.swap_remove(index)) else { return true };
-            let next = (!stored.is_running()).then(|| plan_run(history, desired, Some(stored), now_ns));
-            decision.changes.extend(next.filter(|next| next != *stored).map(|next| vec![update(next)]));
+            let next_run = (!stored_run.is_running()).then(|| plan_run(history, desired, Some(stored_run), now_ns));
+            decision
+                .changes
+                .extend(next_run.filter(|next_run| next_run != *stored_run).map(|next_run| vec![update(next_run)]));
             false
         });
     }
-    let obsolete = unmatched_runs.into_iter().filter(|stored| !stored.is_running());
-    decision.changes.extend(obsolete.map(|stored| remove_operation(history.view, &stored.id)));
+    let obsolete_runs = unmatched_runs.into_iter().filter(|stored_run| !stored_run.is_running());
+    decision.changes.extend(obsolete_runs.map(|stored_run| remove_operation(history.view, &stored_run.id)));
     for desired in missing_runs {
         decision.push_action(create(VolumeOperation { id: ids(), ..plan_run(history, desired, None, now_ns) }));
     }
@@ -125,7 +129,7 @@ fn has_same_schedule(a: &VolumeOperation, b: &VolumeOperation) -> bool {
         && a.backup.as_ref().map(Schedule::of_backup) == b.backup.as_ref().map(Schedule::of_backup)
 }
 
-/// The times of a recurring operation, and a note if they are not those of its schedule.
+/// Returns the timetable of a recurring operation, with a note if it differs from the configured schedule.
 pub(super) fn timetable(run: &VolumeOperation) -> (Timetable, String) {
     let schedule = run.backup.as_ref().map(Schedule::of_backup).unwrap_or_default();
     if schedule.cron == DAILY {
@@ -140,17 +144,17 @@ pub(super) fn timetable(run: &VolumeOperation) -> (Timetable, String) {
     }
 }
 
-/// Sets a run's due time. The due time of the `stored` run is only ever moved earlier.
+/// Sets a run's due time. The due time of the `stored_run` run is only ever moved earlier.
 fn plan_run(
     history: &History<'_>,
     mut run: VolumeOperation,
-    stored: Option<&VolumeOperation>,
+    stored_run: Option<&VolumeOperation>,
     now_ns: i64,
 ) -> VolumeOperation {
     let (timetable, note) = timetable(&run);
     run.add_note(&note);
-    let regular_ns = match stored {
-        Some(stored) if !timetable.skips_runs(stored.due_ns, now_ns, CLOCK_TOLERANCE_NS) => stored.due_ns,
+    let regular_ns = match stored_run {
+        Some(stored_run) if !timetable.skips_runs(stored_run.due_ns, now_ns, CLOCK_TOLERANCE_NS) => stored_run.due_ns,
         // Back up now. The wrong clock that set this due time also dated the last backup, so that backup's age is unknown.
         Some(_) if run.is_backup() => now_ns,
         _ => timetable.next_run_after(now_ns),
@@ -159,23 +163,23 @@ fn plan_run(
     if run.purpose() == Check {
         run.due_ns = run.due_ns.min(time_of_unchecked_damage(history.view, run.target()).unwrap_or(i64::MAX));
     }
-    match stored {
-        Some(stored) => {
-            VolumeOperation { id: stored.id.clone(), meta: stored.meta, error: stored.error.clone(), ..run }
+    match stored_run {
+        Some(stored_run) => {
+            VolumeOperation { id: stored_run.id.clone(), meta: stored_run.meta, error: stored_run.error.clone(), ..run }
         }
         None => run,
     }
 }
 
-/// The time at which `next` has to retry a failed run, if there was one.
-fn time_of_retry<'a>(history: &History<'a>, next: &'a VolumeOperation) -> Option<i64> {
-    let failures = history.failures_before(next);
+/// The time at which `next_run` has to retry a failed run, if there was one.
+fn time_of_retry<'a>(history: &History<'a>, next_run: &'a VolumeOperation) -> Option<i64> {
+    let failures = history.failures_before(next_run);
     let last_failure = failures.first()?;
     // Limit the immediate retries, or a repository that loses every upload would cause backups and checks without a pause.
-    let may_be_healed = next.purpose() == Check
+    let may_be_healed = next_run.purpose() == Check
         && failures.len() < RETRY_DELAYS.len()
-        && saved_backups(history.view, next.target()).any(|backup| backup.ended_ns > last_failure.ended_ns);
+        && saved_backups(history.view, next_run.target()).any(|backup| backup.ended_ns > last_failure.ended_ns);
     // A retry that is due waits until its obstacle is gone, and so starts as early as possible.
-    let is_due = may_be_healed || is_lost(last_failure) || find_obstacle(history.view, next).is_some();
+    let is_due = may_be_healed || is_lost(last_failure) || find_obstacle(history.view, next_run).is_some();
     Some(retry_time(last_failure.ended_ns, if is_due { 0 } else { failures.len() }))
 }

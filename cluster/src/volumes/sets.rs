@@ -18,17 +18,22 @@ pub(super) fn supports_data_ids(view: &View, node: &str) -> bool {
     schema_level(view) >= RECORDS_SINCE && description.is_none_or(|description| description.level >= RECORDS_SINCE)
 }
 
-/// Whether a mount source of the slot, which may be a template, names this copy.
+/// Whether a mount source of the replica slot, which may be a template, expands to this volume copy's name.
 fn names_copy(view: &View, (service, slot): ServiceSlot<'_>, source: &str, copy: &VolumeCopy) -> bool {
-    let expanded = || service.sample_task(slot).volume_name(source, view.node(&copy.node_id));
-    source == copy.name || source.contains("{{") && expanded().is_some_and(|name| name == copy.name)
+    let expand_volume_name = || service.sample_task(slot).volume_name(source, view.node(&copy.node_id));
+    source == copy.name || source.contains("{{") && expand_volume_name().is_some_and(|name| name == copy.name)
 }
 
-/// The backup policies that name a copy, with their services.
+/// The backup policies that apply to a volume copy, with their services.
 pub(super) fn policies_of_copy<'a>(view: &'a View, copy: &VolumeCopy) -> Vec<(&'a Service, &'a BackupPolicy)> {
-    let policies_of_user = |user: ServiceSlot<'a>| {
-        let policies = user.0.spec.backups.iter().filter(move |policy| names_copy(view, user, &policy.volume, copy));
-        policies.map(move |policy| (user.0, policy))
+    let policies_of_user = |service_slot: ServiceSlot<'a>| {
+        let policies = service_slot
+            .0
+            .spec
+            .backups
+            .iter()
+            .filter(move |policy| names_copy(view, service_slot, &policy.volume, copy));
+        policies.map(move |policy| (service_slot.0, policy))
     };
     view.recorded_users(copy).into_iter().flat_map(policies_of_user).collect()
 }
@@ -36,66 +41,74 @@ pub(super) fn policies_of_copy<'a>(view: &'a View, copy: &VolumeCopy) -> Vec<(&'
 /// Whether a volume is backed up on its own. That is the case if a label excludes it, no task writes to it, or its policies request no
 /// consistency, as for a database dump.
 fn is_standalone(view: &View, copy: &VolumeCopy) -> bool {
-    let (users, policies) = (view.recorded_users(copy), policies_of_copy(view, copy));
-    let excludes = |user: &ServiceSlot<'_>| excluded_volumes(&user.0.spec).any(|it| names_copy(view, *user, it, copy));
-    let writes = |user: &ServiceSlot<'_>| {
-        user.0.spec.task.data_mounts().any(|mount| !mount.read_only && names_copy(view, *user, &mount.source, copy))
+    let (using_slots, policies) = (view.recorded_users(copy), policies_of_copy(view, copy));
+    let excludes_volume = |service_slot: &ServiceSlot<'_>| {
+        excluded_volumes(&service_slot.0.spec).any(|it| names_copy(view, *service_slot, it, copy))
     };
-    users.iter().any(excludes)
-        || !users.iter().any(writes)
+    let writes_volume = |service_slot: &ServiceSlot<'_>| {
+        service_slot
+            .0
+            .spec
+            .task
+            .data_mounts()
+            .any(|mount| !mount.read_only && names_copy(view, *service_slot, &mount.source, copy))
+    };
+    using_slots.iter().any(excludes_volume)
+        || !using_slots.iter().any(writes_volume)
         || !policies.is_empty() && policies.iter().all(|(_, policy)| policy.consistency() == BackupConsistency::None)
 }
 
-/// This copy and, transitively, the others that must be consistent with it. Sorted by name.
+/// This volume copy and, transitively, the other volume copies that must be backed up consistently with it. Sorted by name.
 pub(super) fn unit_of_copy<'a>(view: &'a View, copy: &'a VolumeCopy) -> Vec<&'a VolumeCopy> {
-    let mut unit = BTreeMap::from([(&copy.name, copy)]);
-    let mut pending = Vec::from_iter(Some(copy).filter(|copy| !is_standalone(view, copy)));
-    while let Some(member) = pending.pop() {
+    let mut consistency_group = BTreeMap::from([(&copy.name, copy)]);
+    let mut copies_to_visit = Vec::from_iter(Some(copy).filter(|copy| !is_standalone(view, copy)));
+    while let Some(member) = copies_to_visit.pop() {
         let users = view.recorded_users(member).into_iter();
         let names = users.flat_map(|(service, slot)| service.sample_task(slot).volume_names(view.node(&copy.node_id)));
-        for other in names.filter_map(|name| view.volume_copy(&name, &copy.node_id)) {
-            if !unit.contains_key(&other.name) && !is_standalone(view, other) {
-                unit.insert(&other.name, other);
-                pending.push(other);
+        for other_copy in names.filter_map(|name| view.volume_copy(&name, &copy.node_id)) {
+            if !consistency_group.contains_key(&other_copy.name) && !is_standalone(view, other_copy) {
+                consistency_group.insert(&other_copy.name, other_copy);
+                copies_to_visit.push(other_copy);
             }
         }
     }
-    unit.into_values().collect()
+    consistency_group.into_values().collect()
 }
 
-/// The copies that one backup of this copy saves.
+/// The volume copies that are saved together in one backup of this volume copy.
 pub(super) fn backup_set<'a>(view: &'a View, copy: &'a VolumeCopy) -> Vec<&'a VolumeCopy> {
     if supports_data_ids(view, &copy.node_id) { unit_of_copy(view, copy) } else { vec![copy] }
 }
 
-/// Returns `operation` with its volumes and node taken from the backup set `set`.
-pub(super) fn for_set(set: &[&VolumeCopy], operation: VolumeOperation) -> VolumeOperation {
-    let source = set.first().map(|copy| copy.node_id.clone()).unwrap_or_default();
-    VolumeOperation { volumes: set.iter().map(|copy| copy.name.clone()).collect(), source, ..operation }
+/// Returns `operation` with its volumes and node taken from the backup set `backup_copies`.
+pub(super) fn for_set(backup_copies: &[&VolumeCopy], operation: VolumeOperation) -> VolumeOperation {
+    let source = backup_copies.first().map(|copy| copy.node_id.clone()).unwrap_or_default();
+    VolumeOperation { volumes: backup_copies.iter().map(|copy| copy.name.clone()).collect(), source, ..operation }
 }
 
 /// The backup policies of a set of volumes, each with the service that runs its hooks. Policies that are due together are merged, unless
 /// their hooks differ.
-pub(super) fn merged_policies<'a>(view: &'a View, set: &[&VolumeCopy]) -> Vec<(&'a Service, BackupPolicy)> {
-    let mut merged: Vec<(&Service, BackupPolicy)> = Vec::new();
-    let policies = set.iter().flat_map(|copy| policies_of_copy(view, copy));
+pub(super) fn merged_policies<'a>(view: &'a View, backup_copies: &[&VolumeCopy]) -> Vec<(&'a Service, BackupPolicy)> {
+    let mut combined_policies: Vec<(&Service, BackupPolicy)> = Vec::new();
+    let policies = backup_copies.iter().flat_map(|copy| policies_of_copy(view, copy));
     for (service, policy) in policies.sorted_by_key(|(_, policy)| !has_hooks(policy)) {
-        let mergeable = merged.iter_mut().find(|(hook_service, run)| {
-            (&run.target, &run.schedule, &run.time_zone) == (&policy.target, &policy.schedule, &policy.time_zone)
+        let mergeable_entry = combined_policies.iter_mut().find(|(hook_service, merged_policy)| {
+            (&merged_policy.target, &merged_policy.schedule, &merged_policy.time_zone)
+                == (&policy.target, &policy.schedule, &policy.time_zone)
                 && (!has_hooks(policy)
-                    || (&hook_service.id, &run.pre_hook, &run.post_hook)
+                    || (&hook_service.id, &merged_policy.pre_hook, &merged_policy.post_hook)
                         == (&service.id, &policy.pre_hook, &policy.post_hook))
         });
-        let Some((_, run)) = mergeable else {
-            merged.push((service, policy.clone()));
+        let Some((_, merged_policy)) = mergeable_entry else {
+            combined_policies.push((service, policy.clone()));
             continue;
         };
-        run.keep = longest_retention(run, policy);
-        if run.consistency() == BackupConsistency::None || policy.consistency() == BackupConsistency::Stop {
-            run.consistency = policy.consistency;
+        merged_policy.keep = longest_retention(merged_policy, policy);
+        if merged_policy.consistency() == BackupConsistency::None || policy.consistency() == BackupConsistency::Stop {
+            merged_policy.consistency = policy.consistency;
         }
     }
-    merged
+    combined_policies
 }
 
 pub(super) fn has_hooks(policy: &BackupPolicy) -> bool {
@@ -126,18 +139,20 @@ pub(super) fn source_copies<'a>(view: &'a View, operation: &VolumeOperation) -> 
 
 /// What a node needs to know about the source of a backup or a move that starts now.
 pub(super) fn source_details(view: &View, operation: &VolumeOperation) -> OperationDetails {
-    let set = source_copies(view, operation);
-    let users = set.iter().flat_map(|copy| view.recorded_users(copy));
-    let slots: BTreeSet<String> = users.map(|(service, slot)| format!("{}.{slot}", service.name())).collect();
+    let volume_copies = source_copies(view, operation);
+    let using_slots = volume_copies.iter().flat_map(|copy| view.recorded_users(copy));
+    let slots: BTreeSet<String> = using_slots.map(|(service, slot)| format!("{}.{slot}", service.name())).collect();
     let is_other_policy = |policy: &BackupPolicy| {
         operation.is_recurring() && policy.target == operation.target() && Some(policy) != operation.backup.as_ref()
     };
     // Only guarded copies have an expected identity. A user may replace any other volume, and the store learns of that only later.
-    let guarded = set.iter().filter(|copy| view.is_guarded(copy));
+    let guarded_copies = volume_copies.iter().filter(|copy| view.is_guarded(copy));
     OperationDetails {
-        expected: guarded.filter_map(|copy| Some((copy.name.clone(), view.data_identity(copy)?.clone()))).collect(),
+        expected: guarded_copies
+            .filter_map(|copy| Some((copy.name.clone(), view.data_identity(copy)?.clone())))
+            .collect(),
         slots: slots.into_iter().collect(),
-        other_policies: merged_policies(view, &set)
+        other_policies: merged_policies(view, &volume_copies)
             .into_iter()
             .map(|(_, policy)| policy)
             .filter(is_other_policy)
@@ -146,7 +161,7 @@ pub(super) fn source_details(view: &View, operation: &VolumeOperation) -> Operat
     }
 }
 
-/// Tells the user what a backup does differently on a node, or with a manager, of release 0.2.0.
+/// Adds notes for the user about how a backup behaves differently when its node or a manager runs skep 0.2.0.
 pub(super) fn add_compatibility_notes(view: &View, backup: &mut VolumeOperation) {
     let node = view.node_name(&backup.source).to_owned();
     let is_partly_covered = |copy: &&VolumeCopy| unit_of_copy(view, copy).len() > backup.volumes.len();

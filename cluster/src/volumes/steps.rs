@@ -41,8 +41,8 @@ impl Job {
 
     /// The store change that shows users why the job is being retried. `None` if that reason is already stored.
     pub(crate) fn record_retry(&self, view: &View, error: &str) -> Option<StoreAction> {
-        let stored = self.operation(view)?;
-        let mut operation = stored.clone();
+        let stored_operation = self.operation(view)?;
+        let mut operation = stored_operation.clone();
         if operation.has_ended() {
             // An ended operation's `error` is its outcome, so use a note. Notes are separated by semicolons.
             let note = self.cleanup_note_prefix() + &error.replace(';', ",");
@@ -53,7 +53,7 @@ impl Job {
         } else {
             error.clone_into(&mut operation.error);
         }
-        (operation != *stored).then(|| update(operation))
+        (operation != *stored_operation).then(|| update(operation))
     }
 
     fn cleanup_note_prefix(&self) -> String {
@@ -144,21 +144,24 @@ pub(crate) fn pending_jobs(operation: &VolumeOperation) -> Vec<Job> {
             .map(|node| new_job(&[(node, cleanup_action(operation, node))]))
             .collect();
     }
-    let (from, to) = (operation.source.as_str(), operation.destination.as_str());
+    let (source_node, destination_node) = (operation.source.as_str(), operation.destination.as_str());
     vec![match (operation.purpose(), operation.phase()) {
         _ if operation.is_phase_done => return Vec::new(),
-        (Move, Copying) => new_job(&[(from, Action::Offer), (to, Action::Receive)]),
-        (Move, Finalizing) => {
-            new_job(&[(from, Action::Lock), (from, Action::Offer), (to, Action::Receive), (to, Action::Install)])
-        }
-        (Restore, Copying) => new_job(&[(to, Action::Download)]),
-        (Restore, Finalizing) => new_job(&[(to, Action::Install)]),
-        (Backup, Copying | Finalizing) => new_job(&[(from, Action::Stage)]),
-        (Backup, Uploading) => new_job(&[(from, Action::BackUp)]),
+        (Move, Copying) => new_job(&[(source_node, Action::Offer), (destination_node, Action::Receive)]),
+        (Move, Finalizing) => new_job(&[
+            (source_node, Action::Lock),
+            (source_node, Action::Offer),
+            (destination_node, Action::Receive),
+            (destination_node, Action::Install),
+        ]),
+        (Restore, Copying) => new_job(&[(destination_node, Action::Download)]),
+        (Restore, Finalizing) => new_job(&[(destination_node, Action::Install)]),
+        (Backup, Copying | Finalizing) => new_job(&[(source_node, Action::Stage)]),
+        (Backup, Uploading) => new_job(&[(source_node, Action::BackUp)]),
         (SwarmBackup, Uploading) => new_job(&[(LEADER, Action::BackUpSwarm)]),
         (Prune, Uploading) => new_job(&[(LEADER, Action::Prune)]),
         (Check, Uploading) => new_job(&[(LEADER, Action::Check)]),
-        (Verify, Uploading) => new_job(&[(from, Action::Verify)]),
+        (Verify, Uploading) => new_job(&[(source_node, Action::Verify)]),
         _ => return Vec::new(),
     }]
 }
@@ -172,10 +175,10 @@ fn cleanup_action(operation: &VolumeOperation, node: &str) -> VolumeAction {
     }
 }
 
-/// The request for a step, with the secrets that this step needs and no others.
+/// Builds the request for one step of a volume operation, with only the secrets that this step needs.
 pub(crate) fn build_step(view: &View, operation: &VolumeOperation, action: VolumeAction) -> Result<VolumeStep, Error> {
     use VolumeAction as Action;
-    let mut step = VolumeStep {
+    let mut volume_step = VolumeStep {
         action: action.into(),
         operation: Some(operation.clone()),
         details: view
@@ -190,38 +193,52 @@ pub(crate) fn build_step(view: &View, operation: &VolumeOperation, action: Volum
         action,
         Action::BackUp | Action::BackUpSwarm | Action::Download | Action::Prune | Action::Check | Action::Verify
     ) {
-        write_refusal(view, operation).map_or(Ok(()), |refusal| Err(Error::conflict(refusal)))?;
-        step.repository = Some(repository_access(view, find_target(view, operation.target())?)?);
+        write_refusal(view, operation).map_or(Ok(()), |reason| Err(Error::conflict(reason)))?;
+        volume_step.repository = Some(repository_access(view, find_target(view, operation.target())?)?);
     }
     match action {
         Action::BackUp if expires_by_name(view, &operation.source) => {
-            step.operation.iter_mut().flat_map(|operation| &mut operation.backup).for_each(|policy| policy.keep = None);
+            volume_step
+                .operation
+                .iter_mut()
+                .flat_map(|operation| &mut operation.backup)
+                .for_each(|policy| policy.keep = None);
         }
         Action::Receive => {
-            step.peer_addr = view.node(&operation.source).and_then(Node::data_path).unwrap_or_default().to_owned();
-            let users = view.volume_users(&operation.volumes, &operation.source);
-            step.images.extend(users.iter().map(|(service, _)| image_with_login(view, &service.spec.task.container)));
+            volume_step.peer_addr =
+                view.node(&operation.source).and_then(Node::data_path).unwrap_or_default().to_owned();
+            let using_slots = view.volume_users(&operation.volumes, &operation.source);
+            volume_step
+                .images
+                .extend(using_slots.iter().map(|(service, _)| image_with_login(view, &service.spec.task.container)));
         }
         Action::Verify => {
-            let task = verify::build_task(view, operation, step.details.get_or_insert_default())?;
+            let task = verify::build_task(view, operation, volume_step.details.get_or_insert_default())?;
             for (_, reference) in blob_references(&task.spec.container) {
-                let blob = view.blobs().get(reference.blob_id.as_str());
-                step.blobs.push(blob.and_then(|blob| blob.to_node_assignment(reference.version)).ok_or_else(|| {
-                    Error::not_found(format!("a secret or config of service {} no longer exists", operation.service))
-                })?);
+                let secret_or_config = view.blobs().get(reference.blob_id.as_str());
+                volume_step.blobs.push(
+                    secret_or_config
+                        .and_then(|secret_or_config| secret_or_config.to_node_assignment(reference.version))
+                        .ok_or_else(|| {
+                            Error::not_found(format!(
+                                "a secret or config of service {} no longer exists",
+                                operation.service
+                            ))
+                        })?,
+                );
             }
-            step.images.extend([image_with_login(view, &task.spec.container)]);
-            step.task = Some(task.into());
+            volume_step.images.extend([image_with_login(view, &task.spec.container)]);
+            volume_step.task = Some(task.into());
         }
         _ => {}
     }
-    Ok(step)
+    Ok(volume_step)
 }
 
 fn image_with_login(view: &View, container: &ContainerSpec) -> (String, String) {
-    let login = view.blobs().get(container.registry_login.as_str()).and_then(|blob| current_data(blob));
-    let login = login.and_then(|data| String::from_utf8(data).ok());
-    (container.image.clone(), login.unwrap_or_else(|| container.registry_auth.clone()))
+    let registry_credentials = view.blobs().get(container.registry_login.as_str()).and_then(|blob| current_data(blob));
+    let registry_credentials = registry_credentials.and_then(|data| String::from_utf8(data).ok());
+    (container.image.clone(), registry_credentials.unwrap_or_else(|| container.registry_auth.clone()))
 }
 
 fn current_data(blob: &Blob) -> Option<Vec<u8>> {

@@ -8,7 +8,7 @@ use crate::api::{DataIdentity, DataProblem, StoreAction, VolumeCopy, VolumeData,
 use crate::model::{Mode, Node, Service, ServiceId, Task, TaskId, TaskSpec};
 use crate::store::{View, create};
 
-/// Decides which nodes to survey. A new planner surveys all of them.
+/// Decides which nodes to query for volumes that the store has no record of. A new planner queries all nodes.
 #[derive(Default)]
 pub(super) struct SurveyPlanner {
     /// The spec versions of the jobs with volumes.
@@ -30,9 +30,9 @@ impl SurveyPlanner {
         if jobs != self.jobs || is_periodic && period != self.period {
             self.surveyed.clear();
         }
-        let known = std::mem::take(&mut self.started);
+        let previously_started = std::mem::take(&mut self.started);
         for task in jobs.keys().flat_map(|id| view.tasks_of_service(id)).filter(|task| task.has_started()) {
-            if !known.contains(&task.id) {
+            if !previously_started.contains(&task.id) {
                 self.surveyed.remove(task.node_id.as_str());
             }
             self.started.insert(task.id.clone());
@@ -45,12 +45,12 @@ impl SurveyPlanner {
         if self.surveyed.insert(node.id.to_string(), node.status.since_ns).is_some() {
             return None;
         }
-        let mut jobs = BTreeMap::new();
+        let mut job_by_volume = BTreeMap::new();
         for job in self.jobs.keys().filter_map(|id| view.services().get(id)) {
-            jobs.extend(volumes_of_job(view, job, node).into_iter().map(|name| (name, job.name().to_owned())));
+            job_by_volume.extend(volumes_of_job(view, job, node).into_iter().map(|name| (name, job.name().to_owned())));
         }
-        jobs.retain(|name, _| !view.volume_copy(name, &node.id).is_some_and(|copy| view.is_superseded(copy)));
-        Some(VolumeSurvey { jobs })
+        job_by_volume.retain(|name, _| !view.volume_copy(name, &node.id).is_some_and(|copy| view.is_superseded(copy)));
+        Some(VolumeSurvey { jobs: job_by_volume })
     }
 }
 
@@ -61,17 +61,17 @@ fn task_specs(service: &Service) -> impl Iterator<Item = &TaskSpec> {
 
 /// The names that a job's volumes have on a node. The task history is too short to tell on which nodes it has run.
 fn volumes_of_job(view: &View, job: &Service, node: &Node) -> Vec<String> {
-    let names = |source: &str| -> Vec<String> {
+    let expand_volume_names = |source: &str| -> Vec<String> {
         let last_slot = match job.spec.mode {
             Mode::ReplicatedJob(_) if source.contains(".Task.Slot") => {
                 view.tasks_of_service(&job.id).map(|task| task.slot).max().unwrap_or(1)
             }
             _ => 0,
         };
-        let name = |task: Task| Some(task.volume_name(source, Some(node))?.into_owned());
-        (0..=last_slot).filter_map(|slot| name(job.sample_task(slot))).collect()
+        let volume_name_for = |task: Task| Some(task.volume_name(source, Some(node))?.into_owned());
+        (0..=last_slot).filter_map(|slot| volume_name_for(job.sample_task(slot))).collect()
     };
-    task_specs(job).flat_map(TaskSpec::data_mounts).flat_map(|mount| names(&mount.source)).collect()
+    task_specs(job).flat_map(TaskSpec::data_mounts).flat_map(|mount| expand_volume_names(&mount.source)).collect()
 }
 
 /// The actions that record a node's volume as superseded, if it is an unknown, older copy of data that is intact on another node.
@@ -79,24 +79,26 @@ pub(super) fn record_returned_copy(
     view: &View,
     node_id: &str,
     name: &str,
-    found: &DataIdentity,
+    probed_identity: &DataIdentity,
 ) -> Option<Vec<StoreAction>> {
     let node = view.node(node_id).filter(|_| view.tracks_data() && view.volume_copy(name, node_id).is_none())?;
     let is_newer = |copy: &VolumeCopy| {
-        view.data_identity(copy).is_some_and(|data| data.id == found.id && data.generation > found.generation)
+        view.data_identity(copy)
+            .is_some_and(|data| data.id == probed_identity.id && data.generation > probed_identity.generation)
             && view.data_problem(copy).is_none()
             && !copy.is_unconfirmed
             && view.find_rejoined_node(&copy.node_id).is_none()
     };
-    let mut unfinished = view.operations().filter(|it| it.is_running() || !it.cleanup_nodes.is_empty());
+    let mut unfinished_operations = view.operations().filter(|it| it.is_running() || !it.cleanup_nodes.is_empty());
     if !view.copies_of_volume(name).any(is_newer)
-        || unfinished.any(|it| it.nodes().any(|id| id == node_id) && it.volumes.iter().any(|other| other == name))
+        || unfinished_operations
+            .any(|it| it.nodes().any(|id| id == node_id) && it.volumes.iter().any(|other| other == name))
     {
         return None;
     }
     let copy = node.new_volume_copy(name);
     let data = VolumeData {
-        identity: Some(found.clone()),
+        identity: Some(probed_identity.clone()),
         problem: DataProblem::Outdated.into(),
         is_superseded: true,
         ..VolumeData::default()

@@ -10,7 +10,7 @@ use crate::orchestrator::{replace_task, shutdown_task_action};
 use crate::reconciler::IdSource;
 use crate::store::{ServiceSlot, View, remove, update};
 
-/// A moved slot that fails this often in a row fails the move.
+/// A volume move fails if a moved slot's tasks fail this many times in a row.
 const FAILURES_MAX: u32 = 3;
 
 /// The tasks that mount the operation's volumes on its nodes.
@@ -21,15 +21,22 @@ pub(super) fn affected_tasks<'a>(view: &'a View, operation: &VolumeOperation) ->
 /// Gives the slots volume affinity to these nodes.
 fn pin_slots<'a>(slots: impl Iterator<Item = (ServiceSlot<'a>, &'a str)>) -> Vec<StoreAction> {
     let mut services: BTreeMap<&ServiceId, (&Service, Service)> = BTreeMap::new();
-    for ((stored, slot), node) in slots.filter(|((service, slot), _)| *slot != 0 && !service.spec.no_volume_affinity) {
-        let (_, service) = services.entry(&stored.id).or_insert_with(|| (stored, stored.clone()));
+    for ((stored_service, slot), node) in
+        slots.filter(|((service, slot), _)| *slot != 0 && !service.spec.no_volume_affinity)
+    {
+        let (_, service) =
+            services.entry(&stored_service.id).or_insert_with(|| (stored_service, stored_service.clone()));
         if !service.has_volume_affinity() {
             service.volume_nodes.clear();
         }
         service.pinned_by_operation = true;
         service.volume_nodes.insert(slot, node.to_owned());
     }
-    services.into_values().filter(|(stored, service)| *stored != service).map(|(_, service)| update(service)).collect()
+    services
+        .into_values()
+        .filter(|(stored_service, service)| *stored_service != service)
+        .map(|(_, service)| update(service))
+        .collect()
 }
 
 /// The next groups of store actions that stop the operation's tasks; none once all are marked to stop. The scheduler keeps their
@@ -42,12 +49,12 @@ pub(super) fn stop_tasks(
 ) -> Vec<Vec<StoreAction>> {
     // Pin the slots first, or a replacement task could start on any other node.
     let nodes = operation.nodes().filter(|node| view.node(node).is_some() && view.find_rejoined_node(node).is_none());
-    let users = |node| view.volume_users(&operation.volumes, node).into_iter().map(move |user| (user, node));
-    let pins = pin_slots(nodes.flat_map(users));
-    if !pins.is_empty() {
-        return vec![pins];
+    let slots_on_node = |node| view.volume_users(&operation.volumes, node).into_iter().map(move |user| (user, node));
+    let affinity_actions = pin_slots(nodes.flat_map(slots_on_node));
+    if !affinity_actions.is_empty() {
+        return vec![affinity_actions];
     }
-    let mut units = BTreeMap::new();
+    let mut action_groups = BTreeMap::new();
     for task in affected_tasks(view, operation) {
         let Some(service) = view.services().get(&task.service_id).filter(|service| !service.pending_delete) else {
             continue;
@@ -58,29 +65,31 @@ pub(super) fn stop_tasks(
         let is_sibling =
             |other: &Task| other.id != task.id && other.is_desired_to_run() && other.task_slot() == task.task_slot();
         let has_sibling = view.tasks_of_service(&service.id).any(|other| is_sibling(other));
-        units.entry((&service.id, task.task_slot())).or_insert_with(|| match has_sibling {
+        action_groups.entry((&service.id, task.task_slot())).or_insert_with(|| match has_sibling {
             true => vec![shutdown_task_action(task, now_ns)],
             false => replace_task(view, service, task, now_ns, ids),
         });
     }
-    units.into_values().collect()
+    action_groups.into_values().collect()
 }
 
-/// The actions that give the source's slots to the destination. They belong in one transaction with the operation's next phase.
+/// The store actions that reassign the source node's replica slots to the destination node. They must be committed in one transaction with
+/// the operation's next phase.
 pub(super) fn switch_to_destination(view: &View, operation: &VolumeOperation, destination: &Node) -> Vec<StoreAction> {
-    let names = view.connected_volumes(&operation.volumes, &operation.source);
-    let users = view.volume_users(&names, &operation.source);
-    let mut actions = pin_slots(users.iter().map(|user| (*user, destination.id.as_str())));
-    for (service, slot) in users.iter().filter(|(_, slot)| *slot != 0) {
-        // A new version also fails any assignment to the source that the scheduler has decided but not committed.
-        let pending = view.unassigned_tasks().filter(|task| task.service_id == service.id && task.slot == *slot);
-        actions.extend(pending.map(|task| update(Task { preferred_node: NodeId::default(), ..task.clone() })));
+    let volume_names = view.connected_volumes(&operation.volumes, &operation.source);
+    let using_slots = view.volume_users(&volume_names, &operation.source);
+    let mut actions = pin_slots(using_slots.iter().map(|user| (*user, destination.id.as_str())));
+    for (service, slot) in using_slots.iter().filter(|(_, slot)| *slot != 0) {
+        // Writing a new version of each unassigned task also invalidates any assignment to the source node that the scheduler has decided
+        // but not committed.
+        let pending_tasks = view.unassigned_tasks().filter(|task| task.service_id == service.id && task.slot == *slot);
+        actions.extend(pending_tasks.map(|task| update(Task { preferred_node: NodeId::default(), ..task.clone() })));
     }
-    let mut edits = CopyEdits::new(view);
-    for name in &names {
+    let mut copy_edits = CopyEdits::new(view);
+    for name in &volume_names {
         actions.extend(data::record_switch(view, operation, name));
         let source_copy = view.volume_copy(name, &operation.source);
-        let destination_copy = edits.on_node(name, destination);
+        let destination_copy = copy_edits.on_node(name, destination);
         destination_copy.slots.extend(source_copy.iter().flat_map(|source_copy| &source_copy.slots).cloned());
         // The slot waits for any of its volumes that the restore does not include.
         destination_copy.is_unconfirmed = !operation.volumes.contains(name);
@@ -88,11 +97,11 @@ pub(super) fn switch_to_destination(view: &View, operation: &VolumeOperation, de
             Some(source_copy) if operation.kind() == VolumeOperationKind::Move => {
                 actions.push(remove(ObjectKind::VolumeCopy, &source_copy.id))
             }
-            Some(source_copy) => edits.existing(source_copy).slots.clear(),
+            Some(source_copy) => copy_edits.existing(source_copy).slots.clear(),
             None => {}
         }
     }
-    actions.extend(edits.into_actions());
+    actions.extend(copy_edits.into_actions());
     actions
 }
 
@@ -101,15 +110,15 @@ pub(super) enum Verdict {
     /// The tasks are running, and will have outlasted their monitor period at this time.
     ProvedAt(i64),
     Starting,
-    /// The services have no task to run.
+    /// The move cannot be verified, because the services have no task to run.
     Untested,
     Failed(String),
 }
 
 pub(super) fn judge_moved_tasks(view: &View, operation: &VolumeOperation) -> Verdict {
-    let users = view.volume_users(&operation.volumes, &operation.destination);
-    let (mut proved_ns, mut is_starting) = (users.is_empty().then_some(i64::MIN), false);
-    for (service, slot) in users.into_iter().filter(|(_, slot)| *slot != 0) {
+    let using_slots = view.volume_users(&operation.volumes, &operation.destination);
+    let (mut monitor_end_ns, mut is_starting) = (using_slots.is_empty().then_some(i64::MIN), false);
+    for (service, slot) in using_slots.into_iter().filter(|(_, slot)| *slot != 0) {
         let tasks = view
             .tasks_of_service(&service.id)
             .filter(|task| task.slot == slot && task.desired_state < TaskState::Remove);
@@ -118,7 +127,7 @@ pub(super) fn judge_moved_tasks(view: &View, operation: &VolumeOperation) -> Ver
         let has_failed = is_at_destination && matches!(task.state(), TaskState::Failed | TaskState::Rejected);
         if task.is_running_as_desired() && is_at_destination {
             let monitor_ns = service.spec.update.and_then(|config| config.monitor_ns).unwrap_or(MONITOR_DEFAULT_NS);
-            proved_ns = proved_ns.max(Some(task.status.running_at_ns.saturating_add(monitor_ns)));
+            monitor_end_ns = monitor_end_ns.max(Some(task.status.running_at_ns.saturating_add(monitor_ns)));
         } else if task.failures >= FAILURES_MAX || has_failed && !task.is_desired_to_run() {
             let (slot, node) = (task.slot_name(), view.node_name(&operation.destination));
             return Verdict::Failed(format!(
@@ -129,5 +138,5 @@ pub(super) fn judge_moved_tasks(view: &View, operation: &VolumeOperation) -> Ver
             is_starting |= task.is_desired_to_run();
         }
     }
-    if is_starting { Verdict::Starting } else { proved_ns.map_or(Verdict::Untested, Verdict::ProvedAt) }
+    if is_starting { Verdict::Starting } else { monitor_end_ns.map_or(Verdict::Untested, Verdict::ProvedAt) }
 }

@@ -16,14 +16,14 @@ use crate::error::Error;
 use crate::model::{Service, Task};
 use crate::store::{RECORDS_SINCE, ServiceSlot, View, schema_level};
 
-/// The operation for a user's request, without an ID. `listing` has the snapshots of the request's target.
+/// The operation for a user's request, without an ID. `snapshot_listing` has the snapshots of the request's target.
 ///
 /// # Errors
 /// The request is ambiguous, or cannot succeed.
 pub(crate) fn plan_verification(
     replica: &Replica<'_>,
     request: &StartVerificationRequest,
-    listing: &VolumeStepResult,
+    snapshot_listing: &VolumeStepResult,
     now_ns: i64,
 ) -> Result<(VolumeOperation, OperationDetails), Error> {
     let (service, slot) = choose_slot(replica, &request.service)?;
@@ -36,43 +36,50 @@ pub(crate) fn plan_verification(
         )));
     }
     let query = RestoreQuery { at: &request.snapshot, origin: &request.origin, now_ns, ..RestoreQuery::default() };
-    let selection = replica.select(&request.target, listing, query)?;
+    let snapshot_selection = replica.select(&request.target, snapshot_listing, query)?;
     let mut operation = VolumeOperation {
-        volumes: selection.entries.iter().map(volume_of).collect(),
+        volumes: snapshot_selection.entries.iter().map(volume_of).collect(),
         source: replica.node.id.to_string(),
         backup: Some(BackupPolicy { target: request.target.clone(), ..BackupPolicy::default() }),
         service: service.name().to_owned(),
         timeout_ns: if request.timeout_ns > 0 { request.timeout_ns } else { settings.timeout_ns },
         due_ns: now_ns,
-        note: selection.notes.join("; "),
+        note: snapshot_selection.notes.join("; "),
         ..VolumeOperation::with_purpose(OperationPurpose::Verify)
     };
-    for name in replica.missing_volumes(&selection) {
+    for name in replica.missing_volumes(&snapshot_selection) {
         operation.add_note(&format!("the task's volume {name} is not in this backup"));
     }
     operation.volumes.iter().try_for_each(|name| valid_name(name).map(drop))?;
     check_operation(replica.view, &operation)?;
     let owner_node = replica.copy.map_or(&operation.source, |copy| &copy.node_id);
-    let details = build_details((service, slot), owner_node, command, &selection.entries);
+    let details = build_details((service, slot), owner_node, command, &snapshot_selection.entries);
     Ok((operation, details))
 }
 
 /// A slot of the one service that mounts the volume, or of the named one.
 fn choose_slot<'a>(replica: &Replica<'a>, name: &str) -> Result<ServiceSlot<'a>, Error> {
     let (view, volume) = (replica.view, replica.volume);
-    let is_named = |(service, _): &ServiceSlot<'_>| name.is_empty() || service.name() == name || service.id == name;
-    let mut users = replica.copy.iter().flat_map(|copy| view.recorded_users(copy)).filter(is_named).collect_vec();
-    if users.is_empty() {
+    let matches_service_name =
+        |(service, _): &ServiceSlot<'_>| name.is_empty() || service.name() == name || service.id == name;
+    let mut using_slots =
+        replica.copy.iter().flat_map(|copy| view.recorded_users(copy)).filter(matches_service_name).collect_vec();
+    if using_slots.is_empty() {
         let mounts_volume = |service: &&Service| {
             !service.pending_delete
                 && service.sample_task(1).volume_names(Some(replica.node)).iter().any(|it| it == volume)
         };
-        users.extend(
-            view.services().values().map(AsRef::as_ref).filter(mounts_volume).map(|it| (it, 1)).filter(is_named),
+        using_slots.extend(
+            view.services()
+                .values()
+                .map(AsRef::as_ref)
+                .filter(mounts_volume)
+                .map(|it| (it, 1))
+                .filter(matches_service_name),
         );
     }
-    users.dedup_by_key(|(service, _)| service.id.clone());
-    match users[..] {
+    using_slots.dedup_by_key(|(service, _)| service.id.clone());
+    match using_slots[..] {
         [user] => Ok(user),
         [] if name.is_empty() => Err(Error::bad_argument(format!(
             "no service mounts volume {volume}, so there is no image for the command: use `skep volume restore --as`"
@@ -80,16 +87,16 @@ fn choose_slot<'a>(replica: &Replica<'a>, name: &str) -> Result<ServiceSlot<'a>,
         [] => Err(Error::bad_argument(format!("no service {name} mounts volume {volume}: see `skep service ls`"))),
         _ => Err(Error::bad_argument(format!(
             "several services mount volume {volume} ({}): choose one with --service",
-            users.iter().map(|(service, _)| service.name()).join(", ")
+            using_slots.iter().map(|(service, _)| service.name()).join(", ")
         ))),
     }
 }
 
 fn build_details(
     (service, slot): ServiceSlot<'_>,
-    home: &str,
+    owner_node: &str,
     command: Vec<String>,
-    set: &[CatalogEntry],
+    snapshot_set: &[CatalogEntry],
 ) -> OperationDetails {
     let to_item = |entry: &CatalogEntry| RestoreItem {
         volume: volume_of(entry),
@@ -102,17 +109,17 @@ fn build_details(
         (!id.is_empty()).then(|| (volume_of(entry), DataIdentity { id, ..DataIdentity::default() }))
     };
     OperationDetails {
-        items: set.iter().map(to_item).collect(),
-        expected: set.iter().filter_map(data).collect(),
+        items: snapshot_set.iter().map(to_item).collect(),
+        expected: snapshot_set.iter().filter_map(data).collect(),
         slots: vec![format!("{}.{slot}", service.name())],
-        slot_node: home.to_owned(),
+        slot_node: owner_node.to_owned(),
         command,
         ..OperationDetails::default()
     }
 }
 
 /// The verifications of a backup set that its services' labels ask for, one for each target, without IDs or times.
-pub(super) fn scheduled_verifications(view: &View, set: &[&VolumeCopy]) -> Vec<VolumeOperation> {
+pub(super) fn scheduled_verifications(view: &View, backup_copies: &[&VolumeCopy]) -> Vec<VolumeOperation> {
     let to_verification = |(service, policy): (&Service, &BackupPolicy)| {
         let VerifySettings { command, schedule, time_zone, timeout_ns } = VerifySettings::of(&service.spec);
         (schema_level(view) >= RECORDS_SINCE && !schedule.is_empty() && !command.is_empty()).then(|| VolumeOperation {
@@ -124,23 +131,24 @@ pub(super) fn scheduled_verifications(view: &View, set: &[&VolumeCopy]) -> Vec<V
             }),
             service: service.name().to_owned(),
             timeout_ns,
-            ..for_set(set, VolumeOperation::with_purpose(OperationPurpose::Verify))
+            ..for_set(backup_copies, VolumeOperation::with_purpose(OperationPurpose::Verify))
         })
     };
-    let policies = set.iter().flat_map(|copy| policies_of_copy(view, copy));
+    let policies = backup_copies.iter().flat_map(|copy| policies_of_copy(view, copy));
     policies.unique_by(|&(service, policy)| (service.name(), &policy.target)).filter_map(to_verification).collect()
 }
 
 /// The details of a scheduled verification that starts now. It tests the backup that users see as the last good one, if there is any.
 pub(super) fn scheduled_details<'a>(history: &History<'a>, run: &'a VolumeOperation) -> Option<OperationDetails> {
     let view = history.view;
-    let last_good = |subject| history.last_good((OperationPurpose::Backup, run.target(), subject));
-    let backup = subjects(view, run).into_iter().filter_map(last_good).max_by_key(|backup| backup.ended_ns)?;
-    let saved = &view.record::<OperationDetails>(&backup.id)?.saved;
-    let mut users = source_copies(view, run).into_iter().flat_map(|copy| view.recorded_users(copy));
-    let user = users.find(|(service, _)| service.name() == run.service)?;
+    let last_good_backup = |subject| history.last_good((OperationPurpose::Backup, run.target(), subject));
+    let backup = subjects(view, run).into_iter().filter_map(last_good_backup).max_by_key(|backup| backup.ended_ns)?;
+    let saved_snapshots = &view.record::<OperationDetails>(&backup.id)?.saved;
+    let mut using_slots = source_copies(view, run).into_iter().flat_map(|copy| view.recorded_users(copy));
+    let user = using_slots.find(|(service, _)| service.name() == run.service)?;
     let command = VerifySettings::of(&user.0.spec).command;
-    (!saved.is_empty() && !command.is_empty()).then(|| build_details(user, &run.source, command, saved))
+    (!saved_snapshots.is_empty() && !command.is_empty())
+        .then(|| build_details(user, &run.source, command, saved_snapshots))
 }
 
 /// Whether `run`, a manual verification that passed after `failure`, leaves that failure unresolved. It does if it tested an older backup,
@@ -164,9 +172,14 @@ pub(super) fn leaves_failure_open(view: &View, run: &VolumeOperation, failure: &
 
 /// Whether both snapshots are of one volume, and `entry` is the earlier one. Only dates can order those of different origins.
 fn is_older(entry: &CatalogEntry, other: &CatalogEntry) -> bool {
-    let (a, b) = (Snapshot::parse(entry), Snapshot::parse(other));
-    let is_numbered = a.origin() == b.origin() && !a.is_legacy();
-    a.volume() == b.volume() && if is_numbered { a.sequence() < b.sequence() } else { entry.time_ns < other.time_ns }
+    let (snapshot, other_snapshot) = (Snapshot::parse(entry), Snapshot::parse(other));
+    let has_comparable_sequence = snapshot.origin() == other_snapshot.origin() && !snapshot.is_legacy();
+    snapshot.volume() == other_snapshot.volume()
+        && if has_comparable_sequence {
+            snapshot.sequence() < other_snapshot.sequence()
+        } else {
+            entry.time_ns < other.time_ns
+        }
 }
 
 /// The task whose image and settings the verification command runs with. Its volumes have the names that they have on the slot's node.
@@ -174,10 +187,10 @@ pub(super) fn build_task(view: &View, run: &VolumeOperation, details: &Operation
     let service = view.services_named(&run.service).find(|service| !service.pending_delete);
     let service = service.ok_or_else(|| Error::not_found(format!("service {} was removed", run.service)))?;
     let slot = details.slots.iter().find_map(|slot| slot.rsplit('.').next()?.parse().ok()).unwrap_or(1);
-    let sample = service.sample_task(slot);
-    let mut task = Task { id: run.id.as_str().into(), node_id: run.source.as_str().into(), ..sample.clone() };
+    let template_task = service.sample_task(slot);
+    let mut task = Task { id: run.id.as_str().into(), node_id: run.source.as_str().into(), ..template_task.clone() };
     for mount in task.spec.container.mounts.iter_mut().filter(|mount| mount.r#type() == MountType::Volume) {
-        if let Some(name) = sample.volume_name(&mount.source, view.node(&details.slot_node)) {
+        if let Some(name) = template_task.volume_name(&mount.source, view.node(&details.slot_node)) {
             mount.source = name.into_owned();
         }
     }

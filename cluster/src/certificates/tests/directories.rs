@@ -36,7 +36,7 @@ async fn certificate_renewal_blocked_by_acme_staging_is_reported() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn returning_to_issuer_reuses_spare_certificate_and_spares_expire() {
+async fn switching_back_to_an_issuer_reuses_its_stored_certificate_until_that_expires() {
     let (swarm, ..) = issued("acme").await;
     let first = swarm.record(HOST).chain_pem;
     for (directory, tls) in [(SECOND, "acme"), (DIRECTORY, "internal")] {
@@ -54,7 +54,7 @@ async fn returning_to_issuer_reuses_spare_certificate_and_spares_expire() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn returning_to_acme_directory_does_not_restore_replaced_key() {
+async fn switching_back_to_an_acme_directory_does_not_restore_a_replaced_certificate_key() {
     for renews_first in [true, false] {
         let (swarm, service, request) = issued("acme").await;
         let old_key = swarm.record(HOST).key_pem;
@@ -70,7 +70,7 @@ async fn returning_to_acme_directory_does_not_restore_replaced_key() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn route_key_revocation_covers_spare_certificates() {
+async fn certificate_revocation_also_revokes_stored_certificates_from_other_acme_directories() {
     let (swarm, service, request) = issued("acme").await;
     swarm.lead_with(SECOND).await;
     let mut request = request();
@@ -80,7 +80,7 @@ async fn route_key_revocation_covers_spare_certificates() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn acme_staging_replaces_no_certificate_while_a_manager_lacks_record_support() {
+async fn acme_staging_replaces_no_certificate_while_a_manager_runs_an_older_release() {
     let (swarm, ..) = issued("acme").await;
     swarm.set_level(2).await;
     swarm.lead_with(STAGING).await;
@@ -90,7 +90,7 @@ async fn acme_staging_replaces_no_certificate_while_a_manager_lacks_record_suppo
 }
 
 #[tokio::test(start_paused = true)]
-async fn private_acme_spare_blocks_no_other_revocation_and_uses_configured_root() {
+async fn failed_revocation_at_a_private_acme_server_does_not_block_other_revocations() {
     const PRIVATE: &str = "https://private.invalid/directory";
     let (swarm, service, request) = issued("acme").await;
     swarm.lead_with(PRIVATE).await;

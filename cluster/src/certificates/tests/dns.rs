@@ -126,7 +126,7 @@ async fn txt_value_of_abandoned_acme_order_is_removed_or_reported() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn host_reports_and_retries_failure_of_its_wildcard_certificate() {
+async fn failed_wildcard_certificate_order_is_reported_and_retried_for_a_host_that_it_covers() {
     let swarm = with_dns(&[WILDCARD, HOST]).await;
     swarm.server().blocked = vec![ChallengeKind::Dns];
     swarm.lead(HOUR).await;
@@ -152,7 +152,7 @@ async fn a_host_keeps_its_certificate_until_a_changed_secret_repairs_the_wildcar
 }
 
 #[tokio::test(start_paused = true)]
-async fn host_certificates_follow_wildcard_and_outlive_its_route() {
+async fn hosts_keep_using_a_wildcard_certificate_after_the_wildcard_route_is_removed() {
     let swarm = with_dns(&[WILDCARD]).await;
     swarm.lead(10).await;
     swarm.lead_with(STAGING).await;
@@ -169,7 +169,7 @@ async fn host_certificates_follow_wildcard_and_outlive_its_route() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn route_key_renewal_replaces_every_copy_of_wildcard_key() {
+async fn route_renew_replaces_a_wildcard_certificate_key_on_every_host_that_shares_it() {
     let (swarm, service, _) = issued("acme").await;
     swarm.enable_dns(TOKEN).await;
     swarm.set_routes(&[WILDCARD, HOST, "other.example.com", "example.com"], "acme").await;

@@ -29,7 +29,7 @@ pub(super) async fn issued(tls: &str) -> (Arc<Fixture>, KeyRotation, impl Fn() -
 }
 
 #[tokio::test(start_paused = true)]
-async fn repeated_route_key_renewal_replaces_key_once() {
+async fn repeated_route_renew_request_replaces_the_certificate_key_only_once() {
     let (swarm, service, request) = issued("acme").await;
     let old_key = swarm.record(HOST).key_pem;
     for _ in 0..2 {
@@ -53,7 +53,7 @@ async fn a_failed_renewal_keeps_the_certificate_and_is_reported_after_both_chall
 }
 
 #[tokio::test(start_paused = true)]
-async fn key_renewal_discards_key_of_removed_route() {
+async fn route_renew_discards_the_certificate_key_of_a_removed_route() {
     let (swarm, service, request) = issued("internal").await;
     swarm.set_routes(&[], "internal").await;
     assert_eq!(list(&service).await.keys.len(), 1);
@@ -146,7 +146,7 @@ async fn route_ca_rotation_reissues_internal_certificates() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_unfiltered_route_key_list_includes_fallback_secret() {
+async fn certificate_key_list_includes_the_fallback_certificate_only_without_a_host_filter() {
     let (swarm, service, _) = issued("acme").await;
     swarm.set_options(|options| options.fallback_cert_secret = "origin".into()).await;
     let key = list(&service).await.keys.remove(1);

@@ -43,8 +43,8 @@ impl Timetable {
     pub(crate) fn last_due_run(&self, planned_ns: i64, now_ns: i64, deadline_ns: i64) -> Option<i64> {
         let too_late_ns = now_ns.saturating_sub(deadline_ns);
         let first_ns = if planned_ns > too_late_ns { planned_ns } else { self.next_run_after(too_late_ns) };
-        let runs = std::iter::successors(Some(first_ns), |time_ns| Some(self.next_run_after(*time_ns)));
-        runs.take_while(|time_ns| *time_ns <= now_ns).last()
+        let run_times = std::iter::successors(Some(first_ns), |time_ns| Some(self.next_run_after(*time_ns)));
+        run_times.take_while(|time_ns| *time_ns <= now_ns).last()
     }
 
     /// Formats a time in the schedule's time zone.
@@ -57,6 +57,6 @@ impl Timetable {
 }
 
 /// When to try again after this many failures in a row, the last of which was at `failed_ns`.
-pub(crate) fn retry_time(failed_ns: i64, failures: usize) -> i64 {
-    failed_ns.saturating_add(RETRY_DELAYS.iter().take(failures).max().unwrap_or(&0) * SECOND_NS)
+pub(crate) fn retry_time(failed_ns: i64, failure_count: usize) -> i64 {
+    failed_ns.saturating_add(RETRY_DELAYS.iter().take(failure_count).max().unwrap_or(&0) * SECOND_NS)
 }

@@ -71,8 +71,8 @@ impl From<BrokerRequest> for api::SubscriptionMessage {
                 search,
             },
             BrokerRequest::Close { id } => Self { id, close: true, ..Self::default() },
-            BrokerRequest::Tunnel { id, task_id, end } => {
-                let tunnel = api::TunnelTarget { r#ref: task_id.into(), end: end.map(Into::into) };
+            BrokerRequest::Tunnel { id, task_id, end: tunnel_end } => {
+                let tunnel = api::TunnelTarget { r#ref: task_id.into(), end: tunnel_end.map(Into::into) };
                 Self { id, tunnel: Some(tunnel), ..Self::default() }
             }
         }

@@ -37,7 +37,7 @@ fn decode_route(value: &Value) -> Route {
         T::deserialize(value).unwrap_or_default()
     }
     let matcher_json = &value["matcher"];
-    let matcher = || Matcher {
+    let decode_matcher = || Matcher {
         host: or_default(&matcher_json["host"]),
         path: or_default(&matcher_json["path"]),
         schemes: or_default(&matcher_json["schemes"]),
@@ -46,7 +46,7 @@ fn decode_route(value: &Value) -> Route {
         priority: or_default(&matcher_json["priority"]),
     };
     Route::deserialize(value).unwrap_or_else(|_| Route {
-        matcher: matcher(),
+        matcher: decode_matcher(),
         tls: or_default(&value["tls"]),
         error: Some(UNSUPPORTED.to_owned()),
         ..Route::default()

@@ -51,7 +51,7 @@ impl From<api::TunnelProgram> for TunnelProgram {
 impl From<TunnelEnd> for End {
     fn from(end: TunnelEnd) -> Self {
         match end {
-            TunnelEnd::Program(program) => Self::Program(program.into()),
+            TunnelEnd::Program(exec_spec) => Self::Program(exec_spec.into()),
             TunnelEnd::Attach { stdin } => Self::Attach(api::TunnelAttach { stdin }),
             TunnelEnd::Port(port) => Self::Port(port.into()),
             TunnelEnd::CopyOut { path, follow_link } => Self::CopyOut(api::TunnelCopyOut { path, follow_link }),
@@ -65,7 +65,7 @@ impl TunnelEnd {
     /// The tunnel's target; `None` if it is invalid or unknown to this release.
     pub(crate) fn from_target(target: api::TunnelTarget) -> Option<Self> {
         Some(match target.end? {
-            End::Program(program) => Self::Program(program.into()),
+            End::Program(exec_spec) => Self::Program(exec_spec.into()),
             End::Attach(api::TunnelAttach { stdin }) => Self::Attach { stdin },
             End::Port(port) => Self::Port(u16::try_from(port).ok().filter(|port| *port > 0)?),
             End::CopyOut(api::TunnelCopyOut { path, follow_link }) => Self::CopyOut { path, follow_link },

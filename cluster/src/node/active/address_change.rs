@@ -25,7 +25,7 @@ use crate::store::Store;
 use crate::transport;
 use crate::transport::Caller;
 
-/// Pause between batches of announcements, in milliseconds before scaling.
+/// Pause between attempts to announce this manager's new address, in milliseconds before the timing scale factor is applied.
 const PAUSE_MS: u64 = 1000;
 /// Backoff limit while the same nodes do not respond: one of them may be switched on months later.
 const PAUSE_MAX_MS: u64 = 30_000;
@@ -35,26 +35,27 @@ const CALLS_MAX: usize = 32;
 impl ActiveNode {
     /// The current addresses of this node and of its peers.
     pub(in crate::node) fn member_addresses(&self) -> Option<MemberAddresses> {
-        let state = self.state().clone();
+        let node_state = self.state().clone();
         let parse_ip = |text: &str| text.parse().ok().or_else(|| Some(text.parse::<SocketAddr>().ok()?.ip()));
         let managers = self.managers.known_managers();
-        let mut peers: BTreeSet<IpAddr> = managers.iter().filter_map(|manager| parse_ip(&manager.addr)).collect();
+        let mut peer_ips: BTreeSet<IpAddr> = managers.iter().filter_map(|manager| parse_ip(&manager.addr)).collect();
         let manager = self.manager.borrow().clone();
         if let Some(manager) = manager {
             for node in manager.raft().view().nodes().values() {
-                peers.extend([node.data_path_addr.as_str(), &node.status.addr].into_iter().filter_map(parse_ip));
+                peer_ips.extend([node.data_path_addr.as_str(), &node.status.addr].into_iter().filter_map(parse_ip));
             }
         }
-        let (advertised, data_path) = (parse_ip(&state.advertise_addr)?, parse_ip(&state.data_path_addr)?);
-        peers.retain(|peer| ![advertised, data_path].contains(peer));
-        let listen: SocketAddr = state.listen_addr.parse().ok()?;
-        let to_local_address = |ip, was_local| if was_local { ip } else { address_behind_nat(ip, listen.ip()) };
-        let manager = SocketAddr::new(to_local_address(advertised, state.own.advertise), listen.port());
+        let (advertise_ip, data_path_ip) =
+            (parse_ip(&node_state.advertise_addr)?, parse_ip(&node_state.data_path_addr)?);
+        peer_ips.retain(|peer| ![advertise_ip, data_path_ip].contains(peer));
+        let listen_addr: SocketAddr = node_state.listen_addr.parse().ok()?;
+        let to_local_address = |ip, was_local| if was_local { ip } else { address_behind_nat(ip, listen_addr.ip()) };
+        let manager = SocketAddr::new(to_local_address(advertise_ip, node_state.own.advertise), listen_addr.port());
         Some(MemberAddresses {
-            data_path: to_local_address(data_path, state.own.data_path),
+            data_path: to_local_address(data_path_ip, node_state.own.data_path),
             manager: (self.role() == NodeRole::Manager).then_some(manager),
             node_port: NODE_PORT,
-            peers,
+            peers: peer_ips,
             has_session: self.session.borrow().is_some(),
         })
     }
@@ -72,28 +73,29 @@ impl ActiveNode {
     }
 
     async fn run_address_announcements(&self) {
-        let (mut notified, mut previously_disconnected, mut pause) =
+        let (mut notified_nodes, mut previously_disconnected, mut pause_ms) =
             (BTreeSet::from([self.identity().node_id]), Vec::new(), PAUSE_MS);
         loop {
-            let disconnected = self.disconnected_nodes(&notified);
-            pause = if !disconnected.is_empty() && disconnected == previously_disconnected {
-                (pause * 2).min(PAUSE_MAX_MS)
+            let disconnected_nodes = self.disconnected_nodes(&notified_nodes);
+            pause_ms = if !disconnected_nodes.is_empty() && disconnected_nodes == previously_disconnected {
+                (pause_ms * 2).min(PAUSE_MAX_MS)
             } else {
                 PAUSE_MS
             };
-            let calls =
-                stream::iter(disconnected.clone()).map(|(node, address)| self.announce_address_to(node, address));
-            notified.extend(calls.buffer_unordered(CALLS_MAX).collect::<Vec<_>>().await.into_iter().flatten());
-            previously_disconnected = disconnected;
-            self.clock().sleep(self.config.timing.scaled_millis(pause)).await;
+            let announcements =
+                stream::iter(disconnected_nodes.clone()).map(|(node, address)| self.announce_address_to(node, address));
+            notified_nodes
+                .extend(announcements.buffer_unordered(CALLS_MAX).collect::<Vec<_>>().await.into_iter().flatten());
+            previously_disconnected = disconnected_nodes;
+            self.clock().sleep(self.config.timing.scaled_millis(pause_ms)).await;
         }
     }
 
-    /// The nodes that have no session and are not in `notified`, with their last known addresses.
-    fn disconnected_nodes(&self, notified: &BTreeSet<NodeId>) -> Vec<(NodeId, SocketAddr)> {
+    /// The nodes that have no session and are not in `notified_nodes`, with their last known addresses.
+    fn disconnected_nodes(&self, notified_nodes: &BTreeSet<NodeId>) -> Vec<(NodeId, SocketAddr)> {
         let Some(view) = self.manager.borrow().as_ref().map(|manager| manager.raft().view()) else { return Vec::new() };
         let is_disconnected = |node: &Node| node.status.state != NodeState::Ready && !node.has_left();
-        let nodes = view.nodes().values().filter(|node| is_disconnected(node) && !notified.contains(&node.id));
+        let nodes = view.nodes().values().filter(|node| is_disconnected(node) && !notified_nodes.contains(&node.id));
         nodes
             .filter_map(|node| Some((node.id.clone(), SocketAddr::new(node.data_path()?.parse().ok()?, NODE_PORT))))
             .collect()
@@ -102,7 +104,7 @@ impl ActiveNode {
     /// Sends this manager's address to a node. Returns the node's ID if the node now knows the address.
     async fn announce_address_to(&self, node: NodeId, address: SocketAddr) -> Option<NodeId> {
         let (timing, request) = (self.config.timing, TellAddressRequest { addr: self.state().advertise_addr.clone() });
-        let call = async {
+        let announce_future = async {
             let channel = transport::channel_to_node(address, &node, &self.tls, timing)
                 .await
                 .map_err(|error| format_error_chain(&error))?;
@@ -110,7 +112,7 @@ impl ActiveNode {
         };
         match self
             .clock()
-            .timeout(timing.connect_timeout(), call)
+            .timeout(timing.connect_timeout(), announce_future)
             .await
             .unwrap_or_else(|elapsed| Err(elapsed.to_string()))
         {
@@ -130,9 +132,9 @@ impl Moves for ActiveNode {
         request: Request<TellAddressRequest>,
     ) -> Result<Response<TellAddressResponse>, Status> {
         let caller = request.extensions().get::<transport::Peer>().and_then(|peer| peer.caller.as_ref());
-        let (current, addr) = (self.managers.known_managers(), &request.get_ref().addr);
-        let managers = with_updated_manager_address(&current, caller, addr)?;
-        if managers != current {
+        let (current_managers, addr) = (self.managers.known_managers(), &request.get_ref().addr);
+        let managers = with_updated_manager_address(&current_managers, caller, addr)?;
+        if managers != current_managers {
             tracing::info!(addr, "a manager has a new address");
             // Update the last session message too, because it is applied repeatedly.
             self.session.send_modify(|last_message| {
@@ -144,14 +146,14 @@ impl Moves for ActiveNode {
     }
 }
 
-/// The `current` managers, with the address of `caller` set to `addr`.
+/// A copy of `current_managers` with the address of `caller` set to `addr`.
 fn with_updated_manager_address(
-    current: &[ManagerPeer],
+    current_managers: &[ManagerPeer],
     caller: Option<&Caller>,
     addr: &str,
 ) -> Result<Vec<ManagerPeer>, Status> {
     let id = caller.filter(|caller| caller.role == NodeRole::Manager).map(|caller| caller.node_id.as_str());
-    let mut managers = current.to_vec();
+    let mut managers = current_managers.to_vec();
     let moved_manager = managers.iter_mut().find(|manager| Some(manager.node_id.as_str()) == id);
     let moved_manager =
         moved_manager.ok_or_else(|| Status::permission_denied("this node does not know the caller as a manager"))?;

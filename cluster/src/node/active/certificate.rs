@@ -93,11 +93,17 @@ impl ActiveNode {
         let channel = self.managers.current_manager_channel(ConnectionKind::Calls).await?;
         let (addr, timing) = (self.managers.current_addr().unwrap_or_default(), self.config.timing);
         let response = ca::request_certificate(channel, &addr, &key, JoinParams::default(), timing).await;
-        let issued = response.inspect_err(|_| self.managers.fail_over())?;
+        let issued_certificate = response.inspect_err(|_| self.managers.fail_over())?;
         let (root, clock) = (self.files.read_root_ca_pem()?, &self.config.surroundings.clock);
-        ca::verify_issued_certificate(&root, &issued.chain_pem, key.key_pem.as_bytes(), &self.identity(), clock)?;
-        self.install_certificate(&key, &issued.chain_pem)?;
-        tracing::info!(role = issued.role.as_str_name(), "renewed the certificate");
+        ca::verify_issued_certificate(
+            &root,
+            &issued_certificate.chain_pem,
+            key.key_pem.as_bytes(),
+            &self.identity(),
+            clock,
+        )?;
+        self.install_certificate(&key, &issued_certificate.chain_pem)?;
+        tracing::info!(role = issued_certificate.role.as_str_name(), "renewed the certificate");
         Ok(())
     }
 
@@ -138,11 +144,11 @@ impl ActiveNode {
         }
         let signer =
             if roots_changed { self.read_trust_status().signer } else { self.authority.borrow().signer.clone() };
-        let is_due = !message.signer.is_empty() && message.signer != signer;
-        if is_due {
+        let needs_renewal = !message.signer.is_empty() && message.signer != signer;
+        if needs_renewal {
             self.renew_certificate().await?;
         }
-        if roots_changed || is_due {
+        if roots_changed || needs_renewal {
             self.publish_trust_status();
         }
         Ok(())
@@ -151,10 +157,10 @@ impl ActiveNode {
     /// Publishes this node's signer and trusted roots to the leader, if they have changed.
     pub(super) fn publish_trust_status(&self) {
         let status = self.read_trust_status();
-        self.authority.send_if_modified(|published| {
-            let changed = *published != status;
-            *published = status;
-            changed
+        self.authority.send_if_modified(|published_status| {
+            let status_changed = *published_status != status;
+            *published_status = status;
+            status_changed
         });
     }
 

@@ -38,11 +38,11 @@ impl Connectivity for ActiveNode {
         let mut response = response.map_err(|_| Status::unavailable("no manager responded in time"))??.into_inner();
         response.advertise_addr.clone_from(&self.state().advertise_addr);
         let dialer = self.node_dialer();
-        let mut probes = Vec::new();
+        let mut peer_probes = Vec::new();
         for peer in response.leader.iter_mut().chain(&mut response.others) {
-            probes.push(probe_node_port(&dialer, peer, request.timeout_ms));
+            peer_probes.push(probe_node_port(&dialer, peer, request.timeout_ms));
         }
-        join_all(probes).await;
+        join_all(peer_probes).await;
         Ok(Response::new(response))
     }
 }
@@ -68,8 +68,9 @@ impl LeaderProbe {
     }
 
     fn describe(&self, view: &View, node: &Node) -> ProbeCallerResponse {
-        let ingress = view.networks().values().find(|network| network.spec.ingress && !network.pending_delete);
-        let failure = ingress.and_then(|network| node.network_report.as_ref()?.failures.get(network.id.as_str()));
+        let ingress_network = view.networks().values().find(|network| network.spec.ingress && !network.pending_delete);
+        let failure =
+            ingress_network.and_then(|network| node.network_report.as_ref()?.failures.get(network.id.as_str()));
         let port = view.cluster().map(|cluster| cluster.data_path_port).filter(|port| *port != 0);
         let other_nodes = view.nodes().values().filter(|other| other.id != node.id && other.id != self.leader_id);
         // A host that has rejoined may still be listed as ready under its former ID.
@@ -79,7 +80,7 @@ impl LeaderProbe {
             leader: view.node(&self.leader_id).filter(|leader| leader.id != node.id).map(to_probed),
             others: ready_nodes.take(SAMPLE_SIZE).map(|other| to_probed(other)).collect(),
             data_path_port: port.unwrap_or(DATA_PATH_PORT_DEFAULT),
-            has_ingress_network: ingress.is_some(),
+            has_ingress_network: ingress_network.is_some(),
             ingress_error: failure.cloned().unwrap_or_default(),
             is_ready: node.status.state == NodeState::Ready,
             is_manager: node.role == NodeRole::Manager,
@@ -98,19 +99,19 @@ impl Connectivity for LeaderProbe {
     ) -> Result<Response<ProbeCallerResponse>, Status> {
         let caller = request.extensions().get::<Caller>().cloned();
         let caller = caller.ok_or_else(|| Status::unauthenticated("the caller has no certificate"))?;
-        let ProbeCallerRequest { timeout_ms, marker } = request.into_inner();
+        let ProbeCallerRequest { timeout_ms, marker: probe_marker } = request.into_inner();
         let view = self.raft.view();
         let node =
             view.node(&caller.node_id).ok_or_else(|| Status::not_found("the caller is not a node of this swarm"))?;
-        let (mut response, mut probed) = (self.describe(&view, node), to_probed(node));
-        if let Some(leader) = response.leader.as_ref().filter(|_| marker != 0) {
+        let (mut response, mut probed_node) = (self.describe(&view, node), to_probed(node));
+        if let Some(leader) = response.leader.as_ref().filter(|_| probe_marker != 0) {
             // Ignore a send failure. The calling node then reports that the marker datagram did not arrive.
-            send_marker(marker, &leader.data_path_addr, &probed.data_path_addr, response.data_path_port);
+            send_marker(probe_marker, &leader.data_path_addr, &probed_node.data_path_addr, response.data_path_port);
         }
         if response.leader.is_some() {
-            probe_node_port(&self.dialer, &mut probed, timeout_ms).await;
+            probe_node_port(&self.dialer, &mut probed_node, timeout_ms).await;
         }
-        response.caller = Some(probed);
+        response.caller = Some(probed_node);
         response.source_addr = caller.addr.map(|addr| addr.ip().to_canonical().to_string()).unwrap_or_default();
         Ok(Response::new(response))
     }
@@ -137,9 +138,10 @@ async fn probe_node_port(dialer: &NodeDialer, node: &mut ProbedNode, timeout_ms:
 
 /// Sends the marker datagram from the tunnel's source address, unless that address belongs to a NAT router. The marker's eight bytes are
 /// too short to carry a VXLAN frame.
-fn send_marker(marker: u64, from: &str, to: &str, port: u32) -> Option<()> {
-    let (from, to) = (from.parse::<Ipv4Addr>().ok()?, (to.parse::<Ipv4Addr>().ok()?, u16::try_from(port).ok()?));
-    let socket = UdpSocket::bind((from, 0)).or_else(|_| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))).ok()?;
+fn send_marker(marker: u64, source_ip: &str, destination: &str, port: u32) -> Option<()> {
+    let (source_ip, destination) =
+        (source_ip.parse::<Ipv4Addr>().ok()?, (destination.parse::<Ipv4Addr>().ok()?, u16::try_from(port).ok()?));
+    let socket = UdpSocket::bind((source_ip, 0)).or_else(|_| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))).ok()?;
     socket.set_nonblocking(true).ok()?;
-    (0..MARKER_COPIES).try_for_each(|_| socket.send_to(&marker.to_be_bytes(), to).ok().map(drop))
+    (0..MARKER_COPIES).try_for_each(|_| socket.send_to(&marker.to_be_bytes(), destination).ok().map(drop))
 }

@@ -39,19 +39,19 @@ impl ActiveNode {
         let Some(manager) = self.manager.borrow().clone() else { return };
         let raft = manager.raft();
         let leadership = raft.leadership().borrow().clone();
-        let term = ("skep_raft_term", "Current Raft term, which increases with every election");
-        register_gauge(registry, term, leadership.term);
-        let leader = ("skep_raft_leader", "Whether this manager leads");
-        register_gauge(registry, leader, u64::from(leadership.leading));
+        let term_metric = ("skep_raft_term", "Current Raft term, which increases with every election");
+        register_gauge(registry, term_metric, leadership.term);
+        let leader_metric = ("skep_raft_leader", "Whether this manager leads");
+        register_gauge(registry, leader_metric, u64::from(leadership.leading));
         let log = ("skep_raft_log_bytes", "Size of the log that this manager keeps beside its last snapshot");
         register_gauge(registry, log, raft.log_bytes() as u64);
         // Only the leader reports the swarm-wide metrics, so that a sum over all agents counts them once.
         if leadership.leading {
             register_swarm_metrics(&raft.view(), registry);
             register_backup_metrics(&raft.view(), self.clock().now_ns(), registry);
-            if let Some(monitor) = manager.problems() {
-                register_problem_metrics(&raft.view(), &monitor.evaluate(), registry);
-                register_disk_metrics(&raft.view(), monitor.node_reports(), registry);
+            if let Some(problem_monitor) = manager.problems() {
+                register_problem_metrics(&raft.view(), &problem_monitor.evaluate(), registry);
+                register_disk_metrics(&raft.view(), problem_monitor.node_reports(), registry);
             }
         }
     }
@@ -76,50 +76,58 @@ fn escape_label(text: &str) -> String {
 }
 
 fn register_problem_metrics(view: &View, evaluation: &Evaluation, registry: &mut Registry) {
-    let problems = evaluation.problems.iter().map(|it| {
-        let silenced = if it.is_silenced { "true" } else { "false" };
+    let problem_series = evaluation.problems.iter().map(|it| {
+        let silenced_label = if it.is_silenced { "true" } else { "false" };
         (
             [
                 ("kind", &*it.kind),
                 ("object", &it.object),
                 ("id", &it.object_id),
                 ("stack", &it.stack),
-                ("silenced", silenced),
+                ("silenced", silenced_label),
             ],
             1,
         )
     });
-    register_series(registry, ("skep_problem", "A problem that skep status lists"), problems);
+    register_series(registry, ("skep_problem", "A problem that skep status lists"), problem_series);
     register_gauge(registry, ("skep_problems", "Number of skep_problem series"), evaluation.problems.len() as u64);
     let incomplete_metric = ("skep_status_incomplete", "Whether the leader could not check everything");
     register_gauge(registry, incomplete_metric, (!evaluation.unchecked.is_empty()).into());
-    let states = evaluation.services.iter().filter_map(|(id, summary)| {
+    let state_series = evaluation.services.iter().filter_map(|(id, summary)| {
         Some(([("service", view.services().get(id)?.name()), ("state", summary.state.name())], 1))
     });
-    register_series(registry, ("skep_service_state", "The state of a service or job"), states);
-    let expiries = evaluation.certificates.iter();
-    let expiries =
-        expiries.map(|((kind, name), time_ns)| ([("type", *kind), ("name", name.as_str())], time_ns / SECOND_NS));
-    register_series(registry, ("skep_certificate_expiry_timestamp_seconds", "When a certificate expires"), expiries);
+    register_series(registry, ("skep_service_state", "The state of a service or job"), state_series);
+    let certificate_expiries = evaluation.certificates.iter();
+    let certificate_expiries = certificate_expiries
+        .map(|((kind, name), time_ns)| ([("type", *kind), ("name", name.as_str())], time_ns / SECOND_NS));
+    register_series(
+        registry,
+        ("skep_certificate_expiry_timestamp_seconds", "When a certificate expires"),
+        certificate_expiries,
+    );
 }
 
 fn register_disk_metrics(view: &View, reports: &NodeReports, registry: &mut Registry) {
     let reports = reports.snapshot();
-    let mut register = |metric, value: fn(&FilesystemUsage) -> u64| {
-        let disks = reports.iter().flat_map(|(id, report)| {
+    let mut register_disk_metric = |metric, read_value: fn(&FilesystemUsage) -> u64| {
+        let disk_series = reports.iter().flat_map(|(id, report)| {
             let measured_disks =
                 report.health.iter().flat_map(|health| &health.disks).filter(|disk| disk.error.is_empty());
             measured_disks.map(move |disk| {
                 let labels = [("host", view.node_name(id)), ("id", id.as_str()), ("path", disk.path.as_str())];
-                (labels, i64::try_from(value(disk)).unwrap_or(i64::MAX))
+                (labels, i64::try_from(read_value(disk)).unwrap_or(i64::MAX))
             })
         });
-        register_series(registry, metric, disks);
+        register_series(registry, metric, disk_series);
     };
-    register(("skep_disk_used_bytes", "Used space on a node's file system"), |disk| disk.used_bytes);
-    register(("skep_disk_available_bytes", "Free space on a node's file system"), |disk| disk.available_bytes);
-    register(("skep_disk_used_inodes", "Used inodes on a node's file system"), |disk| disk.used_inodes);
-    register(("skep_disk_available_inodes", "Free inodes on a node's file system"), |disk| disk.available_inodes);
+    register_disk_metric(("skep_disk_used_bytes", "Used space on a node's file system"), |disk| disk.used_bytes);
+    register_disk_metric(("skep_disk_available_bytes", "Free space on a node's file system"), |disk| {
+        disk.available_bytes
+    });
+    register_disk_metric(("skep_disk_used_inodes", "Used inodes on a node's file system"), |disk| disk.used_inodes);
+    register_disk_metric(("skep_disk_available_inodes", "Free inodes on a node's file system"), |disk| {
+        disk.available_inodes
+    });
 }
 
 fn register_swarm_metrics(view: &View, registry: &mut Registry) {
@@ -127,7 +135,7 @@ fn register_swarm_metrics(view: &View, registry: &mut Registry) {
     register_gauges(registry, ("skep_tasks", "Tasks of the swarm"), "state", count_occurrences(tasks));
     let nodes = view.nodes().values().map(|node| state_label(node.status.state.as_str_name(), "NODE_STATE_"));
     register_gauges(registry, ("skep_nodes", "Nodes of the swarm"), "state", count_occurrences(nodes));
-    let (mut running, mut desired) = (Vec::new(), Vec::new());
+    let (mut running_counts, mut desired_counts) = (Vec::new(), Vec::new());
     for service in view.services().values().filter(|service| !service.pending_delete) {
         let mut counts = count_service_tasks(view, service);
         if service.spec.mode.is_job() {
@@ -137,33 +145,34 @@ fn register_swarm_metrics(view: &View, registry: &mut Registry) {
             counts.desired = active_tasks().count() as u64;
             counts.running = active_tasks().filter(|task| task.is_running_as_desired()).count() as u64;
         }
-        running.push((service.name().to_owned(), counts.running));
-        desired.push((service.name().to_owned(), counts.desired));
+        running_counts.push((service.name().to_owned(), counts.running));
+        desired_counts.push((service.name().to_owned(), counts.desired));
     }
     let name = "skep_service_tasks_running";
-    register_gauges(registry, (name, "Tasks of a service that run"), "service", running.into_iter());
+    register_gauges(registry, (name, "Tasks of a service that run"), "service", running_counts.into_iter());
     let name = "skep_service_tasks_desired";
-    register_gauges(registry, (name, "Tasks of a service that should run"), "service", desired.into_iter());
+    register_gauges(registry, (name, "Tasks of a service that should run"), "service", desired_counts.into_iter());
 }
 
 fn register_backup_metrics(view: &View, now_ns: i64, registry: &mut Registry) {
-    let [age, failed]: [Family<[(&str, String); 4], Gauge>; 2] = Default::default();
+    let [age_gauges, failure_gauges]: [Family<[(&str, String); 4], Gauge>; 2] = Default::default();
     for health in backup_health(view, now_ns) {
-        let data = if health.data_id.is_empty() { health.copy_id } else { health.data_id };
-        let labels = [("volume", health.volume), ("series", health.series), ("target", health.target), ("data", data)]
-            .map(|(name, value)| (name, escape_label(&value)));
+        let data_id = if health.data_id.is_empty() { health.copy_id } else { health.data_id };
+        let labels =
+            [("volume", health.volume), ("series", health.series), ("target", health.target), ("data", data_id)]
+                .map(|(name, value)| (name, escape_label(&value)));
         let age_seconds = now_ns.saturating_sub(health.last_good_ns) / SECOND_NS;
         // A backup that is dated in the future has an unknown age, so it counts as failed.
-        failed.get_or_create(&labels).set((!health.problem.is_empty() || age_seconds < 0).into());
+        failure_gauges.get_or_create(&labels).set((!health.problem.is_empty() || age_seconds < 0).into());
         if health.last_good_ns != 0 && age_seconds >= 0 {
-            age.get_or_create(&labels).set(age_seconds);
+            age_gauges.get_or_create(&labels).set(age_seconds);
         }
     }
-    registry.register("skep_volume_backup_age_seconds", "Time since the last successful backup started", age);
+    registry.register("skep_volume_backup_age_seconds", "Time since the last successful backup started", age_gauges);
     registry.register(
         "skep_volume_backup_failed",
         "Whether the latest backup failed, is overdue or cannot be restored",
-        failed,
+        failure_gauges,
     );
 }
 

@@ -15,10 +15,10 @@ impl ActiveNode {
         if self.role() != NodeRole::Manager {
             return None;
         }
-        let state = self.state().clone();
-        let local_manager = ManagerPeer { node_id: state.node_id, addr: state.advertise_addr };
+        let node_state = self.state().clone();
+        let local_manager = ManagerPeer { node_id: node_state.node_id, addr: node_state.advertise_addr };
         let raft = self.manager.borrow().as_ref().map(|manager| manager.raft().clone());
-        let (position, managers) = match &raft {
+        let (log_position, managers) = match &raft {
             Some(raft) => {
                 let voters = raft.members().into_iter().filter(|member| member.voter);
                 (Ok(raft.log_position()), voters.map(|m| ManagerPeer { node_id: m.node_id, addr: m.addr }).collect())
@@ -29,29 +29,29 @@ impl ActiveNode {
             ),
         };
         let other_managers = managers.into_iter().filter(|manager| manager.node_id != local_manager.node_id);
-        let queries = other_managers.map(|manager| async move {
-            let position = self.query_raft_log_position(&manager.addr).await;
-            to_manager_position(manager, position)
+        let position_queries = other_managers.map(|manager| async move {
+            let log_position = self.query_raft_log_position(&manager.addr).await;
+            to_manager_position(manager, log_position)
         });
-        let other_managers = join_all(queries).await;
-        let mut positions = vec![to_manager_position(local_manager, position)];
-        positions.extend(other_managers);
+        let other_managers = join_all(position_queries).await;
+        let mut log_positions = vec![to_manager_position(local_manager, log_position)];
+        log_positions.extend(other_managers);
         // A manager that restarted without a quorum has applied nothing since its snapshot.
         if let Some(view) = raft.map(|raft| raft.uncommitted_view()) {
-            for manager in &mut positions {
+            for manager in &mut log_positions {
                 let node = view.nodes().get(manager.node_id.as_str());
                 manager.hostname = node.map(|node| Node::hostname(node).to_owned()).unwrap_or_default();
             }
         }
-        Some(positions)
+        Some(log_positions)
     }
 
     async fn query_raft_log_position(&self, addr: &str) -> Result<PositionResponse, String> {
-        let query = async {
+        let query_future = async {
             let channel = self.peers.channel(addr).map_err(|error| error.to_string())?;
             match RaftMembershipClient::new(channel).position(PositionRequest {}).await {
                 Ok(response) => Ok(response.into_inner()),
-                // An older release without this call: it is reachable, but gives no position.
+                // The manager runs an older skep version without this call: it is reachable, but reports no Raft log position.
                 Err(status) if status.code() == Code::Unimplemented => Ok(PositionResponse::default()),
                 Err(status) => Err(match refusal_reason(&status) {
                     Some(reason) => format!("{REFUSED_PREFIX}{reason}"),
@@ -59,7 +59,7 @@ impl ActiveNode {
                 }),
             }
         };
-        let response = self.clock().timeout(self.config.timing.connect_timeout(), query).await;
+        let response = self.clock().timeout(self.config.timing.connect_timeout(), query_future).await;
         response.unwrap_or_else(|_| Err("no answer in time".to_owned()))
     }
 }

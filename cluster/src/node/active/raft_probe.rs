@@ -16,7 +16,7 @@ impl ActiveNode {
             let raft = manager.borrow_and_update().as_ref().map(|manager| manager.raft().clone());
             let liveness = self.config.surroundings.liveness();
             liveness.set_storage_error(raft.as_ref().is_some_and(|raft| raft.storage_error().is_some()));
-            let probe = async {
+            let probe_future = async {
                 let Some(raft) = raft else { return std::future::pending().await };
                 self.clock().sleep(PROBE_INTERVAL).await;
                 liveness::step("Raft to apply its committed entries", self.probe_raft(&raft)).await;
@@ -25,14 +25,15 @@ impl ActiveNode {
             tokio::select! {
                 () = self.stop.cancelled() => return liveness.set_storage_error(false),
                 _ = manager.changed() => {}
-                () = probe => {}
+                () = probe_future => {}
             }
         }
     }
 
     async fn probe_raft(&self, raft: &RaftNode) {
-        let mut applied = std::pin::pin!(raft.wait_until_committed_is_applied());
+        let mut apply_future = std::pin::pin!(raft.wait_until_committed_is_applied());
         // Stop waiting after a storage error. A full or hung disk is reported separately, and a watchdog restart would not fix it.
-        while raft.storage_error().is_none() && self.clock().timeout(PROBE_INTERVAL, &mut applied).await.is_err() {}
+        while raft.storage_error().is_none() && self.clock().timeout(PROBE_INTERVAL, &mut apply_future).await.is_err() {
+        }
     }
 }

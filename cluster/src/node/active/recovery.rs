@@ -37,7 +37,7 @@ impl ActiveNode {
         let addresses = self.requested_addresses(request)?;
         {
             // If this fails, the supervisor restarts the previous manager.
-            let _replacing = self.replacing.lock().await;
+            let _replace_guard = self.replacing.lock().await;
             self.stop_manager().await;
             let listener = bind_manager_port(&addresses.listen).await?;
             let view = self.build_recovery_state(request)?;
@@ -80,23 +80,25 @@ impl ActiveNode {
         if !view.nodes().contains_key(&local_node.node_id) {
             actions.push(create(ca::new_node(&local_node, NodeAvailability::Active)));
         }
-        let changes = StoreTransaction { actions, time_ns: self.clock().now_ns(), ..StoreTransaction::default() };
-        let apply_result = view.apply_transaction(&changes, view.version() + 1);
+        let recovery_transaction =
+            StoreTransaction { actions, time_ns: self.clock().now_ns(), ..StoreTransaction::default() };
+        let apply_result = view.apply_transaction(&recovery_transaction, view.version() + 1);
         apply_result.map_err(|error| NodeError::refused(ErrorKind::Internal, error.to_string()))?;
         Ok(view)
     }
 
     fn requested_addresses(&self, request: &InitRequest) -> Result<Addresses, NodeError> {
-        let state = self.state().clone();
-        let or_current =
-            |requested: &str, current: String| if requested.is_empty() { current } else { requested.to_owned() };
-        let listen = or_current(&request.listen_addr, state.listen_addr);
-        let data_path = match (request.advertise_addr.as_str(), request.data_path_addr.as_str()) {
-            ("", "") => state.data_path_addr,
-            // If empty, the data path address defaults to the new advertise address.
-            (_, requested) => requested.to_owned(),
+        let node_state = self.state().clone();
+        let or_current = |requested_addr: &str, current_addr: String| {
+            if requested_addr.is_empty() { current_addr } else { requested_addr.to_owned() }
         };
-        parse_addresses(&listen, &or_current(&request.advertise_addr, state.advertise_addr), &data_path)
+        let listen_addr = or_current(&request.listen_addr, node_state.listen_addr);
+        let data_path = match (request.advertise_addr.as_str(), request.data_path_addr.as_str()) {
+            ("", "") => node_state.data_path_addr,
+            // If empty, the data path address defaults to the new advertise address.
+            (_, requested_addr) => requested_addr.to_owned(),
+        };
+        parse_addresses(&listen_addr, &or_current(&request.advertise_addr, node_state.advertise_addr), &data_path)
     }
 
     /// Switches to new addresses. The worker reports them to the leader, as does the manager when it starts.
@@ -106,12 +108,12 @@ impl ActiveNode {
     fn switch_addresses(
         &self,
         addresses: Addresses,
-        change: impl FnOnce(&mut Vec<KnownManager>),
+        update_managers: impl FnOnce(&mut Vec<KnownManager>),
     ) -> Result<(), NodeError> {
         let state = {
             let mut state = self.state();
             state.set_addresses(addresses);
-            change(&mut state.managers);
+            update_managers(&mut state.managers);
             state.clone()
         };
         let save_result = self.save_state();

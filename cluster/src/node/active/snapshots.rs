@@ -28,11 +28,11 @@ impl ActiveNode {
         if !has_rule || !snapshots.directory().exists() {
             return set_locked_string(&self.snapshot_error, String::new());
         }
-        let protect = move || match role {
+        let protect_snapshots = move || match role {
             NodeRole::Worker => node.remove_upgrade_snapshots(),
             NodeRole::Manager => node.files.keys().encrypt_snapshot_keys(&snapshots),
         };
-        let cause = match self.config.surroundings.run_blocking(protect).await {
+        let cause = match self.config.surroundings.run_blocking(protect_snapshots).await {
             Ok(Ok(())) => return set_locked_string(&self.snapshot_error, String::new()),
             Ok(Err(error)) => format_error_chain(&error),
             Err(error) => error.to_string(),

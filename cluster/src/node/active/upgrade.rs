@@ -57,10 +57,10 @@ impl ActiveNode {
 impl Upgrade for ActiveNode {
     async fn get_binary(&self, request: Request<GetBinaryRequest>) -> Result<Response<BinaryStatus>, Status> {
         let upgrader = self.authorize_upgrade_request(&request)?;
-        let rollback = upgrader.rollback().await.map_err(executor_error_to_status)?;
+        let rollback_status = upgrader.rollback().await.map_err(executor_error_to_status)?;
         let status = upgrader.status().await.map_err(executor_error_to_status)?;
         let mut response = Response::new(BinaryStatus { is_connected: self.session.borrow().is_some(), ..status });
-        rollback.write_to(response.metadata_mut());
+        rollback_status.write_to(response.metadata_mut());
         Ok(response)
     }
 

@@ -36,26 +36,32 @@ impl NodeVolumes for ActiveNode {
 
     async fn run_step(&self, request: Request<VolumeStep>) -> Result<Response<Self::RunStepStream>, Status> {
         self.require_current_manager(&request)?;
-        let (host, step, dialer) = (self.volume_host()?, request.into_inner(), self.node_dialer());
-        let (operation, clock) = (step.operation.clone().unwrap_or_default(), dialer.clock.clone());
-        let source =
-            SourceNode { dialer, id: operation.source, addr: step.peer_addr.clone(), operation_id: operation.id };
+        let (volume_host, volume_step, dialer) = (self.volume_host()?, request.into_inner(), self.node_dialer());
+        let (operation, clock) = (volume_step.operation.clone().unwrap_or_default(), dialer.clock.clone());
+        let source = SourceNode {
+            dialer,
+            id: operation.source,
+            addr: volume_step.peer_addr.clone(),
+            operation_id: operation.id,
+        };
         let progress = Arc::new(AtomicU64::new(0));
-        let counter = progress.clone();
-        let work = async move {
-            host.run_step(step, Arc::new(source), counter).await.unwrap_or_else(|error| VolumeStepResult {
-                error: error.to_string(),
-                is_retryable: error.is_retryable(),
-                ..VolumeStepResult::default()
+        let progress_counter = progress.clone();
+        let step_future = async move {
+            volume_host.run_step(volume_step, Arc::new(source), progress_counter).await.unwrap_or_else(|error| {
+                VolumeStepResult {
+                    error: error.to_string(),
+                    is_retryable: error.is_retryable(),
+                    ..VolumeStepResult::default()
+                }
             })
         };
         // The response stream owns the running step of the volume operation, so the step is cancelled if the manager disconnects.
-        let events = stream::unfold(Some(work.boxed()), move |work| {
+        let events = stream::unfold(Some(step_future.boxed()), move |step_future| {
             let (clock, progress) = (clock.clone(), progress.clone());
             async move {
-                let mut work = work?;
-                let result = clock.timeout(PROGRESS_INTERVAL, &mut work).await.ok();
-                let unfinished_work = result.is_none().then_some(work);
+                let mut step_future = step_future?;
+                let result = clock.timeout(PROGRESS_INTERVAL, &mut step_future).await.ok();
+                let unfinished_work = result.is_none().then_some(step_future);
                 Some((Ok(VolumeStepEvent { bytes: progress.load(Ordering::Relaxed), result }), unfinished_work))
             }
         });
@@ -115,9 +121,10 @@ impl VolumeSource for SourceNode {
             ..TransferChunk::default()
         };
         let (writer, reader) = tokio::io::duplex(CHUNK_BYTES);
-        let outgoing = stream::iter([first_chunk]).chain(chunk_stream(reader));
-        let incoming = NodeVolumesClient::new(channel).transfer(outgoing).await.map_err(read_error)?.into_inner();
-        Ok(Box::new(tokio::io::join(chunk_reader(incoming), writer)))
+        let outgoing_chunks = stream::iter([first_chunk]).chain(chunk_stream(reader));
+        let incoming_chunks =
+            NodeVolumesClient::new(channel).transfer(outgoing_chunks).await.map_err(read_error)?.into_inner();
+        Ok(Box::new(tokio::io::join(chunk_reader(incoming_chunks), writer)))
     }
 }
 

@@ -93,7 +93,7 @@ fn a_failed_cron_job_stays_failed_during_its_next_runs() {
 }
 
 #[test]
-fn slow_start_is_a_problem_only_after_limit_and_resolves_no_earlier_problem() {
+fn status_reports_a_slowly_starting_service_only_after_the_time_limit() {
     let mut swarm = Swarm::new();
     swarm.world.set_fate("slow", Fate::NeverReady);
     swarm.create(replicated(1, "bad"), 60);

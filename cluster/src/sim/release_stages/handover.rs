@@ -51,7 +51,7 @@ fn release_swaps_routes_in_one_commit_and_rejects_lasting_conflict() {
 }
 
 #[test]
-fn pruned_service_keeps_port_until_successor_may_start_and_on_rollback() {
+fn failed_stack_release_keeps_or_restores_the_pruned_service_whose_port_it_needed() {
     let mut site = Site::with(&[("old", published(one("v1"), 8080))]);
     assert_eq!(site.deploy(&shop("bad", published(one("v2"), 8080))), ReleaseState::Failed);
     assert_eq!(site.running("old"), ["v1"]);
@@ -79,7 +79,7 @@ fn release_prunes_service_early_if_its_reservation_is_needed() {
 }
 
 #[test]
-fn release_prunes_service_in_first_commit_without_waiting_steps() {
+fn stack_release_prunes_a_service_at_once_unless_other_services_wait_to_start() {
     let mut site = Site::with(&[("old", one("v1"))]);
     site.start(&[("new", one("v1"))]).unwrap();
     assert!(site.service("old").is_none());

@@ -55,7 +55,7 @@ fn atomic_release_baseline_protects_its_network_and_config() {
 }
 
 #[test]
-fn the_admitted_spec_of_a_cron_service_keeps_its_network_and_config() {
+fn network_and_config_stay_protected_while_the_update_of_their_cron_service_waits() {
     let mut site = site_with_resources(&shop("m1", with_resources(cron("m2"))));
     site.world.update_service(&site.id("migrate"), |spec| spec.task.container.image = "endless".into()).unwrap();
     site.world.update_service(&site.id("app"), |spec| spec.task = cron("m1").task).unwrap();

@@ -30,7 +30,7 @@ fn a_release_starts_in_one_commit_or_not_at_all_and_only_once() {
 }
 
 #[test]
-fn failed_release_job_withholds_only_transitive_dependents_and_cron_services() {
+fn failed_job_in_a_stack_release_blocks_only_its_dependents_and_cron_services() {
     let file = |migration: &str, version: &str| {
         let mut file = shop(migration, one("same"));
         file.extend([

@@ -122,7 +122,7 @@ fn manual_backup_verification_keeps_output_and_stops_no_task() {
 }
 
 #[test]
-fn ineffective_backup_labels_are_rejected() {
+fn service_with_invalid_or_incomplete_backup_labels_is_rejected() {
     let mut site = Site::new(with_labels(&[]));
     let command = ("verify.command", "true");
     for (labels, reason) in [
@@ -139,7 +139,7 @@ fn ineffective_backup_labels_are_rejected() {
 }
 
 #[test]
-fn verifying_an_older_backup_or_with_another_command_hides_no_failure() {
+fn backup_verify_failure_is_not_cleared_by_an_older_snapshot_or_a_different_command() {
     let mut site = Site::new(with_labels(&[("verify.command", "check-db")]));
     let older = site.back_up_by_hand().unwrap().snapshot_id;
     site.back_up_by_hand().unwrap();

@@ -53,7 +53,7 @@ fn restore_keeps_data_of_services_with_same_volume_name_separate() {
 }
 
 #[test]
-fn volume_restore_from_flag_selects_replica_not_backup_host() {
+fn volume_restore_from_a_node_uses_the_latest_backup_even_if_taken_on_another_node() {
     let mut site = Site::new(database(1, &["data"]));
     let saved = ["node1", "node0"].map(|node| {
         let id = site.back_up_by_hand().unwrap().snapshot_id;
@@ -65,7 +65,7 @@ fn volume_restore_from_flag_selects_replica_not_backup_host() {
 }
 
 #[test]
-fn volume_restore_elsewhere_forks_data_unless_original_is_lost() {
+fn volume_restore_to_another_node_creates_a_separate_copy_unless_the_original_is_lost() {
     let mut site = Site::new(database(1, &["data", "wal"]));
     let mut neighbour = database(1, &["wal"]);
     neighbour.backups.clear();
@@ -98,7 +98,7 @@ fn separate_snapshots_of_release_0_2_are_restored_together() {
 }
 
 #[test]
-fn node_of_release_0_2_handles_backup_volumes_singly_without_retention() {
+fn node_of_release_0_2_backs_up_one_volume_at_a_time_and_applies_no_retention() {
     let mut site = Site::new(database(1, &["data", "wal"]));
     let set = site.back_up_by_hand().unwrap();
     site.world.change_node("node0", |node| node.description.as_mut().unwrap().level = VOLUMES_SINCE);
@@ -176,7 +176,7 @@ fn each_swarm_restore_requires_new_backup_resume() {
 }
 
 #[test]
-fn restore_selects_legacy_snapshots_of_the_replicas_slot() {
+fn volume_restore_selects_legacy_snapshots_by_the_slot_number_of_the_replica() {
     let mut site = Site::new(database(2, &["data"]));
     let mut second = legacy_entry("a2", "data", 1);
     second.tags[2] = "series=slot-2".into();

@@ -25,7 +25,7 @@ fn replicas_with_same_slot_number_have_separate_backups_and_health() {
 }
 
 #[test]
-fn last_good_backup_follows_volume_move_and_rename_but_not_new_data() {
+fn last_good_backup_time_survives_a_volume_move_or_service_rename_but_resets_for_new_data() {
     let mut site = Site::new(database(1, &["data"]));
     let saved_ns = site.back_up_by_hand().unwrap().started_ns;
     let last_good = |site: &Site| Vec::from_iter(site.health("data").iter().map(|health| health.last_good_ns));
@@ -44,7 +44,7 @@ fn last_good_backup_follows_volume_move_and_rename_but_not_new_data() {
 }
 
 #[test]
-fn backup_of_release_0_2_counts_only_for_data_that_predates_ids() {
+fn backup_by_release_0_2_counts_only_for_volumes_created_before_data_ids_existed() {
     let mut site = Site::new(database(1, &["data"]));
     site.world.commit(vec![create(VolumeOperation {
         id: "old".into(),
@@ -66,7 +66,7 @@ fn backup_of_release_0_2_counts_only_for_data_that_predates_ids() {
 }
 
 #[test]
-fn backup_saves_task_volumes_as_single_set_except_standalone_volumes() {
+fn backup_groups_the_writable_volumes_of_a_task_unless_excluded_or_consistency_is_none() {
     let mut spec = database(1, &["assets", "cache", "data", "dump", "index", "wal"]);
     spec.task.container.mounts[0].read_only = true;
     spec.annotations.labels.insert("skep.backup.exclude".into(), "cache".into());
@@ -166,7 +166,7 @@ fn backup_health_lists_policy_of_service_without_tasks() {
 }
 
 #[test]
-fn backup_with_other_hooks_or_no_consistency_does_not_clear_failure() {
+fn backup_failure_is_not_cleared_by_a_backup_with_different_hooks_or_consistency_none() {
     let mut spec = database(1, &["data"]);
     spec.backups[0].pre_hook = vec!["dump".into()];
     let mut site = Site::new(spec);
