@@ -79,7 +79,7 @@ pub enum Error {
     InvalidSubnet {
         /// The network's name.
         network: String,
-        /// The inconsistency.
+        /// How the subnet, gateway and address range contradict each other.
         reason: String,
     },
     /// The network's options are invalid.
@@ -282,7 +282,7 @@ pub enum Error {
     Firewall {
         /// The network namespace.
         place: String,
-        /// Which message of the batch was rejected.
+        /// Which message of the nftables batch the kernel rejected.
         detail: String,
         /// The kernel's error.
         #[source]
@@ -369,7 +369,7 @@ pub enum Error {
     Teardown {
         /// How many operations failed.
         count: usize,
-        /// The first failure.
+        /// The first error that occurred during the network teardown.
         #[source]
         first: Box<Error>,
     },
@@ -421,7 +421,7 @@ impl Error {
             {
                 ErrorKind::BadArgument
             }
-            Self::Teardown { first, .. } => first.kind(),
+            Self::Teardown { first: first_error, .. } => first_error.kind(),
             Self::Uplink { .. }
             | Self::Firewall { .. }
             | Self::Kernel { .. }

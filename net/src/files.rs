@@ -41,7 +41,8 @@ use crate::model::ids::{NetworkId, SandboxId};
 
 /// The timeout for the network lock: even large changes take only seconds.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(30);
-/// The longest time that a busy lock holder yields to waiters, as there may always be one.
+/// The longest time that a process yields the network lock to waiting processes. Without a limit it could yield forever, as there may
+/// always be another waiter.
 const YIELD_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A wait queue for the network lock. Hundreds of containers may start and stop at once, so they wait in separate queues. A load balancer
@@ -207,14 +208,14 @@ impl NetPaths {
         self.acquire_lock_within(LOCK_TIMEOUT / 10).is_err()
     }
 
-    /// Lets waiters go first. For a caller that has just released the lock and would otherwise retake it before they
-    /// wake.
+    /// Lets the processes that wait for the network lock take it first. For a caller that has just released the lock and would otherwise
+    /// retake it before they wake.
     pub(crate) fn yield_to_waiters(&self) {
         self.yield_to_waiters_within(YIELD_TIMEOUT);
     }
 
-    fn yield_to_waiters_within(&self, courtesy: Duration) {
-        if let Err(failure) = FileLock::existing_within(&self.lock_waiters_file(), courtesy) {
+    fn yield_to_waiters_within(&self, max_wait: Duration) {
+        if let Err(failure) = FileLock::existing_within(&self.lock_waiters_file(), max_wait) {
             tracing::debug!(%failure, "cannot check for lock waiters");
         }
     }
@@ -223,9 +224,9 @@ impl NetPaths {
         let path = self.network_lock_file();
         let _waiting = FileLock::shared(&self.lock_waiters_file())?;
         let Some(lock) = FileLock::exclusive_within(&path, timeout, lock_stall_detector(&path))? else {
-            let holder = FileLock::holder(&path);
-            let holder = holder.map_or_else(|| "another process".to_owned(), |process| format!("process {process}"));
-            return Err(Error::Busy { holder, seconds: timeout.as_secs() });
+            let lock_holder = FileLock::holder(&path);
+            let lock_holder = lock_holder.map_or_else(|| "another process".to_owned(), |pid| format!("process {pid}"));
+            return Err(Error::Busy { holder: lock_holder, seconds: timeout.as_secs() });
         };
         mark_lock_acquired(&path);
         Ok(lock)
@@ -239,11 +240,11 @@ fn mark_lock_acquired(lock: &Path) {
 
 /// Returns a check for whether the lock has had no new holder since the last check. A long wait for many successive
 /// holders does not count as stuck.
-fn lock_stall_detector(lock: &Path) -> impl FnMut() -> bool {
-    let mut previous = last_acquired_at(lock);
+fn lock_stall_detector(lock_path: &Path) -> impl FnMut() -> bool {
+    let mut previous_mtime = last_acquired_at(lock_path);
     move || {
-        let last = last_acquired_at(lock);
-        std::mem::replace(&mut previous, last) == last
+        let latest_mtime = last_acquired_at(lock_path);
+        std::mem::replace(&mut previous_mtime, latest_mtime) == latest_mtime
     }
 }
 

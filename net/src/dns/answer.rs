@@ -39,18 +39,18 @@ const HEADER_LENGTH: usize = 12;
 
 /// The raw first question of a message: name, type and class. Questions come first, so the name is not compressed.
 pub(super) fn raw_question(message: &[u8]) -> Option<&[u8]> {
-    let mut end = HEADER_LENGTH;
+    let mut end_offset = HEADER_LENGTH;
     loop {
-        match *message.get(end)? {
+        match *message.get(end_offset)? {
             0 => break,
-            length @ 1..=63 => end += 1 + usize::from(length),
+            length @ 1..=63 => end_offset += 1 + usize::from(length),
             _ => return None,
         }
     }
-    message.get(HEADER_LENGTH..end + 5)
+    message.get(HEADER_LENGTH..end_offset + 5)
 }
 
-/// A key that is equal for all requests with the same question.
+/// A map key that is equal for all DNS requests with the same question section.
 pub(super) fn question_key(request: &[u8]) -> Vec<u8> {
     raw_question(request).unwrap_or_default().to_ascii_lowercase()
 }
@@ -69,8 +69,8 @@ pub(super) fn is_nxdomain(response: &[u8]) -> bool {
     response.get(3).is_some_and(|flags| flags & 0xf == NXDOMAIN)
 }
 
-/// Decides how to handle `request`. `rotation` rotates shuffled answers: consecutive values spread clients evenly.
-pub(super) fn handle_query(request: &[u8], zones: &Zones, rotation: usize, transport: Transport) -> Outcome {
+/// Decides how to handle `request`. `rotation_offset` rotates shuffled answers: consecutive values spread clients evenly.
+pub(super) fn handle_query(request: &[u8], zones: &Zones, rotation_offset: usize, transport: Transport) -> Outcome {
     let Ok(message) = Message::from_vec(request) else { return format_error_response(request) };
     if message.metadata.message_type != MessageType::Query {
         return Outcome::Drop;
@@ -88,10 +88,10 @@ pub(super) fn handle_query(request: &[u8], zones: &Zones, rotation: usize, trans
     if query.query_class() != DNSClass::IN || matches!(query.query_type(), RecordType::AXFR | RecordType::IXFR) {
         return build_reply(&message, ResponseCode::Refused, Vec::new(), transport);
     }
-    match local_records(query, zones, rotation) {
+    match local_records(query, zones, rotation_offset) {
         Some(records) if records.is_empty() && may_have_public_records(query, zones) => {
             match build_reply(&message, ResponseCode::NoError, records, transport) {
-                Outcome::Reply(fallback) => Outcome::Forward(message, Some(fallback)),
+                Outcome::Reply(fallback_response) => Outcome::Forward(message, Some(fallback_response)),
                 other => other,
             }
         }
@@ -138,7 +138,7 @@ pub(super) fn error_response(request: &Message, code: ResponseCode, transport: T
 }
 
 /// The records of a local name; empty if it has none of that type; `None` for other names.
-fn local_records(query: &Query, zones: &Zones, rotation: usize) -> Option<Vec<Record>> {
+fn local_records(query: &Query, zones: &Zones, rotation_offset: usize) -> Option<Vec<Record>> {
     let name = query.name().to_ascii();
     let name = name.strip_suffix('.').unwrap_or(&name);
     if let Some(address) = parse_reverse_lookup_name(name) {
@@ -152,13 +152,15 @@ fn local_records(query: &Query, zones: &Zones, rotation: usize) -> Option<Vec<Re
     {
         let target_name = |address: &IpAddr| zones.reverse_lookup(*address).unwrap_or_else(|| host.to_owned());
         let matches_type = matches!(query.query_type(), RecordType::SRV | RecordType::ANY);
-        let mut targets: Vec<String> = answer.addresses.iter().filter(|_| matches_type).map(target_name).collect();
+        let mut target_names: Vec<String> = answer.addresses.iter().filter(|_| matches_type).map(target_name).collect();
         // List a dual-stack host only once.
-        targets.sort();
-        targets.dedup();
-        let targets = targets.into_iter().filter_map(|target_name| Name::from_ascii(target_name).ok());
+        target_names.sort();
+        target_names.dedup();
+        let target_names = target_names.into_iter().filter_map(|target_name| Name::from_ascii(target_name).ok());
         return Some(
-            targets.map(|target_name| build_record(query, RData::SRV(SRV::new(0, 1, port, target_name)))).collect(),
+            target_names
+                .map(|target_name| build_record(query, RData::SRV(SRV::new(0, 1, port, target_name))))
+                .collect(),
         );
     }
     let answer = zones.lookup_name(name)?;
@@ -170,7 +172,7 @@ fn local_records(query: &Query, zones: &Zones, rotation: usize) -> Option<Vec<Re
     let mut addresses: Vec<IpAddr> = answer.addresses.iter().filter(matches_type).copied().collect();
     if answer.shuffled && !addresses.is_empty() {
         let length = addresses.len();
-        addresses.rotate_left(rotation % length);
+        addresses.rotate_left(rotation_offset % length);
     }
     let to_rdata = |address| match address {
         IpAddr::V4(address) => RData::A(A(address)),
@@ -195,8 +197,11 @@ fn parse_srv_name(name: &str) -> Option<(u16, &str)> {
 /// The SOA record that sets the negative caching time (RFC 2308, section 3).
 fn soa_record(query: &Query) -> Option<Record> {
     let server = Name::from_ascii("skep.").ok()?;
-    let period = TTL_S.cast_signed();
-    Some(build_record(query, RData::SOA(SOA::new(server.clone(), server, 1, period, period, period, TTL_S))))
+    let ttl_seconds = TTL_S.cast_signed();
+    Some(build_record(
+        query,
+        RData::SOA(SOA::new(server.clone(), server, 1, ttl_seconds, ttl_seconds, ttl_seconds, TTL_S)),
+    ))
 }
 
 /// The address of "4.3.2.1.in-addr.arpa", or of 32 hexadecimal digits and "ip6.arpa" (RFC 3596, section 2.5).
@@ -245,20 +250,20 @@ fn build_reply(request: &Message, code: ResponseCode, records: Vec<Record>, tran
 
 /// Truncates a response to the records that fit. The client retries over TCP (RFC 1035, section 4.2.1; RFC 7766,
 /// section 5), or uses them as they are: some C libraries lack TCP support.
-fn truncate_response(mut response: Message, limit: usize) -> Option<Vec<u8>> {
+fn truncate_response(mut response: Message, size_limit: usize) -> Option<Vec<u8>> {
     response.metadata.truncation = true;
     let answers = std::mem::take(&mut response.answers);
-    let mut best = response.to_vec().ok()?;
-    let (mut fitting, mut too_many) = (0, answers.len());
-    while too_many - fitting > 1 {
-        let count = usize::midpoint(fitting, too_many);
+    let mut largest_fitting = response.to_vec().ok()?;
+    let (mut fitting_count, mut oversized_count) = (0, answers.len());
+    while oversized_count - fitting_count > 1 {
+        let count = usize::midpoint(fitting_count, oversized_count);
         response.answers = answers.iter().take(count).cloned().collect();
         match response.to_vec() {
-            Ok(bytes) if bytes.len() <= limit => (fitting, best) = (count, bytes),
-            _ => too_many = count,
+            Ok(bytes) if bytes.len() <= size_limit => (fitting_count, largest_fitting) = (count, bytes),
+            _ => oversized_count = count,
         }
     }
-    Some(best)
+    Some(largest_fitting)
 }
 
 /// The maximum UDP response size for this client.
@@ -270,8 +275,8 @@ pub(super) fn udp_payload_limit(request: &Message) -> u16 {
 fn format_error_response(request: &[u8]) -> Outcome {
     const RESPONSE_BIT: u8 = 0x80;
     match request {
-        [high, low, flags, ..] if request.len() >= HEADER_LENGTH && flags & RESPONSE_BIT == 0 => {
-            let id = u16::from_be_bytes([*high, *low]);
+        [id_high, id_low, flags, ..] if request.len() >= HEADER_LENGTH && flags & RESPONSE_BIT == 0 => {
+            let id = u16::from_be_bytes([*id_high, *id_low]);
             Message::error_msg(id, OpCode::Query, ResponseCode::FormErr).to_vec().map_or(Outcome::Drop, Outcome::Reply)
         }
         _ => Outcome::Drop,

@@ -94,39 +94,41 @@ impl RecordFile {
         self.records.entry(name.to_ascii_lowercase()).or_default();
     }
 
-    /// Replaces the records of `before` with those of `after`, and returns the changed answers. Addresses that other
+    /// Replaces the records of `old_records` with those of `new_records`, and returns the changed answers. Addresses that other
     /// owners added to a name remain, as does a name without addresses for which `should_keep` is true.
     pub(crate) fn replace_records(
         &mut self,
-        before: &Self,
-        after: &Self,
+        old_records: &Self,
+        new_records: &Self,
         should_keep: impl Fn(&str) -> bool,
     ) -> Vec<DeltaEntry<String, Answer>> {
-        let names: BTreeSet<&String> = before.records.keys().chain(after.records.keys()).collect();
+        let names: BTreeSet<&String> = old_records.records.keys().chain(new_records.records.keys()).collect();
         let mut changes = Vec::new();
         for name in names {
-            let (removed, added) = (before.records.get(name), after.records.get(name));
-            if removed == added {
+            let (old_answer, new_answer) = (old_records.records.get(name), new_records.records.get(name));
+            if old_answer == new_answer {
                 continue;
             }
             let Answer { mut addresses, mut alias_of, .. } = self.records.get(name).cloned().unwrap_or_default();
-            alias_of.retain(|address| removed.is_none_or(|removed| !removed.alias_of.contains(address)));
-            alias_of.extend(added.iter().flat_map(|added| &added.alias_of));
-            addresses.retain(|address| removed.is_none_or(|removed| removed.addresses.binary_search(address).is_err()));
-            addresses.extend(added.iter().flat_map(|added| &added.addresses));
+            alias_of.retain(|address| old_answer.is_none_or(|old_answer| !old_answer.alias_of.contains(address)));
+            alias_of.extend(new_answer.iter().flat_map(|new_answer| &new_answer.alias_of));
+            addresses.retain(|address| {
+                old_answer.is_none_or(|old_answer| old_answer.addresses.binary_search(address).is_err())
+            });
+            addresses.extend(new_answer.iter().flat_map(|new_answer| &new_answer.addresses));
             addresses.sort_unstable();
             addresses.dedup();
-            let is_known = added.is_some() || !addresses.is_empty() || should_keep(name);
+            let name_exists = new_answer.is_some() || !addresses.is_empty() || should_keep(name);
             changes.push((
                 name.clone(),
-                is_known.then_some(Answer { shuffled: addresses.len() > 1, addresses, alias_of }),
+                name_exists.then_some(Answer { shuffled: addresses.len() > 1, addresses, alias_of }),
             ));
         }
         self.apply_delta(changes.clone());
         changes
     }
 
-    /// Applies a delta.
+    /// Applies incremental changes to the DNS records.
     pub(super) fn apply_delta(&mut self, delta: Vec<DeltaEntry<String, Answer>>) {
         for (name, answer) in delta {
             match answer {
@@ -147,9 +149,9 @@ impl RecordFile {
 /// # Errors
 /// The file cannot be read, or is not a DNS record file.
 pub fn load(path: &Path) -> Result<Option<RecordFile>> {
-    let stamp = FileStamp::from_path(path);
+    let file_stamp = FileStamp::from_path(path);
     let Some(mut file) = load_file::<RecordFile>(path)? else { return Ok(None) };
-    file.apply_delta(delta_file::read_delta_entries(path, stamp)?);
+    file.apply_delta(delta_file::read_delta_entries(path, file_stamp)?);
     Ok(Some(file))
 }
 

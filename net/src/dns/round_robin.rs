@@ -5,25 +5,25 @@ use std::collections::HashMap;
 
 use super::answer::{self, Transport};
 
-/// The maximum number of counters; beyond it all are reset.
+/// The maximum number of round-robin counters; beyond it, all counters are reset.
 const COUNTERS_MAX: usize = 256;
 
-/// The number of times each question was received.
+/// The number of times that each DNS question was received.
 #[derive(Debug, Default)]
 pub(super) struct RoundRobin(HashMap<(Vec<u8>, Transport), usize>);
 
 impl RoundRobin {
-    /// Increments and returns the counter of this question and transport, which starts at `first`.
+    /// Increments and returns the counter of this question and transport, which starts at `initial_value`.
     pub(super) fn next_rotation(
         &mut self,
         request: &[u8],
         transport: Transport,
-        first: impl FnOnce() -> usize,
+        initial_value: impl FnOnce() -> usize,
     ) -> usize {
         if self.0.len() > COUNTERS_MAX {
             self.0.clear();
         }
-        let counter = self.0.entry((answer::question_key(request), transport)).or_insert_with(first);
+        let counter = self.0.entry((answer::question_key(request), transport)).or_insert_with(initial_value);
         *counter = counter.wrapping_add(1);
         *counter
     }

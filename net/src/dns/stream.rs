@@ -62,8 +62,8 @@ impl Stream {
         while !self.outgoing.is_empty() {
             match self.socket.write(&self.outgoing) {
                 Ok(0) => return Err(ErrorKind::WriteZero.into()),
-                Ok(sent) => {
-                    self.outgoing.drain(..sent);
+                Ok(bytes_sent) => {
+                    self.outgoing.drain(..bytes_sent);
                     has_sent = true;
                 }
                 Err(error) if error.kind() == ErrorKind::WouldBlock => break,
@@ -102,8 +102,8 @@ impl Stream {
 
     /// The length of the first buffered message, including its length prefix.
     fn message_length(&self) -> Option<usize> {
-        let [high, low, ..] = self.incoming.as_slice() else { return None };
-        let length = usize::from(u16::from_be_bytes([*high, *low])) + 2;
+        let [length_high, length_low, ..] = self.incoming.as_slice() else { return None };
+        let length = usize::from(u16::from_be_bytes([*length_high, *length_low])) + 2;
         (self.incoming.len() >= length).then_some(length)
     }
 

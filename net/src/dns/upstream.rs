@@ -14,7 +14,7 @@ use crate::model::names;
 const MISSES_MAX: u32 = 2;
 /// The interval at which an unresponsive server is tried in its normal position again.
 const PROBE_INTERVAL: Duration = Duration::from_secs(5);
-/// The maximum number of tracked questions; beyond it all are reset.
+/// The maximum number of DNS questions whose timeouts are tracked; beyond it, all counts are reset.
 const TRACKED_MAX: usize = 256;
 
 /// Where non-local names are forwarded.
@@ -33,7 +33,7 @@ impl Upstream {
     pub(super) fn servers(&self) -> Vec<SocketAddr> {
         match self {
             Self::None => Vec::new(),
-            // The embedded server would forward to itself in a loop.
+            // Skip the embedded DNS server's own address, because it would forward to itself in a loop.
             Self::Servers(servers) => {
                 servers.iter().copied().filter(|server| server.ip() != names::RESOLVER).take(SERVERS_MAX).collect()
             }
@@ -53,8 +53,8 @@ impl UpstreamHealth {
         if self.0.len() > TRACKED_MAX {
             self.0.clear();
         }
-        let (timeouts, next_probe) = self.0.entry((server, answer::question_key(request))).or_insert((0, now));
-        (*timeouts, *next_probe) = (timeouts.saturating_add(1), now + PROBE_INTERVAL);
+        let (timeout_count, next_probe) = self.0.entry((server, answer::question_key(request))).or_insert((0, now));
+        (*timeout_count, *next_probe) = (timeout_count.saturating_add(1), now + PROBE_INTERVAL);
     }
 
     /// Records that a server responded.
@@ -71,7 +71,7 @@ impl UpstreamHealth {
         now: Instant,
     ) -> Vec<SocketAddr> {
         let keeps_position = |server: &SocketAddr| match self.0.get_mut(&(*server, answer::question_key(request))) {
-            Some((timeouts, _)) if *timeouts < MISSES_MAX => true,
+            Some((timeout_count, _)) if *timeout_count < MISSES_MAX => true,
             Some((_, next_probe)) if now < *next_probe => false,
             Some((_, next_probe)) => {
                 *next_probe = now + PROBE_INTERVAL;
@@ -79,9 +79,10 @@ impl UpstreamHealth {
             }
             None => true,
         };
-        let (mut preferred, unresponsive): (Vec<_>, Vec<_>) = servers.into_iter().partition(keeps_position);
-        preferred.extend(unresponsive);
-        preferred
+        let (mut preferred_servers, unresponsive_servers): (Vec<_>, Vec<_>) =
+            servers.into_iter().partition(keeps_position);
+        preferred_servers.extend(unresponsive_servers);
+        preferred_servers
     }
 }
 

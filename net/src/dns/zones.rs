@@ -21,7 +21,7 @@ pub(super) struct Zones {
 struct CachedFile {
     path: PathBuf,
     stamp: Option<FileStamp>,
-    /// The stamp of the delta file.
+    /// The metadata stamp that is used to detect changes to the record file's delta file.
     delta_stamp: Option<FileStamp>,
     records: Option<RecordFile>,
 }
@@ -30,13 +30,13 @@ impl CachedFile {
     /// Reloads the file if it changed. For a large file, usually only its deltas are read.
     fn reload_if_changed(&mut self) -> Result<()> {
         let delta_stamp = FileStamp::from_path(&delta_file::delta_path(&self.path));
-        let stamp = FileStamp::from_path(&self.path);
-        if stamp != self.stamp {
+        let file_stamp = FileStamp::from_path(&self.path);
+        if file_stamp != self.stamp {
             self.records = records::load(&self.path)?;
         } else if let Some(records) = self.records.as_mut().filter(|_| delta_stamp != self.delta_stamp) {
-            records.apply_delta(delta_file::read_delta_entries(&self.path, stamp)?);
+            records.apply_delta(delta_file::read_delta_entries(&self.path, file_stamp)?);
         }
-        (self.stamp, self.delta_stamp) = (stamp, delta_stamp);
+        (self.stamp, self.delta_stamp) = (file_stamp, delta_stamp);
         Ok(())
     }
 }
@@ -78,13 +78,13 @@ impl Zones {
     /// user's own hosts, and that a network may have the same name as a public domain.
     pub(super) fn is_local_name(&self, name: &str) -> bool {
         let mut zones = self.files.iter().filter_map(|f| f.records.as_ref());
-        let has_tasks = zones.clone().any(|zone| zone.has_services);
+        let has_service_zone = zones.clone().any(|zone| zone.has_services);
         let name = name.to_ascii_lowercase();
         let has_network_suffix = |network: &str| {
             let host = name.strip_suffix(&network.to_ascii_lowercase());
             host.is_some_and(|host| host.ends_with('.')) && !may_be_public_domain(network)
         };
-        has_tasks && name.strip_prefix("tasks.").is_some_and(|service| !service.contains('.'))
+        has_service_zone && name.strip_prefix("tasks.").is_some_and(|service| !service.contains('.'))
             || zones.any(|zone| has_network_suffix(&zone.network))
     }
 
@@ -105,8 +105,9 @@ impl Zones {
     /// Resolves an address to `NAME.NETWORK`, using only names that have no other address of its family.
     pub(super) fn reverse_lookup(&self, address: IpAddr) -> Option<String> {
         let is_only_address = |answer: &Answer| {
-            let mut same_family = answer.addresses.iter().filter(|other| other.is_ipv4() == address.is_ipv4());
-            same_family.next() == Some(&address) && same_family.next().is_none()
+            let mut same_family_addresses =
+                answer.addresses.iter().filter(|other| other.is_ipv4() == address.is_ipv4());
+            same_family_addresses.next() == Some(&address) && same_family_addresses.next().is_none()
         };
         self.files.iter().filter_map(|f| f.records.as_ref()).find_map(|zone| {
             zone.records
@@ -121,7 +122,7 @@ impl Zones {
 
 /// Whether the name could be a public domain: top-level domains are letters only, or punycode (RFC 5890).
 fn may_be_public_domain(name: &str) -> bool {
-    let name = name.rsplit_once('.').map_or(name, |(_, top)| top);
+    let name = name.rsplit_once('.').map_or(name, |(_, top_level_domain)| top_level_domain);
     name.starts_with("xn--") || name.bytes().all(|byte| byte.is_ascii_alphabetic())
 }
 

@@ -44,7 +44,7 @@ fn add_to_trusted_zone(bridges: &[&str]) -> Result<(), Failure> {
     for bridge in bridges {
         match call_zone_method(&mut bus, "addInterface", bridge) {
             Err(Failure::Refused { message, .. }) if is_already_in_zone_error(&message) => {}
-            outcome => outcome?,
+            call_result => call_result?,
         }
     }
     Ok(())
@@ -53,9 +53,9 @@ fn add_to_trusted_zone(bridges: &[&str]) -> Result<(), Failure> {
 /// Removes a deleted bridge from the zone, or its rules would pile up until firewalld restarts. Must not be called with
 /// the network lock held.
 pub(crate) fn remove_bridge_from_zone(bridge: &str) {
-    let tables =
+    let nft_tables =
         NetlinkSocket::open(Protocol::Netfilter).ok().and_then(|socket| foreign::list_table_names(&socket).ok());
-    if tables.is_some_and(|tables| tables.iter().any(|table| table == TABLE))
+    if nft_tables.is_some_and(|nft_tables| nft_tables.iter().any(|table| table == TABLE))
         && let Err(failure) =
             Bus::connect(DBUS_TIMEOUT).and_then(|mut bus| call_zone_method(&mut bus, "removeInterface", bridge))
     {
@@ -72,6 +72,8 @@ fn call_zone_method(bus: &mut Bus, method: &str, bridge: &str) -> Result<(), Fai
 }
 
 /// Whether firewalld refused because the interface is already in a zone. Its error messages start with an error code.
-fn is_already_in_zone_error(refusal: &str) -> bool {
-    ["ALREADY_ENABLED", "ZONE_ALREADY_SET", "ZONE_CONFLICT"].iter().any(|kind| refusal.starts_with(kind))
+fn is_already_in_zone_error(error_message: &str) -> bool {
+    ["ALREADY_ENABLED", "ZONE_ALREADY_SET", "ZONE_CONFLICT"]
+        .iter()
+        .any(|error_code| error_message.starts_with(error_code))
 }

@@ -9,8 +9,8 @@ pub fn diagnose_proxy_ports(ports: &[u16]) -> Vec<Finding> {
     let Ok(socket) = NetlinkSocket::open(Protocol::Netfilter) else { return Vec::new() };
     let diagnose_port = |port: &u16| {
         let blocking_chain = foreign_chains::find_input_chain_closing(&socket, *port).ok()??;
-        let chain = format!("{} {} {}", blocking_chain.family, blocking_chain.table, blocking_chain.chain);
-        let remedy = match (blocking_chain.table.as_str(), blocking_chain.chain.as_str()) {
+        let chain_label = format!("{} {} {}", blocking_chain.family, blocking_chain.table, blocking_chain.chain);
+        let fix_hint = match (blocking_chain.table.as_str(), blocking_chain.chain.as_str()) {
             (super::firewalld::TABLE, _) => {
                 format!(
                     "run `firewall-cmd --add-port={port}/tcp --zone=ZONE` with the zone of the clients' interface (usually \
@@ -22,11 +22,13 @@ pub fn diagnose_proxy_ports(ports: &[u16]) -> Vec<Finding> {
                     "run `ufw allow {port}/tcp`, or without ufw `iptables -I INPUT -p tcp --dport {port} -j ACCEPT`"
                 )
             }
-            _ => format!("run `nft insert rule {chain} tcp dport {port} accept`, and add that to the firewall's files"),
+            _ => format!(
+                "run `nft insert rule {chain_label} tcp dport {port} accept`, and add that to the firewall's files"
+            ),
         };
         let problem =
-            format!("the firewall chain {chain} drops by default, and has no rule for the proxy's port {port}");
-        Some(Finding::new(problem, remedy))
+            format!("the firewall chain {chain_label} drops by default, and has no rule for the proxy's port {port}");
+        Some(Finding::new(problem, fix_hint))
     };
     ports.iter().filter_map(diagnose_port).collect()
 }

@@ -36,14 +36,14 @@ pub(crate) fn is_enabled_by_skep(paths: &NetPaths, family: Family) -> bool {
         || sysctl::read(forwarding_sysctl(family)).is_ok_and(|value| value.trim() == "0")
 }
 
-/// Saves the current settings in the marker file. Call before enabling forwarding.
+/// Saves the current IP forwarding sysctls in the marker file. Call before enabling forwarding.
 pub(crate) fn save_settings(paths: &NetPaths, family: Family) -> Result<()> {
-    let marker = paths.ip_forwarding_marker(family);
+    let marker_path = paths.ip_forwarding_marker(family);
     let mut lines = enabled_link_forwarding_sysctls(family);
     if lines.contains(&link_forwarding_sysctl(family, "default")) {
         lines.extend(format_existing_link_indices());
     }
-    fs::write(&marker, lines.join("\n")).map_err(FileError::context("write", marker))?;
+    fs::write(&marker_path, lines.join("\n")).map_err(FileError::context("write", marker_path))?;
     if family == Family::Ipv6 {
         keep_router_advertisements();
     }
@@ -52,8 +52,8 @@ pub(crate) fn save_settings(paths: &NetPaths, family: Family) -> Result<()> {
 
 /// Switches forwarding off, if skep enabled it.
 pub(crate) fn restore_settings(paths: &NetPaths, family: Family) {
-    let marker = paths.ip_forwarding_marker(family);
-    let Ok(saved_settings) = fs::read_to_string(&marker) else { return };
+    let marker_path = paths.ip_forwarding_marker(family);
+    let Ok(saved_settings) = fs::read_to_string(&marker_path) else { return };
     let saved_indices = saved_settings.lines().find_map(|line| line.strip_prefix(PRESENT));
     let new_link_sysctls =
         saved_indices.map(|saved_indices| new_links_forwarding_sysctls(family, saved_indices)).unwrap_or_default();
@@ -61,7 +61,7 @@ pub(crate) fn restore_settings(paths: &NetPaths, family: Family) {
     let disable_result = switch_forwarding_off(family);
     // Ignore errors: a link may have been removed since.
     settings.chain(new_link_sysctls.iter().map(String::as_str)).for_each(|setting| drop(sysctl::write(setting, "1")));
-    if let Err(failure) = disable_result.and_then(|()| fs::remove_file(&marker)) {
+    if let Err(failure) = disable_result.and_then(|()| fs::remove_file(&marker_path)) {
         tracing::warn!(%failure, "cannot restore the IP forwarding setting; forwarding may stay enabled");
     }
 }
@@ -71,7 +71,10 @@ pub(crate) fn restore_settings(paths: &NetPaths, family: Family) {
 fn enabled_link_forwarding_sysctls(family: Family) -> Vec<String> {
     let links = host_link_names().unwrap_or_default();
     let links = links.iter().map(String::as_str).chain(["default"]);
-    links.map(|link| link_forwarding_sysctl(family, link)).filter(|setting| is_sysctl_enabled(setting)).collect()
+    links
+        .map(|link| link_forwarding_sysctl(family, link))
+        .filter(|sysctl_name| is_sysctl_enabled(sysctl_name))
+        .collect()
 }
 
 /// Formats the marker file's line with the indices of the existing links. It is used to recognize links created later, on a host where new
@@ -88,7 +91,10 @@ fn new_links_forwarding_sysctls(family: Family, saved_indices: &str) -> Vec<Stri
     let links = host_link_names().unwrap_or_default();
     let new_links =
         links.iter().filter(|link| sys::link_index(link).is_ok_and(|index| !saved_indices.contains(&index)));
-    new_links.map(|link| link_forwarding_sysctl(family, link)).filter(|setting| is_sysctl_enabled(setting)).collect()
+    new_links
+        .map(|link| link_forwarding_sysctl(family, link))
+        .filter(|sysctl_name| is_sysctl_enabled(sysctl_name))
+        .collect()
 }
 
 fn link_forwarding_sysctl(family: Family, link: &str) -> String {
@@ -96,8 +102,8 @@ fn link_forwarding_sysctl(family: Family, link: &str) -> String {
     format!("net/{family_name}/conf/{link}/forwarding")
 }
 
-fn is_sysctl_enabled(setting: &str) -> bool {
-    sysctl::read(setting).is_ok_and(|value| value.trim() == "1")
+fn is_sysctl_enabled(sysctl_name: &str) -> bool {
+    sysctl::read(sysctl_name).is_ok_and(|value| value.trim() == "1")
 }
 
 /// Disables forwarding. For IPv4, restores `accept_redirects`, which the kernel would turn on regardless of the
@@ -117,11 +123,11 @@ fn switch_forwarding_off(family: Family) -> io::Result<()> {
 fn keep_router_advertisements() {
     let links = host_link_names().unwrap_or_default();
     for link in links.iter().map(String::as_str).chain(["default"]) {
-        let setting = format!("net/ipv6/conf/{link}/accept_ra");
-        if sysctl::read(&setting).is_ok_and(|value| value.trim() == "1")
-            && let Err(failure) = sysctl::write(&setting, "2")
+        let sysctl_name = format!("net/ipv6/conf/{link}/accept_ra");
+        if sysctl::read(&sysctl_name).is_ok_and(|value| value.trim() == "1")
+            && let Err(failure) = sysctl::write(&sysctl_name, "2")
         {
-            tracing::warn!(setting, %failure, "cannot set accept_ra; router advertisements will be ignored");
+            tracing::warn!(setting = sysctl_name, %failure, "cannot set accept_ra; router advertisements will be ignored");
         }
     }
 }

@@ -25,8 +25,8 @@ impl Net {
     /// A warning about blocked container traffic that only the administrator can fix. Returned once per boot.
     pub fn take_legacy_firewall_warning(&self) -> Option<String> {
         let already_warned = || {
-            let created = File::create_new(self.paths.firewall_warning_marker());
-            created.is_err_and(|failure| failure.kind() == io::ErrorKind::AlreadyExists)
+            let marker_file = File::create_new(self.paths.firewall_warning_marker());
+            marker_file.is_err_and(|failure| failure.kind() == io::ErrorKind::AlreadyExists)
         };
         // Rootless containers are in the user's own network namespace.
         let should_warn = self.uplink.is_none() && blocks_forwarding() && !already_warned();
@@ -43,8 +43,8 @@ pub(crate) fn blocks_forwarding() -> bool {
 }
 
 /// Whether the policy at this offset is DROP and no rule mentions skep's bridges.
-fn has_drop_policy(rules: &[u8], policy: u32) -> bool {
-    let verdict_offset = policy as usize + VERDICT_OFFSET;
+fn has_drop_policy(rules: &[u8], policy_offset: u32) -> bool {
+    let verdict_offset = policy_offset as usize + VERDICT_OFFSET;
     rules.get(verdict_offset..verdict_offset + 4).is_some_and(|verdict| verdict == DROP.to_ne_bytes())
         && !rules.windows(BRIDGE_NAME_PREFIX.len()).any(|octets| octets == BRIDGE_NAME_PREFIX)
 }

@@ -32,7 +32,7 @@ struct UplinkHelper {
     after: &'static [&'static str],
 }
 
-/// The helpers in order of preference; the first that is installed and works is used.
+/// The rootless networking helpers in order of preference; the first that is installed and works is used.
 const HELPERS: [UplinkHelper; 2] = [
     UplinkHelper {
         name: "pasta",
@@ -64,11 +64,11 @@ const HELPERS: [UplinkHelper; 2] = [
     },
 ];
 
-/// How long a helper may take to provide connectivity, and the polling interval.
+/// How long pasta or slirp4netns may take to provide connectivity, and the polling interval.
 const START_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
-/// The running helper process.
+/// The running pasta or slirp4netns process.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 struct HelperProcess {
     pid: i32,
@@ -90,8 +90,8 @@ impl HelperProcess {
 /// Whether this process may not modify its network namespace, as with an unprivileged user in the host's.
 pub fn lacks_network_admin_rights() -> bool {
     // Check this last: the kernel searches the sysctls of all namespaces for the name, which slows down with more containers.
-    let is_refused = || access("/proc/sys/net/ipv4/ip_forward", AccessFlags::W_OK) == Err(Errno::EACCES);
-    (!getuid().is_root() || in_user_namespace()) && is_refused()
+    let is_sysctl_denied = || access("/proc/sys/net/ipv4/ip_forward", AccessFlags::W_OK) == Err(Errno::EACCES);
+    (!getuid().is_root() || in_user_namespace()) && is_sysctl_denied()
 }
 
 /// The user's rootless network namespace.
@@ -105,13 +105,18 @@ pub(crate) struct Uplink {
 
 impl Uplink {
     pub(crate) fn new(paths: &NetPaths) -> Self {
-        let file = |name: &str| paths.run_root.join("net").join(name);
+        let net_file_path = |name: &str| paths.run_root.join("net").join(name);
         // Next to the run root, as in podman: AppArmor allows pasta to access only that location. Not in a directory owned by another user
         // (/tmp), which may hold other users' namespaces.
         let parent = paths.run_root.parent().filter(|parent| is_own(parent));
-        let directory = parent.map_or_else(|| file("netns"), |parent| parent.join("netns"));
+        let directory = parent.map_or_else(|| net_file_path("netns"), |parent| parent.join("netns"));
         let namespace = directory.join(paths.run_root.file_name().unwrap_or_default());
-        Self { namespace, lock: file(".uplink"), record: file("uplink.json"), log: file("uplink.log") }
+        Self {
+            namespace,
+            lock: net_file_path(".uplink"),
+            record: net_file_path("uplink.json"),
+            log: net_file_path("uplink.log"),
+        }
     }
 
     /// Whether the namespace has been created.
@@ -152,8 +157,8 @@ impl Uplink {
         }
         netns::create(&self.namespace)?;
         let mut failure = Error::NoUplink;
-        for program in &HELPERS {
-            match self.start_helper(program) {
+        for helper in &HELPERS {
+            match self.start_helper(helper) {
                 Ok(true) => return Ok(()),
                 Ok(false) => {}
                 Err(error) => failure = error,
@@ -162,7 +167,7 @@ impl Uplink {
         Err(failure)
     }
 
-    /// Stops the helper and removes the namespace, once no container uses it.
+    /// Stops pasta or slirp4netns and removes the rootless network namespace, once no container uses it.
     pub(crate) fn tear_down(&self) -> Result<()> {
         let _lock = FileLock::exclusive(&self.lock)?;
         if let Some(helper) = load::<HelperProcess>(&self.record)? {
@@ -174,10 +179,10 @@ impl Uplink {
 
     /// Starts an uplink helper, if it is installed.
     fn start_helper(&self, program: &UplinkHelper) -> Result<bool> {
-        let log = File::create(&self.log).map_err(FileError::context("create", &self.log))?;
+        let log_file = File::create(&self.log).map_err(FileError::context("create", &self.log))?;
         let mut command = Command::new(program.name);
         command.args(program.before).arg(&self.namespace).args(program.after);
-        command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
+        command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log_file);
         sys::detach_session(&mut command);
         match command.spawn() {
             Ok(child) => self.wait_until_ready(program.name, child).map(|()| true),
@@ -186,7 +191,7 @@ impl Uplink {
         }
     }
 
-    /// Waits until the helper provides outbound connectivity.
+    /// Waits until pasta or slirp4netns provides outbound connectivity.
     fn wait_until_ready(&self, program: &'static str, mut child: Child) -> Result<()> {
         let uplink_error = |reason: String| Error::Uplink { program, reason };
         let pid = child.id().cast_signed();
@@ -207,7 +212,7 @@ impl Uplink {
         Ok(())
     }
 
-    /// Whether the default route exists. Both helpers set it up last.
+    /// Whether the default route exists. Both pasta and slirp4netns set it up last.
     fn has_default_route(&self) -> Result<bool> {
         let routes = netns::outside_async_runtime(|| {
             self.run_in_namespace(crate::kernel::host_links::host_route_destinations)
@@ -216,7 +221,7 @@ impl Uplink {
     }
 }
 
-/// The last line of the helper's log.
+/// The last line of the rootless networking helper's log.
 fn last_log_line(log: &Path) -> Option<String> {
     let text = fs::read(log).ok()?;
     let text = String::from_utf8_lossy(&text);
@@ -229,7 +234,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn root_has_net_admin_and_uplink_log_yields_last_nonempty_line() {
+    fn root_has_net_admin_rights_and_last_log_line_skips_empty_lines() {
         assert!(!lacks_network_admin_rights());
         let directory = tempfile::tempdir().unwrap();
         let log = directory.path().join("log");

@@ -5,12 +5,12 @@ use nix::sys::resource::{Resource, getrlimit, setrlimit};
 /// Raises the soft limit to the hard limit and returns the resulting limit; failure is not fatal. Each network of a
 /// node and each client of a published port takes a few descriptors, while a shell's default is about a thousand.
 pub fn raise_open_file_limit() -> usize {
-    let (soft, mut limit) = getrlimit(Resource::RLIMIT_NOFILE).unwrap_or_default();
-    if soft < limit
+    let (soft_limit, mut limit) = getrlimit(Resource::RLIMIT_NOFILE).unwrap_or_default();
+    if soft_limit < limit
         && let Err(error) = setrlimit(Resource::RLIMIT_NOFILE, limit, limit)
     {
-        tracing::warn!(%error, soft, "cannot raise the open file limit");
-        limit = soft;
+        tracing::warn!(%error, soft = soft_limit, "cannot raise the open file limit");
+        limit = soft_limit;
     }
     usize::try_from(limit).unwrap_or(usize::MAX)
 }

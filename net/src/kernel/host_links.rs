@@ -32,7 +32,7 @@ pub(crate) fn read_host_routes() -> Result<Vec<HostRoute>> {
     let routes = route::list_main_table_routes(&socket, Family::Ipv4).map_err(observe_error)?.into_iter();
     let addresses = route::list_link_addresses(&socket, Family::Ipv4).map_err(observe_error)?.into_iter();
     let local_addresses = addresses.map(|(link, address)| (link, IpNet::from(address.addr()), true));
-    let device = |index| links.get(&index).map(|link| link.name.clone()).unwrap_or_default();
+    let device_name_of = |index| links.get(&index).map(|link| link.name.clone()).unwrap_or_default();
     Ok(routes
         .map(|kernel_route| {
             (
@@ -42,8 +42,8 @@ pub(crate) fn read_host_routes() -> Result<Vec<HostRoute>> {
             )
         })
         .chain(local_addresses)
-        .filter_map(|(link, net, is_near)| {
-            Some(HostRoute { destination: as_ipv4_net(net)?, device: device(link), is_near })
+        .filter_map(|(link, net, is_on_link)| {
+            Some(HostRoute { destination: as_ipv4_net(net)?, device: device_name_of(link), is_near: is_on_link })
         })
         .collect())
 }

@@ -29,16 +29,18 @@ pub fn move_links(links: &BTreeMap<String, String>, namespace: &Path) -> Result<
     let host_socket = RouteSocket::open().map_err(socket_error("the host's namespace"))?;
     let container_socket =
         netns::in_namespace(namespace, RouteSocket::open)?.map_err(socket_error(CONTAINER_NAMESPACE))?;
-    let file = File::open(namespace).map_err(|source| Error::Namespace {
+    let netns_file = File::open(namespace).map_err(|source| Error::Namespace {
         operation: "open",
         path: namespace.to_owned(),
         source,
     })?;
     for (name, new_name) in links {
-        move_link(&host_socket, &container_socket, name, new_name, file.as_fd()).map_err(|source| Error::Kernel {
-            operation: format!("move the host's link {name} to {new_name}"),
-            place: CONTAINER_NAMESPACE.to_owned(),
-            source,
+        move_link(&host_socket, &container_socket, name, new_name, netns_file.as_fd()).map_err(|source| {
+            Error::Kernel {
+                operation: format!("move the host's link {name} to {new_name}"),
+                place: CONTAINER_NAMESPACE.to_owned(),
+                source,
+            }
         })?;
     }
     Ok(())
@@ -55,8 +57,8 @@ fn move_link(
     let link = route::get_link_by_name(host_socket, name)?.ok_or_else(no_device_error)?;
     // The kernel drops the addresses when the link moves.
     let addresses = route::permanent_addresses(host_socket, link.index)?;
-    let existing: Vec<String> = route::list_links(container_socket)?.into_iter().map(|link| link.name).collect();
-    let new_name = expand_name_template(new_name, &existing);
+    let existing_names: Vec<String> = route::list_links(container_socket)?.into_iter().map(|link| link.name).collect();
+    let new_name = expand_name_template(new_name, &existing_names);
     route::move_link(host_socket, link.index, &new_name, namespace)?;
     let index = route::get_link_by_name(container_socket, &new_name)?.ok_or_else(no_device_error)?.index;
     addresses.into_iter().try_for_each(|address| route::add_address(container_socket, index, address))?;
@@ -64,9 +66,9 @@ fn move_link(
 }
 
 /// Replaces `%d` in a name, if present, with the first number that makes it unused.
-fn expand_name_template(name: &str, existing: &[String]) -> String {
-    let mut names = (0..=existing.len()).map(|number| name.replacen("%d", &number.to_string(), 1));
-    names.find(|name| !existing.contains(name)).unwrap_or_else(|| name.to_owned())
+fn expand_name_template(name: &str, existing_names: &[String]) -> String {
+    let mut candidate_names = (0..=existing_names.len()).map(|number| name.replacen("%d", &number.to_string(), 1));
+    candidate_names.find(|name| !existing_names.contains(name)).unwrap_or_else(|| name.to_owned())
 }
 
 #[cfg(test)]

@@ -45,12 +45,14 @@ pub(crate) fn in_namespace_of_socket<T: Send>(
     work: impl FnOnce() -> io::Result<T> + Send,
 ) -> io::Result<T> {
     let namespace = crate::kernel::sys::netns_of_socket(socket)?;
-    let enter = move || {
+    let enter_and_run = move || {
         nix::sched::setns(&namespace, CloneFlags::CLONE_NEWNET)?;
         work()
     };
     let panic_error = |_| io::Error::other("a thread in another network namespace panicked");
-    std::thread::scope(|scope| std::thread::Builder::new().spawn_scoped(scope, enter)?.join().map_err(panic_error)?)
+    std::thread::scope(|scope| {
+        std::thread::Builder::new().spawn_scoped(scope, enter_and_run)?.join().map_err(panic_error)?
+    })
 }
 
 /// Runs work that blocks on its own event loops (the routing sockets'). If the caller is inside an async runtime, where
@@ -71,7 +73,7 @@ pub(crate) fn create(path: &Path) -> Result<bool> {
     if exists(path) {
         return Ok(false);
     }
-    // A kill between these two steps leaves a file without a mount; the next call mounts over it.
+    // If the process is killed between creating the file and mounting the namespace on it, the next call mounts over the leftover file.
     create_namespace_file(path).map_err(namespace_error)?;
     run_and_restore_netns(path, move || {
         nix::sched::unshare(CloneFlags::CLONE_NEWNET).map_err(|errno| namespace_error(errno.into()))?;
@@ -144,8 +146,8 @@ pub(crate) fn exists(path: &Path) -> bool {
 }
 
 fn is_namespace(path: &Path) -> io::Result<bool> {
-    let kind = nix::sys::statfs::statfs(path)?.filesystem_type();
-    Ok(kind.0 == NSFS_MAGIC)
+    let filesystem_type = nix::sys::statfs::statfs(path)?.filesystem_type();
+    Ok(filesystem_type.0 == NSFS_MAGIC)
 }
 
 /// Returns the thread to its original namespace when dropped.
@@ -155,9 +157,9 @@ impl NetnsGuard {
     /// A guard for the current namespace; `None` if the thread may not re-enter it, as a rootless user may not re-enter
     /// the host's.
     fn try_new() -> Option<Self> {
-        let current = File::open(CURRENT_NETNS_PATH).ok()?;
-        nix::sched::setns(&current, CloneFlags::CLONE_NEWNET).ok()?;
-        Some(Self(current))
+        let current_netns = File::open(CURRENT_NETNS_PATH).ok()?;
+        nix::sched::setns(&current_netns, CloneFlags::CLONE_NEWNET).ok()?;
+        Some(Self(current_netns))
     }
 }
 
@@ -177,7 +179,7 @@ impl Drop for NetnsGuard {
 /// Runs work that moves the thread into another namespace, and moves it back. A new thread costs more than most such
 /// work, so one is used only if this thread could not return.
 fn run_and_restore_netns<T: Send>(path: &Path, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
-    if let Some(_back) = NetnsGuard::try_new() {
+    if let Some(_netns_guard) = NetnsGuard::try_new() {
         return work();
     }
     let thread_error = || Error::NamespaceThread { path: path.to_owned() };

@@ -51,9 +51,9 @@ pub(crate) fn ping_targets_within(
     let mut replies: BTreeMap<Ipv4Addr, ProbeReplies> = BTreeMap::new();
     for _ in 0..2 {
         for target in targets {
-            let received = replies.get(target).copied().unwrap_or_default();
+            let target_replies = replies.get(target).copied().unwrap_or_default();
             for (sequence, length, has_reply) in
-                [(SMALL, 0, received.small), (LARGE, large_payload_len, received.large)]
+                [(SMALL, 0, target_replies.small), (LARGE, large_payload_len, target_replies.large)]
             {
                 if !has_reply {
                     // A send failure counts as no reply from the target.
@@ -75,9 +75,9 @@ const DISCARD: u16 = 9;
 /// # Errors
 /// The socket cannot be opened.
 pub(crate) fn is_udp_corrupted(targets: &[Ipv4Addr]) -> io::Result<Option<bool>> {
-    let reachable = ping_targets(targets, 0)?;
+    let reachable_targets = ping_targets(targets, 0)?;
     let mut probes = Vec::new();
-    for target in reachable.keys() {
+    for target in reachable_targets.keys() {
         let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
         socket.connect((*target, DISCARD))?;
         probes.push(socket);
@@ -86,8 +86,8 @@ pub(crate) fn is_udp_corrupted(targets: &[Ipv4Addr]) -> io::Result<Option<bool>>
         probes.iter().for_each(|socket| drop(socket.send(&[0])));
         let deadline = Instant::now() + REPLY_TIMEOUT / 2;
         for socket in &probes {
-            let remaining = deadline.saturating_duration_since(Instant::now());
-            socket.set_read_timeout(Some(remaining.max(Duration::from_millis(1))))?;
+            let time_left = deadline.saturating_duration_since(Instant::now());
+            socket.set_read_timeout(Some(time_left.max(Duration::from_millis(1))))?;
             match socket.recv(&mut [0]) {
                 Err(recv_error) if recv_error.kind() != io::ErrorKind::ConnectionRefused => {}
                 _ => return Ok(Some(false)),
@@ -109,11 +109,11 @@ fn collect_replies(
     // Only the start of a packet is parsed; the rest is discarded.
     let mut buffer = [0; 128];
     while replies.values().filter(|replies| replies.small && replies.large).count() < count {
-        let Some(remaining) = deadline.checked_duration_since(Instant::now()).filter(|remaining| !remaining.is_zero())
+        let Some(time_left) = deadline.checked_duration_since(Instant::now()).filter(|time_left| !time_left.is_zero())
         else {
             break;
         };
-        socket.set_read_timeout(Some(remaining))?;
+        socket.set_read_timeout(Some(time_left))?;
         let Ok((length, sender)) = socket.recv_from(&mut buffer) else { break };
         let IpAddr::V4(sender) = sender.ip() else { continue };
         match parse_echo_reply(buffer.get(..length).unwrap_or_default(), identity) {
@@ -127,19 +127,19 @@ fn collect_replies(
 
 /// Builds an echo request with this many payload bytes.
 fn echo_request(identifier: u16, sequence: u16, length: usize) -> Vec<u8> {
-    let mut octets = vec![0; ICMP_HEADER + length];
-    octets[0] = ECHO;
-    octets[4..6].copy_from_slice(&identifier.to_be_bytes());
-    octets[6..8].copy_from_slice(&sequence.to_be_bytes());
-    let checksum = internet_checksum(&octets);
-    octets[2..4].copy_from_slice(&checksum.to_be_bytes());
-    octets
+    let mut packet = vec![0; ICMP_HEADER + length];
+    packet[0] = ECHO;
+    packet[4..6].copy_from_slice(&identifier.to_be_bytes());
+    packet[6..8].copy_from_slice(&sequence.to_be_bytes());
+    let checksum = internet_checksum(&packet);
+    packet[2..4].copy_from_slice(&checksum.to_be_bytes());
+    packet
 }
 
 /// The sequence number of our echo request that a packet replies to. The packet starts with its IPv4 header.
 fn parse_echo_reply(packet: &[u8], identifier: u16) -> Option<u16> {
-    let header = usize::from(packet.first()? & 0xf) * 4;
-    let icmp = packet.get(header..header + ICMP_HEADER)?;
+    let ip_header_len = usize::from(packet.first()? & 0xf) * 4;
+    let icmp = packet.get(ip_header_len..ip_header_len + ICMP_HEADER)?;
     let is_our_reply = icmp[0] == ECHO_REPLY && icmp[4..6] == identifier.to_be_bytes();
     is_our_reply.then(|| u16::from_be_bytes([icmp[6], icmp[7]]))
 }
@@ -148,8 +148,8 @@ fn parse_echo_reply(packet: &[u8], identifier: u16) -> Option<u16> {
 fn internet_checksum(octets: &[u8]) -> u16 {
     let words = octets.chunks(2).map(|pair| u32::from(pair[0]) << 8 | u32::from(*pair.get(1).unwrap_or(&0)));
     let sum: u32 = words.sum();
-    let folded = (sum & 0xffff) + (sum >> 16);
-    !((folded & 0xffff) + (folded >> 16)) as u16
+    let folded_sum = (sum & 0xffff) + (sum >> 16);
+    !((folded_sum & 0xffff) + (folded_sum >> 16)) as u16
 }
 
 #[cfg(test)]

@@ -13,13 +13,13 @@ use nix::unistd::setsid;
 /// Runs the command in its own session with an empty signal mask: it would otherwise inherit this process's blocked
 /// signals.
 pub(crate) fn detach_session(command: &mut Command) {
-    let hook = || -> io::Result<()> {
+    let pre_exec_hook = || -> io::Result<()> {
         setsid()?;
         SigSet::empty().thread_set_mask()?;
         Ok(())
     };
     // SAFETY: between fork and execve the closure only makes two system calls, on a local value.
-    unsafe { command.pre_exec(hook) };
+    unsafe { command.pre_exec(pre_exec_hook) };
 }
 
 /// Enables error messages for rejected netlink requests (NETLINK_EXT_ACK).
@@ -93,10 +93,11 @@ pub(crate) fn read_legacy_filter_table() -> io::Result<([u32; 5], Vec<u8>)> {
         };
         if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
     };
-    let mut info = [0; INFO_LENGTH];
-    get_option(IPT_SO_GET_INFO, &mut info)?;
-    let u32_at =
-        |offset: usize| u32::from_ne_bytes([info[offset], info[offset + 1], info[offset + 2], info[offset + 3]]);
+    let mut table_info = [0; INFO_LENGTH];
+    get_option(IPT_SO_GET_INFO, &mut table_info)?;
+    let u32_at = |offset: usize| {
+        u32::from_ne_bytes([table_info[offset], table_info[offset + 1], table_info[offset + 2], table_info[offset + 3]])
+    };
     let (policy_offsets, length) = ([56, 60, 64, 68, 72].map(u32_at), u32_at(80));
     let mut table = vec![0; ENTRIES_LENGTH + length as usize];
     table[32..36].copy_from_slice(&length.to_ne_bytes());
@@ -138,7 +139,7 @@ fn interface_ioctl(socket: &UdpSocket, link: &str, command: nix::libc::Ioctl) ->
     }
     let mut request = Request { name: [0; 16], number: [0; 4], rest: [0; 20] };
     // The last byte stays zero, as the NUL terminator.
-    request.name.iter_mut().take(15).zip(link.bytes()).for_each(|(to, from)| *to = from);
+    request.name.iter_mut().take(15).zip(link.bytes()).for_each(|(name_byte, link_byte)| *name_byte = link_byte);
     // SAFETY: the descriptor is open and `request` is live for the duration of the call; `request` has the size that the kernel reads and
     // writes.
     let result = unsafe { nix::libc::ioctl(socket.as_raw_fd(), command, &raw mut request) };
@@ -168,7 +169,7 @@ pub(crate) fn disable_checksum_offload(link: &str) -> io::Result<()> {
     let mut value = Value { command: ETHTOOL_STXCSUM, data: 0 };
     let mut request = Request { name: [0; 16], value: &raw mut value, rest: [0; 16] };
     // The last byte stays zero, as the NUL terminator.
-    request.name.iter_mut().take(15).zip(link.bytes()).for_each(|(to, from)| *to = from);
+    request.name.iter_mut().take(15).zip(link.bytes()).for_each(|(name_byte, link_byte)| *name_byte = link_byte);
     let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
     // SAFETY: the descriptor is open, and `request` and the value that it points to are live, for the duration of the call; `request` has
     // the size that the kernel reads.

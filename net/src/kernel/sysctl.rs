@@ -62,17 +62,17 @@ impl Settings {
 
     /// Opens a sysctl file without using openat2(2) and `RESOLVE_BENEATH`, which require Linux 5.6.
     fn open_sysctl_file(&self, path: &str, access: OFlag) -> io::Result<OwnedFd> {
-        let directory = SAFE_OPEN_FLAGS | OFlag::O_DIRECTORY | OFlag::O_PATH;
+        let directory_flags = SAFE_OPEN_FLAGS | OFlag::O_DIRECTORY | OFlag::O_PATH;
         let components = validated_path_components(path)?;
         let [top_level, directories @ .., file] = &components[..] else {
             return Err(io::ErrorKind::InvalidInput.into());
         };
-        let mut cache = self.parts.borrow_mut();
-        let top_level_dir = match cache.entry((*top_level).to_owned()) {
-            Entry::Occupied(cached) => cached.into_mut(),
-            Entry::Vacant(vacant) => {
-                let net_dir = open("/proc/sys/net", directory, Mode::empty())?;
-                vacant.insert(openat(&net_dir, *top_level, directory, Mode::empty())?)
+        let mut dir_fd_cache = self.parts.borrow_mut();
+        let top_level_dir = match dir_fd_cache.entry((*top_level).to_owned()) {
+            Entry::Occupied(cached_entry) => cached_entry.into_mut(),
+            Entry::Vacant(vacant_entry) => {
+                let net_dir = open("/proc/sys/net", directory_flags, Mode::empty())?;
+                vacant_entry.insert(openat(&net_dir, *top_level, directory_flags, Mode::empty())?)
             }
         };
         let parent_dir =

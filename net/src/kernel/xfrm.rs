@@ -76,12 +76,12 @@ impl StructWriter {
     /// `struct xfrm_selector`: from one address to another, over UDP to a port. Unspecified addresses stand for any.
     fn put_selector(&mut self, selector: IpsecSelector) -> &mut Self {
         let prefix_length = |address: Ipv4Addr| if address.is_unspecified() { 0 } else { 32 };
-        let IpsecSelector { from, to, port } = selector;
+        let IpsecSelector { from: source_ip, to: destination_ip, port } = selector;
         let port_mask: u16 = if port == 0 { 0 } else { u16::MAX };
-        self.put_address(to).put_address(from);
+        self.put_address(destination_ip).put_address(source_ip);
         self.put_bytes(&port.to_be_bytes()).put_bytes(&port_mask.to_be_bytes()).put_zeros(4);
         self.put_bytes(&IPV4.to_ne_bytes())
-            .put_bytes(&[prefix_length(to), prefix_length(from), if port == 0 { 0 } else { UDP }])
+            .put_bytes(&[prefix_length(destination_ip), prefix_length(source_ip), if port == 0 { 0 } else { UDP }])
             .put_zeros(3 + 8)
     }
 
@@ -102,14 +102,19 @@ fn add_mark_attribute(request: &mut Message) {
 
 /// Adds a security association that encrypts or decrypts packets in one direction.
 pub(crate) fn add_association(socket: &NetlinkSocket, sa_id: SaId, esp_key: &Seal) -> io::Result<()> {
-    let mut info = StructWriter::default();
-    info.put_selector(IpsecSelector { from: sa_id.from, to: sa_id.to, port: 0 })
+    let mut sa_info = StructWriter::default();
+    sa_info
+        .put_selector(IpsecSelector { from: sa_id.from, to: sa_id.to, port: 0 })
         .put_association_id(sa_id)
         .put_address(sa_id.from)
         .put_unlimited_lifetimes();
     // Statistics and sequence number; then the request ID, the family, and transport mode without a replay window or flags.
-    info.put_zeros(16).put_bytes(&REQUEST_ID.to_ne_bytes()).put_bytes(&IPV4.to_ne_bytes()).put_zeros(ASSOCIATION - 214);
-    let mut request = Message::new(XFRM_MSG_NEWSA, NLM_F_CREATE, &info.0);
+    sa_info
+        .put_zeros(16)
+        .put_bytes(&REQUEST_ID.to_ne_bytes())
+        .put_bytes(&IPV4.to_ne_bytes())
+        .put_zeros(ASSOCIATION - 214);
+    let mut request = Message::new(XFRM_MSG_NEWSA, NLM_F_CREATE, &sa_info.0);
     let mut algorithm = ALGORITHM.as_bytes().to_vec();
     algorithm.resize(NAME_LENGTH, 0);
     let key_bits = u32::try_from(esp_key.0.len() * 8).unwrap_or(0);
@@ -131,18 +136,22 @@ pub(crate) fn remove_association(socket: &NetlinkSocket, sa_id: SaId) -> io::Res
 /// blocked.
 pub(crate) fn set_policy(socket: &NetlinkSocket, selector: IpsecSelector, spi: Option<u32>) -> io::Result<()> {
     let (action, priority): (u8, u32) = if spi.is_some() { (0, 1) } else { (XFRM_POLICY_BLOCK, 2) };
-    let mut info = StructWriter::default();
-    info.put_selector(selector).put_unlimited_lifetimes().put_bytes(&priority.to_ne_bytes()).put_zeros(4);
-    info.put_bytes(&[XFRM_POLICY_OUT, action]).put_zeros(POLICY - 162);
-    let mut request = Message::new(XFRM_MSG_UPDPOLICY, NLM_F_CREATE, &info.0);
+    let mut policy_info = StructWriter::default();
+    policy_info.put_selector(selector).put_unlimited_lifetimes().put_bytes(&priority.to_ne_bytes()).put_zeros(4);
+    policy_info.put_bytes(&[XFRM_POLICY_OUT, action]).put_zeros(POLICY - 162);
+    let mut request = Message::new(XFRM_MSG_UPDPOLICY, NLM_F_CREATE, &policy_info.0);
     if let Some(spi) = spi {
-        let mut template = StructWriter::default();
-        template
+        let mut xfrm_template = StructWriter::default();
+        xfrm_template
             .put_association_id(SaId { from: selector.from, to: selector.to, spi })
             .put_bytes(&IPV4.to_ne_bytes())
             .put_zeros(2);
-        template.put_address(selector.from).put_bytes(&REQUEST_ID.to_ne_bytes()).put_zeros(4).put_bytes(&[0xff; 12]);
-        request.put_bytes(XFRMA_TMPL, &template.0);
+        xfrm_template
+            .put_address(selector.from)
+            .put_bytes(&REQUEST_ID.to_ne_bytes())
+            .put_zeros(4)
+            .put_bytes(&[0xff; 12]);
+        request.put_bytes(XFRMA_TMPL, &xfrm_template.0);
     }
     add_mark_attribute(&mut request);
     socket.request_with_ack(request)
@@ -159,18 +168,18 @@ pub(crate) fn remove_policy(socket: &NetlinkSocket, selector: IpsecSelector) -> 
 
 /// Reads skep's associations and policies in the socket's namespace.
 pub(crate) fn read_ipsec_state(socket: &NetlinkSocket) -> io::Result<IpsecState> {
-    let dump = |kind| socket.dump_all(Message::new(kind, 0, &[]));
-    let associations = dump(XFRM_MSG_GETSA)?.iter().filter_map(|reply| parse_association(reply)).collect();
-    let policies = dump(XFRM_MSG_GETPOLICY)?.iter().filter_map(|reply| parse_policy(reply)).collect();
+    let dump_objects = |kind| socket.dump_all(Message::new(kind, 0, &[]));
+    let associations = dump_objects(XFRM_MSG_GETSA)?.iter().filter_map(|reply| parse_association(reply)).collect();
+    let policies = dump_objects(XFRM_MSG_GETPOLICY)?.iter().filter_map(|reply| parse_policy(reply)).collect();
     Ok(IpsecState { complete: true, associations, policies })
 }
 
-fn four_bytes_at(octets: &[u8], at: usize) -> Option<[u8; 4]> {
-    octets.get(at..at + 4)?.try_into().ok()
+fn four_bytes_at(octets: &[u8], offset: usize) -> Option<[u8; 4]> {
+    octets.get(offset..offset + 4)?.try_into().ok()
 }
 
 fn parse_association(reply: &[u8]) -> Option<(SaId, Seal)> {
-    let is_ours = u32::from_ne_bytes(four_bytes_at(reply, AT_REQUEST_ID)?) == REQUEST_ID;
+    let has_skep_reqid = u32::from_ne_bytes(four_bytes_at(reply, AT_REQUEST_ID)?) == REQUEST_ID;
     let sa_id = SaId {
         from: four_bytes_at(reply, AT_SOURCE)?.into(),
         to: four_bytes_at(reply, 56)?.into(),
@@ -179,7 +188,7 @@ fn parse_association(reply: &[u8]) -> Option<(SaId, Seal)> {
     let algorithm = Attributes::after_header(reply, ASSOCIATION).get(XFRMA_ALG_AEAD)?.payload;
     let key = algorithm.get(AEAD_HEADER..)?.try_into().ok();
     // A caller without permission to read the key gets zeros.
-    is_ours.then_some((sa_id, Seal(key.unwrap_or_default())))
+    has_skep_reqid.then_some((sa_id, Seal(key.unwrap_or_default())))
 }
 
 fn parse_policy(reply: &[u8]) -> Option<(IpsecSelector, Option<u32>)> {
@@ -192,9 +201,10 @@ fn parse_policy(reply: &[u8]) -> Option<(IpsecSelector, Option<u32>)> {
         port: u16::from_be_bytes(reply.get(32..34)?.try_into().ok()?),
     };
     let spi = match attributes.get(XFRMA_TMPL) {
-        Some(template) => {
-            let has_our_reqid = four_bytes_at(template.payload, AT_TEMPLATE_REQUEST_ID)? == REQUEST_ID.to_ne_bytes();
-            Some(u32::from_be_bytes(four_bytes_at(template.payload, AT_TEMPLATE_SPI)?)).filter(|_| has_our_reqid)
+        Some(xfrm_template) => {
+            let has_our_reqid =
+                four_bytes_at(xfrm_template.payload, AT_TEMPLATE_REQUEST_ID)? == REQUEST_ID.to_ne_bytes();
+            Some(u32::from_be_bytes(four_bytes_at(xfrm_template.payload, AT_TEMPLATE_SPI)?)).filter(|_| has_our_reqid)
         }
         None if reply.get(AT_ACTION) == Some(&XFRM_POLICY_BLOCK) => None,
         None => return None,
@@ -215,34 +225,36 @@ pub(crate) fn probe_support(socket: &NetlinkSocket) -> io::Result<()> {
     }
 }
 
-/// Reconciles the kernel's associations and policies with `desired`. New keys are installed before packets are encrypted
+/// Reconciles the kernel's associations and policies with `desired_state`. New keys are installed before packets are encrypted
 /// with them.
 pub(crate) fn reconcile_ipsec_state(
     socket: &NetlinkSocket,
-    current: &IpsecState,
-    desired: &IpsecState,
+    current_state: &IpsecState,
+    desired_state: &IpsecState,
 ) -> io::Result<()> {
-    let (replaced, unused) = outdated_associations(current, desired);
-    for sa_id in replaced {
+    let (replaced_sas, unused_sas) = outdated_associations(current_state, desired_state);
+    for sa_id in replaced_sas {
         remove_association(socket, sa_id)?;
     }
     for (sa_id, esp_key) in
-        desired.associations.iter().filter(|(sa_id, esp_key)| !current.has_association(**sa_id, esp_key))
+        desired_state.associations.iter().filter(|(sa_id, esp_key)| !current_state.has_association(**sa_id, esp_key))
     {
-        if current.associations.contains_key(sa_id) {
+        if current_state.associations.contains_key(sa_id) {
             remove_association(socket, *sa_id)?;
         }
         add_association(socket, *sa_id, esp_key)?;
     }
-    for (selector, spi) in desired.policies.iter().filter(|(selector, spi)| current.policies.get(selector) != Some(spi))
+    for (selector, spi) in
+        desired_state.policies.iter().filter(|(selector, spi)| current_state.policies.get(selector) != Some(spi))
     {
         set_policy(socket, *selector, *spi)?;
     }
-    if desired.complete {
-        for selector in current.policies.keys().filter(|selector| !desired.policies.contains_key(selector)) {
+    if desired_state.complete {
+        for selector in current_state.policies.keys().filter(|selector| !desired_state.policies.contains_key(selector))
+        {
             remove_policy(socket, *selector)?;
         }
-        for sa_id in unused {
+        for sa_id in unused_sas {
             remove_association(socket, sa_id)?;
         }
     }
@@ -253,15 +265,15 @@ pub(crate) fn reconcile_ipsec_state(
 /// kernel identifies them by destination and SPI alone, and the rest.
 fn outdated_associations(current: &IpsecState, desired: &IpsecState) -> (Vec<SaId>, Vec<SaId>) {
     let desired_keys: BTreeSet<_> = desired.associations.keys().map(|sa_id| (sa_id.to, sa_id.spi)).collect();
-    let outdated = current.associations.keys().copied().filter(|sa_id| !desired.associations.contains_key(sa_id));
-    outdated.partition(|sa_id| desired_keys.contains(&(sa_id.to, sa_id.spi)))
+    let outdated_sas = current.associations.keys().copied().filter(|sa_id| !desired.associations.contains_key(sa_id));
+    outdated_sas.partition(|sa_id| desired_keys.contains(&(sa_id.to, sa_id.spi)))
 }
 
 /// The desired IPsec state for a node's keys: its associations with peers, and its policies. Peers know the node as
-/// `node_address`; locally its packets have the address `local`.
+/// `node_address`; locally its packets have the address `local_address`.
 pub(crate) fn desired_ipsec_state(
     node_address: Ipv4Addr,
-    local: Ipv4Addr,
+    local_address: Ipv4Addr,
     port: u16,
     peers: Option<&[EncryptedPeer]>,
 ) -> IpsecState {
@@ -273,21 +285,25 @@ pub(crate) fn desired_ipsec_state(
         policies: [(any_selector, None)].into(),
     };
     for peer in peers.unwrap_or_default() {
-        let outbound =
-            SaId { from: local, to: peer.node, spi: security_parameter_index(node_address, peer.outgoing.number) };
-        state.associations.insert(outbound, peer.outgoing.seal);
-        state.policies.insert(IpsecSelector { from: local, to: peer.node, port }, Some(outbound.spi));
+        let outbound_sa = SaId {
+            from: local_address,
+            to: peer.node,
+            spi: security_parameter_index(node_address, peer.outgoing.number),
+        };
+        state.associations.insert(outbound_sa, peer.outgoing.seal);
+        state.policies.insert(IpsecSelector { from: local_address, to: peer.node, port }, Some(outbound_sa.spi));
         for key in &peer.incoming {
-            let inbound = SaId { from: peer.node, to: local, spi: security_parameter_index(peer.node, key.number) };
-            state.associations.insert(inbound, key.seal);
+            let inbound_sa =
+                SaId { from: peer.node, to: local_address, spi: security_parameter_index(peer.node, key.number) };
+            state.associations.insert(inbound_sa, key.seal);
         }
     }
     state
 }
 
 /// Security parameter index (RFC 4303, section 2.1): identifies the sender and which of the last eight keys it uses.
-fn security_parameter_index(from: Ipv4Addr, number: u32) -> u32 {
-    0x8000_0000 | (number & 7) << 28 | u32::from(from) & 0x0fff_ffff
+fn security_parameter_index(sender_ip: Ipv4Addr, key_number: u32) -> u32 {
+    0x8000_0000 | (key_number & 7) << 28 | u32::from(sender_ip) & 0x0fff_ffff
 }
 
 #[cfg(test)]

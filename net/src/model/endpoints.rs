@@ -29,20 +29,20 @@ impl Endpoints {
     pub fn insert(&mut self, endpoint: impl Into<Arc<OverlayEndpoint>>) {
         let endpoint = endpoint.into();
         let new_key = service_key(&endpoint);
-        if let Some(old) = self.all.insert(endpoint) {
-            self.members.remove(&service_key(&old));
+        if let Some(replaced_endpoint) = self.all.insert(endpoint) {
+            self.members.remove(&service_key(&replaced_endpoint));
         }
         self.members.insert(new_key);
     }
 
     /// Removes the endpoint with this network and address.
     pub fn remove(&mut self, key: &EndpointKey) -> Option<Arc<OverlayEndpoint>> {
-        self.all.remove(key).inspect(|old| _ = self.members.remove(&service_key(old)))
+        self.all.remove(key).inspect(|removed_endpoint| _ = self.members.remove(&service_key(old)))
     }
 
     /// Keeps only the endpoints that match the predicate.
-    pub fn retain(&mut self, mut stays: impl FnMut(&OverlayEndpoint) -> bool) {
-        for endpoint in self.all.clone().iter().filter(|endpoint| !stays(endpoint)) {
+    pub fn retain(&mut self, mut should_keep: impl FnMut(&OverlayEndpoint) -> bool) {
+        for endpoint in self.all.clone().iter().filter(|endpoint| !should_keep(endpoint)) {
             self.remove(&endpoint.key());
         }
     }
@@ -85,8 +85,8 @@ impl PartialEq for Endpoints {
 impl Eq for Endpoints {}
 
 impl From<KeyedSet<OverlayEndpoint>> for Endpoints {
-    fn from(all: KeyedSet<OverlayEndpoint>) -> Self {
-        Self { members: all.iter().map(|endpoint| service_key(endpoint)).collect(), all }
+    fn from(endpoints: KeyedSet<OverlayEndpoint>) -> Self {
+        Self { members: endpoints.iter().map(|endpoint| service_key(endpoint)).collect(), all: endpoints }
     }
 }
 

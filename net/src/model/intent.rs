@@ -261,10 +261,10 @@ impl OverlayEndpoint {
 
     /// Validates the endpoint against its network.
     pub(crate) fn validate(&self, network: Option<&OverlayIntent>) -> Result<()> {
-        let invalid_endpoint = |reason| invalid_intent_error(&format!("endpoint {}", self.address), reason);
+        let endpoint_error = |reason| invalid_intent_error(&format!("endpoint {}", self.address), reason);
         match network.map(|network| network.subnet_containing(self.address)) {
-            None => invalid_endpoint("its network is not listed"),
-            Some(None) => invalid_endpoint("it is outside of its network's subnet"),
+            None => endpoint_error("its network is not listed"),
+            Some(None) => endpoint_error("it is outside of its network's subnet"),
             Some(Some(_)) => Ok(()),
         }
     }
@@ -406,7 +406,7 @@ pub struct NodeIntent {
     /// are processed.
     #[serde(default)]
     pub endpoints: Endpoints,
-    /// Services on these overlays; processed incrementally like `endpoints`.
+    /// The services on this node's overlays; processed incrementally like `endpoints`.
     #[serde(default)]
     pub services: Services,
     /// The other nodes on encrypted overlays. `None` while the keys are unknown: those in the kernel are kept. **Never
@@ -434,14 +434,18 @@ impl NodeIntent {
     /// Drops the endpoints and services of networks that are not listed. `baseline` is assumed to have no such orphans.
     pub(crate) fn without_orphaned_members(&self, baseline: Option<&Self>) -> Self {
         let network_ids: BTreeSet<&NetworkId> = self.networks.iter().map(|network| &network.id).collect();
-        let (baseline, mut pruned) = (self.validated_baseline(baseline), self.clone());
-        for orphan in self.endpoints.new_since(&baseline.endpoints).filter(|it| !network_ids.contains(&it.network)) {
-            pruned.endpoints.remove(&orphan.key());
+        let (baseline, mut pruned_intent) = (self.validated_baseline(baseline), self.clone());
+        for orphan in
+            self.endpoints.new_since(&baseline.endpoints).filter(|member| !network_ids.contains(&member.network))
+        {
+            pruned_intent.endpoints.remove(&orphan.key());
         }
-        for orphan in self.services.new_since(&baseline.services).filter(|it| !network_ids.contains(&it.network)) {
-            pruned.services.remove(&orphan.key());
+        for orphan in
+            self.services.new_since(&baseline.services).filter(|member| !network_ids.contains(&member.network))
+        {
+            pruned_intent.services.remove(&orphan.key());
         }
-        pruned
+        pruned_intent
     }
 
     /// The desired state whose endpoints and services need no further validation. This is `baseline` if it has the same networks, and
@@ -474,16 +478,18 @@ impl NodeIntent {
         self.services.get(&(network.clone(), id.clone()))
     }
 
-    /// The endpoints that may have connections and are gone in `after`, or no longer take new ones.
+    /// The endpoints that may have connections and are gone in `new_intent`, or no longer take new ones.
     pub(crate) fn endpoints_that_stop_serving<'a>(
         &'a self,
-        after: &'a Self,
+        new_intent: &'a Self,
     ) -> impl Iterator<Item = &'a OverlayEndpoint> {
-        after.endpoints.diff_against(&self.endpoints).filter_map(|(previous, current)| {
-            let previous = previous.filter(|previous| previous.is_reachable())?;
-            current
-                .is_none_or(|current| !current.is_reachable() || previous.serving && !current.serving)
-                .then_some(previous.as_ref())
+        new_intent.endpoints.diff_against(&self.endpoints).filter_map(|(old_endpoint, new_endpoint)| {
+            let old_endpoint = old_endpoint.filter(|old_endpoint| old_endpoint.is_reachable())?;
+            new_endpoint
+                .is_none_or(|new_endpoint| {
+                    !new_endpoint.is_reachable() || old_endpoint.serving && !new_endpoint.serving
+                })
+                .then_some(old_endpoint.as_ref())
         })
     }
 
@@ -529,11 +535,11 @@ impl NodeIntent {
 }
 
 impl ServiceIntent {
-    /// Validates the service against its network; `is_taken` returns whether another service publishes a port.
+    /// Validates the service against its network; `is_port_taken` returns whether another service publishes a port.
     pub(crate) fn validate(
         &self,
         network: Option<&OverlayIntent>,
-        mut is_taken: impl FnMut(PortNumber) -> bool,
+        mut is_port_taken: impl FnMut(PortNumber) -> bool,
     ) -> Result<()> {
         let Some(network) = network else { return self.validation_error("its network is not listed") };
         if !self.ports.is_empty() && !network.ingress {
@@ -542,7 +548,7 @@ impl ServiceIntent {
         if self.vip.is_some_and(|vip| network.subnet_containing(vip).is_none()) {
             return self.validation_error("its virtual address is outside of its network's subnet");
         }
-        match self.ports.iter().find(|port| is_taken(port.protocol_and_port())) {
+        match self.ports.iter().find(|port| is_port_taken(port.protocol_and_port())) {
             Some(port) => {
                 self.validation_error(&format!("port {}/{} is published twice", port.published, port.protocol))
             }
@@ -558,8 +564,8 @@ impl ServiceIntent {
 impl OverlayIntent {
     /// The overlay's subnets, each with its gateway.
     pub(crate) fn subnets(&self) -> impl Iterator<Item = (Ipv4Net, Ipv4Addr)> {
-        let additional = self.more_subnets.iter().map(|gateway| (gateway.trunc(), gateway.addr()));
-        std::iter::once((self.subnet, self.gateway)).chain(additional)
+        let extra_subnets = self.more_subnets.iter().map(|gateway| (gateway.trunc(), gateway.addr()));
+        std::iter::once((self.subnet, self.gateway)).chain(extra_subnets)
     }
 
     /// The subnet that contains an address, with its gateway.
@@ -576,31 +582,32 @@ impl OverlayIntent {
     }
 
     fn validate(&self) -> Result<()> {
-        let subject = format!("network {}", self.name);
+        let error_subject = format!("network {}", self.name);
         if self.vni == 0 || self.vni >= 1 << 24 {
-            return invalid_intent_error(&subject, "its VXLAN identifier is not between 1 and 16777215");
+            return invalid_intent_error(&error_subject, "its VXLAN identifier is not between 1 and 16777215");
         }
         if self.ipv6_subnet.is_some_and(|subnet| subnet.prefix_len() > 96) {
             return invalid_intent_error(
-                &subject,
+                &error_subject,
                 "its IPv6 subnet has no room for the IPv4 addresses: it may have 96 bits at most",
             );
         }
         if !self.subnet.contains(&self.gateway) {
-            return invalid_intent_error(&subject, "its gateway is outside of its subnet");
+            return invalid_intent_error(&error_subject, "its gateway is outside of its subnet");
         }
         if self.lb_address.is_some_and(|address| self.subnet_containing(address).is_none()) {
-            return invalid_intent_error(&subject, "the load balancer's address is outside of its subnet");
+            return invalid_intent_error(&error_subject, "the load balancer's address is outside of its subnet");
         }
         if self.ingress && !self.more_subnets.is_empty() {
             // On the ingress network, the low bits of an address identify the load balancer through which a client arrived.
-            return invalid_intent_error(&subject, "the routing mesh's network has more than one subnet");
+            return invalid_intent_error(&error_subject, "the routing mesh's network has more than one subnet");
         }
         let subnets: Vec<Ipv4Net> = self.subnets().map(|(subnet, _)| subnet).collect();
-        let overlaps =
-            |(index, subnet): (usize, &Ipv4Net)| subnets[..index].iter().any(|it| ipam::subnets_overlap(it, subnet));
-        if subnets.iter().enumerate().any(overlaps) {
-            return invalid_intent_error(&subject, "two of its subnets overlap");
+        let overlaps_earlier = |(index, subnet): (usize, &Ipv4Net)| {
+            subnets[..index].iter().any(|earlier_subnet| ipam::subnets_overlap(earlier_subnet, subnet))
+        };
+        if subnets.iter().enumerate().any(overlaps_earlier) {
+            return invalid_intent_error(&error_subject, "two of its subnets overlap");
         }
         Ok(())
     }

@@ -33,19 +33,23 @@ impl Pool {
         self.block_prefix > net.prefix_len()
     }
 
-    /// The lowest block that overlaps none of `used`.
-    pub(crate) fn first_free_subnet(&self, used: &[Ipv4Net]) -> Option<Ipv4Net> {
-        let mut candidate = Ipv4Net::new(self.base.network(), self.block_prefix).ok()?;
+    /// The lowest block that overlaps none of `used_subnets`.
+    pub(crate) fn first_free_subnet(&self, used_subnets: &[Ipv4Net]) -> Option<Ipv4Net> {
+        let mut candidate_subnet = Ipv4Net::new(self.base.network(), self.block_prefix).ok()?;
         loop {
-            if !self.base.contains(&candidate) {
+            if !self.base.contains(&candidate_subnet) {
                 return None;
             }
             // Skipping past the overlapping network, not just to the next block, keeps this fast when a whole /8 is routed elsewhere.
-            let end = match used.iter().find(|other| subnets_overlap(&candidate, other)) {
-                None => return Some(candidate),
-                Some(other) => u32::from(candidate.broadcast()).max(u32::from(other.broadcast())),
+            let last_used_address = match used_subnets
+                .iter()
+                .find(|used_subnet| subnets_overlap(&candidate_subnet, used_subnet))
+            {
+                None => return Some(candidate_subnet),
+                Some(used_subnet) => u32::from(candidate_subnet.broadcast()).max(u32::from(used_subnet.broadcast())),
             };
-            candidate = Ipv4Net::new(Ipv4Addr::from(end.checked_add(1)?), self.block_prefix).ok()?.trunc();
+            candidate_subnet =
+                Ipv4Net::new(Ipv4Addr::from(last_used_address.checked_add(1)?), self.block_prefix).ok()?.trunc();
         }
     }
 }
@@ -56,7 +60,7 @@ pub(crate) fn default_pools() -> Vec<Pool> {
     let pool_192 = std::iter::once((Ipv4Addr::new(192, 168, 0, 0), 16, 20));
     pools_172
         .chain(pool_192)
-        .filter_map(|(base, prefix, block)| Pool::new(Ipv4Net::new(base, prefix).ok()?, block))
+        .filter_map(|(base, prefix, block_prefix)| Pool::new(Ipv4Net::new(base, prefix).ok()?, block_prefix))
         .collect()
 }
 
@@ -75,31 +79,32 @@ pub(crate) fn default_gateway(subnet: &Ipv4Net) -> Option<Ipv4Addr> {
     subnet.hosts().next()
 }
 
-/// The lowest free address of `range` (a part of `subnet`, or all of it) that is not in `used`.
+/// The lowest free address of `range` (a part of `subnet`, or all of it) that is not in `used_addresses`.
 pub(crate) fn lowest_free_address(
     subnet: &Ipv4Net,
     range: Option<&Ipv4Net>,
-    used: &BTreeSet<Ipv4Addr>,
+    used_addresses: &BTreeSet<Ipv4Addr>,
 ) -> Option<Ipv4Addr> {
     let range = range.unwrap_or(subnet);
     let number = |address: Ipv4Addr| u128::from(address.to_bits());
     let address = |number| u32::try_from(number).ok().map(Ipv4Addr::from_bits);
-    let used = used.range(range.network()..).map(|address| number(*address));
+    let used_addresses = used_addresses.range(range.network()..).map(|address| number(*address));
     let is_assignable = |candidate| address(candidate).is_some_and(|address| is_host_address(subnet, address));
-    lowest_unused_number(number(range.network())..=number(range.broadcast()), used, is_assignable).and_then(address)
+    lowest_unused_number(number(range.network())..=number(range.broadcast()), used_addresses, is_assignable)
+        .and_then(address)
 }
 
-/// The lowest acceptable number in `range` that is not in `used`, which must be sorted.
+/// The lowest acceptable number in `range` that is not in `used_numbers`, which must be sorted.
 pub(crate) fn lowest_unused_number(
     range: RangeInclusive<u128>,
-    used: impl Iterator<Item = u128>,
+    used_numbers: impl Iterator<Item = u128>,
     is_acceptable: impl Fn(u128) -> bool,
 ) -> Option<u128> {
     // Candidates and used numbers are both sorted, so a single merge pass is enough.
-    let mut used = used.peekable();
+    let mut used_numbers = used_numbers.peekable();
     let mut is_used = |candidate: u128| {
-        while used.next_if(|number| *number < candidate).is_some() {}
-        used.peek() == Some(&candidate)
+        while used_numbers.next_if(|number| *number < candidate).is_some() {}
+        used_numbers.peek() == Some(&candidate)
     };
     range.into_iter().find(|candidate| !is_used(*candidate) && is_acceptable(*candidate))
 }

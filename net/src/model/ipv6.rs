@@ -41,16 +41,16 @@ pub struct Ipv6Pool {
 }
 
 impl Ipv6Pool {
-    /// Fills in defaults and validates. `used` are the subnets in use; `site` seeds this host's unique local prefix.
+    /// Fills in defaults and validates. `used_subnets` are the subnets in use; `site_seed` seeds this host's unique local prefix.
     ///
     /// # Errors
     /// A message that describes the inconsistency.
-    pub(crate) fn with_defaults(&self, site: &str, used: &[Ipv6Net]) -> Result<Self, String> {
+    pub(crate) fn with_defaults(&self, site_seed: &str, used_subnets: &[Ipv6Net]) -> Result<Self, String> {
         let subnet = match self.subnet {
             Some(subnet) if !subnet.addr().is_unspecified() => subnet.trunc(),
             size => {
                 let length = size.map_or(SUBNET_PREFIX_LEN, |size| size.prefix_len());
-                first_free_subnet(unique_local_site_prefix(site), length, used)
+                first_free_subnet(unique_local_site_prefix(site_seed), length, used_subnets)
                     .ok_or_else(|| format!("no IPv6 subnet of size /{length} is free on this machine"))?
             }
         };
@@ -75,13 +75,17 @@ impl Ipv6Pool {
     }
 
     /// The lowest free address.
-    pub(crate) fn lowest_free_address(&self, used: &BTreeSet<Ipv6Addr>) -> Option<Ipv6Addr> {
+    pub(crate) fn lowest_free_address(&self, used_addresses: &BTreeSet<Ipv6Addr>) -> Option<Ipv6Addr> {
         let subnet = self.subnet?;
         let range = self.ip_range.unwrap_or(subnet);
-        let used = used.range(range.network()..).map(|address| address.to_bits());
+        let used_addresses = used_addresses.range(range.network()..).map(|address| address.to_bits());
         let is_assignable = |candidate| is_host_address(&subnet, Ipv6Addr::from_bits(candidate));
-        ipam::lowest_unused_number(range.network().to_bits()..=range.broadcast().to_bits(), used, is_assignable)
-            .map(Ipv6Addr::from_bits)
+        ipam::lowest_unused_number(
+            range.network().to_bits()..=range.broadcast().to_bits(),
+            used_addresses,
+            is_assignable,
+        )
+        .map(Ipv6Addr::from_bits)
     }
 }
 
@@ -104,8 +108,8 @@ pub(crate) fn embed_ipv4(subnet: Ipv6Net, address: Ipv4Addr) -> Ipv6Addr {
 
 /// The IPv4 address embedded in an overlay's IPv6 address.
 pub(crate) fn extract_ipv4(subnet: Ipv6Net, address: Ipv6Addr) -> Option<Ipv4Addr> {
-    let embedded = Ipv4Addr::from_bits(address.to_bits() as u32);
-    (embed_ipv4(subnet, embedded) == address).then_some(embedded)
+    let embedded_ipv4 = Ipv4Addr::from_bits(address.to_bits() as u32);
+    (embed_ipv4(subnet, embedded_ipv4) == address).then_some(embedded_ipv4)
 }
 
 /// Whether two networks have an address in common.
@@ -114,25 +118,26 @@ pub(crate) fn subnets_overlap(a: &Ipv6Net, b: &Ipv6Net) -> bool {
 }
 
 /// Derives a unique local prefix from 40 random bits given in hexadecimal (RFC 4193).
-fn unique_local_site_prefix(site: &str) -> Ipv6Net {
-    let random = site.get(..10).and_then(|digits| u128::from_str_radix(digits, 16).ok()).unwrap_or_default();
-    Ipv6Net::new_assert(Ipv6Addr::from_bits(0xfd << 120 | random << 80), SITE_PREFIX_LEN)
+fn unique_local_site_prefix(site_seed: &str) -> Ipv6Net {
+    let random_bits = site_seed.get(..10).and_then(|digits| u128::from_str_radix(digits, 16).ok()).unwrap_or_default();
+    Ipv6Net::new_assert(Ipv6Addr::from_bits(0xfd << 120 | random_bits << 80), SITE_PREFIX_LEN)
 }
 
 /// A random unique local subnet (RFC 4193).
 #[must_use]
 pub fn unique_local_subnet() -> Ipv6Net {
-    let random = random_id();
-    let subnet = random.get(10..14).and_then(|digits| u128::from_str_radix(digits, 16).ok()).unwrap_or_default();
-    let site = unique_local_site_prefix(&random).network().to_bits();
-    Ipv6Net::new_assert(Ipv6Addr::from_bits(site | subnet << 64), SUBNET_PREFIX_LEN)
+    let random_hex = random_id();
+    let subnet_id = random_hex.get(10..14).and_then(|digits| u128::from_str_radix(digits, 16).ok()).unwrap_or_default();
+    let site_bits = unique_local_site_prefix(&random_hex).network().to_bits();
+    Ipv6Net::new_assert(Ipv6Addr::from_bits(site_bits | subnet_id << 64), SUBNET_PREFIX_LEN)
 }
 
-/// The first free subnet of `site` with this prefix length. A subnet smaller than a /64 is placed at the start of a free /64, which bounds
+/// The first free subnet of `site_prefix` with this prefix length. A subnet smaller than a /64 is placed at the start of a free /64, which bounds
 /// the search.
-fn first_free_subnet(site: Ipv6Net, prefix_len: u8, used: &[Ipv6Net]) -> Option<Ipv6Net> {
-    let mut blocks = site.subnets(prefix_len.min(SUBNET_PREFIX_LEN)).ok()?;
-    let free_block = blocks.find(|block| !used.iter().any(|other| subnets_overlap(block, other)))?;
+fn first_free_subnet(site_prefix: Ipv6Net, prefix_len: u8, used_subnets: &[Ipv6Net]) -> Option<Ipv6Net> {
+    let mut blocks = site_prefix.subnets(prefix_len.min(SUBNET_PREFIX_LEN)).ok()?;
+    let free_block =
+        blocks.find(|block| !used_subnets.iter().any(|used_subnet| subnets_overlap(block, used_subnet)))?;
     Ipv6Net::new(free_block.network(), prefix_len).ok()
 }
 

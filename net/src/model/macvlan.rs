@@ -118,10 +118,10 @@ impl Parent {
         }
         let requested_mode = options.get(mode_option).map_or(modes[0].0, String::as_str);
         match modes.iter().find(|(mode, _)| *mode == requested_mode) {
-            Some((_, sharing)) => Ok(Some(Self { link: link.clone(), sharing: *sharing })),
+            Some((_, sharing_mode)) => Ok(Some(Self { link: link.clone(), sharing: *sharing_mode })),
             None => {
-                let supported: Vec<&str> = modes.iter().map(|(mode, _)| *mode).collect();
-                Err(format!("option {mode_option}={requested_mode} must be one of {}", supported.join(", ")))
+                let supported_modes: Vec<&str> = modes.iter().map(|(mode, _)| *mode).collect();
+                Err(format!("option {mode_option}={requested_mode} must be one of {}", supported_modes.join(", ")))
             }
         }
     }

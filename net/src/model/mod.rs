@@ -156,16 +156,19 @@ pub(crate) struct IpsecState {
 
 impl IpsecState {
     /// Whether the IPsec state observed in the kernel satisfies this desired state.
-    pub(crate) fn is_met_by(&self, observed: &Self) -> bool {
-        let has_associations = self.associations.iter().all(|(sa_id, key)| observed.has_association(*sa_id, key));
-        let has_policies = self.policies.iter().all(|(selector, spi)| observed.policies.get(selector) == Some(spi));
-        let lengths = |state: &Self| (state.associations.len(), state.policies.len());
-        has_associations && has_policies && (!self.complete || lengths(self) == lengths(observed))
+    pub(crate) fn is_met_by(&self, observed_state: &Self) -> bool {
+        let has_associations = self.associations.iter().all(|(sa_id, key)| observed_state.has_association(*sa_id, key));
+        let has_policies =
+            self.policies.iter().all(|(selector, spi)| observed_state.policies.get(selector) == Some(spi));
+        let entry_counts = |state: &Self| (state.associations.len(), state.policies.len());
+        has_associations && has_policies && (!self.complete || entry_counts(self) == entry_counts(observed_state))
     }
 
     /// Whether there is an association with this key. An all-zero key also matches, because a kernel in lockdown mode hides keys.
     pub(crate) fn has_association(&self, sa_id: SaId, key: &Seal) -> bool {
-        self.associations.get(&sa_id).is_some_and(|installed| installed == key || *installed == Seal::default())
+        self.associations
+            .get(&sa_id)
+            .is_some_and(|installed_key| installed_key == key || *installed_key == Seal::default())
     }
 }
 

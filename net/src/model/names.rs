@@ -88,9 +88,9 @@ impl Digest {
     pub(crate) fn mixed_hash(value: &impl Hash) -> u64 {
         let mut digest = Self::default();
         value.hash(&mut digest);
-        let mixed = (digest.0 ^ (digest.0 >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        mixed ^ (mixed >> 31)
+        let mixed_bits = (digest.0 ^ (digest.0 >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+        let mixed_bits = (mixed_bits ^ (mixed_bits >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+        mixed_bits ^ (mixed_bits >> 31)
     }
 }
 
@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn name_digest_depends_on_part_boundaries() {
+    fn link_name_hash_differs_when_the_same_text_is_split_into_different_parts() {
         assert_ne!(digest_parts(&["ab", "c"]), digest_parts(&["a", "bc"]));
         assert_ne!(outer_veth_name("a", "b"), outer_veth_name("a", "c"));
     }

@@ -153,7 +153,7 @@ impl NetworkDefinition {
 }
 
 pub(crate) fn is_predefined(name: &str) -> bool {
-    PREDEFINED.iter().any(|(predefined, _)| *predefined == name)
+    PREDEFINED.iter().any(|(predefined_name, _)| *predefined_name == name)
 }
 
 pub(crate) const PREDEFINED: [(&str, NetworkDriver); 3] =

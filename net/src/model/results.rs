@@ -130,9 +130,9 @@ pub struct BoundPort {
 impl BoundPort {
     /// Whether the request explicitly named 0.0.0.0 for this port. If so, IPv6 clients are not proxied to it.
     #[must_use]
-    pub fn is_ipv4_only(&self, requested: &[PortMapping]) -> bool {
+    pub fn is_ipv4_only(&self, requested_ports: &[PortMapping]) -> bool {
         self.host_ip.is_ipv4()
-            && requested.iter().any(|port| {
+            && requested_ports.iter().any(|port| {
                 (port.host_ip, port.container_port, port.protocol)
                     == (Some(self.host_ip), self.container_port, self.protocol)
                     && port.host_port.is_none_or(|number| number == self.host_port)
@@ -160,7 +160,7 @@ pub struct NodeReport {
     pub messages: usize,
     /// Routing mesh ports that are forwarded to a local container instead.
     pub displaced: Vec<DisplacedPort>,
-    /// The parts that failed to apply. All others succeeded; the next apply retries these.
+    /// The parts of the node's data plane that failed to apply. All others succeeded; the next apply retries the failed ones.
     pub failures: Vec<NodeFailure>,
     /// Why some services and endpoints were not set up on their overlays. All others were.
     pub left_out: Vec<(NetworkId, Error)>,

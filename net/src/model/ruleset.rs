@@ -33,7 +33,7 @@ pub(crate) struct Chain {
 /// The hook, type and priority of a base chain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) struct Base {
-    /// "filter", "nat" or "route".
+    /// The nftables chain type: "filter", "nat" or "route".
     pub(crate) kind: &'static str,
     pub(crate) hook: Hook,
     pub(crate) priority: i32,
@@ -90,7 +90,7 @@ pub(crate) struct Map {
     pub(crate) elements: Vec<(Vec<u8>, Value)>,
 }
 
-/// The value of an element.
+/// The value of an element in an nftables map.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) enum Value {
     None,
@@ -223,8 +223,14 @@ impl Expression {
 
 impl Chain {
     /// A chain on a hook.
-    pub(crate) fn base_chain(name: &str, kind: &'static str, hook: Hook, priority: i32, rules: Vec<Rule>) -> Self {
-        Self { name: name.to_owned(), base: Some(Base { kind, hook, priority }), rules }
+    pub(crate) fn base_chain(
+        name: &str,
+        chain_type: &'static str,
+        hook: Hook,
+        priority: i32,
+        rules: Vec<Rule>,
+    ) -> Self {
+        Self { name: name.to_owned(), base: Some(Base { kind: chain_type, hook, priority }), rules }
     }
 
     /// A chain that others jump to.
@@ -263,13 +269,13 @@ impl Ruleset {
     pub(crate) fn digest(&self) -> u64 {
         let map_digest =
             |map: &Map| digest_term(&(&map.name, &map.key, map.data, map.is_anonymous().then_some(&map.elements)));
-        let terms = self.chains.iter().map(digest_term).chain(self.maps.iter().map(map_digest));
-        terms.fold(digest_term(&self.layer), u64::wrapping_add)
+        let digest_terms = self.chains.iter().map(digest_term).chain(self.maps.iter().map(map_digest));
+        digest_terms.fold(digest_term(&self.layer), u64::wrapping_add)
     }
 
-    /// The table's new digest when this replaces `before` in a table with the digest `table_digest`.
-    pub(crate) fn digest_after_replacing(&self, table_digest: u64, before: &Self) -> u64 {
-        table_digest.wrapping_sub(before.digest()).wrapping_add(self.digest())
+    /// The table's new digest when this ruleset replaces `old_ruleset` in a table with the digest `table_digest`.
+    pub(crate) fn digest_after_replacing(&self, table_digest: u64, old_ruleset: &Self) -> u64 {
+        table_digest.wrapping_sub(old_ruleset.digest()).wrapping_add(self.digest())
     }
 
     /// Whether the two rulesets differ only in map elements and in the chains that those elements jump to.
@@ -301,11 +307,11 @@ impl Ruleset {
 
     /// The ruleset without idle timeouts, for kernels that do not support them.
     pub(crate) fn without_idle_timeouts(&self) -> Self {
-        let mut other = self.clone();
-        for chain in &mut other.chains {
+        let mut stripped_ruleset = self.clone();
+        for chain in &mut stripped_ruleset.chains {
             chain.rules.retain(|rule| !rule.iter().any(|expression| expression.idle_timeout().is_some()));
         }
-        other
+        stripped_ruleset
     }
 
     /// The ruleset with each IPv6 address-and-port map split in two. RHEL 8 kernels reject values longer than 16 bytes
@@ -336,7 +342,7 @@ pub(crate) fn element_digest(map: &str, key: &[u8], value: &[u8]) -> u64 {
     digest_term(&(map, key, value))
 }
 
-/// A term of a summed digest, mixed so that changes do not cancel out.
+/// Hashes one part of a table. The table's digest is the sum of these hashes, which are mixed so that changes do not cancel out.
 fn digest_term(value: &impl Hash) -> u64 {
     names::Digest::mixed_hash(value)
 }
@@ -374,7 +380,7 @@ pub(crate) fn pad_to_word(value: &[u8]) -> Vec<u8> {
     octets
 }
 
-/// The key `protocol . port`.
+/// Encodes the concatenated nftables map key `protocol . port`.
 pub(crate) fn port_key(protocol: PortProtocol, port: u16) -> Vec<u8> {
     [pad_to_word(&[protocol.number()]), pad_to_word(&port.to_be_bytes())].concat()
 }
@@ -395,7 +401,7 @@ pub(crate) fn octets(address: IpAddr) -> Vec<u8> {
     }
 }
 
-/// The value `address . port`.
+/// Encodes the concatenated nftables map value `address . port`.
 pub(crate) fn address_and_port(address: impl Into<IpAddr>, port: u16) -> Value {
     Value::Octets([octets(address.into()), pad_to_word(&port.to_be_bytes())].concat())
 }
@@ -518,8 +524,8 @@ pub(crate) fn load_destination(family: Family) -> Expression {
     load_address(family, DESTINATION_OFFSET, IPV6_DESTINATION_OFFSET)
 }
 
-fn load_address(family: Family, ipv4: u32, ipv6: u32) -> Expression {
-    let offset = if family == Family::Ipv4 { ipv4 } else { ipv6 };
+fn load_address(family: Family, ipv4_offset: u32, ipv6_offset: u32) -> Expression {
+    let offset = if family == Family::Ipv4 { ipv4_offset } else { ipv6_offset };
     Expression::Payload { base: NETWORK_HEADER, offset, length: 4 * address_word_count(family), register: 0 }
 }
 
@@ -563,11 +569,11 @@ pub(crate) const SOURCE_PORT: u32 = 0;
 pub(crate) const DESTINATION_PORT: u32 = 2;
 
 /// `th sport FROM th sport set TO`, or the same with `dport`. Stateless: only this packet is rewritten.
-pub(crate) fn replace_port(offset: u32, from: u16, to: u16) -> Rule {
+pub(crate) fn replace_port(offset: u32, old_port: u16, new_port: u16) -> Rule {
     vec![
         Expression::Payload { base: TRANSPORT_HEADER, offset, length: 2, register: 0 },
-        Expression::Compare { equal: true, value: from.to_be_bytes().to_vec() },
-        Expression::Immediate { register: 0, value: to.to_be_bytes().to_vec() },
+        Expression::Compare { equal: true, value: old_port.to_be_bytes().to_vec() },
+        Expression::Immediate { register: 0, value: new_port.to_be_bytes().to_vec() },
         Expression::SetPort { offset },
     ]
 }

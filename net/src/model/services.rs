@@ -28,12 +28,12 @@ impl Services {
     pub fn insert(&mut self, service: impl Into<Arc<ServiceIntent>>) -> Option<Arc<ServiceIntent>> {
         let service: Arc<ServiceIntent> = service.into();
         self.update_port_and_name_counts(&service, 1);
-        self.all.insert(service).inspect(|old| self.update_port_and_name_counts(old, -1))
+        self.all.insert(service).inspect(|old_service| self.update_port_and_name_counts(old_service, -1))
     }
 
     /// Removes a service from a network.
     pub fn remove(&mut self, key: &ServiceKey) -> Option<Arc<ServiceIntent>> {
-        self.all.remove(key).inspect(|old| self.update_port_and_name_counts(old, -1))
+        self.all.remove(key).inspect(|old_service| self.update_port_and_name_counts(old_service, -1))
     }
 
     /// Keeps only the services that match the predicate.
@@ -46,7 +46,7 @@ impl Services {
         self.edit_and_recount(|services| services.change(matches, change));
     }
 
-    /// How often a port is published.
+    /// How many services publish this port.
     pub(crate) fn times_published(&self, number: PortNumber) -> usize {
         self.ports.get(&number).copied().unwrap_or(0)
     }
@@ -62,13 +62,13 @@ impl Services {
     }
 
     fn edit_and_recount(&mut self, edit: impl FnOnce(&mut KeyedSet<ServiceIntent>)) {
-        let (before, mut after) = (self.all.clone(), self.all.clone());
-        edit(&mut after);
-        for (old, new) in after.diff_against(&before) {
-            old.into_iter().for_each(|old| self.update_port_and_name_counts(old, -1));
-            new.into_iter().for_each(|new| self.update_port_and_name_counts(new, 1));
+        let (old_services, mut new_services) = (self.all.clone(), self.all.clone());
+        edit(&mut new_services);
+        for (old_service, new_service) in new_services.diff_against(&old_services) {
+            old_service.into_iter().for_each(|old_service| self.update_port_and_name_counts(old_service, -1));
+            new_service.into_iter().for_each(|new_service| self.update_port_and_name_counts(new_service, 1));
         }
-        self.all = after;
+        self.all = new_services;
     }
 
     fn update_port_and_name_counts(&mut self, service: &ServiceIntent, delta: isize) {
@@ -97,10 +97,10 @@ impl Deref for Services {
 }
 
 impl From<KeyedSet<ServiceIntent>> for Services {
-    fn from(all: KeyedSet<ServiceIntent>) -> Self {
-        let mut indexed = Self::default();
-        all.iter().for_each(|service| indexed.update_port_and_name_counts(service, 1));
-        Self { all, ..indexed }
+    fn from(services: KeyedSet<ServiceIntent>) -> Self {
+        let mut indexed_services = Self::default();
+        services.iter().for_each(|service| indexed_services.update_port_and_name_counts(service, 1));
+        Self { all: services, ..indexed_services }
     }
 }
 

@@ -52,9 +52,10 @@ impl Net {
                 Err(error)
             }
             (Err(_), Some((node, network))) => {
-                let count = node.intent.networks.iter().filter(|other| other.id.as_str().starts_with(name)).count();
-                if count > 1 && network.name != name && network.id.as_str() != name {
-                    return Err(Error::NetworkAmbiguous { prefix: name.to_owned(), count });
+                let prefix_matches =
+                    node.intent.networks.iter().filter(|other| other.id.as_str().starts_with(name)).count();
+                if prefix_matches > 1 && network.name != name && network.id.as_str() != name {
+                    return Err(Error::NetworkAmbiguous { prefix: name.to_owned(), count: prefix_matches });
                 }
                 Ok(overlay_network_view(&state, node, network))
             }
@@ -246,15 +247,15 @@ fn describe_blocking_chain(blocking_chain: &BlockingChain) -> Option<Finding> {
 fn find_overlay<'a>(node: &'a NodeRecord, name: &str) -> Option<&'a OverlayIntent> {
     let networks = &node.intent.networks;
     let by_id = networks.iter().find(|network| network.id.as_str() == name);
-    let exact = by_id.or_else(|| networks.iter().find(|network| network.name == name));
-    exact.or_else(|| networks.iter().find(|network| !name.is_empty() && network.id.as_str().starts_with(name)))
+    let exact_match = by_id.or_else(|| networks.iter().find(|network| network.name == name));
+    exact_match.or_else(|| networks.iter().find(|network| !name.is_empty() && network.id.as_str().starts_with(name)))
 }
 
 fn container_endpoints(state: &State, id: &NetworkId) -> Vec<EndpointView> {
-    let mut views = Vec::new();
+    let mut endpoint_views = Vec::new();
     for record in state.sandbox_records() {
         for endpoint in record.sandbox.endpoints.iter().filter(|endpoint| endpoint.network == *id) {
-            views.push(EndpointView {
+            endpoint_views.push(EndpointView {
                 sandbox: record.intent.id.to_string(),
                 name: record.intent.name.clone(),
                 mac: endpoint.mac,
@@ -263,7 +264,7 @@ fn container_endpoints(state: &State, id: &NetworkId) -> Vec<EndpointView> {
             });
         }
     }
-    views
+    endpoint_views
 }
 
 fn local_network_view(state: &State, definition: NetworkDefinition) -> NetworkView {
@@ -280,12 +281,14 @@ fn local_network_view(state: &State, definition: NetworkDefinition) -> NetworkVi
 
 fn overlay_network_view(state: &State, node: &NodeRecord, network: &OverlayIntent) -> NetworkView {
     let mut endpoints = container_endpoints(state, &network.id);
-    let sandbox = if network.ingress { "ingress-sbox".to_owned() } else { format!("lb-{}", network.name) };
+    let sandbox_name = if network.ingress { "ingress-sbox".to_owned() } else { format!("lb-{}", network.name) };
     let name = format!("{}-endpoint", network.name);
-    let balancer = node.overlay_network(&network.id).and_then(|network| network.lb_address);
-    let balancer = balancer.and_then(|address| Some((address, network.subnet_containing(address)?)));
-    endpoints
-        .extend(balancer.and_then(|(address, (subnet, _))| balancer_endpoint_view(&sandbox, &name, address, subnet)));
+    let balancer_address = node.overlay_network(&network.id).and_then(|network| network.lb_address);
+    let balancer_address = balancer_address.and_then(|address| Some((address, network.subnet_containing(address)?)));
+    endpoints.extend(
+        balancer_address
+            .and_then(|(address, (subnet, _))| balancer_endpoint_view(&sandbox_name, &name, address, subnet)),
+    );
     let (id, name) = (network.id.clone(), network.name.clone());
     NetworkView { id, name, definition: None, ingress: network.ingress, endpoints }
 }

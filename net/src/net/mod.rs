@@ -119,8 +119,8 @@ impl Net {
 
     /// Forces a load balancer backend regardless of kernel support; `None` selects the best available.
     #[must_use]
-    pub fn with_load_balancer(mut self, chosen: Option<Backend>) -> Self {
-        self.chosen_balancer = chosen;
+    pub fn with_load_balancer(mut self, backend: Option<Backend>) -> Self {
+        self.chosen_balancer = backend;
         self
     }
 
@@ -231,10 +231,10 @@ impl Net {
         }
         let namespace = self.paths.namespace_file(&names::sandbox_netns_name(&intent.id));
         // Create the namespace outside the lock: the kernel takes milliseconds, which would serialize concurrent container starts.
-        let is_new = netns::create(&namespace)?;
+        let namespace_created = netns::create(&namespace)?;
         let connect_result = self.connect_locked(intent, route_ports.to_vec());
         // Keep the namespace if the rollback restored an earlier connection.
-        if is_new
+        if namespace_created
             && connect_result.is_err()
             && matches!(self.sandbox(&intent.id), Ok(None))
             && let Err(cleanup_error) = netns::remove(&namespace)
@@ -248,8 +248,8 @@ impl Net {
     fn connect_locked(&self, intent: &SandboxIntent, route_ports: Vec<(u16, u16)>) -> Result<Sandbox> {
         let locks = self.paths.acquire_lock_queued(Queue::Joining)?;
         self.check_namespace_is_free(intent)?;
-        let previous: Option<SandboxRecord> = load(&self.paths.sandbox_file(&intent.id))?;
-        let was_alone = previous.as_ref().is_none_or(|record| record.alone);
+        let previous_record: Option<SandboxRecord> = load(&self.paths.sandbox_file(&intent.id))?;
+        let was_alone = previous_record.as_ref().is_none_or(|record| record.alone);
         let is_isolated = was_alone && intent.endpoints.is_empty() && intent.ports.is_empty();
         let mut state = match is_isolated {
             true => State { alone: is_isolated, ..State::default() },
@@ -257,11 +257,11 @@ impl Net {
         };
         state.sandboxes.remove(&intent.id);
         let mut intent = intent.clone();
-        intent.dns = intent.dns.or(previous.as_ref().and_then(|record| record.intent.dns));
-        let sandbox = resolve::resolve_sandbox(&state, &self.paths, &intent, previous.as_ref())?;
+        intent.dns = intent.dns.or(previous_record.as_ref().and_then(|record| record.intent.dns));
+        let sandbox = resolve::resolve_sandbox(&state, &self.paths, &intent, previous_record.as_ref())?;
         taken_subnets::check_new_bridges(&state, &sandbox)?;
-        let (sandbox, is_first_connect) = (Arc::new(sandbox), previous.is_none());
-        let dns_redirect = previous.as_ref().map(|record| record.dns_redirect).unwrap_or_default();
+        let (sandbox, is_first_connect) = (Arc::new(sandbox), previous_record.is_none());
+        let dns_redirect = previous_record.as_ref().map(|record| record.dns_redirect).unwrap_or_default();
         let record = SandboxRecord {
             version: state::VERSION,
             intent,
@@ -285,19 +285,19 @@ impl Net {
             .filter(|container_rules| try_patch_shared_rules(&mut linux, &container_rules.ops_to_add_container()))
         {
             Some(_) => SharedRules::Amended,
-            None => self.expected_shared_rules(&state, previous.as_ref(), &record),
+            None => self.expected_shared_rules(&state, previous_record.as_ref(), &record),
         };
         state.sandboxes.insert(id.clone(), Arc::clone(&record));
-        match self.apply_sandbox(&state, &record, previous.as_ref(), &shared_rules, &mut linux) {
+        match self.apply_sandbox(&state, &record, previous_record.as_ref(), &shared_rules, &mut linux) {
             Ok(()) => {
-                self.write_local_dns_records(&state, previous.iter().chain([&*record]))?;
+                self.write_local_dns_records(&state, previous_record.iter().chain([&*record]))?;
                 drop(locks);
                 firewalld::trust_bridges(&plan::bridges_in_use(&state));
                 Ok(Sandbox::clone(&record.sandbox))
             }
             Err(failure) => {
                 state.sandboxes.remove(&id);
-                if let Err(rollback_error) = self.roll_back_connect(state, &record, previous) {
+                if let Err(rollback_error) = self.roll_back_connect(state, &record, previous_record) {
                     tracing::warn!(sandbox = %id, left = %rollback_error, "cannot roll back a failed network connect");
                 }
                 Err(failure)
@@ -310,20 +310,20 @@ impl Net {
         &self,
         mut state: State,
         record: &SandboxRecord,
-        previous: Option<SandboxRecord>,
+        previous_record: Option<SandboxRecord>,
     ) -> Result<()> {
         let (unknown_rules, mut linux) = (SharedRules::Known(Plan::default()), Linux::new(&self.paths));
-        let Some(previous) = previous else {
+        let Some(previous_record) = previous_record else {
             self.tear_down_sandbox(&state, record, &unknown_rules, &mut linux)?;
             return self.write_local_dns_records(&state, std::iter::once(record));
         };
         // Clear `first` and keep the failed change's `alone` flag. If this process is killed, a later disconnect must look for what that
         // change created outside the container's namespace.
-        let previous = SandboxRecord { alone: record.alone, first: false, ..previous };
-        let id = previous.intent.id.clone();
-        files::store_volatile(&self.paths.sandbox_file(&id), &previous)?;
-        state.sandboxes.insert(id, Arc::new(previous.clone()));
-        self.apply_sandbox(&state, &previous, Some(record), &unknown_rules, &mut linux)
+        let previous_record = SandboxRecord { alone: record.alone, first: false, ..previous_record };
+        let id = previous_record.intent.id.clone();
+        files::store_volatile(&self.paths.sandbox_file(&id), &previous_record)?;
+        state.sandboxes.insert(id, Arc::new(previous_record.clone()));
+        self.apply_sandbox(&state, &previous_record, Some(record), &unknown_rules, &mut linux)
     }
 
     /// Disconnects a container from its networks. Succeeds if it is not connected.
@@ -348,14 +348,14 @@ impl Net {
 
     fn disconnect_in_current_netns(&self, id: &SandboxId, record_path: &Path) -> Result<()> {
         let _locks = self.paths.acquire_lock_queued(Queue::Leaving)?;
-        let stored = match load::<SandboxRecord>(record_path)? {
-            Some(stored) if stored.alone => return self.tear_down_isolated_sandbox(id),
-            Some(stored) => Arc::new(stored),
+        let stored_record = match load::<SandboxRecord>(record_path)? {
+            Some(stored_record) if stored_record.alone => return self.tear_down_isolated_sandbox(id),
+            Some(stored_record) => Arc::new(stored_record),
             // A connect that was killed early may have left a namespace and a partial record.
             None if self.find_namespace_collision(id)?.is_none() => return self.tear_down_isolated_sandbox(id),
             None => return Ok(remove_replaced(record_path)?),
         };
-        let node_summary = self.node_summary_if_not_serving(&stored);
+        let node_summary = self.node_summary_if_not_serving(&stored_record);
         let has_summary_only = node_summary.is_some();
         let node = if has_summary_only { node_summary } else { self.load_node_record()? };
         let (base_state, mut linux) = (State { node, ..self.load_state_with_records(&[])? }, Linux::new(&self.paths));
@@ -368,25 +368,27 @@ impl Net {
             Ok(state)
         };
         // Patch the shared rules only in a swarm. Outside of one, there is no agent that reconciles everything.
-        let container_rules =
-            base_state.node.as_ref().and_then(|_| ContainerRules::for_container(&base_state, &stored, other_records));
+        let container_rules = base_state
+            .node
+            .as_ref()
+            .and_then(|_| ContainerRules::for_container(&base_state, &stored_record, other_records));
         if container_rules.is_some_and(|container_rules| {
             try_patch_shared_rules(&mut linux, &container_rules.ops_to_remove_container())
         }) {
-            self.tear_down_sandbox(&base_state, &stored, &SharedRules::Amended, &mut linux)?;
-            if !self.may_have_dns_records(&base_state, &stored) {
+            self.tear_down_sandbox(&base_state, &stored_record, &SharedRules::Amended, &mut linux)?;
+            if !self.may_have_dns_records(&base_state, &stored_record) {
                 return Ok(());
             }
-            return self.write_local_dns_records(&load_full_state()?, std::iter::once(&*stored));
+            return self.write_local_dns_records(&load_full_state()?, std::iter::once(&*stored_record));
         }
         let state = load_full_state()?;
         self.tear_down_sandbox(
             &state,
-            &stored,
-            &self.expected_shared_rules(&state, Some(&stored), &stored),
+            &stored_record,
+            &self.expected_shared_rules(&state, Some(&stored_record), &stored_record),
             &mut linux,
         )?;
-        self.write_local_dns_records(&state, std::iter::once(&*stored))
+        self.write_local_dns_records(&state, std::iter::once(&*stored_record))
     }
 
     /// The connected sandbox of a container.
@@ -403,16 +405,16 @@ impl Net {
     /// # Errors
     /// When a sandbox's state file cannot be read.
     pub fn sandboxes(&self) -> Result<Vec<Arc<Sandbox>>> {
-        let read = || -> Result<Vec<Arc<Sandbox>>> {
+        let read_sandboxes = || -> Result<Vec<Arc<Sandbox>>> {
             Ok(self.sandbox_records()?.iter().map(|record| Arc::clone(&record.sandbox)).collect())
         };
         let cache_file = self.paths.sandbox_cache_file();
-        let is_first = self.listed.load_from_file(&cache_file);
-        let listed = self.listed.get(&self.paths.sandboxes_directory(), |_| read())?;
-        if is_first {
+        let is_first_load = self.listed.load_from_file(&cache_file);
+        let listed_sandboxes = self.listed.get(&self.paths.sandboxes_directory(), |_| read_sandboxes())?;
+        if is_first_load {
             self.listed.save_to_file(&cache_file);
         }
-        Ok(listed.to_vec())
+        Ok(listed_sandboxes.to_vec())
     }
 
     /// The connected sandboxes whose namespace was unmounted externally.
@@ -431,9 +433,10 @@ impl Net {
     }
 
     fn read_sandbox_records(&self) -> Result<Vec<Arc<SandboxRecord>>> {
-        let read = |path: &Path| load(path).map_err(|error| Some(Error::from(error)))?.ok_or(None);
+        let read_record = |path: &Path| load(path).map_err(|error| Some(Error::from(error)))?.ok_or(None);
         let mut records = Vec::new();
-        for record in self.records.get_each(&self.paths.sandboxes_directory(), &self.sandbox_record_file_names()?, read)
+        for record in
+            self.records.get_each(&self.paths.sandboxes_directory(), &self.sandbox_record_file_names()?, read_record)
         {
             match record {
                 Ok(record) => records.push(record),
@@ -468,24 +471,24 @@ impl Net {
     /// # Errors
     /// When something could not be removed; the rest is removed all the same.
     pub fn disconnect_dead_sandboxes(&self, is_live: impl Fn(&SandboxId) -> bool) -> Result<Vec<SandboxId>> {
-        let mut removed = Vec::new();
+        let mut removed_ids = Vec::new();
         let mut failure = None;
         for id in self.connected_sandbox_ids()?.iter().filter(|id| !is_live(id)) {
             match self.disconnect(id) {
-                Ok(()) => removed.push(id.clone()),
+                Ok(()) => removed_ids.push(id.clone()),
                 Err(error) => failure = failure.or(Some(error)),
             }
         }
-        failure.map_or(Ok(removed), Err)
+        failure.map_or(Ok(removed_ids), Err)
     }
 
     /// Rejects a namespace name collision between two IDs with the same first twelve characters.
     fn check_namespace_is_free(&self, intent: &SandboxIntent) -> Result<()> {
         match self.find_namespace_collision(&intent.id)? {
             None => Ok(()),
-            Some(other) => Err(Error::InvalidIntent {
+            Some(colliding_id) => Err(Error::InvalidIntent {
                 subject: format!("container {}", intent.name),
-                reason: format!("its id has the same prefix as that of container {other}"),
+                reason: format!("its id has the same prefix as that of container {colliding_id}"),
             }),
         }
     }
@@ -499,41 +502,44 @@ impl Net {
             .find(|other| other != id && names::sandbox_netns_name(other) == name))
     }
 
-    /// The shared nftables rules that the kernel is expected to have, given the container's previous configuration `before`. `state` does
+    /// The shared nftables rules that the kernel is expected to have, given the container's previous configuration `previous_record`. `state` does
     /// not include the container.
     fn expected_shared_rules(
         &self,
         state: &State,
-        before: Option<&SandboxRecord>,
+        previous_record: Option<&SandboxRecord>,
         record: &SandboxRecord,
     ) -> SharedRules {
-        let (mut state, mut expected) = (state.clone(), Plan::default());
-        state.sandboxes.extend(before.map(|before| (before.intent.id.clone(), Arc::new(before.clone()))));
-        for endpoint in before.into_iter().chain([record]).flat_map(|record| &record.sandbox.endpoints) {
-            expected.namespace_mut(&state.overlay_namespace(&endpoint.network));
+        let (mut state, mut expected_plan) = (state.clone(), Plan::default());
+        state.sandboxes.extend(
+            previous_record
+                .map(|previous_record| (previous_record.intent.id.clone(), Arc::new(previous_record.clone()))),
+        );
+        for endpoint in previous_record.into_iter().chain([record]).flat_map(|record| &record.sandbox.endpoints) {
+            expected_plan.namespace_mut(&state.overlay_namespace(&endpoint.network));
         }
-        self.plan_shared_firewall_rules(&state, &mut expected, &mut Scope::new());
-        SharedRules::Known(expected)
+        self.plan_shared_firewall_rules(&state, &mut expected_plan, &mut Scope::new());
+        SharedRules::Known(expected_plan)
     }
 
     /// Reads the kernel state within `scope`. Unless the shared nftables rules were already updated incrementally, also reads them and adds
-    /// them to `desired`.
+    /// them to `desired_plan`.
     fn observe_with_shared_rules(
         &self,
         state: &State,
-        shared: &SharedRules,
-        desired: &mut Plan,
+        shared_rules: &SharedRules,
+        desired_plan: &mut Plan,
         mut scope: Scope,
         linux: &mut Linux,
     ) -> Result<Plan> {
-        keep_shared_namespaces(&scope, desired);
-        let SharedRules::Known(expected) = shared else {
-            return observe::observe_kernel_state(linux, &scope, desired, Plan::default());
+        keep_shared_namespaces(&scope, desired_plan);
+        let SharedRules::Known(expected_plan) = shared_rules else {
+            return observe::observe_kernel_state(linux, &scope, desired_plan, Plan::default());
         };
-        self.plan_shared_firewall_rules(state, desired, &mut scope);
-        let mut observed = observe::observe_kernel_state(linux, &scope, desired, Plan::default())?;
-        observed.adopt_known_rulesets(expected);
-        Ok(observed)
+        self.plan_shared_firewall_rules(state, desired_plan, &mut scope);
+        let mut observed_state = observe::observe_kernel_state(linux, &scope, desired_plan, Plan::default())?;
+        observed_state.adopt_known_rulesets(expected_plan);
+        Ok(observed_state)
     }
 
     /// Sets up a sandbox according to its record.
@@ -541,44 +547,48 @@ impl Net {
         &self,
         state: &State,
         record: &SandboxRecord,
-        previous: Option<&SandboxRecord>,
-        shared: &SharedRules,
+        previous_record: Option<&SandboxRecord>,
+        shared_rules: &SharedRules,
         linux: &mut Linux,
     ) -> Result<()> {
-        let (mut desired, mut scope) = (Plan::default(), Scope::new());
-        if let Some(previous) = previous {
-            plan::add_sandbox_to_scope(state, previous, &mut scope);
+        let (mut desired_plan, mut scope) = (Plan::default(), Scope::new());
+        if let Some(previous_record) = previous_record {
+            plan::add_sandbox_to_scope(state, previous_record, &mut scope);
         }
-        plan::plan_sandbox(state, record, &mut desired, &mut scope)?;
-        if previous.is_none() {
-            plan::inherit_host_ip_forwarding(record, &mut desired);
+        plan::plan_sandbox(state, record, &mut desired_plan, &mut scope)?;
+        if previous_record.is_none() {
+            plan::inherit_host_ip_forwarding(record, &mut desired_plan);
             // A namespace is empty until its sandbox has a state file, so there is nothing to read from the kernel.
             scope.remove(&NetnsId::Named(names::sandbox_netns_name(&record.intent.id)));
         }
         let overlay_namespaces: Vec<NetnsId> =
-            desired.namespaces.keys().filter(|netns| is_overlay_namespace(netns)).cloned().collect();
-        let mut observed = self.observe_with_shared_rules(state, shared, &mut desired, scope, linux)?;
+            desired_plan.namespaces.keys().filter(|netns| is_overlay_namespace(netns)).cloned().collect();
+        let mut observed_state =
+            self.observe_with_shared_rules(state, shared_rules, &mut desired_plan, scope, linux)?;
         // A repeated request may follow one that was killed before it added the routes.
-        if let Some(previous) = previous.filter(|previous| previous.intent != record.intent) {
-            preserve_default_routes(previous, &mut observed, &desired);
+        if let Some(previous_record) = previous_record.filter(|previous_record| previous_record.intent != record.intent)
+        {
+            preserve_default_routes(previous_record, &mut observed_state, &desired_plan);
         }
-        if let Some(netns) = overlay_namespaces.iter().find(|netns| !observed.namespaces.contains_key(netns)) {
+        if let Some(netns) = overlay_namespaces.iter().find(|netns| !observed_state.namespaces.contains_key(netns)) {
             return Err(Error::OverlayNotHere { network: netns.to_string() });
         }
-        desired.namespaces.retain(|netns, _| !is_overlay_namespace(netns) || observed.namespaces.contains_key(netns));
-        apply::execute_until_error(linux, &diff::diff(&observed, &desired))?;
-        neighbours::announce_new_addresses(state, record, previous, linux);
-        if let Some(previous) = previous {
-            flush_conntrack_after_network_change(previous, record, linux);
+        desired_plan
+            .namespaces
+            .retain(|netns, _| !is_overlay_namespace(netns) || observed_state.namespaces.contains_key(netns));
+        apply::execute_until_error(linux, &diff::diff(&observed_state, &desired_plan))?;
+        neighbours::announce_new_addresses(state, record, previous_record, linux);
+        if let Some(previous_record) = previous_record {
+            flush_conntrack_after_network_change(previous_record, record, linux);
         }
-        if state.alone || matches!(shared, SharedRules::Amended) {
+        if state.alone || matches!(shared_rules, SharedRules::Amended) {
             return Ok(());
         }
         self.allow_bridge_forwarding(state, linux);
-        self.repair_after_connect(state, record, &observed, linux);
+        self.repair_after_connect(state, record, &observed_state, linux);
         self.save_fingerprint(state, linux);
         flush_untranslated_udp(&udp_host_ports([record]), linux);
-        if state.sandboxes.len() > 1 && is_host_firewall_missing(&observed) {
+        if state.sandboxes.len() > 1 && is_host_firewall_missing(&observed_state) {
             flush_udp_after_firewall_reset(state, linux);
         }
         Ok(())
@@ -598,26 +608,26 @@ impl Net {
         if state.alone {
             return self.tear_down_isolated_sandbox(&record.intent.id);
         }
-        let (mut desired, mut scope) = (Plan::default(), Scope::new());
+        let (mut desired_plan, mut scope) = (Plan::default(), Scope::new());
         plan::add_sandbox_to_scope(state, record, &mut scope);
-        let mut observed = self.observe_with_shared_rules(state, shared, &mut desired, scope, linux)?;
-        desired.namespaces.retain(|netns_id, _| observed.namespaces.contains_key(netns_id));
+        let mut observed_state = self.observe_with_shared_rules(state, shared, &mut desired_plan, scope, linux)?;
+        desired_plan.namespaces.retain(|netns_id, _| observed_state.namespaces.contains_key(netns_id));
         let sandbox_netns = NetnsId::Named(names::sandbox_netns_name(&record.intent.id));
         let mut ops = Vec::new();
         // The sandbox's routes and rules disappear with its namespace. Its addresses are removed now, because they may soon be reassigned
         // and only the new owner must respond.
-        if let Some(netns_state) = observed.namespaces.get_mut(&sandbox_netns) {
+        if let Some(netns_state) = observed_state.namespaces.get_mut(&sandbox_netns) {
             let NetnsState { addresses, links, .. } = std::mem::take(netns_state);
-            let values = [(ORPHAN_RETRIES.to_owned(), "1".to_owned())].into();
-            ops.push(Op::SetSysctls { netns: sandbox_netns.clone(), values });
-            let remove = |(link, address)| Op::RemoveAddress { netns: sandbox_netns.clone(), link, address };
-            ops.extend(addresses.into_iter().map(remove));
+            let sysctl_values = [(ORPHAN_RETRIES.to_owned(), "1".to_owned())].into();
+            ops.push(Op::SetSysctls { netns: sandbox_netns.clone(), values: sysctl_values });
+            let remove_address_op = |(link, address)| Op::RemoveAddress { netns: sandbox_netns.clone(), link, address };
+            ops.extend(addresses.into_iter().map(remove_address_op));
             // Only macvlan and ipvlan links are set down inside the namespace. The others are veth pairs, which are set down at their outer
             // end.
             let shared = links.into_iter().filter(|(_, link)| matches!(link.kind, LinkKind::Shared(_)));
             ops.extend(shared.map(|(link, _)| Op::RaiseLink { netns: sandbox_netns.clone(), link, up: false }));
         }
-        ops.extend(diff::diff(&observed, &desired).into_iter().map(|op| match op {
+        ops.extend(diff::diff(&observed_state, &desired_plan).into_iter().map(|op| match op {
             Op::RemoveLink { netns: netns_id, link } => Op::RaiseLink { netns: netns_id, link, up: false },
             other => other,
         }));
@@ -627,7 +637,7 @@ impl Net {
         if matches!(shared, SharedRules::Known(_)) {
             self.allow_bridge_forwarding(state, linux);
             self.save_fingerprint(state, linux);
-            if is_host_firewall_missing(&observed) {
+            if is_host_firewall_missing(&observed_state) {
                 flush_udp_after_firewall_reset(state, linux);
             }
         }
@@ -711,8 +721,8 @@ fn try_patch_shared_rules(linux: &mut Linux, ops: &[Op]) -> bool {
 }
 
 /// Whether skep's nftables table is missing from the observed host state.
-fn is_host_firewall_missing(observed: &Plan) -> bool {
-    observed.namespaces.get(&NetnsId::Host).is_some_and(|host| host.firewall.is_none())
+fn is_host_firewall_missing(observed_state: &Plan) -> bool {
+    observed_state.namespaces.get(&NetnsId::Host).is_some_and(|host| host.firewall.is_none())
 }
 
 /// Keeps the shared namespaces in the desired state, so that they are observed but not removed.
@@ -728,22 +738,24 @@ fn is_overlay_namespace(netns: &NetnsId) -> bool {
 
 /// Keeps a default route that the container has removed from being restored, unless its link is restored too. The container may have
 /// rerouted its traffic, for example through a VPN.
-fn preserve_default_routes(previous: &SandboxRecord, observed: &mut Plan, desired: &Plan) {
-    let netns = NetnsId::Named(names::sandbox_netns_name(&previous.intent.id));
-    let Some((actual, planned)) = observed.namespaces.get_mut(&netns).zip(desired.namespaces.get(&netns)) else {
+fn preserve_default_routes(previous_record: &SandboxRecord, observed_state: &mut Plan, desired_plan: &Plan) {
+    let netns = NetnsId::Named(names::sandbox_netns_name(&previous_record.intent.id));
+    let Some((actual_netns, planned_netns)) =
+        observed_state.namespaces.get_mut(&netns).zip(desired_plan.namespaces.get(&netns))
+    else {
         return;
     };
-    for route in planned.routes.iter().filter(|route| route.destination.prefix_len() == 0) {
-        let endpoint = previous.sandbox.endpoints.iter().find(|endpoint| endpoint.interface == route.link);
+    for route in planned_netns.routes.iter().filter(|route| route.destination.prefix_len() == 0) {
+        let endpoint = previous_record.sandbox.endpoints.iter().find(|endpoint| endpoint.interface == route.link);
         let was_default = endpoint.is_some_and(|endpoint| match route.destination.addr().is_ipv4() {
             true => endpoint.default_route,
             false => endpoint.ipv6.as_ref().is_some_and(|ipv6| ipv6.default_route),
         });
-        let is_intact = actual.links.get(&route.link).is_some_and(|link| link.up)
-            && planned.addresses.difference(&actual.addresses).all(|(link, _)| *link != route.link);
+        let is_intact = actual_netns.links.get(&route.link).is_some_and(|link| link.up)
+            && planned_netns.addresses.difference(&actual_netns.addresses).all(|(link, _)| *link != route.link);
         if was_default && is_intact {
-            actual.routes.retain(|other| other.destination != route.destination);
-            actual.routes.insert(route.clone());
+            actual_netns.routes.retain(|other| other.destination != route.destination);
+            actual_netns.routes.insert(route.clone());
         }
     }
 }

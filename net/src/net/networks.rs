@@ -28,9 +28,9 @@ impl Net {
         self.in_host_netns(|| {
             let _lock = self.paths.acquire_lock()?;
             let state = self.load_state()?;
-            self.networks.replace_default_bridge(spec, |previous| {
-                require_network_unused(&state, previous)?;
-                self.remove_host_link(&state, &plan::bridge_name(previous))
+            self.networks.replace_default_bridge(spec, |previous_bridge| {
+                require_network_unused(&state, previous_bridge)?;
+                self.remove_host_link(&state, &plan::bridge_name(previous_bridge))
             })
         })
     }
@@ -51,8 +51,10 @@ impl Net {
         if definition.is_predefined() {
             return Err(Error::NetworkPredefined { name: definition.name, verb: "removed" });
         }
-        if let Some(user) = state.networks.values().find(|other| other.config_from.as_ref() == Some(&definition.name)) {
-            let users = format!("network {}", user.name);
+        if let Some(dependent_network) =
+            state.networks.values().find(|other| other.config_from.as_ref() == Some(&definition.name))
+        {
+            let users = format!("network {}", dependent_network.name);
             return Err(Error::NetworkInUse { name: definition.name, users });
         }
         require_network_unused(&state, &definition)?;
@@ -95,12 +97,12 @@ impl Net {
 
     /// Removes a local network's link from the host.
     pub(crate) fn remove_host_link(&self, state: &State, link: &str) -> Result<()> {
-        let (mut desired, mut scope) = (Plan::default(), Scope::new());
+        let (mut desired_plan, mut scope) = (Plan::default(), Scope::new());
         plan::add_link_to_scope(&mut scope, &NetnsId::Host, link);
-        self.plan_shared_firewall_rules(state, &mut desired, &mut scope);
+        self.plan_shared_firewall_rules(state, &mut desired_plan, &mut scope);
         let mut linux = Linux::new(&self.paths);
-        let observed = observe::observe_kernel_state(&mut linux, &scope, &desired, Plan::default())?;
-        apply::execute_best_effort(&mut linux, &diff::diff(&observed, &desired))?;
+        let observed_state = observe::observe_kernel_state(&mut linux, &scope, &desired_plan, Plan::default())?;
+        apply::execute_best_effort(&mut linux, &diff::diff(&observed_state, &desired_plan))?;
         self.allow_bridge_forwarding(state, &mut linux);
         Ok(())
     }
@@ -113,18 +115,20 @@ fn require_network_unused(state: &State, network: &NetworkDefinition) -> Result<
     let records = state.sandbox_records();
     let connected_records =
         records.filter(|record| record.sandbox.endpoints.iter().any(|endpoint| endpoint.network == network.id));
-    let mut users: Vec<&str> = connected_records.map(|record| record.intent.name.as_str()).collect();
-    if users.is_empty() {
-        users.push(names::INGRESS_SANDBOX);
+    let mut container_names: Vec<&str> = connected_records.map(|record| record.intent.name.as_str()).collect();
+    if container_names.is_empty() {
+        container_names.push(names::INGRESS_SANDBOX);
     }
-    Err(Error::NetworkInUse { name: network.name.clone(), users: users.join(", ") })
+    Err(Error::NetworkInUse { name: network.name.clone(), users: container_names.join(", ") })
 }
 
 /// The host link to remove with a network that has left the state: its bridge, or a VLAN link that no other network
 /// uses.
-fn host_link_to_remove(state: &State, removed: &NetworkDefinition) -> Option<String> {
-    let Some(parent) = &removed.parent else { return removed.is_bridged().then(|| plan::bridge_name(removed)) };
-    let is_shared =
+fn host_link_to_remove(state: &State, removed_network: &NetworkDefinition) -> Option<String> {
+    let Some(parent) = &removed_network.parent else {
+        return removed_network.is_bridged().then(|| plan::bridge_name(removed_network));
+    };
+    let is_parent_shared =
         state.networks.values().filter_map(|network| network.parent.as_ref()).any(|it| it.link == parent.link);
-    removed.vlan.as_ref().filter(|_| !is_shared).map(|_| parent.link.clone())
+    removed_network.vlan.as_ref().filter(|_| !is_parent_shared).map(|_| parent.link.clone())
 }

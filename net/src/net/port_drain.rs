@@ -30,10 +30,10 @@ impl Net {
         let Some(record) = state.sandboxes.get_mut(id).map(Arc::make_mut) else { return Ok(()) };
         record.closed = true;
         files::store_volatile(&self.paths.sandbox_file(id), record)?;
-        let (mut desired, mut scope) = (Plan::default(), Scope::new());
-        self.plan_shared_firewall_rules(&state, &mut desired, &mut scope);
+        let (mut desired_plan, mut scope) = (Plan::default(), Scope::new());
+        self.plan_shared_firewall_rules(&state, &mut desired_plan, &mut scope);
         let mut linux = Linux::new(&self.paths);
-        let observed = observe::observe_kernel_state(&mut linux, &scope, &desired, Plan::default())?;
-        apply::execute_until_error(&mut linux, &diff::diff(&observed, &desired))
+        let observed_state = observe::observe_kernel_state(&mut linux, &scope, &desired_plan, Plan::default())?;
+        apply::execute_until_error(&mut linux, &diff::diff(&observed_state, &desired_plan))
     }
 }

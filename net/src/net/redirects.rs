@@ -34,15 +34,17 @@ impl Net {
     /// [`Error::SandboxNotFound`] if the container is not connected. Also fails if the kernel rejects the rules.
     pub fn redirect_dns(&self, id: &SandboxId, ports: DnsPorts) -> Result<()> {
         let (_locks, mut linux) = (self.paths.acquire_lock_queued(Queue::Joining)?, Linux::new(&self.paths));
-        let before = self.load_sandbox_record(id)?;
-        let mut record = SandboxRecord { dns_redirect: DnsRedirect::Stateless, ..before.clone() };
+        let previous_record = self.load_sandbox_record(id)?;
+        let mut record = SandboxRecord { dns_redirect: DnsRedirect::Stateless, ..previous_record.clone() };
         record.intent.dns = Some(ports);
         Arc::make_mut(&mut record.sandbox).dns = Some(ports);
         // Do not try the stateless redirect in rootless mode. The kernel always rejects it in a user namespace, and takes about ten
         // milliseconds to do so.
-        if self.uplink.is_some() || dns_redirect_needs_nat(id, self.set_sandbox_rules(&before, &record, &mut linux))? {
+        if self.uplink.is_some()
+            || dns_redirect_needs_nat(id, self.set_sandbox_rules(&previous_record, &record, &mut linux))?
+        {
             record.dns_redirect = DnsRedirect::Translated;
-            self.set_sandbox_rules(&before, &record, &mut linux)?;
+            self.set_sandbox_rules(&previous_record, &record, &mut linux)?;
         }
         // Write the sandbox's state file only after the kernel has accepted the rules, because a rejected configuration could not be used
         // for later repairs.
@@ -57,23 +59,23 @@ impl Net {
     pub fn update_mesh_ports(&self, id: &SandboxId, network: &NetworkId, ports: &[PublishedPort]) -> Result<()> {
         self.in_host_netns(|| {
             let (lock, mut linux) = (self.paths.acquire_lock()?, Linux::new(&self.paths));
-            let before = self.load_sandbox_record(id)?;
-            let mut record = before.clone();
+            let previous_record = self.load_sandbox_record(id)?;
+            let mut record = previous_record.clone();
             for endpoint in record.intent.endpoints.iter_mut().filter(|endpoint| endpoint.network.id() == network) {
                 endpoint.published = ports.to_vec();
             }
             files::store_volatile(&self.paths.sandbox_file(id), &record)?;
-            self.set_sandbox_rules(&before, &record, &mut linux)?;
+            self.set_sandbox_rules(&previous_record, &record, &mut linux)?;
             // The host forwards to its local tasks without the balancer.
-            let (state, mut desired) = (self.load_state()?, Plan::default());
-            let shared_rules = self.expected_shared_rules(&state, Some(&before), &record);
-            let observed =
-                self.observe_with_shared_rules(&state, &shared_rules, &mut desired, Scope::new(), &mut linux)?;
-            desired.namespaces.retain(|netns, _| observed.namespaces.contains_key(netns));
-            apply::execute_until_error(&mut linux, &diff::diff(&observed, &desired))?;
+            let (state, mut desired_plan) = (self.load_state()?, Plan::default());
+            let shared_rules = self.expected_shared_rules(&state, Some(&previous_record), &record);
+            let observed_state =
+                self.observe_with_shared_rules(&state, &shared_rules, &mut desired_plan, Scope::new(), &mut linux)?;
+            desired_plan.namespaces.retain(|netns, _| observed_state.namespaces.contains_key(netns));
+            apply::execute_until_error(&mut linux, &diff::diff(&observed_state, &desired_plan))?;
             self.sync_balancers_with_containers(state, &mut linux);
             drop(lock);
-            flush_unpublished_udp(&before, &record, &mut linux);
+            flush_unpublished_udp(&previous_record, &record, &mut linux);
             Ok(())
         })
     }
@@ -85,10 +87,10 @@ impl Net {
     pub fn update_route_ports(&self, id: &SandboxId, ports: &[(u16, u16)]) -> Result<()> {
         self.in_host_netns(|| {
             let (_lock, mut linux) = (self.paths.acquire_lock()?, Linux::new(&self.paths));
-            let before = self.load_sandbox_record(id)?;
-            let record = SandboxRecord { route_ports: ports.to_vec(), ..before.clone() };
+            let previous_record = self.load_sandbox_record(id)?;
+            let record = SandboxRecord { route_ports: ports.to_vec(), ..previous_record.clone() };
             files::store_volatile(&self.paths.sandbox_file(id), &record)?;
-            self.set_sandbox_rules(&before, &record, &mut linux)
+            self.set_sandbox_rules(&previous_record, &record, &mut linux)
         })
     }
 
@@ -128,15 +130,18 @@ fn dns_redirect_needs_nat(id: &SandboxId, result: Result<()>) -> Result<bool> {
     }
 }
 
-/// Deletes the UDP conntrack entries, on the host and in the container, for port mappings that it had `before` and no
+/// Deletes the UDP conntrack entries, on the host and in the container, for port mappings that it had `previous_record` and no
 /// longer has.
-fn flush_unpublished_udp(before: &SandboxRecord, record: &SandboxRecord, linux: &mut Linux) {
+fn flush_unpublished_udp(previous_record: &SandboxRecord, record: &SandboxRecord, linux: &mut Linux) {
     let port_pairs = |record: &SandboxRecord| -> BTreeSet<(u16, u16)> {
-        let published = record.intent.endpoints.iter().flat_map(|endpoint| &endpoint.published);
-        published.filter(|port| port.protocol == PortProtocol::Udp).map(|port| (port.published, port.target)).collect()
+        let published_ports = record.intent.endpoints.iter().flat_map(|endpoint| &endpoint.published);
+        published_ports
+            .filter(|port| port.protocol == PortProtocol::Udp)
+            .map(|port| (port.published, port.target))
+            .collect()
     };
-    let unpublished = &port_pairs(before) - &port_pairs(record);
-    if unpublished.is_empty() {
+    let unpublished_ports = &port_pairs(previous_record) - &port_pairs(record);
+    if unpublished_ports.is_empty() {
         return;
     }
     let container_addresses: BTreeSet<IpAddr> =
@@ -144,7 +149,7 @@ fn flush_unpublished_udp(before: &SandboxRecord, record: &SandboxRecord, linux: 
     let is_stale = |connection: &Connection| {
         connection.is_udp()
             && container_addresses.contains(&connection.reply_source)
-            && unpublished.contains(&(connection.destination_port, connection.reply_source_port))
+            && unpublished_ports.contains(&(connection.destination_port, connection.reply_source_port))
     };
     linux.flush_conntrack(&NetnsId::Named(names::sandbox_netns_name(&record.intent.id)), is_stale);
     linux.flush_conntrack(&NetnsId::Host, is_stale);
@@ -186,29 +191,33 @@ pub(super) fn flush_container_conntrack(record: &SandboxRecord, linux: &mut Linu
 
 /// Deletes the DNAT conntrack entries of a container that has left the network through which its ports were published. If it is still on
 /// that network but its ports now use another, only UDP flows are reset, because connections reply from the address they reached.
-pub(super) fn flush_conntrack_after_network_change(before: &SandboxRecord, record: &SandboxRecord, linux: &mut Linux) {
+pub(super) fn flush_conntrack_after_network_change(
+    previous_record: &SandboxRecord,
+    record: &SandboxRecord,
+    linux: &mut Linux,
+) {
     let is_retained =
         |old: &Endpoint| record.sandbox.endpoints.iter().any(|endpoint| endpoint.addresses().eq(old.addresses()));
-    let ipv4 = ports::published_ipv4_address(&before.sandbox).map(IpAddr::from);
-    let ipv6 = ports::published_ipv6_address(&before.sandbox.endpoints).map(IpAddr::from);
-    let mut removed = before
+    let ipv4 = ports::published_ipv4_address(&previous_record.sandbox).map(IpAddr::from);
+    let ipv6 = ports::published_ipv6_address(&previous_record.sandbox.endpoints).map(IpAddr::from);
+    let mut removed_endpoints = previous_record
         .sandbox
         .endpoints
         .iter()
         .filter(|endpoint| !is_retained(endpoint))
         .flat_map(|endpoint| endpoint.addresses());
-    if removed.any(|address| [ipv4, ipv6].contains(&Some(address))) {
-        return flush_container_conntrack(before, linux);
+    if removed_endpoints.any(|address| [ipv4, ipv6].contains(&Some(address))) {
+        return flush_container_conntrack(previous_record, linux);
     }
     let current_addresses = [
         ports::published_ipv4_address(&record.sandbox).map(IpAddr::from),
         ports::published_ipv6_address(&record.sandbox.endpoints).map(IpAddr::from),
     ];
-    let released: Vec<IpAddr> =
+    let released_addresses: Vec<IpAddr> =
         [ipv4, ipv6].into_iter().filter(|old| !current_addresses.contains(old)).flatten().collect();
-    if !released.is_empty() && !udp_host_ports([before]).is_empty() {
+    if !released_addresses.is_empty() && !udp_host_ports([previous_record]).is_empty() {
         linux.flush_conntrack(&NetnsId::Host, |connection| {
-            connection.is_udp() && connection.is_dnat() && released.contains(&connection.reply_source)
+            connection.is_udp() && connection.is_dnat() && released_addresses.contains(&connection.reply_source)
         });
     }
 }
@@ -216,9 +225,9 @@ pub(super) fn flush_conntrack_after_network_change(before: &SandboxRecord, recor
 /// Deletes UDP conntrack entries created while the host lacked skep's rules, as after a firewall reload. They would
 /// stay untranslated as long as traffic flows, both to containers' ports and from containers outwards.
 pub(crate) fn flush_udp_after_firewall_reset(state: &State, linux: &mut Linux) {
-    let bridged =
+    let bridged_endpoints =
         state.sandbox_records().flat_map(|record| &record.sandbox.endpoints).filter(|endpoint| endpoint.is_bridged());
-    let container_addresses: BTreeSet<IpAddr> = bridged.flat_map(|endpoint| endpoint.addresses()).collect();
+    let container_addresses: BTreeSet<IpAddr> = bridged_endpoints.flat_map(|endpoint| endpoint.addresses()).collect();
     if container_addresses.is_empty() {
         return;
     }

@@ -45,11 +45,11 @@ fn find_conflict(network: &NetworkDefinition, routes: &[HostRoute]) -> Option<Fi
             && subnet.contains(&route.destination)
             && route.destination.contains(&gateway)
     })?;
-    let removal = if name == "bridge" { String::new() } else { format!("skep network rm {name} && ") };
+    let remove_command = if name == "bridge" { String::new() } else { format!("skep network rm {name} && ") };
     Some(Finding::new(
         format!("subnet {subnet} of network {name} overlaps with {destination} on {device}"),
         format!(
-            "remove the network that owns {device}, or choose a free subnet with `{removal}skep network create --subnet \
+            "remove the network that owns {device}, or choose a free subnet with `{remove_command}skep network create --subnet \
              SUBNET {name}`"
         ),
     ))

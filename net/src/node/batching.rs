@@ -16,41 +16,42 @@ const NETWORK_COST: usize = 25;
 /// A network, or a service on it.
 type BatchItem<'a> = (&'a NetworkId, Option<&'a ServiceId>);
 
-/// The networks and services that are missing from `applied`.
+/// The networks and services that are missing from `applied_intent`.
 fn new_networks_and_services<'a>(
     intent: &'a NodeIntent,
-    applied: &'a NodeIntent,
+    applied_intent: &'a NodeIntent,
 ) -> impl Iterator<Item = BatchItem<'a>> {
-    let existing: HashSet<&NetworkId> = applied.networks.iter().map(|network| &network.id).collect();
-    let networks = intent.networks.iter().map(|network| &network.id).filter(move |id| !existing.contains(id));
+    let existing_networks: HashSet<&NetworkId> = applied_intent.networks.iter().map(|network| &network.id).collect();
+    let networks = intent.networks.iter().map(|network| &network.id).filter(move |id| !existing_networks.contains(id));
     let services =
-        intent.services.diff_against(&applied.services).filter_map(|(old, new)| new.filter(|_| old.is_none()));
+        intent.services.diff_against(&applied_intent.services).filter_map(|(old, new)| new.filter(|_| old.is_none()));
     networks.map(|id| (id, None)).chain(services.map(|service| (&service.network, Some(&service.id))))
 }
 
-/// The first batch of `desired`, if much of it is missing from `applied`. `None` if it can all be applied at once.
-pub(crate) fn first_batch(desired: &NodeIntent, applied: Option<&NodeIntent>) -> Option<NodeIntent> {
-    let empty_intent = NodeIntent { networks: Vec::new(), ..desired.without_endpoints_and_services() };
-    let applied = applied.unwrap_or(&empty_intent);
-    let mut new_items: Vec<BatchItem<'_>> = new_networks_and_services(desired, applied).collect();
+/// The first batch of networks and services to apply, if much of `desired_intent` is missing from `applied_intent`. `None` if everything
+/// can be applied at once.
+pub(crate) fn first_batch(desired_intent: &NodeIntent, applied_intent: Option<&NodeIntent>) -> Option<NodeIntent> {
+    let empty_intent = NodeIntent { networks: Vec::new(), ..desired_intent.without_endpoints_and_services() };
+    let applied_intent = applied_intent.unwrap_or(&empty_intent);
+    let mut new_items: Vec<BatchItem<'_>> = new_networks_and_services(desired_intent, applied_intent).collect();
     // Each network comes before its services.
     new_items.sort_unstable();
-    let mut cost = 0;
+    let mut batch_cost = 0;
     let fits_in_batch = |(_, service): &BatchItem<'_>| {
-        cost += if service.is_some() { 1 } else { NETWORK_COST };
-        cost <= BATCH_SIZE
+        batch_cost += if service.is_some() { 1 } else { NETWORK_COST };
+        batch_cost <= BATCH_SIZE
     };
-    let deferred: HashSet<BatchItem<'_>> = new_items.into_iter().skip_while(fits_in_batch).collect();
-    if deferred.is_empty() {
+    let deferred_items: HashSet<BatchItem<'_>> = new_items.into_iter().skip_while(fits_in_batch).collect();
+    if deferred_items.is_empty() {
         return None;
     }
-    let is_deferred = |network: &NetworkId, service: Option<&ServiceId>| deferred.contains(&(network, service));
-    let mut batch = desired.clone();
+    let is_deferred = |network: &NetworkId, service: Option<&ServiceId>| deferred_items.contains(&(network, service));
+    let mut batch = desired_intent.clone();
     batch.networks.retain(|network| !is_deferred(&network.id, None));
     batch.services.retain(|service| !is_deferred(&service.network, Some(&service.id)));
     batch.endpoints.retain(|endpoint| {
         let (network, service) = (&endpoint.network, endpoint.service.as_ref());
-        applied.endpoint(network, endpoint.address).is_some()
+        applied_intent.endpoint(network, endpoint.address).is_some()
             || !is_deferred(network, None) && !is_deferred(network, service)
     });
     Some(batch)
@@ -109,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn large_intent_change_is_batched_without_dropping_existing_endpoints() {
+    fn large_overlay_config_change_is_batched_without_dropping_existing_endpoints() {
         let (before, desired) = (intent(2, 100), intent(30, 200));
         let mut steps = vec![before];
         while let Some(part) = first_batch(&desired, steps.last()) {
@@ -127,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn small_intent_change_is_not_batched() {
+    fn small_overlay_config_change_is_applied_without_batching() {
         let desired = intent(3, 50);
         assert_eq!(first_batch(&desired, None), None);
         assert_eq!(first_batch(&intent(30, 1), Some(&intent(29, 1))), None);

@@ -29,8 +29,8 @@ const FIRST_REPLY_GRACE: Duration = Duration::from_millis(250);
 /// Whether the operations change the rules for routed packets in a namespace.
 pub(super) fn ops_change_packet_rules(ops: &[Op], netns: &NetnsId) -> bool {
     ops.iter().any(|op| match op {
-        Op::SetFirewall { netns: changed, ruleset, .. } | Op::AmendFirewall { netns: changed, ruleset, .. } => {
-            changed == netns && ruleset.layer != Layer::Frames
+        Op::SetFirewall { netns: op_netns, ruleset, .. } | Op::AmendFirewall { netns: op_netns, ruleset, .. } => {
+            op_netns == netns && ruleset.layer != Layer::Frames
         }
         _ => false,
     })
@@ -52,17 +52,18 @@ impl StaleConnections {
     /// Selects the conntrack entries to check: those in the host and load balancer namespaces for which `is_changed` is true.
     pub(super) fn new(
         state: &State,
-        lost: Option<Vec<OverlayEndpoint>>,
+        lost_backends: Option<Vec<OverlayEndpoint>>,
         is_changed: impl Fn(&NetnsId) -> bool,
     ) -> Self {
-        let balancers = state.node.iter().flat_map(|node| &node.intent.networks).map(plan::balancer_namespace);
-        let changed = balancers.chain([NetnsId::Host]).filter(is_changed).collect();
-        Self { state: state.clone(), lost, changed, misleading: BTreeSet::new() }
+        let balancer_namespaces =
+            state.node.iter().flat_map(|node| &node.intent.networks).map(plan::balancer_namespace);
+        let changed_namespaces = balancer_namespaces.chain([NetnsId::Host]).filter(is_changed).collect();
+        Self { state: state.clone(), lost: lost_backends, changed: changed_namespaces, misleading: BTreeSet::new() }
     }
 
     /// Also checks the conntrack entries of UDP flows in these namespaces.
-    pub(super) fn with_udp_flows(self, misleading: BTreeSet<NetnsId>) -> Self {
-        Self { misleading, ..self }
+    pub(super) fn with_udp_flows(self, misrouted_namespaces: BTreeSet<NetnsId>) -> Self {
+        Self { misleading: misrouted_namespaces, ..self }
     }
 
     /// Also checks the conntrack entries of UDP flows in all changed namespaces, for when the exact change is unknown.
@@ -74,15 +75,21 @@ impl StaleConnections {
     /// stop waits for it.
     fn take_background_work(&mut self) -> Option<Self> {
         let intent = &self.state.node.as_ref()?.intent;
-        let removed =
+        let removed_backends =
             self.lost.as_mut().map(|lost| lost.extract_if(.., |lost| !is_endpoint_reachable(intent, lost)).collect());
-        let (removed, misrouted): (Vec<_>, _) = (removed.unwrap_or_default(), std::mem::take(&mut self.misleading));
-        let changed = self.changed.iter().filter(|netns| **netns != NetnsId::Host).cloned().collect();
-        let has_work = !removed.is_empty() || !misrouted.is_empty();
-        has_work.then(|| Self { state: self.state.clone(), lost: Some(removed), changed, misleading: misrouted })
+        let (removed_backends, misrouted_namespaces): (Vec<_>, _) =
+            (removed_backends.unwrap_or_default(), std::mem::take(&mut self.misleading));
+        let changed_namespaces = self.changed.iter().filter(|netns| **netns != NetnsId::Host).cloned().collect();
+        let has_work = !removed_backends.is_empty() || !misrouted_namespaces.is_empty();
+        has_work.then(|| Self {
+            state: self.state.clone(),
+            lost: Some(removed_backends),
+            changed: changed_namespaces,
+            misleading: misrouted_namespaces,
+        })
     }
 
-    /// Deletes the stale entries.
+    /// Deletes the stale conntrack entries.
     pub(super) fn flush(self, linux: &mut Linux) {
         let Some(node) = &self.state.node else { return };
         let at_host = node.ingress_gateway_address.is_some() && self.changed.contains(&NetnsId::Host);
@@ -106,7 +113,7 @@ impl StaleConnections {
 
 /// One pass over the connections of draining backends.
 struct DrainPass {
-    /// [`FIRST_REPLY_GRACE`] is over.
+    /// Whether this is the last pass, which runs after [`FIRST_REPLY_GRACE`] has elapsed.
     is_last: bool,
     has_spared: Cell<bool>,
 }
@@ -140,22 +147,23 @@ struct FlushState {
 
 impl ConntrackFlusher {
     /// Deletes stale entries. Those that a caller depends on are gone when this returns; the rest go in the background.
-    pub(super) fn flush(&self, mut stale: StaleConnections, paths: &NetPaths, linux: &mut Linux) {
-        let work = stale.take_background_work();
-        stale.flush(linux);
-        if work.is_some_and(|work| self.0.lock().enqueue_flush(work)) {
+    pub(super) fn flush(&self, mut stale_connections: StaleConnections, paths: &NetPaths, linux: &mut Linux) {
+        let background_flush = stale_connections.take_background_work();
+        stale_connections.flush(linux);
+        if background_flush.is_some_and(|background_flush| self.0.lock().enqueue_flush(background_flush)) {
             let (queue, paths) = (Arc::clone(&self.0), paths.clone());
-            let run_queue = move || queue.run_until_empty(|work| work.flush(&mut Linux::new(&paths)));
+            let run_queue =
+                move || queue.run_until_empty(|background_flush| background_flush.flush(&mut Linux::new(&paths)));
             if thread::Builder::new().name("skep-cut".to_owned()).spawn(run_queue).is_err() {
-                self.0.run_until_empty(|work| work.flush(linux));
+                self.0.run_until_empty(|background_flush| background_flush.flush(linux));
             }
         }
     }
 
     /// Waits until no pending conntrack deletion can hit a new connection to a backend in `intent`.
     pub(super) fn wait_for_conflicting_flush(&self, intent: &NodeIntent) {
-        drop(self.0.done.wait_while(self.0.lock(), |work| {
-            work.removed_backends().any(|backend| is_endpoint_reachable(intent, backend))
+        drop(self.0.done.wait_while(self.0.lock(), |flush_state| {
+            flush_state.removed_backends().any(|backend| is_endpoint_reachable(intent, backend))
         }));
     }
 }
@@ -168,33 +176,33 @@ impl FlushQueue {
     /// Processes the queue until it is empty.
     fn run_until_empty(&self, mut flush: impl FnMut(StaleConnections)) {
         loop {
-            let next = self.lock().take_next_flush();
+            let next_flush = self.lock().take_next_flush();
             self.done.notify_all();
-            let Some(stale) = next else { return };
-            flush(stale);
+            let Some(stale_connections) = next_flush else { return };
+            flush(stale_connections);
         }
     }
 }
 
 impl FlushState {
-    /// Queues work, and returns whether a thread has to be started.
-    fn enqueue_flush(&mut self, mut stale: StaleConnections) -> bool {
-        if let Some(earlier) = self.next.take() {
-            stale.lost.get_or_insert_default().extend(earlier.lost.into_iter().flatten());
-            stale.changed.extend(earlier.changed);
-            stale.misleading.extend(earlier.misleading);
+    /// Queues a conntrack flush, and returns whether a worker thread has to be started.
+    fn enqueue_flush(&mut self, mut stale_connections: StaleConnections) -> bool {
+        if let Some(queued_flush) = self.next.take() {
+            stale_connections.lost.get_or_insert_default().extend(queued_flush.lost.into_iter().flatten());
+            stale_connections.changed.extend(queued_flush.changed);
+            stale_connections.misleading.extend(queued_flush.misleading);
         }
-        self.next = Some(stale);
+        self.next = Some(stale_connections);
         let is_idle = self.present.is_none();
         self.present.get_or_insert_default();
         is_idle
     }
 
-    /// Takes the next flush, after the current one has ended.
+    /// Takes the next queued conntrack flush, after the current one has ended.
     fn take_next_flush(&mut self) -> Option<StaleConnections> {
-        let next = self.next.take();
-        self.present = next.as_ref().map(|next| next.lost.clone().unwrap_or_default());
-        next
+        let next_flush = self.next.take();
+        self.present = next_flush.as_ref().map(|next_flush| next_flush.lost.clone().unwrap_or_default());
+        next_flush
     }
 
     fn removed_backends(&self) -> impl Iterator<Item = &OverlayEndpoint> {
@@ -204,9 +212,9 @@ impl FlushState {
 
 /// Deletes the connections of a removed routing mesh. As long as the host does any NAT, it would keep sending them to
 /// the balancer's address, where nothing rejects them.
-pub(super) fn flush_mesh_connections(before: &State, linux: &mut Linux) {
-    let Some(ipv4) = before.node.as_ref().and_then(|node| node.ingress_gateway_address) else { return };
-    let ipv6 = before.mesh_ipv6_address().map(IpAddr::from);
+pub(super) fn flush_mesh_connections(previous_state: &State, linux: &mut Linux) {
+    let Some(ipv4) = previous_state.node.as_ref().and_then(|node| node.ingress_gateway_address) else { return };
+    let ipv6 = previous_state.mesh_ipv6_address().map(IpAddr::from);
     let mesh_addresses = [Some(IpAddr::from(ipv4)), ipv6];
     linux.flush_conntrack_by_reply_source(&NetnsId::Host, ipv6.is_none().then_some(ipv4), |connection| {
         connection.is_dnat() && mesh_addresses.contains(&Some(connection.reply_source))
@@ -220,10 +228,11 @@ fn is_endpoint_reachable(intent: &NodeIntent, endpoint: &OverlayEndpoint) -> boo
 
 /// Whether a removed or draining backend may have connections that must be deleted. For a draining one these are its
 /// UDP flows, which the mesh accepts only on published ports.
-fn may_have_stale_connections(intent: &NodeIntent, network: &OverlayIntent, lost: &OverlayEndpoint) -> bool {
-    let service = lost.service.as_ref().and_then(|id| intent.service(&network.id, id));
+fn may_have_stale_connections(intent: &NodeIntent, network: &OverlayIntent, lost_endpoint: &OverlayEndpoint) -> bool {
+    let service = lost_endpoint.service.as_ref().and_then(|id| intent.service(&network.id, id));
     let has_udp = service.is_none_or(|service| service.ports.iter().any(|port| port.protocol == PortProtocol::Udp));
-    lost.network == network.id && (!network.ingress || has_udp || !is_endpoint_reachable(intent, lost))
+    lost_endpoint.network == network.id
+        && (!network.ingress || has_udp || !is_endpoint_reachable(intent, lost_endpoint))
 }
 
 /// Deletes the UDP flows that the host forwards directly, on these ports, to a draining local task, so that they move
@@ -231,12 +240,13 @@ fn may_have_stale_connections(intent: &NodeIntent, network: &OverlayIntent, lost
 fn flush_local_udp_flows(
     state: &State,
     node: &NodeRecord,
-    published: &[u16],
+    published_ports: &[u16],
     drain_pass: &DrainPass,
     linux: &mut Linux,
 ) {
-    let Some(ingress) = node.ingress_network().filter(|_| !published.is_empty()) else { return };
-    let is_not_serving = |endpoint: &Endpoint| endpoint.network == ingress.id && !node.is_endpoint_serving(endpoint);
+    let Some(ingress_network) = node.ingress_network().filter(|_| !published_ports.is_empty()) else { return };
+    let is_not_serving =
+        |endpoint: &Endpoint| endpoint.network == ingress_network.id && !node.is_endpoint_serving(endpoint);
     let sandboxes = state.sandbox_records().map(|record| &record.sandbox);
     let draining_sandboxes = sandboxes.filter(|sandbox| sandbox.endpoints.iter().any(is_not_serving));
     let dnat_targets = draining_sandboxes.flat_map(|sandbox| {
@@ -247,7 +257,7 @@ fn flush_local_udp_flows(
     if !dnat_targets.is_empty() {
         linux.flush_conntrack(&NetnsId::Host, |connection| {
             connection.is_dnat()
-                && published.contains(&connection.destination_port)
+                && published_ports.contains(&connection.destination_port)
                 && dnat_targets.contains(&connection.reply_source)
                 && drain_pass.should_move_connection(connection)
         });
@@ -260,14 +270,15 @@ fn flush_lost_backend_connections(
     node: &NodeRecord,
     linux: &mut Linux,
     lost: Option<&[OverlayEndpoint]>,
-    changed: &BTreeSet<NetnsId>,
+    changed_namespaces: &BTreeSet<NetnsId>,
     drain_pass: &DrainPass,
 ) {
     if lost.is_some_and(<[_]>::is_empty) {
         return;
     }
-    let has_changed_balancer =
-        |network: &&OverlayIntent| network.lb_address.is_some() && changed.contains(&plan::balancer_namespace(network));
+    let has_changed_balancer = |network: &&OverlayIntent| {
+        network.lb_address.is_some() && changed_namespaces.contains(&plan::balancer_namespace(network))
+    };
     for network in node.intent.networks.iter().filter(has_changed_balancer) {
         let addresses_on_network = |lost: &[OverlayEndpoint]| -> BTreeSet<Ipv4Addr> {
             lost.iter()
@@ -282,8 +293,9 @@ fn flush_lost_backend_connections(
             _ => None,
         };
         let is_serving = |backend| {
-            let reachable = node.intent.endpoint(&network.id, backend).filter(|endpoint| endpoint.is_reachable());
-            reachable.map(|endpoint| endpoint.service.is_none() || endpoint.serving)
+            let reachable_endpoint =
+                node.intent.endpoint(&network.id, backend).filter(|endpoint| endpoint.is_reachable());
+            reachable_endpoint.map(|endpoint| endpoint.service.is_none() || endpoint.serving)
         };
         linux.flush_conntrack_by_reply_source(&plan::balancer_namespace(network), source_filter, |connection| {
             let Some(backend) = network.canonical_ipv4(connection.reply_source) else { return false };
@@ -317,7 +329,7 @@ mod tests {
     }
 
     #[test]
-    fn backends_removed_during_conntrack_flush_share_next_flush() {
+    fn backends_removed_during_a_conntrack_flush_are_batched_into_the_next_flush() {
         let queue = FlushQueue::default();
         assert!(queue.lock().enqueue_flush(gone(1)));
         let mut flushes = Vec::new();

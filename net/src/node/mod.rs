@@ -53,7 +53,7 @@ use crate::{files, plan};
 /// An agent scans sooner when it is idle.
 const FULL_SCAN_INTERVAL: Duration = Duration::from_secs(30);
 
-/// What was applied last, and when the last full scan ran.
+/// The node's last applied network configuration, and when the kernel's state was last scanned in full.
 #[derive(Debug)]
 pub(crate) struct AppliedNodeState {
     /// The stored network state from which the desired kernel state was computed.
@@ -91,21 +91,21 @@ impl KernelCache {
             .namespaces
             .iter()
             .filter(|(netns, _)| matches!(netns, NetnsId::Named(name) if is_node_namespace(name)));
-        let tables = node_namespaces.flat_map(|(netns, netns_state)| {
+        let table_digests = node_namespaces.flat_map(|(netns, netns_state)| {
             Layer::ALL.map(|layer| Some(((netns.clone(), layer), netns_state.table(layer)?.fingerprint.digest)))
         });
-        Self { digests: tables.flatten().collect(), plan: Some(plan), unsettled: failed_namespaces }
+        Self { digests: table_digests.flatten().collect(), plan: Some(plan), unsettled: failed_namespaces }
     }
 
     /// Fills the cached table digests into these operations, and updates the cache as if they had succeeded.
     fn apply_partial_ops(&mut self, ops: &mut [Op]) {
         self.plan = None;
         for op in ops {
-            if let Op::AmendFirewall { netns, before, ruleset, digest } = op
-                && let Some(cached) = self.digests.get_mut(&(netns.clone(), ruleset.layer))
+            if let Op::AmendFirewall { netns, before: old_ruleset, ruleset, digest } = op
+                && let Some(cached_digest) = self.digests.get_mut(&(netns.clone(), ruleset.layer))
             {
-                *digest = Some(*cached);
-                *cached = ruleset.digest_after_replacing(*cached, before);
+                *digest = Some(*cached_digest);
+                *cached_digest = ruleset.digest_after_replacing(*cached_digest, old_ruleset);
             }
         }
     }
@@ -136,72 +136,81 @@ impl Net {
     }
 
     fn apply_node_in_batches(&self, intent: &NodeIntent) -> Result<NodeReport> {
-        let previous = self.last_requested_intent()?;
-        let desired = intent.without_orphaned_members(previous.as_ref());
-        let (mut operations, mut messages) = (0, 0);
-        let mut next_batch = batching::first_batch(&desired, previous.as_ref());
+        let previous_intent = self.last_requested_intent()?;
+        let desired = intent.without_orphaned_members(previous_intent.as_ref());
+        let (mut operation_count, mut message_count) = (0, 0);
+        let mut next_batch = batching::first_batch(&desired, previous_intent.as_ref());
         while let Some(batch) = next_batch {
             let batch_report = self.apply_intent_batch(batch.clone())?;
-            (operations, messages) = (operations + batch_report.operations, messages + batch_report.messages);
+            (operation_count, message_count) =
+                (operation_count + batch_report.operations, message_count + batch_report.messages);
             self.paths.yield_to_waiters();
             next_batch = batching::first_batch(&desired, Some(&batch));
         }
         let report = self.apply_intent_batch(desired)?;
-        Ok(NodeReport { operations: operations + report.operations, messages: messages + report.messages, ..report })
+        Ok(NodeReport {
+            operations: operation_count + report.operations,
+            messages: message_count + report.messages,
+            ..report
+        })
     }
 
     /// The desired network state that was last requested, without the endpoints and services of networks that it does not list.
     fn last_requested_intent(&self) -> Result<Option<NodeIntent>> {
-        if let Some(applied) = self.lock_applied_state().as_ref() {
-            return Ok(Some(applied.requested_intent().clone()));
+        if let Some(applied_state) = self.lock_applied_state().as_ref() {
+            return Ok(Some(applied_state.requested_intent().clone()));
         }
         Ok(self.load_node_record()?.map(|record| record.intent.clone()))
     }
 
     /// Applies a desired network state in one pass. It must have no endpoints or services on networks that it does not list.
-    fn apply_intent_batch(&self, desired: NodeIntent) -> Result<NodeReport> {
-        if desired.networks.iter().any(|network| network.ingress || !network.internal) {
+    fn apply_intent_batch(&self, desired_intent: NodeIntent) -> Result<NodeReport> {
+        if desired_intent.networks.iter().any(|network| network.ingress || !network.internal) {
             let needs_ipv6 = |network: &OverlayIntent| network.ingress && network.ipv6_subnet.is_some();
-            self.networks.ensure_gateway_bridge(sysctl::has_ipv6() && desired.networks.iter().any(needs_ipv6))?;
+            self.networks
+                .ensure_gateway_bridge(sysctl::has_ipv6() && desired_intent.networks.iter().any(needs_ipv6))?;
         }
-        self.cutter.wait_for_conflicting_flush(&desired);
-        let verified_at = self.verify_kernel_matches_intent(&desired);
+        self.cutter.wait_for_conflicting_flush(&desired_intent);
+        let verified_at = self.verify_kernel_matches_intent(&desired_intent);
         let lock = self.paths.acquire_lock()?;
         let previous_record = self.load_node_record()?;
-        let applied = self
+        let applied_state = self
             .lock_applied_state()
             .take()
-            .filter(|applied| applied.file.is_file_unchanged(&self.paths.node_intent_file()));
-        let is_first = applied.is_none();
-        let (mut pass, requested) = self.start_reconcile_pass(desired, previous_record.as_deref())?;
-        let is_fresh = |applied: &AppliedNodeState| {
-            applied.record != pass.record && applied.last_scan.elapsed() < FULL_SCAN_INTERVAL
+            .filter(|applied_state| applied_state.file.is_file_unchanged(&self.paths.node_intent_file()));
+        let is_first_apply = applied_state.is_none();
+        let (mut reconcile_pass, requested_intent) =
+            self.start_reconcile_pass(desired_intent, previous_record.as_deref())?;
+        let is_fresh = |applied_state: &AppliedNodeState| {
+            applied_state.record != reconcile_pass.record && applied_state.last_scan.elapsed() < FULL_SCAN_INTERVAL
         };
-        let usable_state = applied.filter(|applied| verified_at.is_some() || is_fresh(applied));
-        let applied =
-            match usable_state.map(|applied| self.reconcile_incrementally(applied, verified_at, &mut pass)).transpose()
-            {
-                Ok(Some(applied)) => applied,
-                outcome => {
-                    if let Err(failure) = outcome {
-                        tracing::debug!(%failure, "kernel state differs from the cache; running a full scan");
-                    }
-                    let is_conntrack_unknown = is_first || previous_record.as_ref() != Some(&pass.record);
-                    self.reconcile_from_scratch(is_conntrack_unknown, &mut pass)?
+        let usable_state = applied_state.filter(|applied_state| verified_at.is_some() || is_fresh(applied_state));
+        let applied_state = match usable_state
+            .map(|applied_state| self.reconcile_incrementally(applied_state, verified_at, &mut reconcile_pass))
+            .transpose()
+        {
+            Ok(Some(applied_state)) => applied_state,
+            outcome => {
+                if let Err(failure) = outcome {
+                    tracing::debug!(%failure, "kernel state differs from the cache; running a full scan");
                 }
-            };
-        let ReconcilePass { state, record, mut linux, report, stale } = pass;
+                let is_conntrack_unknown = is_first_apply || previous_record.as_ref() != Some(&reconcile_pass.record);
+                self.reconcile_from_scratch(is_conntrack_unknown, &mut reconcile_pass)?
+            }
+        };
+        let ReconcilePass { state, record, mut linux, report, stale: stale_connections } = reconcile_pass;
         let bridges = plan::bridges_in_use(&state);
         let stale_neighbours = previous_record
             .as_deref()
             .map(|previous_record| neighbours::stale_vip_neighbours(&state, previous_record, &record))
             .unwrap_or_default();
         self.write_node_summary(&record, &state);
-        *self.lock_applied_state() = Some(AppliedNodeState { state, record, requested, ..applied });
+        *self.lock_applied_state() =
+            Some(AppliedNodeState { state, record, requested: requested_intent, ..applied_state });
         drop(lock);
         neighbours::flush_stale_neighbours(&self.paths, &stale_neighbours);
-        if let Some(stale) = stale {
-            self.cutter.flush(stale, &self.paths, &mut linux);
+        if let Some(stale_connections) = stale_connections {
+            self.cutter.flush(stale_connections, &self.paths, &mut linux);
         }
         firewalld::trust_bridges(&bridges);
         Ok(NodeReport { messages: linux.messages_sent(), ..report })
@@ -211,35 +220,38 @@ impl Net {
     fn start_reconcile_pass(
         &self,
         desired: NodeIntent,
-        before: Option<&NodeRecord>,
+        previous_record: Option<&NodeRecord>,
     ) -> Result<(ReconcilePass, Option<NodeIntent>)> {
         let (state, mut linux) = (self.load_state_without_node()?, Linux::new(&self.paths));
-        let previous = before.map(|record| &record.intent);
-        let (supported, unsupported) = without_unsupported_encryption(&desired, previous, &mut linux);
-        let candidate = supported.as_ref().unwrap_or(&desired);
-        let (valid, mut failures, omitted) = match candidate.validate_changes_since(previous) {
-            Ok(()) => (supported, Vec::new(), Vec::new()),
-            Err(_) => {
-                let (mut valid, failures) = failure_domains::without_conflicting_networks(candidate, previous);
-                let omitted = failure_domains::remove_invalid_members(&mut valid, previous);
-                valid.validate()?;
-                (Some(valid), failures, omitted)
-            }
-        };
-        failures.extend(unsupported);
-        let (intent, requested) = match valid {
-            Some(valid) => (valid, Some(desired)),
+        let previous_intent = previous_record.map(|record| &record.intent);
+        let (supported_intent, unsupported_failures) =
+            without_unsupported_encryption(&desired, previous_intent, &mut linux);
+        let candidate_intent = supported_intent.as_ref().unwrap_or(&desired);
+        let (valid_intent, mut failures, omitted_members) =
+            match candidate_intent.validate_changes_since(previous_intent) {
+                Ok(()) => (supported_intent, Vec::new(), Vec::new()),
+                Err(_) => {
+                    let (mut valid_intent, failures) =
+                        failure_domains::without_conflicting_networks(candidate_intent, previous_intent);
+                    let omitted_members = failure_domains::remove_invalid_members(&mut valid_intent, previous_intent);
+                    valid_intent.validate()?;
+                    (Some(valid_intent), failures, omitted_members)
+                }
+            };
+        failures.extend(unsupported_failures);
+        let (intent, requested_intent) = match valid_intent {
+            Some(valid_intent) => (valid_intent, Some(desired)),
             None => (desired, None),
         };
-        let record = Arc::new(self.build_node_record(&state, before, intent, &mut linux)?);
+        let record = Arc::new(self.build_node_record(&state, previous_record, intent, &mut linux)?);
         let state = State { node: Some(Arc::clone(&record)), ..state };
         let report = NodeReport {
             displaced: plan::displaced_mesh_ports(&state),
             failures,
-            left_out: omitted,
+            left_out: omitted_members,
             ..NodeReport::default()
         };
-        Ok((ReconcilePass { state, record, linux, report, stale: None }, requested))
+        Ok((ReconcilePass { state, record, linux, report, stale: None }, requested_intent))
     }
 
     /// Applies the changes since `applied`. If the desired network state is unchanged, `verified_at` is the start time of a full scan that
@@ -308,11 +320,12 @@ impl Net {
     /// If the desired network state is unchanged, scans the kernel, and returns the scan's start time if everything that was applied is
     /// intact. Runs without the lock, so that containers that start or stop do not wait. If one of them changes something meanwhile, the
     /// scan is repeated.
-    fn verify_kernel_matches_intent(&self, desired: &NodeIntent) -> Option<Instant> {
-        let is_desired = |applied: &&AppliedNodeState| applied.requested_intent() == desired;
-        let snapshot = |applied: &AppliedNodeState| (applied.record.clone(), applied.cache.unsettled.clone());
-        let (record, unsettled) = self.lock_applied_state().as_ref().filter(is_desired).map(snapshot)?;
-        let started = Instant::now();
+    fn verify_kernel_matches_intent(&self, desired_intent: &NodeIntent) -> Option<Instant> {
+        let is_desired = |applied_state: &&AppliedNodeState| applied_state.requested_intent() == desired_intent;
+        let take_snapshot =
+            |applied_state: &AppliedNodeState| (applied_state.record.clone(), applied_state.cache.unsettled.clone());
+        let (record, failed_namespaces) = self.lock_applied_state().as_ref().filter(is_desired).map(take_snapshot)?;
+        let start_time = Instant::now();
         let state = State { node: Some(record), ..self.load_state_without_node().ok()? };
         let (_, ops) = self
             .diff_kernel_against_plan(
@@ -321,7 +334,7 @@ impl Net {
                 &mut Linux::new(&self.paths),
             )
             .ok()?;
-        ops.iter().all(|op| unsettled.contains(&op.namespace())).then_some(started)
+        ops.iter().all(|op| failed_namespaces.contains(&op.namespace())).then_some(start_time)
     }
 
     /// Returns the desired kernel state and the operations needed to reach it. Changes nothing, except that `tracker` assigns NSIDs.
@@ -331,20 +344,21 @@ impl Net {
         tracker: &mut ChangeTracker,
         linux: &mut Linux,
     ) -> Result<(Plan, Vec<Op>)> {
-        let (desired, mut scope) = self.desired_plan(state, linux)?;
-        let scan = tracker.start_scan(&self.paths, &desired);
-        let plan_to_observe = scan.plan_left_to_observe(&desired, &mut scope);
-        let mut observed = observe::observe_kernel_state(linux, &scope, &plan_to_observe, Plan::default())?;
-        scan.fill_in_veth_peers(&mut observed, &plan_to_observe);
-        preserve_container_routes(&mut observed, &plan_to_observe);
+        let (desired_plan, mut scope) = self.desired_plan(state, linux)?;
+        let scan = tracker.start_scan(&self.paths, &desired_plan);
+        let plan_to_observe = scan.plan_left_to_observe(&desired_plan, &mut scope);
+        let mut observed_state = observe::observe_kernel_state(linux, &scope, &plan_to_observe, Plan::default())?;
+        scan.fill_in_veth_peers(&mut observed_state, &plan_to_observe);
+        preserve_container_routes(&mut observed_state, &plan_to_observe);
         // Repair implicit state first, because other routes may depend on the subnet routes.
         let mut ops = Vec::new();
-        for (netns, netns_state) in observed.namespaces.iter().filter(|(netns, _)| !is_container_namespace(netns)) {
-            ops.extend(implicit_state::plan_implicit_state_repairs(linux, netns, netns_state, &desired)?);
+        for (netns, netns_state) in observed_state.namespaces.iter().filter(|(netns, _)| !is_container_namespace(netns))
+        {
+            ops.extend(implicit_state::plan_implicit_state_repairs(linux, netns, netns_state, &desired_plan)?);
         }
-        ops.extend(diff::diff(&observed, &plan_to_observe));
-        tracker.finish_scan(scan, &desired, &ops);
-        Ok((desired, ops))
+        ops.extend(diff::diff(&observed_state, &plan_to_observe));
+        tracker.finish_scan(scan, &desired_plan, &ops);
+        Ok((desired_plan, ops))
     }
 
     /// Runs a full scan and applies what is missing. `is_conntrack_unknown` is set after a start or a change of intent, when it is unknown
@@ -360,10 +374,12 @@ impl Net {
         neighbours::raise_table_limits();
         self.remove_dead_namespaces(linux)?;
         let (plan, ops) = self.diff_kernel_against_plan(state, tracker, linux)?;
-        let domains = FailureDomains::new(state.node.as_ref().map(|node| &node.intent), &plan);
-        let failed = apply::execute_by_failure_domain(linux, &ops, |op| domains.failure_domain_of_op(op));
-        let unsettled = failed.keys().flat_map(|domain| domains.namespaces_in_domain(domain, &ops)).collect();
-        report.failures.extend(failed.into_iter().map(|(domain, error)| to_node_failure(domain, error)));
+        let failure_domains = FailureDomains::new(state.node.as_ref().map(|node| &node.intent), &plan);
+        let failed_domains =
+            apply::execute_by_failure_domain(linux, &ops, |op| failure_domains.failure_domain_of_op(op));
+        let failed_namespaces =
+            failed_domains.keys().flat_map(|domain| failure_domains.namespaces_in_domain(domain, &ops)).collect();
+        report.failures.extend(failed_domains.into_iter().map(|(domain, error)| to_node_failure(domain, error)));
         report.operations = ops.len();
         // Delete synchronously. Processes other than the agent also run repairs, and a deferred deletion could cut connections to backends
         // that the agent has added meanwhile.
@@ -374,79 +390,85 @@ impl Net {
             flush_udp_after_firewall_reset(state, linux);
         }
         self.allow_bridge_forwarding(state, linux);
-        Ok(KernelCache::new(plan, unsettled))
+        Ok(KernelCache::new(plan, failed_namespaces))
     }
 
     /// Applies the difference from the cached state. An error means that the kernel differs from it. Failures in
     /// namespaces that were just observed would only recur, and go into the report.
-    fn apply_plan_diff(&self, applied: &mut AppliedNodeState, pass: &mut ReconcilePass) -> Result<KernelCache> {
-        let ReconcilePass { state, record, linux, report, stale } = pass;
-        let KernelCache { plan, unsettled, .. } = std::mem::take(&mut applied.cache);
-        let plan = plan.map_or_else(|| self.desired_plan(&applied.state, linux).map(|(plan, _)| plan), Ok)?;
-        let lost =
-            applied.record.intent.endpoints_that_stop_serving(&record.intent).filter(|lost| lost.service.is_some());
+    fn apply_plan_diff(&self, applied_state: &mut AppliedNodeState, pass: &mut ReconcilePass) -> Result<KernelCache> {
+        let ReconcilePass { state, record, linux, report, stale: stale_connections } = pass;
+        let KernelCache { plan, unsettled: failed_namespaces, .. } = std::mem::take(&mut applied_state.cache);
+        let plan = plan.map_or_else(|| self.desired_plan(&applied_state.state, linux).map(|(plan, _)| plan), Ok)?;
+        let lost = applied_state
+            .record
+            .intent
+            .endpoints_that_stop_serving(&record.intent)
+            .filter(|lost| lost.service.is_some());
         let balancers_losing_backends: BTreeSet<NetnsId> =
             lost.filter_map(|lost| record.overlay_network(&lost.network)).map(plan::balancer_namespace).collect();
-        let is_unsettled = |(netns, _): &(NetnsId, NetnsState)| unsettled.contains(netns);
-        let (planned, cached): (BTreeMap<_, _>, BTreeMap<_, _>) = plan.namespaces.into_iter().partition(is_unsettled);
-        let cached = Plan { namespaces: cached };
-        let (desired, mut scope) = self.desired_plan(state, linux)?;
+        let has_failed = |(netns, _): &(NetnsId, NetnsState)| failed_namespaces.contains(netns);
+        let (retry_namespaces, cached_state): (BTreeMap<_, _>, BTreeMap<_, _>) =
+            plan.namespaces.into_iter().partition(has_failed);
+        let cached_state = Plan { namespaces: cached_state };
+        let (desired_plan, mut scope) = self.desired_plan(state, linux)?;
         scope.retain(|netns, _| {
-            unsettled.contains(netns) || cached.namespaces.get(netns) != desired.namespaces.get(netns)
+            failed_namespaces.contains(netns)
+                || cached_state.namespaces.get(netns) != desired_plan.namespaces.get(netns)
         });
         let is_touched = |(netns, _): &(NetnsId, NetnsState)| scope.contains_key(netns);
-        let (touched, mut namespaces): (BTreeMap<_, _>, BTreeMap<_, _>) =
-            desired.namespaces.into_iter().partition(is_touched);
-        let touched = Plan { namespaces: touched };
-        let mut observed = observe::observe_kernel_state(linux, &scope, &touched, cached)?;
-        observed
+        let (touched_state, mut namespaces): (BTreeMap<_, _>, BTreeMap<_, _>) =
+            desired_plan.namespaces.into_iter().partition(is_touched);
+        let touched_state = Plan { namespaces: touched_state };
+        let mut observed_state = observe::observe_kernel_state(linux, &scope, &touched_state, cached_state)?;
+        observed_state
             .namespaces
             .iter_mut()
-            .for_each(|(netns, netns_state)| observe::keep_known_veth_peers(planned.get(netns), netns_state));
-        preserve_container_routes(&mut observed, &touched);
-        let ops = diff::diff(&observed, &touched);
-        let domains = FailureDomains::new(state.node.as_ref().map(|node| &node.intent), &touched);
-        let mut failed = apply::execute_by_failure_domain(linux, &ops, |op| domains.failure_domain_of_op(op));
+            .for_each(|(netns, netns_state)| observe::keep_known_veth_peers(retry_namespaces.get(netns), netns_state));
+        preserve_container_routes(&mut observed_state, &touched_state);
+        let ops = diff::diff(&observed_state, &touched_state);
+        let domains = FailureDomains::new(state.node.as_ref().map(|node| &node.intent), &touched_state);
+        let mut failed_domains = apply::execute_by_failure_domain(linux, &ops, |op| domains.failure_domain_of_op(op));
         // Flush conntrack in every balancer that loses a backend, because a drained backend is removed without a rule change. Also flush
         // where rule changes are applied late, because the lost backends are no longer known there.
         let needs_flush = |netns: &NetnsId| {
             balancers_losing_backends.contains(netns)
-                || ops_change_packet_rules(&ops, netns) && (*netns == NetnsId::Host || unsettled.contains(netns))
+                || ops_change_packet_rules(&ops, netns)
+                    && (*netns == NetnsId::Host || failed_namespaces.contains(netns))
         };
-        let mut misrouted = udp_conntrack::misrouted_namespaces(&applied.record.intent, &record.intent);
-        misrouted.extend(unsettled.iter().filter(|netns| ops_change_packet_rules(&ops, netns)).cloned());
-        *stale = Some(StaleConnections::new(state, None, needs_flush).with_udp_flows(misrouted));
-        let failing: Vec<BTreeSet<NetnsId>> =
-            failed.keys().map(|domain| domains.namespaces_in_domain(domain, &ops)).collect();
-        if failing.iter().any(|namespaces| namespaces.is_disjoint(&unsettled))
-            && let Some((_, error)) = failed.pop_first()
+        let mut misrouted_netns = udp_conntrack::misrouted_namespaces(&applied_state.record.intent, &record.intent);
+        misrouted_netns.extend(failed_namespaces.iter().filter(|netns| ops_change_packet_rules(&ops, netns)).cloned());
+        *stale_connections = Some(StaleConnections::new(state, None, needs_flush).with_udp_flows(misrouted_netns));
+        let failing_namespaces: Vec<BTreeSet<NetnsId>> =
+            failed_domains.keys().map(|domain| domains.namespaces_in_domain(domain, &ops)).collect();
+        if failing_namespaces.iter().any(|namespaces| namespaces.is_disjoint(&failed_namespaces))
+            && let Some((_, error)) = failed_domains.pop_first()
         {
             return Err(error);
         }
-        report.failures.extend(failed.into_iter().map(|(domain, error)| to_node_failure(domain, error)));
+        report.failures.extend(failed_domains.into_iter().map(|(domain, error)| to_node_failure(domain, error)));
         report.operations = ops.len();
         if scope.contains_key(&NetnsId::Host) {
             self.allow_bridge_forwarding(state, linux);
         }
-        namespaces.extend(touched.namespaces);
-        Ok(KernelCache::new(Plan { namespaces }, failing.into_iter().flatten().collect()))
+        namespaces.extend(touched_state.namespaces);
+        Ok(KernelCache::new(Plan { namespaces }, failing_namespaces.into_iter().flatten().collect()))
     }
 
     /// Updates the balancers for a `state` in which a container's ports changed: they skip the tasks that the host
     /// forwards to directly. The caller holds the lock. Failures are left to the next scan.
     pub(crate) fn sync_balancers_with_containers(&self, state: State, linux: &mut Linux) {
-        let mut applied = self.lock_applied_state();
-        let is_current = |applied: &&mut AppliedNodeState| {
-            applied.cache.unsettled.is_empty() && state.node.as_ref() == Some(&applied.record)
+        let mut applied_state = self.lock_applied_state();
+        let is_current = |applied_state: &&mut AppliedNodeState| {
+            applied_state.cache.unsettled.is_empty() && state.node.as_ref() == Some(&applied_state.record)
         };
-        let Some(applied) = applied.as_mut().filter(is_current) else { return };
-        let Some(mut ops) =
-            PartialPlan::from_state_change(&applied.state, &state).and_then(|partial_plan| partial_plan.operations())
+        let Some(applied_state) = applied_state.as_mut().filter(is_current) else { return };
+        let Some(mut ops) = PartialPlan::from_state_change(&applied_state.state, &state)
+            .and_then(|partial_plan| partial_plan.operations())
         else {
             return;
         };
-        applied.cache.apply_partial_ops(&mut ops);
-        applied.state = state;
+        applied_state.cache.apply_partial_ops(&mut ops);
+        applied_state.state = state;
         if let Err(failure) = apply::execute_until_error(linux, &ops) {
             tracing::debug!(%failure, "cannot update the balancers incrementally");
         }
@@ -537,16 +559,16 @@ impl Net {
 
     /// The node's full desired state, and the scope to observe.
     fn desired_plan(&self, state: &State, linux: &mut Linux) -> Result<(Plan, Scope)> {
-        let (mut desired, mut scope) = (Plan::default(), Scope::new());
+        let (mut desired_plan, mut scope) = (Plan::default(), Scope::new());
         scope.extend(self.list_node_namespaces()?.into_iter().map(|name| (NetnsId::Named(name), NetnsScope::Whole)));
         if let Some(bridge) = state.gateway_bridge() {
             plan::add_link_to_scope(&mut scope, &NetnsId::Host, &outer_veth_name("ingress", bridge.id.as_str()));
         }
         let has_namespace = |id: &&SandboxId| linux.namespace_exists(&NetnsId::Named(sandbox_netns_name(id)));
         let existing_sandboxes: BTreeSet<SandboxId> = state.sandboxes.keys().filter(has_namespace).cloned().collect();
-        plan::plan_node(state, &existing_sandboxes, &mut desired, &mut scope)?;
-        self.plan_shared_firewall_rules(state, &mut desired, &mut scope);
-        Ok((desired, scope))
+        plan::plan_node(state, &existing_sandboxes, &mut desired_plan, &mut scope)?;
+        self.plan_shared_firewall_rules(state, &mut desired_plan, &mut scope);
+        Ok((desired_plan, scope))
     }
 
     /// Removes the stale namespace files that a reboot leaves when the run root is on disk.
@@ -591,18 +613,19 @@ fn apply_partial_ops(
 /// The desired network state without its new encrypted overlays, if there are any and this kernel lacks IPsec.
 fn without_unsupported_encryption(
     desired: &NodeIntent,
-    previous: Option<&NodeIntent>,
+    previous_intent: Option<&NodeIntent>,
     linux: &mut Linux,
 ) -> (Option<NodeIntent>, Vec<NodeFailure>) {
-    let is_known =
-        |id: &NetworkId| previous.is_some_and(|previous| previous.networks.iter().any(|network| network.id == *id));
-    let is_new = |network: &OverlayIntent| network.encrypted && !is_known(&network.id);
-    if !desired.networks.iter().any(is_new) {
+    let is_known = |id: &NetworkId| {
+        previous_intent.is_some_and(|previous_intent| previous_intent.networks.iter().any(|network| network.id == *id))
+    };
+    let is_new_encrypted = |network: &OverlayIntent| network.encrypted && !is_known(&network.id);
+    if !desired.networks.iter().any(is_new_encrypted) {
         return (None, Vec::new());
     }
     let Err(probe_error) = linux.probe_ipsec() else { return (None, Vec::new()) };
     let mut desired = desired.clone();
-    let failures = desired.networks.extract_if(.., |network| is_new(network)).map(|network| {
+    let failures = desired.networks.extract_if(.., |network| is_new_encrypted(network)).map(|network| {
         let source = std::io::Error::new(probe_error.kind(), probe_error.to_string());
         NodeFailure { network: Some(network.id), error: Error::EncryptionUnsupported { name: network.name, source } }
     });
@@ -612,19 +635,20 @@ fn without_unsupported_encryption(
 
 /// A container may have rerouted its traffic, through a VPN for example: its default route is restored only if the link
 /// is recreated.
-fn preserve_container_routes(observed: &mut Plan, desired: &Plan) {
-    for (netns, planned) in &desired.namespaces {
-        let Some(netns_state) = observed.namespaces.get_mut(netns).filter(|_| is_container_namespace(netns)) else {
+fn preserve_container_routes(observed_state: &mut Plan, desired_plan: &Plan) {
+    for (netns, planned_netns) in &desired_plan.namespaces {
+        let Some(netns_state) = observed_state.namespaces.get_mut(netns).filter(|_| is_container_namespace(netns))
+        else {
             continue;
         };
-        if planned.routes.iter().all(|route| netns_state.links.get(&route.link).is_some_and(|link| link.up)) {
-            netns_state.routes.clone_from(&planned.routes);
+        if planned_netns.routes.iter().all(|route| netns_state.links.get(&route.link).is_some_and(|link| link.up)) {
+            netns_state.routes.clone_from(&planned_netns.routes);
         }
     }
 }
 
-fn to_node_failure(part: FailureDomain, error: Error) -> NodeFailure {
-    let network = match part {
+fn to_node_failure(failure_domain: FailureDomain, error: Error) -> NodeFailure {
+    let network = match failure_domain {
         FailureDomain::Network(network) => Some(network),
         FailureDomain::Leg(..) | FailureDomain::Other(_) | FailureDomain::Host => None,
     };

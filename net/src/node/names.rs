@@ -18,7 +18,7 @@ use crate::state::{NodeRecord, State};
 pub(super) struct OverlayDnsFiles(BTreeMap<NetworkId, (RecordFile, DeltaWriter<String, Answer>)>);
 
 impl OverlayDnsFiles {
-    /// Writes the records of every overlay whose members differ from `before`; of all, if that is `None`.
+    /// Writes the DNS records of every overlay whose members differ from `previous_record`; of all overlays if that is `None`.
     ///
     /// # Errors
     /// A file cannot be written, or a removed network's file cannot be deleted.
@@ -26,24 +26,24 @@ impl OverlayDnsFiles {
         &mut self,
         paths: &NetPaths,
         state: &State,
-        before: Option<&NodeRecord>,
+        previous_record: Option<&NodeRecord>,
     ) -> Result<()> {
         let mut previous_files = std::mem::take(&mut self.0);
         if let Some(node) = &state.node {
             let (new_index, old_index) =
-                (EndpointIndex::new(&node.intent), before.map(|record| EndpointIndex::new(&record.intent)));
+                (EndpointIndex::new(&node.intent), previous_record.map(|record| EndpointIndex::new(&record.intent)));
             for network in &node.intent.networks {
                 let is_unchanged =
                     old_index.as_ref().is_some_and(|old_index| new_index.has_same_members(old_index, &network.id));
-                let written = match previous_files.remove(&network.id).filter(|_| is_unchanged) {
-                    Some(written) => written,
+                let written_file = match previous_files.remove(&network.id).filter(|_| is_unchanged) {
+                    Some(written_file) => written_file,
                     None => {
                         let names = overlay_records(state, &new_index, network);
                         let file = DeltaWriter::write_full_file(&paths.dns_records(&network.id), &names)?;
                         (names, file)
                     }
                 };
-                self.0.insert(network.id.clone(), written);
+                self.0.insert(network.id.clone(), written_file);
             }
         }
         let known_networks: BTreeSet<&str> =
@@ -68,10 +68,11 @@ impl OverlayDnsFiles {
         full_record: &NodeRecord,
         partial_plan: &PartialPlan,
     ) -> Result<()> {
-        let Some((before, after)) = partial_plan.before.node.as_ref().zip(partial_plan.after.node.as_ref()) else {
+        let Some((old_record, new_record)) = partial_plan.before.node.as_ref().zip(partial_plan.after.node.as_ref())
+        else {
             return Ok(());
         };
-        let (old_index, new_index) = (EndpointIndex::new(&before.intent), EndpointIndex::new(&after.intent));
+        let (old_index, new_index) = (EndpointIndex::new(&old_record.intent), EndpointIndex::new(&new_record.intent));
         for network in partial_plan.networks.iter().filter_map(|id| full_record.overlay_network(id)) {
             let Some((names, file)) = self.0.get_mut(&network.id) else { continue };
             let should_keep =

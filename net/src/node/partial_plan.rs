@@ -23,7 +23,7 @@ use crate::plan;
 use crate::reconcile::diff;
 use crate::state::{NodeRecord, State};
 
-/// The parts of two states that their difference affects.
+/// The old and the new network state, each reduced to the services and endpoints that the change between them affects.
 #[derive(Debug)]
 pub(crate) struct PartialPlan {
     pub(crate) before: State,
@@ -54,9 +54,9 @@ impl PartialPlan {
             .filter_map(|endpoint| Some((endpoint.network.clone(), endpoint.service.clone()?)))
             .chain(service_diffs.iter().filter_map(|(old, new)| Some(old.or(*new)?.key())))
             .collect();
-        let unchanged = unchanged_context_endpoints(&new.intent, &services, changed_endpoints());
+        let unchanged_endpoints = unchanged_context_endpoints(&new.intent, &services, changed_endpoints());
         let restrict_state = |state: &State, record: &NodeRecord, side_endpoints: Vec<&Arc<OverlayEndpoint>>| {
-            let mut endpoints = unchanged.clone();
+            let mut endpoints = unchanged_endpoints.clone();
             endpoints.extend(side_endpoints.into_iter().cloned());
             State { node: Some(Arc::new(restrict_record_to_services(record, &services, endpoints))), ..state.clone() }
         };
@@ -83,26 +83,27 @@ impl PartialPlan {
     /// others still need it.
     pub(crate) fn operations(&self) -> Option<Vec<Op>> {
         // Connecting or disconnecting a container updates the host's rules, but not the balancers.
-        let at_host = State { node: self.before.node.clone(), ..self.after.clone() };
+        let host_state = State { node: self.before.node.clone(), ..self.after.clone() };
         let ops = diff::diff(
-            &self.plan_affected_namespaces(&self.before, &at_host),
+            &self.plan_affected_namespaces(&self.before, &host_state),
             &self.plan_affected_namespaces(&self.after, &self.after),
         );
         ops.into_iter().map(to_partial_op).collect()
     }
 
-    fn plan_affected_namespaces(&self, of_overlays: &State, of_host: &State) -> Plan {
-        let mut plan = plan::plan_overlays(of_overlays, &self.networks);
+    fn plan_affected_namespaces(&self, overlay_state: &State, host_state: &State) -> Plan {
+        let mut plan = plan::plan_overlays(overlay_state, &self.networks);
         let host = plan.namespace_mut(&NetnsId::Host);
-        (host.firewall, host.firewall_ipv6) = (plan::host_firewall(of_host), plan::host_firewall_ipv6(of_host));
+        (host.firewall, host.firewall_ipv6) = (plan::host_firewall(host_state), plan::host_firewall_ipv6(host_state));
         plan
     }
 
     /// The removed or draining backends that may have connections.
     pub(crate) fn lost_endpoints(&self) -> Vec<OverlayEndpoint> {
         let record_pair = self.before.node.iter().zip(&self.after.node);
-        let lost = record_pair.flat_map(|(before, after)| before.intent.endpoints_that_stop_serving(&after.intent));
-        lost.filter(|endpoint| endpoint.service.is_some()).cloned().collect()
+        let lost_endpoints = record_pair
+            .flat_map(|(old_record, new_record)| old_record.intent.endpoints_that_stop_serving(&new_record.intent));
+        lost_endpoints.filter(|endpoint| endpoint.service.is_some()).cloned().collect()
     }
 
     /// Whether one of these services publishes a UDP port on the mesh. Only those flows are pinned by the host's
@@ -115,26 +116,31 @@ impl PartialPlan {
     pub(super) fn misrouted_udp_namespaces(&self) -> BTreeSet<NetnsId> {
         let record_pair = self.before.node.iter().zip(&self.after.node);
         record_pair
-            .flat_map(|(before, after)| udp_conntrack::misrouted_namespaces(&before.intent, &after.intent))
+            .flat_map(|(old_record, new_record)| {
+                udp_conntrack::misrouted_namespaces(&old_record.intent, &new_record.intent)
+            })
             .collect()
     }
 }
 
 /// The endpoints of added, removed or changed containers: whether the host forwards to one directly depends on them.
 fn changed_container_endpoints<'a>(
-    before: &'a State,
-    after: &'a State,
+    old_state: &'a State,
+    new_state: &'a State,
     intent: &'a NodeIntent,
 ) -> impl Iterator<Item = &'a OverlayEndpoint> {
-    let only_in = |state: &'a State, other: &'a State| {
+    let records_only_in = |state: &'a State, other: &'a State| {
         state
             .sandboxes
             .iter()
             .filter(|(id, record)| other.sandboxes.get(*id) != Some(*record))
             .map(|(_, record)| &**record)
     };
-    let changed = only_in(before, after).chain(only_in(after, before)).flat_map(|record| &record.sandbox.endpoints);
-    changed.filter_map(|attached| intent.endpoint(&attached.network, attached.address.addr()))
+    let changed_endpoints = records_only_in(old_state, new_state)
+        .chain(records_only_in(new_state, old_state))
+        .flat_map(|record| &record.sandbox.endpoints);
+    changed_endpoints
+        .filter_map(|attached_endpoint| intent.endpoint(&attached_endpoint.network, attached_endpoint.address.addr()))
 }
 
 /// The unchanged endpoints that belong in the partial plan: the other tasks of these services, and one remaining
@@ -142,10 +148,10 @@ fn changed_container_endpoints<'a>(
 fn unchanged_context_endpoints<'a>(
     intent: &NodeIntent,
     services: &BTreeSet<ServiceKey>,
-    changed: impl Iterator<Item = &'a OverlayEndpoint>,
+    changed_endpoints: impl Iterator<Item = &'a OverlayEndpoint>,
 ) -> Endpoints {
     let (keys, mut nodes): (BTreeSet<_>, BTreeSet<Ipv4Addr>) =
-        changed.map(|endpoint| (endpoint.key(), endpoint.node_address)).unzip();
+        changed_endpoints.map(|endpoint| (endpoint.key(), endpoint.node_address)).unzip();
     nodes.remove(&intent.data_path_address);
     let is_unchanged = |endpoint: &&Arc<OverlayEndpoint>| !keys.contains(&endpoint.key());
     let tasks = services.iter().flat_map(|(network, service)| intent.endpoints.for_service(network, Some(service)));
@@ -154,8 +160,8 @@ fn unchanged_context_endpoints<'a>(
         nodes.remove(&task.node_address);
     }
     // Search the balancers first: nearly every node has one, and they are few.
-    let balancers = intent.networks.iter().flat_map(|network| intent.endpoints.for_service(&network.id, None));
-    for endpoint in balancers.chain(intent.endpoints.iter()) {
+    let balancer_endpoints = intent.networks.iter().flat_map(|network| intent.endpoints.for_service(&network.id, None));
+    for endpoint in balancer_endpoints.chain(intent.endpoints.iter()) {
         if nodes.is_empty() {
             break;
         }
@@ -179,16 +185,16 @@ fn restrict_record_to_services(
         endpoints,
         ..record.intent.without_endpoints_and_services()
     };
-    let marks = intent.services.iter().filter_map(|service| record.service_mark_entry(service)).collect();
-    NodeRecord { intent, marks, mesh_entries: record.mesh_entries.clone(), ..*record }
+    let firewall_marks = intent.services.iter().filter_map(|service| record.service_mark_entry(service)).collect();
+    NodeRecord { intent, marks: firewall_marks, mesh_entries: record.mesh_entries.clone(), ..*record }
 }
 
-/// Converts an operation for use among all other services; `None` if it would affect them.
+/// Converts an operation planned for a subset of the services into one that leaves all other services intact; `None` if that is impossible.
 fn to_partial_op(op: Op) -> Option<Op> {
     match op {
-        Op::SetFirewall { netns, ruleset, before } => {
-            let before = before.filter(|before| before.has_same_structure(&ruleset))?;
-            Some(Op::AmendFirewall { netns, before, ruleset, digest: None })
+        Op::SetFirewall { netns, ruleset, before: old_ruleset } => {
+            let old_ruleset = old_ruleset.filter(|old_ruleset| old_ruleset.has_same_structure(&ruleset))?;
+            Some(Op::AmendFirewall { netns, before: old_ruleset, ruleset, digest: None })
         }
         Op::AddAddress { .. }
         | Op::RemoveAddress { .. }

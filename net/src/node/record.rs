@@ -39,35 +39,35 @@ impl Net {
     /// The node's record cannot be read.
     pub(crate) fn load_node_record(&self) -> Result<Option<Arc<NodeRecord>>> {
         let path = self.paths.node_intent_file();
-        if let Some(applied) =
-            self.lock_applied_state().as_ref().filter(|applied| applied.file.is_file_unchanged(&path))
+        if let Some(applied_state) =
+            self.lock_applied_state().as_ref().filter(|applied_state| applied_state.file.is_file_unchanged(&path))
         {
-            return Ok(Some(Arc::clone(&applied.record)));
+            return Ok(Some(Arc::clone(&applied_state.record)));
         }
-        let Some(stamp) = FileStamp::from_path(&path) else { return Ok(None) };
+        let Some(file_stamp) = FileStamp::from_path(&path) else { return Ok(None) };
         let Some(mut record) = load::<NodeRecord>(&path)? else { return Ok(None) };
-        apply_record_delta(&mut record, delta_file::read_delta(&path, Some(stamp))?);
+        apply_record_delta(&mut record, delta_file::read_delta(&path, Some(file_stamp))?);
         Ok(Some(Arc::new(record)))
     }
 
     /// Which load balancer this node uses: the one that was chosen, or else IPVS if the kernel has it.
     pub fn load_balancer(&self) -> Backend {
-        let in_use = self.node_without_members().ok().flatten().map(|record| record.backend);
-        self.select_balancer(in_use)
+        let current_backend = self.node_without_members().ok().flatten().map(|record| record.backend);
+        self.select_balancer(current_backend)
     }
 
     /// Chooses between IPVS and nftables for load balancing. The one in use stays unless another is configured, because switching drops all
     /// connections.
-    fn select_balancer(&self, in_use: Option<Backend>) -> Backend {
+    fn select_balancer(&self, current_backend: Option<Backend>) -> Backend {
         let detect_backend = || if ipvs::is_usable() { Backend::Ipvs } else { Backend::Nftables };
-        self.chosen_balancer.or(in_use).unwrap_or_else(detect_backend)
+        self.chosen_balancer.or(current_backend).unwrap_or_else(detect_backend)
     }
 
-    /// Builds the `NodeRecord` for a desired network state, keeping the local choices (marks, addresses, balancer) made in `before`.
+    /// Builds the `NodeRecord` for a desired network state, keeping the local choices (marks, addresses, balancer) made in `previous_record`.
     pub(super) fn build_node_record(
         &self,
         state: &State,
-        before: Option<&NodeRecord>,
+        previous_record: Option<&NodeRecord>,
         intent: NodeIntent,
         linux: &mut Linux,
     ) -> Result<NodeRecord> {
@@ -75,26 +75,26 @@ impl Net {
         let mut tunnel_address = if is_local { intent.data_path_address } else { Ipv4Addr::UNSPECIFIED };
         // Do not recreate every tunnel when the address disappears briefly, for example during a lease renewal.
         if let Some(previous) =
-            before.filter(|previous| !is_local && previous.tunnel_address == intent.data_path_address)
+            previous_record.filter(|previous| !is_local && previous.tunnel_address == intent.data_path_address)
         {
             (tunnel_address, underlay_mtu) = (previous.tunnel_address, previous.underlay_mtu);
         }
         // If there is no route at the moment, keep the previous IPsec source address.
-        let ipsec_source = || find_ipsec_source_address(&intent).or_else(|| before?.inner_address);
+        let ipsec_source = || find_ipsec_source_address(&intent).or_else(|| previous_record?.inner_address);
         let inner_address = if tunnel_address.is_unspecified() { ipsec_source() } else { None };
-        let ingress = intent.networks.iter().find(|network| network.ingress && network.lb_address.is_some());
-        let current_address = before.and_then(|record| record.ingress_gateway_address);
+        let ingress_network = intent.networks.iter().find(|network| network.ingress && network.lb_address.is_some());
+        let current_address = previous_record.and_then(|record| record.ingress_gateway_address);
         Ok(NodeRecord {
             version: state::VERSION,
-            marks: state::assign_service_marks(before, &intent.services),
+            marks: state::assign_service_marks(previous_record, &intent.services),
             tunnel_address,
             inner_address,
             underlay_mtu,
-            ingress_gateway_address: match ingress {
+            ingress_gateway_address: match ingress_network {
                 Some(_) => Some(current_address.map_or_else(|| allocate_mesh_address(state), Ok)?),
                 None => None,
             },
-            backend: self.select_balancer(before.map(|record| record.backend)),
+            backend: self.select_balancer(previous_record.map(|record| record.backend)),
             mesh_entries: ingress_balancer_addresses(&intent),
             intent,
         })
@@ -114,17 +114,17 @@ fn find_ipsec_source_address(intent: &NodeIntent) -> Option<Ipv4Addr> {
 
 /// Applies the changes made since the record was written.
 fn apply_record_delta(record: &mut NodeRecord, changes: RecordChanges) {
-    let NodeRecord { intent, marks, .. } = record;
+    let NodeRecord { intent, marks: firewall_marks, .. } = record;
     for (key, endpoint) in changes.entries {
         intent.endpoints.remove(&key);
         intent.endpoints.extend(endpoint);
     }
-    for (key, marked) in changes.others {
+    for (key, service_and_mark) in changes.others {
         if let Some(service) = intent.services.remove(&key) {
-            marks.remove(&state::mark_key(&service));
+            firewall_marks.remove(&state::mark_key(&service));
         }
-        if let Some((service, mark)) = marked {
-            marks.insert(state::mark_key(&service), mark);
+        if let Some((service, mark)) = service_and_mark {
+            firewall_marks.insert(state::mark_key(&service), mark);
             intent.services.insert(service);
         }
     }
@@ -145,8 +145,8 @@ fn allocate_mesh_address(state: &State) -> Result<Ipv4Addr> {
     let missing_bridge_error = || Error::NetworkNotFound { name: names::GATEWAY_BRIDGE.to_owned() };
     let bridge = state.gateway_bridge().ok_or_else(missing_bridge_error)?;
     let subnet = bridge.subnet.ok_or_else(missing_bridge_error)?;
-    let free = ipam::lowest_free_address(&subnet, bridge.ip_range.as_ref(), &state.used_addresses(bridge));
-    free.ok_or_else(|| Error::SubnetExhausted { network: bridge.name.clone(), subnet: subnet.into() })
+    let free_address = ipam::lowest_free_address(&subnet, bridge.ip_range.as_ref(), &state.used_addresses(bridge));
+    free_address.ok_or_else(|| Error::SubnetExhausted { network: bridge.name.clone(), subnet: subnet.into() })
 }
 
 /// Returns the MTU of the link that has `address`, and whether any link has it. If none does, or the link is the loopback, the MTU is the
@@ -156,7 +156,8 @@ pub(crate) fn underlay_link_mtu(linux: &mut Linux, address: Ipv4Addr) -> Result<
     let socket = linux.route_socket(&NetnsId::Host)?;
     let mtu_of = |index| route::link_by_index(socket, index).ok().flatten().map(|link| link.mtu).filter(|mtu| *mtu > 0);
     let addresses = route::list_link_addresses(socket, Family::Ipv4).map_err(observe_error)?;
-    let link_index = addresses.iter().find(|(_, assigned)| assigned.addr() == address).map(|(index, _)| *index);
+    let link_index =
+        addresses.iter().find(|(_, assigned_address)| assigned_address.addr() == address).map(|(index, _)| *index);
     if let Some(mtu) = link_index.and_then(mtu_of).filter(|mtu| *mtu <= MTU_MAX) {
         return Ok((mtu, true));
     }
@@ -178,7 +179,7 @@ mod tests {
     use crate::files::NetPaths;
 
     #[test]
-    fn node_record_keeps_earlier_choices_regardless_of_kernel_state() {
+    fn node_keeps_its_recorded_load_balancer_type_and_local_address_on_reapply() {
         let directory = tempfile::tempdir().unwrap();
         let net = Net::open(NetPaths::new(directory.path().join("root"), directory.path().join("run"))).unwrap();
         let after = |before: Option<&NodeRecord>| {

@@ -30,9 +30,9 @@ fn has_serving_task(intent: &NodeIntent, service: &ServiceIntent) -> bool {
         && intent.endpoints.for_service(&service.network, Some(&service.id)).any(|task| task.serving)
 }
 
-/// The namespaces in which a change may leave UDP flows misrouted. `before` and `after` need to contain only the affected services.
-pub(super) fn misrouted_namespaces(before: &NodeIntent, after: &NodeIntent) -> BTreeSet<NetnsId> {
-    let published = |intent: &NodeIntent, service: &ServiceIntent| -> BTreeSet<UdpPort> {
+/// The namespaces in which a change may leave UDP flows misrouted. `old_intent` and `new_intent` need to contain only the affected services.
+pub(super) fn misrouted_namespaces(old_intent: &NodeIntent, new_intent: &NodeIntent) -> BTreeSet<NetnsId> {
+    let udp_ports_of = |intent: &NodeIntent, service: &ServiceIntent| -> BTreeSet<UdpPort> {
         intent
             .service(&service.network, &service.id)
             .into_iter()
@@ -40,14 +40,15 @@ pub(super) fn misrouted_namespaces(before: &NodeIntent, after: &NodeIntent) -> B
             .collect()
     };
     let mut namespaces = BTreeSet::new();
-    for service in before.services.iter().chain(after.services.iter()) {
-        let Some(network) = after.networks.iter().find(|network| network.id == service.network) else { continue };
-        let (old_ports, new_ports) = (published(before, service), published(after, service));
+    for service in old_intent.services.iter().chain(new_intent.services.iter()) {
+        let Some(network) = new_intent.networks.iter().find(|network| network.id == service.network) else { continue };
+        let (old_ports, new_ports) = (udp_ports_of(old_intent, service), udp_ports_of(new_intent, service));
         let takes_any = !network.ingress || !new_ports.is_empty();
-        let has_vip_changed = after.service(&service.network, &service.id).is_some_and(|now| now.vip != service.vip);
+        let has_vip_changed =
+            new_intent.service(&service.network, &service.id).is_some_and(|now| now.vip != service.vip);
         if old_ports != new_ports
             || has_vip_changed
-            || takes_any && has_serving_task(after, service) && !has_serving_task(before, service)
+            || takes_any && has_serving_task(new_intent, service) && !has_serving_task(old_intent, service)
         {
             namespaces.insert(plan::balancer_namespace(network));
         }
@@ -65,16 +66,17 @@ pub(super) fn flush_misrouted_udp_flows(
     namespaces: &BTreeSet<NetnsId>,
     linux: &mut Linux,
 ) {
-    let mesh = [node.ingress_gateway_address.map(IpAddr::from), state.mesh_ipv6_address().map(IpAddr::from)];
+    let mesh_addresses = [node.ingress_gateway_address.map(IpAddr::from), state.mesh_ipv6_address().map(IpAddr::from)];
     for network in node.intent.networks.iter().filter(|network| network.lb_address.is_some()) {
         let netns = plan::balancer_namespace(network);
         if namespaces.contains(&netns) {
-            let masked = plan::masqueraded_sources(state, network);
+            let masqueraded = plan::masqueraded_sources(state, network);
             linux.flush_conntrack(&netns, |connection| {
-                let is_by_port = mesh.contains(&Some(connection.destination));
-                let is_masqueraded =
-                    masked.as_ref().is_none_or(|subnets| subnets.iter().any(|it| it.contains(&connection.source)));
-                let can_forward = |service: &ServiceIntent| match is_by_port {
+                let is_via_published_port = mesh_addresses.contains(&Some(connection.destination));
+                let is_masqueraded = masqueraded
+                    .as_ref()
+                    .is_none_or(|subnets| subnets.iter().any(|subnet| subnet.contains(&connection.source)));
+                let can_forward = |service: &ServiceIntent| match is_via_published_port {
                     true => published_udp_ports(service).any(|(port, _, port_masquerades)| {
                         let snat_matches =
                             (port_masquerades || is_masqueraded) == (connection.source != connection.reply_destination);
@@ -91,20 +93,21 @@ pub(super) fn flush_misrouted_udp_flows(
         }
     }
     if namespaces.contains(&NetnsId::Host) && node.ingress_gateway_address.is_some() {
-        let published: BTreeSet<UdpPort> =
+        let published_ports: BTreeSet<UdpPort> =
             node.intent.services.iter().flat_map(|service| published_udp_ports(service)).collect();
         linux.flush_conntrack(&NetnsId::Host, |connection| {
-            let unspecified: IpAddr =
+            let unspecified_ip: IpAddr =
                 if connection.destination.is_ipv4() { [0_u8; 4].into() } else { [0_u8; 16].into() };
-            let is_open = |masked| {
-                let is_published_at = |address| published.contains(&(connection.destination_port, address, masked));
-                [None, Some(unspecified), Some(connection.destination)].into_iter().any(is_published_at)
+            let is_port_published = |masqueraded| {
+                let is_published_at =
+                    |address| published_ports.contains(&(connection.destination_port, address, masqueraded));
+                [None, Some(unspecified_ip), Some(connection.destination)].into_iter().any(is_published_at)
             };
             connection.is_udp()
                 && connection.is_dnat()
-                && !is_open(false)
-                && if mesh.contains(&Some(connection.reply_source)) {
-                    !is_open(true)
+                && !is_port_published(false)
+                && if mesh_addresses.contains(&Some(connection.reply_source)) {
+                    !is_port_published(true)
                 } else {
                     is_forwarded_to_local_task(state, connection)
                 }

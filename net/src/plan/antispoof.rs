@@ -43,7 +43,7 @@ const UNMATCHED_SOURCES_CHAIN: &str = "others";
 /// Runs before NAT and before the bridge's MAC learning.
 const ANTISPOOF_PRIORITY: i32 = -300;
 
-/// Adds the rules to the plan's namespaces that contain skep's bridges.
+/// Adds the anti-spoofing rules to the planned namespaces that contain skep's bridges.
 pub(crate) fn add_antispoof_rules(state: &State, plan: &mut Plan) {
     if !state.kernel.guards_bridges {
         return;
@@ -83,7 +83,7 @@ impl BridgeMember {
             .map(|it| ruleset::octets(*it))
     }
 
-    /// The key `port . MAC address`.
+    /// The nftables set key of this bridge member: `port . MAC address`.
     fn port_and_mac_key(&self) -> Option<Vec<u8>> {
         Some([ruleset::link_key(self.port.as_ref()?), ruleset::pad_to_word(&self.mac.0)].concat())
     }
@@ -92,22 +92,22 @@ impl BridgeMember {
 /// The containers on a network.
 fn container_bridge_members(state: &State, network: &NetworkId) -> Vec<BridgeMember> {
     let members_of = |record: &SandboxRecord| {
-        let attached = record
+        let attached_endpoints = record
             .sandbox
             .endpoints
             .iter()
             .filter(|endpoint| endpoint.network == *network && endpoint.parent.is_none());
         let port = |endpoint: &Endpoint| names::outer_veth_name(record.intent.id.as_str(), endpoint.network.as_str());
-        attached
+        attached_endpoints
             .map(|endpoint| BridgeMember::new(Some(port(endpoint)), endpoint.mac, endpoint.addresses()))
             .collect::<Vec<_>>()
     };
     state.sandbox_records().flat_map(members_of).collect()
 }
 
-/// The host's rules; none while its bridges have no members.
+/// The host's anti-spoofing rules; `None` while its bridges have no members.
 fn host_antispoof_table(state: &State) -> Option<Firewall> {
-    let mut members = Vec::new();
+    let mut bridge_members = Vec::new();
     let mut networks = Map::new(NETWORKS, &[Key::Link], Data::Verdict);
     let (mut chains, mut isolated_ports) = (Vec::new(), Vec::new());
     for network in state.bridge_networks_in_use() {
@@ -121,29 +121,29 @@ fn host_antispoof_table(state: &State) -> Option<Firewall> {
             let port = member.port.as_deref().map(ruleset::link_key);
             isolated_ports.extend(port.clone().filter(|_| icc_bypass_rule.is_some() && network.ipv6.is_some()));
             networks.elements.extend(port.map(|port| (port, Value::Verdict(Verdict::Goto(chain.clone())))));
-            members.push(member);
+            bridge_members.push(member);
         }
         chains.push(Chain::regular_chain(
             chain,
             icc_bypass_rule.into_iter().chain(drop_spoofed_on_bridge(network)).collect(),
         ));
     }
-    if members.is_empty() {
+    if bridge_members.is_empty() {
         return None;
     }
-    let mut maps = allowed_source_sets(&members);
+    let mut maps = allowed_source_sets(&bridge_members);
     maps.extend([
         networks,
-        build_deduplicated_set(MACS, &[Key::Mac], members.iter().map(|member| member.mac.0.to_vec())),
+        build_deduplicated_set(MACS, &[Key::Mac], bridge_members.iter().map(|member| member.mac.0.to_vec())),
         build_deduplicated_set(
             ADDRESSES,
             &[Key::Address],
-            members.iter().flat_map(|member| member.address_keys(Family::Ipv4)),
+            bridge_members.iter().flat_map(|member| member.address_keys(Family::Ipv4)),
         ),
         build_deduplicated_set(
             ADDRESSES_IPV6,
             &[Key::Ipv6Address],
-            members.iter().flat_map(|member| member.address_keys(Family::Ipv6)),
+            bridge_members.iter().flat_map(|member| member.address_keys(Family::Ipv6)),
         ),
     ]);
     let by_port = vec![ruleset::load_incoming_link(), E::VerdictMap { map: NETWORKS.to_owned() }];
@@ -229,11 +229,11 @@ fn overlay_antispoof_table(state: &State, network: &OverlayIntent) -> Firewall {
         }
     });
     let has_port = network.lb_address.is_some() && !network.ingress;
-    let balancer = has_port.then(|| names::outer_veth_name("balancer", network.id.as_str()));
+    let balancer_port = has_port.then(|| names::outer_veth_name("balancer", network.id.as_str()));
     let to_others = vec![E::Verdict(Verdict::Goto(UNMATCHED_SOURCES_CHAIN.to_owned()))];
     let mut chains = vec![
         Chain::regular_chain(UNMATCHED_SOURCES_CHAIN.to_owned(), spoof_rules),
-        antispoof_chain(balancer, None, &to_others),
+        antispoof_chain(balancer_port, None, &to_others),
     ];
     chains.extend(network.encrypted.then(ipsec_mark_chain));
     Firewall::new(Ruleset {
@@ -246,13 +246,14 @@ fn overlay_antispoof_table(state: &State, network: &OverlayIntent) -> Firewall {
 /// The VXLAN device looks up its route and IPsec policy by the frame's mark. Marking here keeps traffic encrypted even
 /// if the host's rules are flushed.
 fn ipsec_mark_chain() -> Chain {
-    let mark = concat_rule([ruleset::match_outgoing_link(names::OVERLAY_VXLAN, true), ruleset::set_mark(xfrm::MARK)]);
-    Chain::base_chain("seal", "filter", Hook::Postrouting, 0, vec![mark])
+    let mark_rule =
+        concat_rule([ruleset::match_outgoing_link(names::OVERLAY_VXLAN, true), ruleset::set_mark(xfrm::MARK)]);
+    Chain::base_chain("seal", "filter", Hook::Postrouting, 0, vec![mark_rule])
 }
 
 /// Builds the sets of allowed sources.
 fn allowed_source_sets(members: &[BridgeMember]) -> Vec<Map> {
-    let with_addresses = |name, key, family| {
+    let build_source_set = |name, key, family| {
         let keys = members.iter().filter_map(|member| Some((member, member.port_and_mac_key()?)));
         let keys = keys.flat_map(|(member, sender)| {
             member.address_keys(family).map(|address| [&sender[..], &address].concat()).collect::<Vec<_>>()
@@ -265,8 +266,8 @@ fn allowed_source_sets(members: &[BridgeMember]) -> Vec<Map> {
             &[Key::Link, Key::Mac],
             members.iter().filter_map(BridgeMember::port_and_mac_key),
         ),
-        with_addresses(ALLOWED_IPV4_SOURCES_SET, Key::Address, Family::Ipv4),
-        with_addresses(ALLOWED_IPV6_SOURCES_SET, Key::Ipv6Address, Family::Ipv6),
+        build_source_set(ALLOWED_IPV4_SOURCES_SET, Key::Address, Family::Ipv4),
+        build_source_set(ALLOWED_IPV6_SOURCES_SET, Key::Ipv6Address, Family::Ipv6),
     ]
 }
 
@@ -280,9 +281,9 @@ fn load_port_and_source_mac() -> Rule {
     vec![ruleset::load_incoming_link(), SourceField::Mac.load_address_expression(4)]
 }
 
-/// Accepts frames with a legitimate source, unless they match `forbidden`, and passes the rest to `spoof_check`. A network's
+/// Accepts frames with a legitimate source, unless they match `forbidden_frames`, and passes the rest to `spoof_check`. A network's
 /// load balancer may send from any source address.
-fn antispoof_chain(balancer: Option<String>, forbidden: Option<Rule>, spoof_check: &Rule) -> Chain {
+fn antispoof_chain(balancer_port: Option<String>, forbidden_frames: Option<Rule>, spoof_check: &Rule) -> Chain {
     let accept_assigned = |frame_match: Rule, field: SourceField| {
         let allowed_set =
             if field.family() == Some(Family::Ipv6) { ALLOWED_IPV6_SOURCES_SET } else { ALLOWED_IPV4_SOURCES_SET };
@@ -297,12 +298,12 @@ fn antispoof_chain(balancer: Option<String>, forbidden: Option<Rule>, spoof_chec
     let mut rules =
         vec![concat_rule([ruleset::match_incoming_link_prefix(names::VETH_PREFIX, false), ruleset::accept_packet()])];
     rules.extend(
-        balancer.map(|port| concat_rule([ruleset::match_incoming_link(&port, true), ruleset::accept_packet()])),
+        balancer_port.map(|port| concat_rule([ruleset::match_incoming_link(&port, true), ruleset::accept_packet()])),
     );
     rules.push(accept_assigned(source_match::match_untagged_ipv4(), SourceField::Ipv4));
     rules.extend(
         source_match::match_double_vlan_tagged()
-            .chain(forbidden)
+            .chain(forbidden_frames)
             .map(|frame| concat_rule([frame, ruleset::drop_packet()])),
     );
     rules.extend([SourceField::Arp, SourceField::Advertisement].map(accept_field));

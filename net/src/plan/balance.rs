@@ -95,7 +95,7 @@ pub(crate) struct VirtualService {
 /// A load balancing implementation.
 pub(crate) trait LoadBalancer {
     /// Adds the load balancing configuration to a namespace.
-    fn arrange(&self, balancing: &BalancerConfig, space: &mut NetnsState);
+    fn arrange(&self, config: &BalancerConfig, netns_state: &mut NetnsState);
 }
 
 /// The load balancer implementation for `backend`, which is IPVS or nftables.
@@ -130,33 +130,33 @@ const TO_MARKS: ServiceMapNames = ServiceMapNames { addresses: "marked-addresses
 struct IpvsBalancer;
 
 impl LoadBalancer for IpvsBalancer {
-    fn arrange(&self, balancing: &BalancerConfig, netns_state: &mut NetnsState) {
-        let mark = |service: &VirtualService| Value::Octets(service.mark.to_ne_bytes().to_vec());
+    fn arrange(&self, config: &BalancerConfig, netns_state: &mut NetnsState) {
+        let mark_value = |service: &VirtualService| Value::Octets(service.mark.to_ne_bytes().to_vec());
         let uses_ipvs = |service: &VirtualService| match service.balance {
             _ if service.idle_seconds.is_some() => false,
             Balance::Source => false,
-            Balance::RoundRobin => !balancing.delays_reuse,
+            Balance::RoundRobin => !config.delays_reuse,
             Balance::LeastConnections => true,
         };
         // Only a connection's first packet traverses the NAT rules, and it still has its mark then.
-        let mut ruleset = nat_ruleset(balancing, AddressMapping::Ipv4, Some(ruleset::match_marked_packet));
+        let mut ruleset = nat_ruleset(config, AddressMapping::Ipv4, Some(ruleset::match_marked_packet));
         ruleset.maps.extend(build_service_lookup_maps(
-            balancing,
+            config,
             TO_MARKS,
             AddressMapping::Ipv4,
             Data::Mark,
-            mark,
+            mark_value,
             uses_ipvs,
         ));
         let mark_from_map = |map: &str| vec![E::InMap { map: map.to_owned() }, E::SetMark { register: 0 }];
         let mut rules = vec![concat_rule([ruleset::match_protocol(PortProtocol::Udp), ruleset::accept_packet()])];
-        rules.extend(service_lookup_rules(balancing, TO_MARKS, Family::Ipv4, mark_from_map));
+        rules.extend(service_lookup_rules(config, TO_MARKS, Family::Ipv4, mark_from_map));
         ruleset.chains.push(Chain::base_chain("mark", "filter", Hook::Prerouting, -150, rules));
         netns_state.firewall = Some(Firewall::new(ruleset));
-        netns_state.services =
-            balancing.services.iter().map(|service| (service.mark, service.backends.clone())).collect();
-        let balance = |service: &VirtualService| if uses_ipvs(service) { service.balance } else { Balance::RoundRobin };
-        netns_state.balances = balancing.services.iter().map(|service| (service.mark, balance(service))).collect();
+        netns_state.services = config.services.iter().map(|service| (service.mark, service.backends.clone())).collect();
+        let balance_method =
+            |service: &VirtualService| if uses_ipvs(service) { service.balance } else { Balance::RoundRobin };
+        netns_state.balances = config.services.iter().map(|service| (service.mark, balance_method(service))).collect();
         // Without `conn_reuse_mode`, a client that reuses a port goes to its previous backend, even a draining one.
         for name in ["conntrack", "conn_reuse_mode", "expire_nodest_conn", "expire_quiescent_template"] {
             netns_state.sysctls.insert(format!("net/ipv4/vs/{name}"), "1".to_owned());
@@ -168,23 +168,23 @@ impl LoadBalancer for IpvsBalancer {
 struct NftablesBalancer;
 
 impl LoadBalancer for NftablesBalancer {
-    fn arrange(&self, balancing: &BalancerConfig, space: &mut NetnsState) {
-        space.firewall = Some(Firewall::new(nat_ruleset(balancing, AddressMapping::Ipv4, None)));
+    fn arrange(&self, config: &BalancerConfig, netns_state: &mut NetnsState) {
+        netns_state.firewall = Some(Firewall::new(nat_ruleset(config, AddressMapping::Ipv4, None)));
     }
 }
 
 /// Balances the corresponding IPv6 addresses, with nftables on every kernel: one implementation is enough.
-pub(crate) fn add_ipv6_balancing(balancing: &BalancerConfig, subnet: Ipv6Net, space: &mut NetnsState) {
-    space.firewall_ipv6 = Some(Firewall::new(nat_ruleset(balancing, AddressMapping::Ipv6(subnet), None)));
+pub(crate) fn add_ipv6_balancing(config: &BalancerConfig, subnet: Ipv6Net, netns_state: &mut NetnsState) {
+    netns_state.firewall_ipv6 = Some(Firewall::new(nat_ruleset(config, AddressMapping::Ipv6(subnet), None)));
 }
 
-/// The rules that choose a backend for each connection not matched by `by_ipvs`, with DNAT and SNAT.
-fn nat_ruleset(balancing: &BalancerConfig, mapping: AddressMapping, by_ipvs: Option<fn() -> Rule>) -> Ruleset {
+/// The rules that choose a backend for each connection not matched by `ipvs_match`, with DNAT and SNAT.
+fn nat_ruleset(config: &BalancerConfig, mapping: AddressMapping, ipvs_match: Option<fn() -> Rule>) -> Ruleset {
     let mut maps = vec![transport_protocols_set()];
-    let mut chains = dnat_chains(balancing, mapping, by_ipvs, &mut maps);
-    let mut balanced = Vec::from_iter(by_ipvs);
-    balanced.push(ruleset::is_dnat);
-    let postrouting_rules = snat_rules(balancing, mapping, &balanced, &mut maps);
+    let mut chains = dnat_chains(config, mapping, ipvs_match, &mut maps);
+    let mut balanced_matches = Vec::from_iter(ipvs_match);
+    balanced_matches.push(ruleset::is_dnat);
+    let postrouting_rules = snat_rules(config, mapping, &balanced_matches, &mut maps);
     chains.push(Chain::base_chain("leave", "nat", Hook::Postrouting, 100, postrouting_rules));
     Ruleset { layer: mapping.family().into(), maps, chains }
 }
@@ -195,26 +195,26 @@ fn nat_ruleset(balancing: &BalancerConfig, mapping: AddressMapping, by_ipvs: Opt
 /// service, every change would make the kernel search all maps by name and revalidate all chains (`nf_tables_newrule` in
 /// net/netfilter/nf_tables_api.c does so for any rule with a lookup or NAT).
 fn dnat_chains(
-    balancing: &BalancerConfig,
+    config: &BalancerConfig,
     mapping: AddressMapping,
-    by_ipvs: Option<fn() -> Rule>,
+    ipvs_match: Option<fn() -> Rule>,
     maps: &mut Vec<Map>,
 ) -> Vec<Chain> {
     let family = mapping.family();
-    let jump = |service: &VirtualService| Value::Verdict(Verdict::Goto(service_chain_name(service)));
+    let goto_service_chain = |service: &VirtualService| Value::Verdict(Verdict::Goto(service_chain_name(service)));
     let has_backends = |service: &VirtualService| !serving_backends(service).is_empty();
-    maps.extend(build_service_lookup_maps(balancing, TO_CHAINS, mapping, Data::Verdict, jump, has_backends));
-    let (mut chains, mut slots) = (Vec::new(), Map::new(BACKENDS, &[Key::Mark], mapping.nft_data_type()));
-    for service in balancing.services.iter().filter(|service| has_backends(service)) {
+    maps.extend(build_service_lookup_maps(config, TO_CHAINS, mapping, Data::Verdict, goto_service_chain, has_backends));
+    let (mut chains, mut backend_map) = (Vec::new(), Map::new(BACKENDS, &[Key::Mark], mapping.nft_data_type()));
+    for service in config.services.iter().filter(|service| has_backends(service)) {
         let by_source = service.balance == Balance::Source;
         let backends =
             if by_source { rendezvous_buckets(&serving_backends(service)) } else { serving_backends(service) };
         let (offset, modulus) = (service.mark * SLOTS, u32::try_from(backends.len()).unwrap_or(SLOTS).min(SLOTS));
         for (slot, backend) in (0..modulus).zip(&backends) {
             let backend = Value::Octets(ruleset::octets(mapping.map_address(*backend)));
-            slots.elements.push(((offset + slot).to_ne_bytes().to_vec(), backend));
+            backend_map.elements.push(((offset + slot).to_ne_bytes().to_vec(), backend));
         }
-        let choose = match by_source {
+        let choose_backend = match by_source {
             true => vec![
                 ruleset::load_source(family),
                 E::Hash { registers: ruleset::address_word_count(family), modulus, offset },
@@ -222,20 +222,21 @@ fn dnat_chains(
             false => vec![E::NumberGenerator { modulus, offset }],
         };
         let mut rules = idle_timeout_rules(service);
-        rules.push(concat_rule([choose, vec![E::SetConnectionMark { register: 0 }]]));
+        rules.push(concat_rule([choose_backend, vec![E::SetConnectionMark { register: 0 }]]));
         chains.push(Chain::regular_chain(service_chain_name(service), rules));
     }
-    maps.push(slots);
+    maps.push(backend_map);
     let vmap = |map: &str| vec![E::VerdictMap { map: map.to_owned() }];
     chains.push(Chain::regular_chain(
         CHOOSE_BACKEND_CHAIN.to_owned(),
-        service_lookup_rules(balancing, TO_CHAINS, family, vmap),
+        service_lookup_rules(config, TO_CHAINS, family, vmap),
     ));
     let slot = || vec![ruleset::load_connection_mark()];
     let dnat_to_backend = || vec![E::InMap { map: BACKENDS.to_owned() }, E::Dnat { family, port: false }];
     // A packet may see the rules from before a change and the map from after it. If its slot is gone, it uses the service's first slot.
     let first_slot_mask = vec![E::Mask { mask: (!(SLOTS - 1)).to_ne_bytes().to_vec() }];
-    let mut entry_rules = Vec::from_iter(by_ipvs.map(|by_ipvs| concat_rule([by_ipvs(), ruleset::accept_packet()])));
+    let mut entry_rules =
+        Vec::from_iter(ipvs_match.map(|ipvs_match| concat_rule([ipvs_match(), ruleset::accept_packet()])));
     entry_rules.push(vec![E::Verdict(Verdict::Jump(CHOOSE_BACKEND_CHAIN.to_owned()))]);
     entry_rules
         .extend([concat_rule([slot(), dnat_to_backend()]), concat_rule([slot(), first_slot_mask, dnat_to_backend()])]);
@@ -253,35 +254,37 @@ fn idle_timeout_rules(service: &VirtualService) -> Vec<Rule> {
 
 /// The postrouting rules that SNAT balanced connections to the balancer's own address.
 fn snat_rules(
-    balancing: &BalancerConfig,
+    config: &BalancerConfig,
     mapping: AddressMapping,
-    balanced: &[fn() -> Rule],
+    balanced_match: &[fn() -> Rule],
     maps: &mut Vec<Map>,
 ) -> Vec<Rule> {
     let subnets: Vec<IpNet> = match mapping {
-        AddressMapping::Ipv4 => balancing.subnets.iter().copied().map(IpNet::from).collect(),
+        AddressMapping::Ipv4 => config.subnets.iter().copied().map(IpNet::from).collect(),
         AddressMapping::Ipv6(subnet) => vec![subnet.into()],
     };
-    let snat_address = mapping.map_address(balancing.snat_address);
+    let snat_address = mapping.map_address(config.snat_address);
     let snat_matching = |client_match: Rule| {
-        let combinations = subnets.iter().flat_map(|subnet| balanced.iter().map(move |balanced| (*subnet, balanced())));
+        let combinations = subnets
+            .iter()
+            .flat_map(|subnet| balanced_match.iter().map(move |balanced_match| (*subnet, balanced_match())));
         combinations
-            .map(|(subnet, balanced)| {
+            .map(|(subnet, balanced_match)| {
                 concat_rule([
                     ruleset::match_destination_subnet(subnet),
                     client_match.clone(),
-                    balanced,
+                    balanced_match,
                     ruleset::snat(snat_address),
                 ])
             })
             .collect::<Vec<Rule>>()
     };
-    let Some(networks) = &balancing.masked else { return snat_matching(Vec::new()) };
+    let Some(networks) = &config.masked else { return snat_matching(Vec::new()) };
     let networks = networks.iter().filter(|network| Family::from_address(network.network()) == mapping.family());
     let mut rules: Vec<Rule> =
         networks.flat_map(|network| snat_matching(ruleset::match_source_subnet(*network))).collect();
     let mut ports = Map::new(MASQUERADED_PORTS_SET, &[Key::Protocol, Key::Port], Data::None);
-    for (protocol, port) in balancing.services.iter().flat_map(|service| &service.masked) {
+    for (protocol, port) in config.services.iter().flat_map(|service| &service.masked) {
         ports.elements.push((ruleset::port_key(*protocol, *port), Value::None));
     }
     if !ports.elements.is_empty() {
@@ -305,9 +308,9 @@ const HASH_BUCKETS: u32 = 256;
 
 /// The backend of each bucket, by rendezvous hashing, so that all nodes agree.
 fn rendezvous_buckets(backends: &[Ipv4Addr]) -> Vec<Ipv4Addr> {
-    let score = |bucket: u32, backend: &Ipv4Addr| Digest::mixed_hash(&(bucket, backend.octets()));
+    let rendezvous_score = |bucket: u32, backend: &Ipv4Addr| Digest::mixed_hash(&(bucket, backend.octets()));
     (0..HASH_BUCKETS)
-        .filter_map(|bucket| backends.iter().copied().max_by_key(|backend| score(bucket, backend)))
+        .filter_map(|bucket| backends.iter().copied().max_by_key(|backend| rendezvous_score(bucket, backend)))
         .collect()
 }
 
@@ -317,22 +320,22 @@ fn service_chain_name(service: &VirtualService) -> String {
 
 /// The maps from virtual addresses and from published ports to some of the services.
 fn build_service_lookup_maps(
-    balancing: &BalancerConfig,
+    config: &BalancerConfig,
     names: ServiceMapNames,
     mapping: AddressMapping,
     data: Data,
     value: impl Fn(&VirtualService) -> Value,
-    included: impl Fn(&VirtualService) -> bool,
+    should_include: impl Fn(&VirtualService) -> bool,
 ) -> Vec<Map> {
     let mut addresses = Map::new(names.addresses, &[mapping.nft_key_type()], data);
     let mut ports = Map::new(names.ports, &[Key::Protocol, Key::Port], data);
-    for service in balancing.services.iter().filter(|service| included(service)) {
+    for service in config.services.iter().filter(|service| should_include(service)) {
         addresses.elements.extend(service.vip.map(|vip| (ruleset::octets(mapping.map_address(vip)), value(service))));
         for (protocol, port) in &service.ports {
             ports.elements.push((ruleset::port_key(*protocol, *port), value(service)));
         }
     }
-    std::iter::once(addresses).chain(balancing.entry.is_some().then_some(ports)).collect()
+    std::iter::once(addresses).chain(config.entry.is_some().then_some(ports)).collect()
 }
 
 /// `meta l4proto @transports`: ICMP and the like are answered by the holder of the virtual address.
@@ -340,18 +343,18 @@ fn match_transports() -> Rule {
     vec![ruleset::load_protocol(0), E::InSet { set: TRANSPORTS.to_owned() }]
 }
 
-/// The rules that look up a packet's service in these maps; `lookup` supplies the action for each map.
+/// The rules that look up a packet's service in these maps; `lookup_rule` supplies the action for each map.
 fn service_lookup_rules(
-    balancing: &BalancerConfig,
+    config: &BalancerConfig,
     names: ServiceMapNames,
     family: Family,
-    lookup: impl Fn(&str) -> Rule,
+    lookup_rule: impl Fn(&str) -> Rule,
 ) -> Vec<Rule> {
     let mut rules =
-        vec![concat_rule([match_transports(), vec![ruleset::load_destination(family)], lookup(names.addresses)])];
-    if let Some(entry) = &balancing.entry {
+        vec![concat_rule([match_transports(), vec![ruleset::load_destination(family)], lookup_rule(names.addresses)])];
+    if let Some(entry) = &config.entry {
         let port = vec![ruleset::load_protocol(0), ruleset::load_destination_port(1)];
-        rules.push(concat_rule([ruleset::match_incoming_link(entry, true), port, lookup(names.ports)]));
+        rules.push(concat_rule([ruleset::match_incoming_link(entry, true), port, lookup_rule(names.ports)]));
     }
     rules
 }

@@ -21,31 +21,36 @@ pub(crate) struct ContainerRules {
 
 impl ContainerRules {
     /// Computes one container's anti-spoofing rules. Returns `None` if more than these rules depends on the container. Ignores the
-    /// containers in `state`, and reads `others` only until one is found on each of the container's bridges.
+    /// containers in `state`, and reads `other_sandboxes` only until one is found on each of the container's bridges.
     pub(crate) fn for_container(
         state: &State,
         record: &Arc<SandboxRecord>,
-        others: impl Iterator<Item = Arc<SandboxRecord>>,
+        other_sandboxes: impl Iterator<Item = Arc<SandboxRecord>>,
     ) -> Option<Self> {
         let has_custom_mac = record.intent.endpoints.iter().any(|endpoint| endpoint.mac.is_some());
         if !record.first || !record.intent.ports.is_empty() || has_custom_mac || serves_mesh_clients(state, record) {
             return None;
         }
         let mut minimal_state = state.without_containers();
-        let mut others = others.filter(|other| other.intent.id != record.intent.id);
+        let mut other_sandboxes = other_sandboxes.filter(|other_sandbox| other_sandbox.intent.id != record.intent.id);
         for endpoint in record.sandbox.endpoints.iter().filter(|endpoint| !endpoint.overlay) {
             // A bridge's rules are created with its first container.
             let network = state.networks.get(&endpoint.network).filter(|network| network.is_bridged())?;
             while !minimal_state.is_network_in_use(network) {
-                let other = others.next()?;
-                if other.sandbox.endpoints.iter().any(|other_endpoint| other_endpoint.network == endpoint.network) {
-                    minimal_state.sandboxes.insert(other.intent.id.clone(), other);
+                let other_sandbox = other_sandboxes.next()?;
+                if other_sandbox
+                    .sandbox
+                    .endpoints
+                    .iter()
+                    .any(|other_endpoint| other_endpoint.network == endpoint.network)
+                {
+                    minimal_state.sandboxes.insert(other_sandbox.intent.id.clone(), other_sandbox);
                 }
             }
         }
-        let without = antispoof_plan(&minimal_state, record);
+        let plan_without_container = antispoof_plan(&minimal_state, record);
         minimal_state.sandboxes.insert(record.intent.id.clone(), Arc::clone(record));
-        Some(Self { without, with: antispoof_plan(&minimal_state, record) })
+        Some(Self { without: plan_without_container, with: antispoof_plan(&minimal_state, record) })
     }
 
     /// The operations that add the container's rules.
@@ -77,11 +82,11 @@ fn antispoof_plan(state: &State, record: &SandboxRecord) -> Plan {
     plan
 }
 
-fn firewall_delta_ops(from: &Plan, to: &Plan) -> Vec<Op> {
-    let rules = |plan: &Plan, netns| plan.namespaces.get(netns)?.guard.as_ref()?.ruleset.clone();
+fn firewall_delta_ops(old_plan: &Plan, new_plan: &Plan) -> Vec<Op> {
+    let ruleset_of = |plan: &Plan, netns| plan.namespaces.get(netns)?.guard.as_ref()?.ruleset.clone();
     let delta_op = |netns| {
-        let (before, ruleset) = rules(from, netns).zip(rules(to, netns))?;
-        Some(Op::AmendFirewall { netns: NetnsId::clone(netns), before, ruleset, digest: None })
+        let (old_ruleset, ruleset) = ruleset_of(old_plan, netns).zip(ruleset_of(new_plan, netns))?;
+        Some(Op::AmendFirewall { netns: NetnsId::clone(netns), before: old_ruleset, ruleset, digest: None })
     };
-    to.namespaces.keys().filter_map(delta_op).collect()
+    new_plan.namespaces.keys().filter_map(delta_op).collect()
 }

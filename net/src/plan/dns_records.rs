@@ -32,17 +32,19 @@ pub(crate) fn standalone_container_records(state: &State, network: &NetworkId) -
     let mut file = RecordFile::new(&node.overlay_network(network)?.name);
     // A standalone container may be missing from the node's desired network state, whereas a task is in it before it starts.
     let is_standalone = |endpoint: &Endpoint| {
-        node.intent.endpoint(network, endpoint.address.addr()).is_none_or(|it| it.service.is_none())
+        node.intent
+            .endpoint(network, endpoint.address.addr())
+            .is_none_or(|overlay_endpoint| overlay_endpoint.service.is_none())
     };
     add_container_records(&mut file, state, |endpoint| endpoint.network == *network && is_standalone(endpoint));
     (!file.records.is_empty()).then_some(file)
 }
 
-fn add_container_records(file: &mut RecordFile, state: &State, include: impl Fn(&Endpoint) -> bool) {
+fn add_container_records(file: &mut RecordFile, state: &State, should_include: impl Fn(&Endpoint) -> bool) {
     for record in state.sandbox_records() {
-        for endpoint in record.sandbox.endpoints.iter().filter(|endpoint| include(endpoint)) {
-            let names = || std::iter::once(&record.intent.name).chain(&endpoint.aliases);
-            endpoint.addresses().for_each(|address| file.add_name_and_aliases(names(), address));
+        for endpoint in record.sandbox.endpoints.iter().filter(|endpoint| should_include(endpoint)) {
+            let dns_names = || std::iter::once(&record.intent.name).chain(&endpoint.aliases);
+            endpoint.addresses().for_each(|address| file.add_name_and_aliases(dns_names(), address));
         }
     }
 }
@@ -69,26 +71,26 @@ pub(crate) fn overlay_records(
     if network.ingress {
         return file;
     }
-    let add = |file: &mut RecordFile, names: &[String], address: Ipv4Addr| {
+    let add_records = |file: &mut RecordFile, names: &[String], address: Ipv4Addr| {
         file.add_name_and_aliases(names, address);
         if let Some(subnet) = ipv6_subnet {
             file.add_name_and_aliases(names, ipv6::embed_ipv4(subnet, address));
         }
     };
     for endpoint in endpoint_index.endpoints(&network.id).iter().filter(|endpoint| endpoint.serving) {
-        add(&mut file, &endpoint.names, endpoint.address);
+        add_records(&mut file, &endpoint.names, endpoint.address);
     }
     for service in endpoint_index.services(&network.id) {
         let names: Vec<String> = std::iter::once(&service.name).chain(&service.aliases).cloned().collect();
         let task_names: Vec<String> = names.iter().map(|name| format!("tasks.{name}")).collect();
         names.iter().chain(&task_names).for_each(|name| file.add_name_without_address(name));
         for task in endpoint_index.tasks(service).iter().filter(|task| task.serving) {
-            task_names.chunks(1).for_each(|name| add(&mut file, name, task.address));
+            task_names.chunks(1).for_each(|name| add_records(&mut file, name, task.address));
             if service.vip.is_none() {
-                add(&mut file, &names, task.address);
+                add_records(&mut file, &names, task.address);
             }
         }
-        service.vip.into_iter().for_each(|vip| add(&mut file, &names, vip));
+        service.vip.into_iter().for_each(|vip| add_records(&mut file, &names, vip));
     }
     file
 }

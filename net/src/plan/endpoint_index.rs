@@ -63,7 +63,7 @@ impl<'a> EndpointIndex<'a> {
         self.services.get(network).map(Vec::as_slice).unwrap_or_default()
     }
 
-    /// Whether both have the same endpoints and services on a network.
+    /// Whether this index and `other` have the same endpoints and services on a network.
     pub(crate) fn has_same_members(&self, other: &EndpointIndex<'_>, network: &NetworkId) -> bool {
         self.endpoints(network) == other.endpoints(network) && self.services(network) == other.services(network)
     }

@@ -53,12 +53,12 @@ pub(crate) fn host_firewall(state: &State) -> Option<Firewall> {
 
 /// Marks packets of encrypted overlays for IPsec, and drops those that arrive or would leave unencrypted.
 fn encryption_chains(state: &State, intent: &NodeIntent) -> Vec<Chain> {
-    let encrypted: Vec<&OverlayIntent> = intent.networks.iter().filter(|network| network.encrypted).collect();
-    if encrypted.is_empty() {
+    let encrypted_networks: Vec<&OverlayIntent> = intent.networks.iter().filter(|network| network.encrypted).collect();
+    if encrypted_networks.is_empty() {
         return Vec::new();
     }
     let rules_per_network = |action: &dyn Fn() -> Rule| -> Vec<Rule> {
-        encrypted
+        encrypted_networks
             .iter()
             .map(|network| concat_rule([ruleset::match_vxlan_packet(intent.data_path_port, network.vni), action()]))
             .collect()
@@ -96,9 +96,9 @@ fn bridge_ruleset(state: &State, networks: &[&NetworkDefinition], family: Family
     for network in networks {
         maps[0].elements.push((ruleset::link_key(&bridge_name(network)), Value::None));
     }
-    let mesh = mesh_entry_address(state, family);
+    let mesh_address = mesh_entry_address(state, family);
     let has_near =
-        mesh.is_some() && state.sandbox_records().any(|record| mesh::ingress_endpoint(state, record).is_some());
+        mesh_address.is_some() && state.sandbox_records().any(|record| mesh::ingress_endpoint(state, record).is_some());
     let node = state.node.as_ref().filter(|_| has_near);
     let endpoint_index = node
         .and_then(|node| Some(EndpointIndex::for_services_with_local_tasks(&node.intent, &node.ingress_network()?.id)));
@@ -108,20 +108,21 @@ fn bridge_ruleset(state: &State, networks: &[&NetworkDefinition], family: Family
     let [mut wildcard_ports, mut address_ports] = published_port_maps(state, family);
     let mut chains = Vec::new();
     // These chains are added even while there is no local task, so that the first local task changes only its own entries.
-    if let Some(mesh) = mesh {
+    if let Some(mesh_address) = mesh_address {
         let (local_maps, local_chains) =
-            local_ingress::build_local_dnat_chains(&local_services, family, mesh, &wildcard_ports);
+            local_ingress::build_local_dnat_chains(&local_services, family, mesh_address, &wildcard_ports);
         maps.extend(local_maps);
         chains = local_chains;
-        add_mesh_ports(state, mesh, &mut wildcard_ports, &mut address_ports);
+        add_mesh_ports(state, mesh_address, &mut wildcard_ports, &mut address_ports);
     }
     maps.extend([set_of_map_keys(&wildcard_ports, PUBLISHED), set_of_map_keys(&address_ports, ADDRESS_PUBLISHED)]);
     maps.extend([wildcard_ports, address_ports].into_iter().chain(direct_access_ports(state, networks, family)));
-    let publish = dnat_rules(family, mesh.is_some(), None);
+    let publish_rules = dnat_rules(family, mesh_address.is_some(), None);
     // Exempt the stub resolver: a service may publish port 53 before it has a task, and the node needs DNS to pull that task's image.
     let to_stub =
         || concat_rule([ruleset::match_destination_subnet(STUB_RESOLVER), ruleset::match_destination_port(53)]);
-    let mut publish_local = dnat_rules(family, mesh.is_some(), mesh.is_some_and(|it| it.is_ipv4()).then(to_stub));
+    let mut publish_local =
+        dnat_rules(family, mesh_address.is_some(), mesh_address.is_some_and(|it| it.is_ipv4()).then(to_stub));
     let kernel_settings = match family {
         Family::Ipv4 => state.kernel.ipv4,
         Family::Ipv6 => state.kernel.ipv6,
@@ -136,7 +137,7 @@ fn bridge_ruleset(state: &State, networks: &[&NetworkDefinition], family: Family
     }
     let outbound_rules = networks.iter().flat_map(|network| snat_rules(network, family)).collect();
     chains.extend([
-        Chain::base_chain("publish", "nat", Hook::Prerouting, -100, publish),
+        Chain::base_chain("publish", "nat", Hook::Prerouting, -100, publish_rules),
         Chain::base_chain("publish-local", "nat", Hook::Output, -100, publish_local),
         Chain::base_chain("masquerade", "nat", Hook::Postrouting, 100, outbound_rules),
         Chain::base_chain(
@@ -178,12 +179,12 @@ fn drop_invalid_segments(family: Family) -> Vec<Rule> {
         .collect()
 }
 
-/// Loads the key `protocol . port`.
+/// Loads a packet's `protocol . port` pair into the registers, as the key for an nftables map lookup.
 fn load_port_key(register: u32) -> Rule {
     vec![ruleset::load_protocol(register), ruleset::load_destination_port(register + 1)]
 }
 
-/// Where the host enters the routing mesh.
+/// The address to which the host forwards traffic that enters the routing mesh.
 fn mesh_entry_address(state: &State, family: Family) -> Option<IpAddr> {
     match family {
         Family::Ipv4 => state.node.as_ref()?.ingress_gateway_address.map(IpAddr::from),
@@ -192,18 +193,18 @@ fn mesh_entry_address(state: &State, family: Family) -> Option<IpAddr> {
 }
 
 /// DNAT rules from published ports to containers. Ports bound to one address come first; the others skip packets that
-/// match `exempt`.
+/// match `exempt_match`.
 ///
 /// A packet may see rules from before a change and maps from after it, and so find no local task. The load balancer is
 /// therefore the fallback for all mesh ports, whatever the state of their tasks.
-fn dnat_rules(family: Family, has_mesh: bool, exempt: Option<Rule>) -> Vec<Rule> {
+fn dnat_rules(family: Family, has_mesh: bool, exempt_match: Option<Rule>) -> Vec<Rule> {
     let dnat_via_map = |map: &str| vec![E::InMap { map: map.to_owned() }, E::Dnat { family, port: true }];
     let address = vec![ruleset::load_destination(family)];
     let mut rules = vec![
         concat_rule([ruleset::destination_is_local(false), ruleset::accept_packet()]),
         concat_rule([address, load_port_key(ruleset::address_word_count(family)), dnat_via_map(ADDRESS_PORTS)]),
     ];
-    rules.extend(exempt.map(|exempt| concat_rule([exempt, ruleset::accept_packet()])));
+    rules.extend(exempt_match.map(|exempt_match| concat_rule([exempt_match, ruleset::accept_packet()])));
     rules.extend(has_mesh.then(|| {
         concat_rule([load_port_key(0), vec![E::VerdictMap { map: local_ingress::LOCAL_PORTS_MAP.to_owned() }]])
     }));
@@ -298,22 +299,22 @@ fn direct_access_ports(state: &State, networks: &[&NetworkDefinition], family: F
         .then(|| antispoof::build_deduplicated_set(DIRECT_ACCESS_PORTS_SET, &[address, Key::Protocol, Key::Port], keys))
 }
 
-/// Adds the routing mesh ports that no container has published, forwarding them to `mesh`.
-fn add_mesh_ports(state: &State, mesh: IpAddr, wildcard_ports: &mut Map, address_ports: &mut Map) {
+/// Adds the routing mesh ports that no container has published, forwarding them to `mesh_address`.
+fn add_mesh_ports(state: &State, mesh_address: IpAddr, wildcard_ports: &mut Map, address_ports: &mut Map) {
     let mut used_keys: BTreeSet<Vec<u8>> =
         wildcard_ports.elements.iter().chain(&address_ports.elements).map(|(key, _)| key.clone()).collect();
     let services = state.node.iter().flat_map(|node| node.intent.services.iter());
     for port in services.flat_map(|service| &service.ports) {
         let number = ruleset::port_key(port.protocol, port.published);
         let (map, key) = match port.host_ip {
-            Some(address) if address.is_ipv6() != mesh.is_ipv6() => continue,
+            Some(address) if address.is_ipv6() != mesh_address.is_ipv6() => continue,
             Some(address) if !address.is_unspecified() => {
                 (&mut *address_ports, [ruleset::octets(address), number].concat())
             }
             _ => (&mut *wildcard_ports, number),
         };
         if used_keys.insert(key.clone()) {
-            map.elements.push((key, ruleset::address_and_port(mesh, port.published)));
+            map.elements.push((key, ruleset::address_and_port(mesh_address, port.published)));
         }
     }
 }
@@ -322,30 +323,34 @@ fn add_mesh_ports(state: &State, mesh: IpAddr, wildcard_ports: &mut Map, address
 /// service's traffic.
 pub(crate) fn displaced_mesh_ports(state: &State) -> Vec<DisplacedPort> {
     let Some(services) = state.node.as_ref().map(|node| &node.intent.services) else { return Vec::new() };
-    let is_mesh_port = |bound: &BoundPort| services.times_published((bound.protocol, bound.host_port)) > 0;
-    let holders: Vec<&SandboxRecord> =
-        state.sandbox_records().filter(|it| it.sandbox.ports.iter().any(is_mesh_port)).collect();
-    let mut displaced = Vec::new();
-    if holders.is_empty() {
-        return displaced;
+    let is_mesh_port =
+        |bound_port: &BoundPort| services.times_published((bound_port.protocol, bound_port.host_port)) > 0;
+    let port_holders: Vec<&SandboxRecord> = state
+        .sandbox_records()
+        .filter(|sandbox_record| sandbox_record.sandbox.ports.iter().any(is_mesh_port))
+        .collect();
+    let mut displaced_ports = Vec::new();
+    if port_holders.is_empty() {
+        return displaced_ports;
     }
     for (service, port) in services.iter().flat_map(|service| service.ports.iter().map(move |port| (service, port))) {
-        let holder = holders.iter().find(|record| {
-            record.sandbox.ports.iter().any(|bound| {
+        let port_holder = port_holders.iter().find(|record| {
+            record.sandbox.ports.iter().any(|bound_port| {
                 let bind_address = port.host_ip.unwrap_or(Ipv4Addr::UNSPECIFIED.into());
-                let covers_family = bound.host_ip.is_unspecified() && bound.host_ip.is_ipv6() == bind_address.is_ipv6();
-                (covers_family || bound.host_ip == bind_address)
-                    && (bound.host_port, bound.protocol) == (port.published, port.protocol)
+                let covers_family =
+                    bound_port.host_ip.is_unspecified() && bound_port.host_ip.is_ipv6() == bind_address.is_ipv6();
+                (covers_family || bound_port.host_ip == bind_address)
+                    && (bound_port.host_port, bound_port.protocol) == (port.published, port.protocol)
             })
         });
-        displaced.extend(holder.map(|record| DisplacedPort {
+        displaced_ports.extend(port_holder.map(|record| DisplacedPort {
             port: port.published,
             protocol: port.protocol,
             service: service.name.clone(),
             container: record.intent.name.clone(),
         }));
     }
-    displaced
+    displaced_ports
 }
 
 /// SNAT rules for outbound traffic and for hairpin traffic through a published port.
@@ -355,8 +360,8 @@ fn snat_rules(network: &NetworkDefinition, family: Family) -> Vec<Rule> {
         Family::Ipv6 => network.ipv6.as_ref().and_then(|pool| pool.subnet).map(IpNet::from),
     };
     let (Some(subnet), name) = (subnet, bridge_name(network)) else { return Vec::new() };
-    let masquerade = || vec![E::Masquerade];
-    let is_translated = network.masquerade && !network.internal && network.gateway_mode(family) != GatewayMode::Routed;
+    let masquerade_rule = || vec![E::Masquerade];
+    let needs_snat = network.masquerade && !network.internal && network.gateway_mode(family) != GatewayMode::Routed;
     let mut rules = vec![
         // Hairpin traffic to a published port, from the container itself or a neighbour: the reply must return through the host to be
         // translated, not go to the neighbour directly.
@@ -364,17 +369,17 @@ fn snat_rules(network: &NetworkDefinition, family: Family) -> Vec<Rule> {
             ruleset::match_source_subnet(subnet),
             ruleset::match_outgoing_link(&name, true),
             ruleset::is_dnat(),
-            masquerade(),
+            masquerade_rule(),
         ]),
         // Traffic from the host's 127.0.0.1: inside the container, that address means the container itself.
         concat_rule([
             ruleset::match_source_subnet(loopback_subnet(family)),
             ruleset::match_outgoing_link(&name, true),
-            masquerade(),
+            masquerade_rule(),
         ]),
     ];
-    if is_translated {
-        let source_nat = network.snat_source_address(family).map_or_else(masquerade, ruleset::snat);
+    if needs_snat {
+        let source_nat = network.snat_source_address(family).map_or_else(masquerade_rule, ruleset::snat);
         rules.push(concat_rule([
             ruleset::match_source_subnet(subnet),
             ruleset::match_outgoing_link(&name, false),
@@ -396,13 +401,13 @@ fn direct_access_rules(network: &NetworkDefinition, family: Family) -> Vec<Rule>
             vec![E::InSet { set: DIRECT_ACCESS_PORTS_SET.to_owned() }],
         ])
     };
-    let trusted = network.trusted_links();
-    let mut rules: Vec<Rule> = trusted
+    let trusted_interfaces = network.trusted_links();
+    let mut rules: Vec<Rule> = trusted_interfaces
         .map(|link| concat_rule([ruleset::match_incoming_link(link, true), to_open_port(), ruleset::accept_packet()]))
         .collect();
     match network.gateway_mode(family) {
         GatewayMode::Nat | GatewayMode::Isolated => {}
-        // The host's other networks stay isolated nevertheless.
+        // Even in unprotected mode, the host's other networks stay isolated from this one.
         GatewayMode::Unprotected => {
             let from_elsewhere = vec![ruleset::load_incoming_link(), E::NotInSet { set: BRIDGES.to_owned() }];
             rules.push(concat_rule([from_elsewhere, to_network(), ruleset::accept_packet()]));
@@ -415,8 +420,8 @@ fn direct_access_rules(network: &NetworkDefinition, family: Family) -> Vec<Rule>
     rules
 }
 
-/// Rules of the forward chain. With `only_for_us`, a host that was not a router before forwards only skep's traffic.
-fn forward_rules(networks: &[&NetworkDefinition], family: Family, only_for_us: bool) -> Vec<Rule> {
+/// Rules of the forward chain. With `only_skep_traffic`, a host that was not a router before forwards only skep's traffic.
+fn forward_rules(networks: &[&NetworkDefinition], family: Family, only_skep_traffic: bool) -> Vec<Rule> {
     let to_bridges = || ruleset::match_outgoing_link_in_set(BRIDGES);
     let mut rules = Vec::new();
     for network in networks.iter().filter(|network| network.internal) {
@@ -445,7 +450,7 @@ fn forward_rules(networks: &[&NetworkDefinition], family: Family, only_for_us: b
     }
     rules.extend(networks.iter().flat_map(|network| direct_access_rules(network, family)));
     rules.push(concat_rule([to_bridges(), ruleset::drop_packet()]));
-    if only_for_us {
+    if only_skep_traffic {
         rules.push(concat_rule([ruleset::match_incoming_link_in_set(BRIDGES), ruleset::accept_packet()]));
         rules.push(ruleset::drop_packet());
     }

@@ -38,15 +38,19 @@ pub(super) fn services_with_local_tasks<'a>(
     endpoint_index: &EndpointIndex<'a>,
     family: Family,
 ) -> Vec<LocalService<'a>> {
-    let Some((node, ingress)) = state.node.as_ref().and_then(|node| Some((node, node.ingress_network()?))) else {
+    let Some((node, ingress_overlay)) = state.node.as_ref().and_then(|node| Some((node, node.ingress_network()?)))
+    else {
         return Vec::new();
     };
-    let on_mesh = |record: &'a SandboxRecord| Some((mesh::ingress_endpoint(state, record)?.address.addr(), record));
-    let local_records: BTreeMap<Ipv4Addr, &SandboxRecord> = state.sandbox_records().filter_map(on_mesh).collect();
-    if local_records.is_empty() || !ingress.keeps_source {
+    let with_ingress_address =
+        |record: &'a SandboxRecord| Some((mesh::ingress_endpoint(state, record)?.address.addr(), record));
+    let local_records: BTreeMap<Ipv4Addr, &SandboxRecord> =
+        state.sandbox_records().filter_map(with_ingress_address).collect();
+    if local_records.is_empty() || !ingress_overlay.keeps_source {
         return Vec::new();
     }
-    let services = endpoint_index.services(&ingress.id).iter().filter(|service| can_bypass_balancer(service, family));
+    let services =
+        endpoint_index.services(&ingress_overlay.id).iter().filter(|service| can_bypass_balancer(service, family));
     services
         .filter_map(|service| collect_local_service_tasks(node, endpoint_index, service, &local_records, family))
         .collect()
@@ -67,9 +71,9 @@ pub(super) fn tasks_served_by_host(
 /// need the load balancer.
 fn can_bypass_balancer(service: &ServiceIntent, family: Family) -> bool {
     let is_wildcard = |address: IpAddr| address.is_unspecified() && Family::from_address(address) == family;
-    let is_plain = |port: &PublishedPort| port.host_ip.is_none_or(is_wildcard) && !port.masquerade;
+    let is_bypassable_port = |port: &PublishedPort| port.host_ip.is_none_or(is_wildcard) && !port.masquerade;
     let goes_round = service.balance == Balance::RoundRobin && service.idle_seconds.is_none();
-    goes_round && !service.ports.is_empty() && service.ports.iter().all(is_plain)
+    goes_round && !service.ports.is_empty() && service.ports.iter().all(is_bypassable_port)
 }
 
 fn collect_local_service_tasks<'a>(
@@ -79,10 +83,10 @@ fn collect_local_service_tasks<'a>(
     local_records: &BTreeMap<Ipv4Addr, &'a SandboxRecord>,
     family: Family,
 ) -> Option<LocalService<'a>> {
-    let mut local = LocalService { service, tasks: BTreeMap::new(), remote_tasks: 0 };
+    let mut local_service = LocalService { service, tasks: BTreeMap::new(), remote_tasks: 0 };
     for task in endpoint_index.tasks(service).iter().filter(|task| task.serving) {
         if task.node_address != node.intent.data_path_address {
-            local.remote_tasks += 1;
+            local_service.remote_tasks += 1;
             continue;
         }
         let record = *local_records.get(&task.address)?;
@@ -92,9 +96,9 @@ fn collect_local_service_tasks<'a>(
         if !service.ports.iter().all(has_dnat_target) {
             return None;
         }
-        local.tasks.insert(task.address, record);
+        local_service.tasks.insert(task.address, record);
     }
-    (!local.tasks.is_empty()).then_some(local)
+    (!local_service.tasks.is_empty()).then_some(local_service)
 }
 
 /// The DNAT target at which the host reaches a task for a published port.
@@ -111,8 +115,8 @@ fn dnat_target(record: &SandboxRecord, port: &PublishedPort, family: Family) -> 
 
 /// The subnets of the tasks' own overlays. Replies to an external client with such an address would be routed into the
 /// overlay, so that client goes through the load balancer, whose return route works for any source.
-fn task_overlay_subnets(local: &LocalService<'_>, family: Family) -> BTreeSet<IpNet> {
-    let endpoints = local.tasks.iter().flat_map(|(ingress_address, record)| {
+fn task_overlay_subnets(local_service: &LocalService<'_>, family: Family) -> BTreeSet<IpNet> {
+    let endpoints = local_service.tasks.iter().flat_map(|(ingress_address, record)| {
         record
             .sandbox
             .endpoints
@@ -126,12 +130,12 @@ fn task_overlay_subnets(local: &LocalService<'_>, family: Family) -> BTreeSet<Ip
         .collect()
 }
 
-/// The host's DNAT chains for these services' ports, and the maps that select a chain and a target; `mesh` is the balancer. Ports in
+/// The host's DNAT chains for these services' ports, and the maps that select a chain and a target; `mesh_address` is the balancer. Ports in
 /// `container_ports` are skipped.
 pub(super) fn build_local_dnat_chains(
     local: &[LocalService<'_>],
     family: Family,
-    mesh: IpAddr,
+    mesh_address: IpAddr,
     container_ports: &Map,
 ) -> (Vec<Map>, Vec<Chain>) {
     let data = if family == Family::Ipv4 { Data::AddressAndPort } else { Data::Ipv6AddressAndPort };
@@ -145,21 +149,23 @@ pub(super) fn build_local_dnat_chains(
         }
         let name = format!("{}-{}", port.protocol, port.published);
         let task_targets = local.tasks.values().filter_map(|record| dnat_target(record, port, family));
-        let balancer_targets = std::iter::repeat_n((mesh, port.published), local.remote_tasks);
+        let balancer_targets = std::iter::repeat_n((mesh_address, port.published), local.remote_tasks);
         let mut target_map = Map::new(format!("__{name}"), &[Key::Number], data);
         for (number, (address, port)) in (0_u32..).zip(task_targets.chain(balancer_targets)) {
             target_map.elements.push((number.to_ne_bytes().to_vec(), ruleset::address_and_port(address, port)));
         }
         let modulus = u32::try_from(target_map.elements.len()).unwrap_or(u32::MAX);
-        let map = target_map.name.clone();
-        let choose = vec![E::NumberGenerator { modulus, offset: 0 }, E::InMap { map }, E::Dnat { family, port: true }];
+        let map_name = target_map.name.clone();
+        let choose_backend =
+            vec![E::NumberGenerator { modulus, offset: 0 }, E::InMap { map: map_name }, E::Dnat { family, port: true }];
         maps[0].elements.push((key, Value::Verdict(Verdict::Jump(name.clone()))));
         maps.push(target_map);
-        let via_mesh =
-            |subnet| ruleset::concat_rule([ruleset::match_source_subnet(subnet), ruleset::dnat(mesh, port.published)]);
+        let via_mesh = |subnet| {
+            ruleset::concat_rule([ruleset::match_source_subnet(subnet), ruleset::dnat(mesh_address, port.published)])
+        };
         chains.push(Chain::regular_chain(
             name,
-            task_overlay_subnets(local, family).into_iter().map(via_mesh).chain([choose]).collect(),
+            task_overlay_subnets(local, family).into_iter().map(via_mesh).chain([choose_backend]).collect(),
         ));
     }
     (maps, chains)

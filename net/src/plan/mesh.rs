@@ -72,52 +72,54 @@ pub(super) fn endpoint_subnets(endpoint: &Endpoint) -> impl Iterator<Item = IpNe
 /// On the ingress network a task is reachable only at published and route ports, and cannot open connections.
 pub(super) fn add_task_ingress_rules(
     record: &SandboxRecord,
-    attached: &Endpoint,
+    attached_endpoint: &Endpoint,
     routes: RoutePortRules,
     ruleset: &mut Ruleset,
 ) {
-    let address_of = |attached: &Endpoint| {
-        attached.addresses().find(|address| Layer::from(Family::from_address(*address)) == ruleset.layer)
+    let address_of = |attached_endpoint: &Endpoint| {
+        attached_endpoint.addresses().find(|address| Layer::from(Family::from_address(*address)) == ruleset.layer)
     };
-    let Some(subnet) =
-        endpoint_subnets(attached).find(|subnet| Layer::from(Family::from_address(subnet.addr())) == ruleset.layer)
+    let Some(subnet) = endpoint_subnets(attached_endpoint)
+        .find(|subnet| Layer::from(Family::from_address(subnet.addr())) == ruleset.layer)
     else {
         return;
     };
     let ingress_address = subnet.addr();
-    let match_incoming = || ruleset::match_incoming_link(&attached.interface, true);
-    let match_outgoing = || ruleset::match_outgoing_link(&attached.interface, true);
+    let match_incoming = || ruleset::match_incoming_link(&attached_endpoint.interface, true);
+    let match_outgoing = || ruleset::match_outgoing_link(&attached_endpoint.interface, true);
     let match_transports = || vec![ruleset::load_protocol(0), E::InSet { set: TRANSPORTS.to_owned() }];
     // A UDP server that does not set a source address replies from the address that its routes select.
     let target_address = record
         .sandbox
         .endpoints
         .iter()
-        .find(|attached| attached.default_route)
+        .find(|attached_endpoint| attached_endpoint.default_route)
         .and_then(address_of)
         .unwrap_or(ingress_address);
-    let requested = record.intent.endpoints.iter().find(|endpoint| *endpoint.network.id() == attached.network);
-    let published = || requested.iter().flat_map(|endpoint| &endpoint.published);
-    let udp_ports = || published().filter(|port| port.protocol == PortProtocol::Udp);
+    let endpoint_intent =
+        record.intent.endpoints.iter().find(|endpoint| *endpoint.network.id() == attached_endpoint.network);
+    let published_ports = || endpoint_intent.iter().flat_map(|endpoint| &endpoint.published);
+    let udp_ports = || published_ports().filter(|port| port.protocol == PortProtocol::Udp);
     let match_port = |port: &PublishedPort| {
-        let number = ruleset::match_destination_port(port.published);
+        let port_match = ruleset::match_destination_port(port.published);
         concat_rule([
             match_incoming(),
             ruleset::match_destination_subnet(ingress_address),
             ruleset::match_protocol(port.protocol),
-            number,
+            port_match,
         ])
     };
     // For clients that are SNATed to a balancer's address, the routes select the ingress endpoint's address.
-    let masked = udp_ports().map(|port| {
+    let masqueraded_rules = udp_ports().map(|port| {
         concat_rule([
             ruleset::match_source_subnet(subnet.trunc()),
             match_port(port),
             ruleset::dnat(ingress_address, port.target),
         ])
     });
-    let redirects = masked
-        .chain(published().map(|port| concat_rule([match_port(port), ruleset::dnat(target_address, port.target)])));
+    let redirects = masqueraded_rules.chain(
+        published_ports().map(|port| concat_rule([match_port(port), ruleset::dnat(target_address, port.target)])),
+    );
     let redirects = routes.redirects.into_iter().chain(redirects).collect();
     // A DNAT to the original destination does not count as translated.
     let untranslated_rules = udp_ports().filter(|port| port.published == port.target).map(match_port);
@@ -133,14 +135,17 @@ pub(super) fn add_task_ingress_rules(
         ruleset::restore_mark_from_conntrack(),
         concat_rule([match_outgoing(), vec![ruleset::load_connection_mark(), E::SetMark { register: 0 }]]),
     ];
-    let accept_only = |accepted: Vec<Rule>| -> Vec<Rule> {
-        let accepted = accepted.into_iter().map(|it| concat_rule([it, ruleset::accept_packet()]));
-        accepted.chain([concat_rule([match_transports(), ruleset::drop_packet()])]).collect()
+    let accept_only = |accepted_matches: Vec<Rule>| -> Vec<Rule> {
+        let accepted_matches =
+            accepted_matches.into_iter().map(|rule_match| concat_rule([rule_match, ruleset::accept_packet()]));
+        accepted_matches.chain([concat_rule([match_transports(), ruleset::drop_packet()])]).collect()
     };
-    let let_in = [ruleset::match_incoming_link(&attached.interface, false), ruleset::is_dnat()];
+    let let_in = [ruleset::match_incoming_link(&attached_endpoint.interface, false), ruleset::is_dnat()];
     let let_in = accept_only(let_in.into_iter().chain(untranslated_rules).collect());
-    let let_out =
-        accept_only(vec![ruleset::match_outgoing_link(&attached.interface, false), ruleset::match_established()]);
+    let let_out = accept_only(vec![
+        ruleset::match_outgoing_link(&attached_endpoint.interface, false),
+        ruleset::match_established(),
+    ]);
     let drop_forwarded = vec![
         concat_rule([match_incoming(), ruleset::drop_packet()]),
         concat_rule([match_outgoing(), ruleset::drop_packet()]),

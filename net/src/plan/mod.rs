@@ -45,24 +45,24 @@ struct VethEnd<'a> {
 /// Plans a veth pair: the outer end is a bridge port, the inner end is the namespace's interface.
 fn plan_veth_pair(
     plan: &mut Plan,
-    outer: &VethEnd<'_>,
+    outer_end: &VethEnd<'_>,
     bridge: &str,
-    inner: &VethEnd<'_>,
+    inner_end: &VethEnd<'_>,
     mac: MacAddress,
     mtu: u32,
     mode: PortMode,
 ) {
-    let peer_of = |end: &VethEnd<'_>| Some((end.netns.clone(), end.name.to_owned()));
+    let peer_of = |veth_end: &VethEnd<'_>| Some((veth_end.netns.clone(), veth_end.name.to_owned()));
     let port = Link {
         mtu: Some(mtu),
         master: Some(bridge.to_owned()),
         port: mode,
-        ..Link::new(LinkKind::Veth { peer: peer_of(inner), outer: true })
+        ..Link::new(LinkKind::Veth { peer: peer_of(inner_end), outer: true })
     };
     let inner_link =
-        Link { mac: Some(mac), mtu: Some(mtu), ..Link::new(LinkKind::Veth { peer: peer_of(outer), outer: false }) };
-    plan.namespace_mut(&outer.netns).links.insert(outer.name.to_owned(), port);
-    plan.namespace_mut(&inner.netns).links.insert(inner.name.to_owned(), inner_link);
+        Link { mac: Some(mac), mtu: Some(mtu), ..Link::new(LinkKind::Veth { peer: peer_of(outer_end), outer: false }) };
+    plan.namespace_mut(&outer_end.netns).links.insert(outer_end.name.to_owned(), port);
+    plan.namespace_mut(&inner_end.netns).links.insert(inner_end.name.to_owned(), inner_link);
 }
 
 /// Plans the loopback, and disables IPv6 unless a link needs it: unplanned addresses would bypass the rules.

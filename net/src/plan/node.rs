@@ -19,17 +19,17 @@ use crate::model::{ipv6, names};
 use crate::plan::balance::{BalancerConfig, VirtualService, add_ipv6_balancing, load_balancer_for_backend};
 use crate::state::{NodeRecord, State};
 
-/// Adds all overlays of the node and the sandboxes in `present`, so that anything other programs removed from them is
+/// Adds all overlays of the node and the sandboxes in `present_sandboxes`, so that anything other programs removed from them is
 /// restored.
 pub(crate) fn plan_node(
     state: &State,
-    present: &BTreeSet<SandboxId>,
+    present_sandboxes: &BTreeSet<SandboxId>,
     plan: &mut Plan,
     scope: &mut Scope,
 ) -> Result<()> {
     plan.namespace_mut(&NetnsId::Host).ipsec = Some(desired_ipsec_state(state.node.as_deref()));
     add_overlays_to_plan(state, |_| true, plan, scope);
-    for record in state.sandbox_records().filter(|record| present.contains(&record.intent.id)) {
+    for record in state.sandbox_records().filter(|record| present_sandboxes.contains(&record.intent.id)) {
         if record
             .sandbox
             .endpoints
@@ -55,10 +55,15 @@ pub(crate) fn plan_overlays(state: &State, networks: &BTreeSet<NetworkId>) -> Pl
     plan
 }
 
-fn add_overlays_to_plan(state: &State, include: impl Fn(&NetworkId) -> bool, plan: &mut Plan, scope: &mut Scope) {
+fn add_overlays_to_plan(
+    state: &State,
+    should_include: impl Fn(&NetworkId) -> bool,
+    plan: &mut Plan,
+    scope: &mut Scope,
+) {
     let Some(node) = &state.node else { return };
     let endpoint_index = EndpointIndex::new(&node.intent);
-    for network in node.intent.networks.iter().filter(|network| include(&network.id)) {
+    for network in node.intent.networks.iter().filter(|network| should_include(&network.id)) {
         plan_overlay(state, node, &endpoint_index, network, plan, scope);
         if network.lb_address.is_some() {
             plan_balancer(state, &endpoint_index, network, plan, scope);
@@ -99,16 +104,16 @@ fn plan_overlay(
     let netns_state = plan.namespace_mut(&netns);
     // The source MAC address tells a mesh task through which balancer a client came in.
     let bridge_address = network.lb_address.filter(|_| network.ingress).unwrap_or(network.gateway);
-    let bridge = Link { mac: Some(names::mac_of(bridge_address)), mtu: Some(mtu), ..Link::new(LinkKind::Bridge) };
-    let tunnel = LinkKind::Vxlan {
+    let bridge_link = Link { mac: Some(names::mac_of(bridge_address)), mtu: Some(mtu), ..Link::new(LinkKind::Bridge) };
+    let vxlan_link = LinkKind::Vxlan {
         vni: network.vni,
         port: node.intent.data_path_port,
         local: node.tunnel_address,
         encrypted: network.encrypted,
     };
-    let tunnel = Link { mtu: Some(mtu), master: Some(names::OVERLAY_BRIDGE.to_owned()), ..Link::new(tunnel) };
-    netns_state.links.insert(names::OVERLAY_BRIDGE.to_owned(), bridge);
-    netns_state.links.insert(names::OVERLAY_VXLAN.to_owned(), tunnel);
+    let vxlan_link = Link { mtu: Some(mtu), master: Some(names::OVERLAY_BRIDGE.to_owned()), ..Link::new(vxlan_link) };
+    netns_state.links.insert(names::OVERLAY_BRIDGE.to_owned(), bridge_link);
+    netns_state.links.insert(names::OVERLAY_VXLAN.to_owned(), vxlan_link);
     let gateways = Ipv4Net::new(bridge_address, network.subnet.prefix_len())
         .into_iter()
         .chain(network.more_subnets.iter().copied());
@@ -160,13 +165,13 @@ fn plan_balancer(
     let link = if network.ingress { names::OVERLAY_BRIDGE } else { "eth0" };
     if !network.ingress {
         let port = names::outer_veth_name("balancer", network.id.as_str());
-        let outer = VethEnd { netns: state.overlay_namespace(&network.id), name: &port };
-        let inner = VethEnd { netns: netns.clone(), name: link };
+        let outer_end = VethEnd { netns: state.overlay_namespace(&network.id), name: &port };
+        let inner_end = VethEnd { netns: netns.clone(), name: link };
         plan_veth_pair(
             plan,
-            &outer,
+            &outer_end,
             names::OVERLAY_BRIDGE,
-            &inner,
+            &inner_end,
             names::mac_of(balancer_address),
             node.overlay_mtu(network),
             PortMode::default(),
@@ -229,14 +234,14 @@ fn plan_mesh_gateway_endpoint(state: &State, node: &NodeRecord, netns: &NetnsId,
     plan_bridge(state, gateway_bridge, plan, scope);
     let port = names::outer_veth_name("ingress", gateway_bridge.id.as_str());
     add_link_to_scope(scope, &NetnsId::Host, &port);
-    let outer = VethEnd { netns: NetnsId::Host, name: &port };
-    let inner = VethEnd { netns: netns.clone(), name: MESH_ENTRY };
+    let outer_end = VethEnd { netns: NetnsId::Host, name: &port };
+    let inner_end = VethEnd { netns: netns.clone(), name: MESH_ENTRY };
     let mtu = bridge_mtu(state, gateway_bridge);
     plan_veth_pair(
         plan,
-        &outer,
+        &outer_end,
         &bridge_name(gateway_bridge),
-        &inner,
+        &inner_end,
         names::mac_of(address),
         mtu,
         bridge_port_mode(state, gateway_bridge),
@@ -317,9 +322,9 @@ fn balancer_config(
 pub(crate) fn masqueraded_sources(state: &State, network: &OverlayIntent) -> Option<Vec<IpNet>> {
     network.keeps_source.then(|| {
         let bridge = state.gateway_bridge();
-        let ipv4 = std::iter::once(network.subnet).chain(bridge.and_then(|bridge| bridge.subnet));
+        let ipv4_subnets = std::iter::once(network.subnet).chain(bridge.and_then(|bridge| bridge.subnet));
         let bridge_ipv6_subnet = bridge.and_then(|bridge| bridge.ipv6.as_ref()?.subnet);
-        let ipv6 = state.usable_ipv6_subnet(network).into_iter().chain(bridge_ipv6_subnet);
-        ipv4.map(IpNet::from).chain(ipv6.map(IpNet::from)).collect()
+        let ipv6_subnets = state.usable_ipv6_subnet(network).into_iter().chain(bridge_ipv6_subnet);
+        ipv4_subnets.map(IpNet::from).chain(ipv6_subnets.map(IpNet::from)).collect()
     })
 }

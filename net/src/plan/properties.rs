@@ -83,8 +83,8 @@ fn intent_of(choices: &mut Choices<'_>) -> NodeIntent {
         for (index, name) in (0..).zip(SERVICES) {
             if choices.mostly(3) {
                 let protocol = if choices.mostly(2) { PortProtocol::Tcp } else { PortProtocol::Udp };
-                let (published, masquerade) = (8080 + index, !choices.mostly(8));
-                let port = PublishedPort { host_ip: None, published, target: 80, protocol, masquerade };
+                let (published_port, masquerade) = (8080 + index, !choices.mostly(8));
+                let port = PublishedPort { host_ip: None, published: published_port, target: 80, protocol, masquerade };
                 intent.services.insert(ServiceIntent {
                     id: ServiceId::new(name).unwrap(),
                     name: name.to_owned(),
@@ -107,8 +107,8 @@ fn treatment(choices: &mut Choices<'_>) -> FamilySettings {
 }
 
 /// Generates a valid node state; `previous_state` is the preceding state.
-fn state_of(octets: &[u8], previous_state: Option<&State>) -> State {
-    let mut choices = Choices(octets.iter());
+fn state_of(seed_bytes: &[u8], previous_state: Option<&State>) -> State {
+    let mut choices = Choices(seed_bytes.iter());
     let mut networks = [local("one", "172.17.0.0/16"), local(names::GATEWAY_BRIDGE, "172.18.0.0/16")];
     networks[0].ipv6 = Some(Ipv6Pool::default().with_defaults("0123456789", &[]).unwrap());
     let mut state = State {
@@ -145,7 +145,13 @@ fn state_of(octets: &[u8], previous_state: Option<&State>) -> State {
                     state.overlay_network(&network_id(name)).is_ok_and(|network| !network.more_subnets.is_empty());
                 endpoint.address = Some(Ipv4Addr::new(10, u8::from(has_more && number == 2), third_octet, 4 + number));
                 let (target, protocol) = (80, PortProtocol::Tcp);
-                let port = |published| PublishedPort { host_ip: None, published, target, protocol, masquerade: false };
+                let port = |published_port| PublishedPort {
+                    host_ip: None,
+                    published: published_port,
+                    target,
+                    protocol,
+                    masquerade: false,
+                };
                 endpoint.published = (8080..8083).map(port).collect();
                 sandbox.endpoints.push(endpoint);
             }
@@ -157,13 +163,14 @@ fn state_of(octets: &[u8], previous_state: Option<&State>) -> State {
             sandbox.ports.extend(choices.some(port));
         }
         sandbox.validate().unwrap();
-        let previous = previous_state.and_then(|state| state.sandboxes.get(&sandbox.id)).map(AsRef::as_ref);
-        let resolved =
-            resolve::resolve_sandbox(&state, &NetPaths::new("/nowhere", "/nowhere"), &sandbox, previous).unwrap();
+        let previous_record = previous_state.and_then(|state| state.sandboxes.get(&sandbox.id)).map(AsRef::as_ref);
+        let resolved_record =
+            resolve::resolve_sandbox(&state, &NetPaths::new("/nowhere", "/nowhere"), &sandbox, previous_record)
+                .unwrap();
         let record = SandboxRecord {
             version: state::VERSION,
             intent: sandbox,
-            sandbox: Arc::new(resolved),
+            sandbox: Arc::new(resolved_record),
             closed: false,
             alone: false,
             first: true,
@@ -203,11 +210,11 @@ fn contradictions(plan: &Plan) -> Vec<String> {
         for (name, link) in &netns_state.links {
             check(link.master.as_ref().is_none_or(link_exists), format!("{name} is a port of nothing"));
             match &link.kind {
-                LinkKind::Veth { peer: Some((other, peer)), outer } => {
-                    let peer_link = plan.namespaces.get(other).and_then(|netns_state| netns_state.links.get(peer));
+                LinkKind::Veth { peer: Some((peer_netns, peer)), outer: is_outer } => {
+                    let peer_link = plan.namespaces.get(peer_netns).and_then(|netns_state| netns_state.links.get(peer));
                     let expected_peer = Some((netns.clone(), name.clone()));
                     let is_matching_peer = peer_link.is_some_and(|peer_link| {
-                        peer_link.kind == LinkKind::Veth { peer: expected_peer, outer: !outer }
+                        peer_link.kind == LinkKind::Veth { peer: expected_peer, outer: !is_outer }
                     });
                     check(is_matching_peer, format!("{name} has no other end"));
                     check(peer_link.is_none_or(|peer_link| peer_link.mtu == link.mtu), format!("{name} has two MTUs"));
@@ -227,10 +234,11 @@ fn contradictions(plan: &Plan) -> Vec<String> {
         for link in used_links.chain(netns_state.forwarding.keys().map(|(link, _)| link)) {
             check(link_exists(link), format!("something is on {link}"));
         }
-        let mut assigned: Vec<IpAddr> = netns_state.addresses.iter().map(|(_, address)| address.addr()).collect();
-        assigned.sort();
-        assigned.dedup();
-        check(assigned.len() == netns_state.addresses.len(), "an address is there twice".to_owned());
+        let mut assigned_addresses: Vec<IpAddr> =
+            netns_state.addresses.iter().map(|(_, address)| address.addr()).collect();
+        assigned_addresses.sort();
+        assigned_addresses.dedup();
+        check(assigned_addresses.len() == netns_state.addresses.len(), "an address is there twice".to_owned());
         for map in netns_state.firewall_ipv6.iter().flat_map(|table| &table.ruleset).flat_map(|ruleset| &ruleset.maps) {
             check(map.data != Data::Ipv6AddressAndPort, format!("the values of {} are too long for RHEL 8", map.name));
         }
@@ -245,13 +253,13 @@ fn contradictions(plan: &Plan) -> Vec<String> {
 }
 
 /// Two states of one node that differ in some endpoints, services and containers, which are taken from `other`.
-fn neighbouring(octets: &[u8], other: &[u8], retention: &[u8]) -> (State, State) {
-    let (full_state, mut retention) = (state_of(octets, None), Choices(retention.iter()));
+fn neighbouring(seed_bytes: &[u8], other: &[u8], retention_choices: &[u8]) -> (State, State) {
+    let (full_state, mut retention_choices) = (state_of(seed_bytes, None), Choices(retention_choices.iter()));
     let (record, other) = (full_state.node.clone().unwrap(), intent_of(&mut Choices(other.iter())));
     let mut intent = NodeIntent::clone(&record.intent);
-    intent.endpoints.retain(|_| retention.mostly(6));
-    intent.endpoints.extend(other.endpoints.iter().filter(|_| !retention.mostly(6)).cloned());
-    intent.services.retain(|_| retention.mostly(6));
+    intent.endpoints.retain(|_| retention_choices.mostly(6));
+    intent.endpoints.extend(other.endpoints.iter().filter(|_| !retention_choices.mostly(6)).cloned());
+    intent.services.retain(|_| retention_choices.mostly(6));
     let is_new = |service: &&Arc<ServiceIntent>| intent.service(&service.network, &service.id).is_none();
     let new_services: Vec<_> = other.services.iter().filter(is_new).cloned().collect();
     intent.services.extend(new_services);
@@ -265,36 +273,38 @@ fn neighbouring(octets: &[u8], other: &[u8], retention: &[u8]) -> (State, State)
     let must_keep =
         |record: &SandboxRecord| record.sandbox.endpoints.iter().any(|endpoint| endpoint.network == network_id("one"));
     for state in [&mut states.0, &mut states.1] {
-        state.sandboxes.retain(|_, record| must_keep(record) || retention.mostly(4));
+        state.sandboxes.retain(|_, record| must_keep(record) || retention_choices.mostly(4));
     }
     states
 }
 
 /// Asserts that a partial plan yields the same state and DNS records as the full plan. Returns whether it had any
 /// operations.
-fn follows_its_excerpt(before: &State, after: &State) -> bool {
-    let partial_plan = PartialPlan::from_state_change(before, after).unwrap();
-    for network in &after.node.as_ref().unwrap().intent.networks {
+fn follows_its_excerpt(old_state: &State, new_state: &State) -> bool {
+    let partial_plan = PartialPlan::from_state_change(old_state, new_state).unwrap();
+    for network in &new_state.node.as_ref().unwrap().intent.networks {
         let names = |state: &State| {
             let endpoint_index = EndpointIndex::new(&state.node.as_ref().unwrap().intent);
             dns_records::overlay_records(&endpoint_index, network, state.usable_ipv6_subnet(network))
         };
-        let services = &after.node.as_ref().unwrap().intent.services;
+        let services = &new_state.node.as_ref().unwrap().intent.services;
         let should_keep = |name: &str| dns_records::is_service_name(services, &network.id, name);
-        let mut file = names(before);
+        let mut file = names(old_state);
         file.replace_records(&names(&partial_plan.before), &names(&partial_plan.after), should_keep);
-        assert_eq!(file, names(after));
+        assert_eq!(file, names(new_state));
     }
     let Some(ops) = partial_plan.operations() else { return false };
     // The containers were connected and disconnected separately.
-    let mut model = Model(plan_of(&State { node: before.node.clone(), ..after.clone() }));
+    let mut model = Model(plan_of(&State { node: old_state.node.clone(), ..new_state.clone() }));
     let mesh = NetnsId::Named(names::INGRESS_SANDBOX.to_owned());
-    if let Some((current, previous)) = model.0.namespaces.get_mut(&mesh).zip(plan_of(before).namespaces.remove(&mesh)) {
+    if let Some((current, previous)) =
+        model.0.namespaces.get_mut(&mesh).zip(plan_of(old_state).namespaces.remove(&mesh))
+    {
         (current.firewall, current.firewall_ipv6, current.services) =
             (previous.firewall, previous.firewall_ipv6, previous.services);
     }
     apply::execute_until_error(&mut model, &ops).unwrap();
-    assert_eq!(diff(&model.0, &plan_of(after)), vec![]);
+    assert_eq!(diff(&model.0, &plan_of(new_state)), vec![]);
     !ops.is_empty()
 }
 
@@ -310,7 +320,7 @@ fn incremental_node_update_matches_full_network_plan() {
 }
 
 /// Asserts that adding and removing a container's own rules matches the full plan. Returns whether it has such rules.
-fn comes_and_goes_by_its_share(connected: &State, record: &Arc<SandboxRecord>) -> bool {
+fn comes_and_goes_by_its_share(connected_state: &State, record: &Arc<SandboxRecord>) -> bool {
     let shared_plan = |state: &State| {
         let mut plan = Plan::default();
         for network in &state.node.as_ref().unwrap().intent.networks {
@@ -321,16 +331,17 @@ fn comes_and_goes_by_its_share(connected: &State, record: &Arc<SandboxRecord>) -
         add_antispoof_rules(state, &mut plan);
         plan
     };
-    let Some(container_rules) = ContainerRules::for_container(connected, record, connected.sandboxes.values().cloned())
+    let Some(container_rules) =
+        ContainerRules::for_container(connected_state, record, connected_state.sandboxes.values().cloned())
     else {
         return false;
     };
-    let mut disconnected = connected.clone();
-    disconnected.sandboxes.remove(&record.intent.id);
-    let mut model = Model(shared_plan(&disconnected));
+    let mut disconnected_state = connected_state.clone();
+    disconnected_state.sandboxes.remove(&record.intent.id);
+    let mut model = Model(shared_plan(&disconnected_state));
     for (ops, expected_state) in [
-        (container_rules.ops_to_add_container(), connected),
-        (container_rules.ops_to_remove_container(), &disconnected),
+        (container_rules.ops_to_add_container(), connected_state),
+        (container_rules.ops_to_remove_container(), &disconnected_state),
     ] {
         apply::execute_until_error(&mut model, &ops).unwrap();
         assert_eq!(diff(&model.0, &shared_plan(expected_state)), vec![]);
@@ -393,7 +404,7 @@ proptest! {
     }
 
     #[test]
-    fn resolving_same_sandboxes_again_changes_nothing(octets in octets()) {
+    fn resolving_the_same_container_network_configs_again_changes_nothing(octets in octets()) {
         let state = state_of(&octets, None);
         let again = state_of(&octets, Some(&state));
         prop_assert_eq!(&again.sandboxes, &state.sandboxes);

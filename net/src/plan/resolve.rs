@@ -24,19 +24,19 @@ use crate::state::{SandboxRecord, State};
 /// gives it external access. If the sandbox has other networks, the ingress network counts only with published ports, because an HTTP route
 /// alone gives no external access.
 pub(crate) fn needs_gateway_bridge(state: &State, intent: &SandboxIntent) -> Result<bool> {
-    let mut needed = false;
+    let mut is_needed = false;
     for endpoint in &intent.endpoints {
         match &endpoint.network {
             NetworkRef::Overlay(id) => {
                 let network = state.overlay_network(id)?;
                 let is_for_routes = network.ingress && endpoint.published.is_empty() && intent.endpoints.len() > 1;
-                needed |= !network.internal && !is_for_routes;
+                is_needed |= !network.internal && !is_for_routes;
             }
             NetworkRef::Local(id) if !state.local_network(id)?.internal => return Ok(false),
             NetworkRef::Local(_) => {}
         }
     }
-    Ok(needed)
+    Ok(is_needed)
 }
 
 /// Resolves a sandbox's network configuration. The state must exclude the sandbox's previous record.
@@ -44,47 +44,51 @@ pub(crate) fn resolve_sandbox(
     state: &State,
     paths: &NetPaths,
     intent: &SandboxIntent,
-    previous: Option<&SandboxRecord>,
+    previous_record: Option<&SandboxRecord>,
 ) -> Result<Sandbox> {
-    let mut desired = intent.endpoints.clone();
+    let mut desired_endpoints = intent.endpoints.clone();
     if needs_gateway_bridge(state, intent)? {
         let gateway_bridge = state.gateway_bridge();
         let id = gateway_bridge.map(|network| network.id.clone());
-        desired.extend(id.map(|id| EndpointIntent::new(NetworkRef::Local(id))));
+        desired_endpoints.extend(id.map(|id| EndpointIntent::new(NetworkRef::Local(id))));
     }
-    desired.retain(|endpoint| !uses_null_driver(state, endpoint));
+    desired_endpoints.retain(|endpoint| !uses_null_driver(state, endpoint));
     // Docker's interface order for tasks: their own networks, then ingress, then the gateway bridge.
-    desired.sort_by_key(|endpoint| endpoint_sort_key(state, endpoint));
+    desired_endpoints.sort_by_key(|endpoint| endpoint_sort_key(state, endpoint));
     let mut endpoints: Vec<Endpoint> = Vec::new();
-    for endpoint in &desired {
-        let previous_endpoint = previous.and_then(|record| {
-            record.sandbox.endpoints.iter().find(|attached| attached.network == *endpoint.network.id())
+    for endpoint in &desired_endpoints {
+        let previous_endpoint = previous_record.and_then(|record| {
+            record
+                .sandbox
+                .endpoints
+                .iter()
+                .find(|attached_endpoint| attached_endpoint.network == *endpoint.network.id())
         });
         endpoints.push(resolve_endpoint(state, endpoint, previous_endpoint)?);
     }
     reject_overlapping_subnets(state, &endpoints)?;
     reject_duplicate_interfaces(intent, &endpoints)?;
-    choose_ipv6_gateway(state, &desired, &mut endpoints);
-    assign_interface_names(state, &mut endpoints, previous);
-    choose_ipv4_gateway(state, &desired, &mut endpoints);
+    choose_ipv6_gateway(state, &desired_endpoints, &mut endpoints);
+    assign_interface_names(state, &mut endpoints, previous_record);
+    choose_ipv4_gateway(state, &desired_endpoints, &mut endpoints);
     let egress = endpoints
         .iter()
-        .find(|attached| attached.default_route)
-        .or_else(|| endpoints.iter().find(|attached| attached.has_default_route()));
-    let egress = egress.and_then(|attached| state.networks.get(&attached.network));
-    let binding =
+        .find(|attached_endpoint| attached_endpoint.default_route)
+        .or_else(|| endpoints.iter().find(|attached_endpoint| attached_endpoint.has_default_route()));
+    let egress = egress.and_then(|attached_endpoint| state.networks.get(&attached_endpoint.network));
+    let default_host_ip =
         egress.and_then(NetworkDefinition::default_host_binding).or_else(|| host_binding_if_ipv4_only(&endpoints));
     // In routed mode, clients connect to the container directly.
     let is_routed = |host: IpAddr| {
         egress.is_some_and(|network| network.gateway_mode(Family::from_address(host)) == GatewayMode::Routed)
     };
-    let previous_ports = previous.map(|record| record.sandbox.ports.as_slice()).unwrap_or_default();
+    let previous_ports = previous_record.map(|record| record.sandbox.ports.as_slice()).unwrap_or_default();
     Ok(Sandbox {
         id: intent.id.clone(),
         name: intent.name.clone(),
         namespace: paths.namespace_file(&names::sandbox_netns_name(&intent.id)),
         // On a macvlan or ipvlan network, all of a container's ports are reachable at its own address.
-        ports: match endpoints.iter().any(|attached| attached.parent.is_some())
+        ports: match endpoints.iter().any(|attached_endpoint| attached_endpoint.parent.is_some())
             && !endpoints.iter().any(Endpoint::is_bridged)
         {
             true => Vec::new(),
@@ -93,7 +97,7 @@ pub(crate) fn resolve_sandbox(
                 ports::allocate_host_ports(
                     state,
                     intent,
-                    &with_default_binding(&intent.ports, binding),
+                    &with_default_binding(&intent.ports, default_host_ip),
                     &families,
                     is_routed,
                     previous_ports,
@@ -122,8 +126,8 @@ fn host_binding_if_ipv4_only(endpoints: &[Endpoint]) -> Option<IpAddr> {
 }
 
 /// Applies the network's default host address to ports that specify none.
-fn with_default_binding(ports: &[PortMapping], binding: Option<IpAddr>) -> Vec<PortMapping> {
-    ports.iter().map(|port| PortMapping { host_ip: port.host_ip.or(binding), ..port.clone() }).collect()
+fn with_default_binding(ports: &[PortMapping], default_host_ip: Option<IpAddr>) -> Vec<PortMapping> {
+    ports.iter().map(|port| PortMapping { host_ip: port.host_ip.or(default_host_ip), ..port.clone() }).collect()
 }
 
 /// Rejects endpoints with overlapping subnets: the kernel would route the traffic of one through the other.
@@ -135,16 +139,16 @@ fn reject_overlapping_subnets(state: &State, endpoints: &[Endpoint]) -> Result<(
             _ => endpoint.ipv4().map(|address| address.trunc()).into_iter().collect(),
         };
         for subnet in subnets {
-            let current = (endpoint, subnet);
+            let current_entry = (endpoint, subnet);
             if let Some(other) = seen_subnets.iter().find(|(_, other)| ipam::subnets_overlap(&subnet, other)).copied() {
                 // Name the swarm network's subnet as the one to change: that takes one command, while the local network may be in use.
-                let swarms_first = other.0.overlay && !endpoint.overlay;
+                let is_other_overlay = other.0.overlay && !endpoint.overlay;
                 let ((_, subnet), (other, other_subnet)) =
-                    if swarms_first { (other, current) } else { (current, other) };
+                    if is_other_overlay { (other, current_entry) } else { (current_entry, other) };
                 let description = format!("network {} ({other_subnet})", other.network_name);
                 return Err(Error::SubnetOverlaps { subnet: subnet.into(), other: description });
             }
-            seen_subnets.push(current);
+            seen_subnets.push(current_entry);
         }
     }
     Ok(())
@@ -152,9 +156,9 @@ fn reject_overlapping_subnets(state: &State, endpoints: &[Endpoint]) -> Result<(
 
 /// Rejects a requested interface name that another endpoint already has.
 fn reject_duplicate_interfaces(intent: &SandboxIntent, endpoints: &[Endpoint]) -> Result<()> {
-    let mut seen = BTreeSet::new();
+    let mut seen_interfaces = BTreeSet::new();
     let mut names = endpoints.iter().map(|endpoint| endpoint.interface.as_str()).filter(|name| !name.is_empty());
-    match names.find(|name| !seen.insert(*name)) {
+    match names.find(|name| !seen_interfaces.insert(*name)) {
         Some(name) => Err(Error::InvalidIntent {
             subject: format!("container {}", intent.name),
             reason: format!("two of its interfaces cannot be called {name}"),
@@ -187,7 +191,7 @@ fn endpoint_sort_key(state: &State, endpoint: &EndpointIntent) -> u8 {
 fn resolve_endpoint(state: &State, intent: &EndpointIntent, previous_endpoint: Option<&Endpoint>) -> Result<Endpoint> {
     let mut parent = None;
     let ipv6;
-    let (network_name, overlay, subnet, address, gateway, mtu) = match &intent.network {
+    let (network_name, is_overlay, subnet, address, gateway, mtu) = match &intent.network {
         NetworkRef::Overlay(id) => {
             let network = state.overlay_network(id)?;
             let mtu = state.node.as_ref().map_or(0, |node| node.overlay_mtu(network));
@@ -238,7 +242,7 @@ fn resolve_endpoint(state: &State, intent: &EndpointIntent, previous_endpoint: O
     Ok(Endpoint {
         network: intent.network.id().clone(),
         network_name,
-        overlay,
+        overlay: is_overlay,
         interface: intent.interface.clone().or_else(|| Some(previous_endpoint?.interface.clone())).unwrap_or_default(),
         mac,
         address,
@@ -352,12 +356,12 @@ fn resolve_endpoint_ipv6(
 }
 
 /// Assigns eth0, eth1, … in order, or the network's own prefix; an existing endpoint keeps its name.
-fn assign_interface_names(state: &State, endpoints: &mut [Endpoint], previous: Option<&SandboxRecord>) {
+fn assign_interface_names(state: &State, endpoints: &mut [Endpoint], previous_record: Option<&SandboxRecord>) {
     let mut used_names: BTreeSet<String> = endpoints.iter().map(|endpoint| endpoint.interface.clone()).collect();
     // Do not reuse the name of an endpoint removed in this same change: its link is deleted first, but a process in the container may still
     // refer to the name.
     used_names.extend(
-        previous.iter().flat_map(|record| &record.sandbox.endpoints).map(|endpoint| endpoint.interface.clone()),
+        previous_record.iter().flat_map(|record| &record.sandbox.endpoints).map(|endpoint| endpoint.interface.clone()),
     );
     for endpoint in endpoints.iter_mut().filter(|endpoint| endpoint.interface.is_empty()) {
         let prefix = interface_prefix(state.networks.get(&endpoint.network));
@@ -387,17 +391,17 @@ fn default_route_endpoint<'a>(
     state: &State,
     intents: &[EndpointIntent],
     endpoints: &'a mut [Endpoint],
-    is_fit: impl Fn(&Endpoint) -> bool,
+    is_eligible: impl Fn(&Endpoint) -> bool,
 ) -> Option<&'a mut Endpoint> {
     let has_egress = |endpoint: &Endpoint| {
         !endpoint.overlay && state.networks.get(&endpoint.network).is_some_and(|network| !network.internal)
     };
-    let mut best: Option<(i32, usize)> = None;
+    let mut best_candidate: Option<(i32, usize)> = None;
     for (index, (intent, endpoint)) in intents.iter().zip(endpoints.iter()).enumerate() {
-        let is_better = best.is_none_or(|(priority, _)| intent.gateway_priority > priority);
-        if has_egress(endpoint) && is_fit(endpoint) && is_better {
-            best = Some((intent.gateway_priority, index));
+        let is_better = best_candidate.is_none_or(|(priority, _)| intent.gateway_priority > priority);
+        if has_egress(endpoint) && is_eligible(endpoint) && is_better {
+            best_candidate = Some((intent.gateway_priority, index));
         }
     }
-    endpoints.get_mut(best?.1)
+    endpoints.get_mut(best_candidate?.1)
 }

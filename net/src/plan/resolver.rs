@@ -18,28 +18,30 @@ const BEFORE_TRACKING: i32 = -300;
 
 /// The chains that redirect DNS queries to the resolver's ports.
 pub(super) fn dns_redirect_chains(ports: DnsPorts, mode: DnsRedirect) -> Vec<Chain> {
-    let resolver = RESOLVER.into();
-    let rules_per_protocol = |resolver_match: Rule, redirect: &dyn Fn(u16) -> Rule| {
-        let build_rule =
-            |(protocol, port)| concat_rule([resolver_match.clone(), ruleset::match_protocol(protocol), redirect(port)]);
+    let resolver_ip = RESOLVER.into();
+    let rules_per_protocol = |resolver_match: Rule, redirect_rule: &dyn Fn(u16) -> Rule| {
+        let build_rule = |(protocol, port)| {
+            concat_rule([resolver_match.clone(), ruleset::match_protocol(protocol), redirect_rule(port)])
+        };
         [(PortProtocol::Udp, ports.udp), (PortProtocol::Tcp, ports.tcp)].map(build_rule).to_vec()
     };
     match mode {
         DnsRedirect::Translated => {
-            let redirect = |port| concat_rule([ruleset::match_destination_port(PORT), ruleset::dnat(resolver, port)]);
+            let redirect_rule =
+                |port| concat_rule([ruleset::match_destination_port(PORT), ruleset::dnat(resolver_ip, port)]);
             vec![Chain::base_chain(
                 "dns",
                 "nat",
                 Hook::Output,
                 -100,
-                rules_per_protocol(ruleset::match_destination_subnet(resolver), &redirect),
+                rules_per_protocol(ruleset::match_destination_subnet(resolver_ip), &redirect_rule),
             )]
         }
         DnsRedirect::Stateless => {
-            let query_rules = rules_per_protocol(ruleset::match_destination_subnet(resolver), &|port| {
+            let query_rules = rules_per_protocol(ruleset::match_destination_subnet(resolver_ip), &|port| {
                 replace_port(DESTINATION_PORT, PORT, port)
             });
-            let response_rules = rules_per_protocol(ruleset::match_source_subnet(resolver), &|port| {
+            let response_rules = rules_per_protocol(ruleset::match_source_subnet(resolver_ip), &|port| {
                 replace_port(SOURCE_PORT, port, PORT)
             });
             vec![

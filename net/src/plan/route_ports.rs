@@ -29,12 +29,12 @@ pub(super) struct RoutePortRules {
 }
 
 /// Plans the rules for a task's endpoint on the ingress network.
-pub(super) fn plan_route_ports(state: &State, record: &SandboxRecord, ingress: &Endpoint) -> RoutePortRules {
-    let target = record.sandbox.route_target(ingress);
+pub(super) fn plan_route_ports(state: &State, record: &SandboxRecord, ingress_endpoint: &Endpoint) -> RoutePortRules {
+    let target_ip = record.sandbox.route_target(ingress_endpoint);
     let match_unrouted = || {
         let ttl = E::Payload { base: ruleset::NETWORK_HEADER, offset: TTL_OFFSET, length: 1, register: 0 };
         let max_ttl_match = vec![ttl, E::Compare { equal: true, value: vec![u8::MAX] }];
-        concat_rule([max_ttl_match, ruleset::match_incoming_link(&ingress.interface, true)])
+        concat_rule([max_ttl_match, ruleset::match_incoming_link(&ingress_endpoint.interface, true)])
     };
     let mut rules = RoutePortRules::default();
     for (dialled_port, port) in &record.route_ports {
@@ -44,13 +44,14 @@ pub(super) fn plan_route_ports(state: &State, record: &SandboxRecord, ingress: &
             ruleset::match_protocol(PortProtocol::Tcp),
             ruleset::match_destination_port(*dialled_port),
         ]);
-        rules.redirects.push(concat_rule([from_proxy, ruleset::dnat(target.into(), *port)]));
+        rules.redirects.push(concat_rule([from_proxy, ruleset::dnat(target_ip.into(), *port)]));
     }
     // A proxy may learn of a route before this task does, and must not reach a published port of the same number meanwhile.
     rules.redirects.push(concat_rule([match_unrouted(), ruleset::accept_packet()]));
     if !record.route_ports.is_empty() {
-        let balancers = state.node.iter().flat_map(|node| &node.mesh_entries).map(|it| it.octets().to_vec());
-        rules.proxies = Some(build_deduplicated_set(PROXIES_SET, &[Key::Address], balancers));
+        let balancer_addresses =
+            state.node.iter().flat_map(|node| &node.mesh_entries).map(|balancer_ip| balancer_ip.octets().to_vec());
+        rules.proxies = Some(build_deduplicated_set(PROXIES_SET, &[Key::Address], balancer_addresses));
     }
     rules
 }
@@ -58,10 +59,14 @@ pub(super) fn plan_route_ports(state: &State, record: &SandboxRecord, ingress: &
 impl Sandbox {
     /// The address at which the proxies' connections arrive. It is the first address of the task's host name in its
     /// /etc/hosts: some servers listen only there.
-    pub fn route_target(&self, ingress: &Endpoint) -> Ipv4Addr {
+    pub fn route_target(&self, ingress_endpoint: &Endpoint) -> Ipv4Addr {
         let other_endpoints =
-            || self.endpoints.iter().filter(|it| it.network != ingress.network && it.ipv4().is_some());
+            || self.endpoints.iter().filter(|it| it.network != ingress_endpoint.network && it.ipv4().is_some());
         let user_network = other_endpoints().find(|it| it.network_name != names::GATEWAY_BRIDGE);
-        user_network.or_else(|| other_endpoints().find(|it| it.default_route)).unwrap_or(ingress).address.addr()
+        user_network
+            .or_else(|| other_endpoints().find(|it| it.default_route))
+            .unwrap_or(ingress_endpoint)
+            .address
+            .addr()
     }
 }

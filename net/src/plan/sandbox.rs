@@ -69,28 +69,38 @@ pub(crate) fn inherit_host_ip_forwarding(record: &SandboxRecord, plan: &mut Plan
 /// The sandbox's endpoints, each as requested and as resolved.
 fn endpoints_with_intents(record: &SandboxRecord) -> impl Iterator<Item = (&EndpointIntent, &Endpoint)> {
     let endpoints = &record.sandbox.endpoints;
-    let find_endpoint =
-        move |requested: &EndpointIntent| endpoints.iter().find(|endpoint| endpoint.network == *requested.network.id());
-    record.intent.endpoints.iter().filter_map(move |requested| Some((requested, find_endpoint(requested)?)))
+    let find_endpoint = move |endpoint_intent: &EndpointIntent| {
+        endpoints.iter().find(|endpoint| endpoint.network == *endpoint_intent.network.id())
+    };
+    record
+        .intent
+        .endpoints
+        .iter()
+        .filter_map(move |endpoint_intent| Some((endpoint_intent, find_endpoint(endpoint_intent)?)))
 }
 
 /// An endpoint's link-local addresses, with each family's prefix length (RFC 3927, RFC 4291).
-fn link_local_addresses(requested: &EndpointIntent, endpoint: &Endpoint) -> Vec<(String, IpNet)> {
+fn link_local_addresses(endpoint_intent: &EndpointIntent, endpoint: &Endpoint) -> Vec<(String, IpNet)> {
     let with_length = |address: &IpAddr| IpNet::new(*address, if address.is_ipv4() { 16 } else { 64 }).ok();
-    requested.link_local.iter().filter_map(with_length).map(|address| (endpoint.interface.clone(), address)).collect()
+    endpoint_intent
+        .link_local
+        .iter()
+        .filter_map(with_length)
+        .map(|address| (endpoint.interface.clone(), address))
+        .collect()
 }
 
 /// Adds the per-endpoint link-local addresses and sysctls.
 fn plan_endpoint_options(record: &SandboxRecord, netns_state: &mut NetnsState) {
-    for (requested, endpoint) in endpoints_with_intents(record) {
-        if requested.link_local.iter().any(IpAddr::is_ipv6) {
+    for (endpoint_intent, endpoint) in endpoints_with_intents(record) {
+        if endpoint_intent.link_local.iter().any(IpAddr::is_ipv6) {
             enable_ipv6(&endpoint.interface, netns_state);
         }
-        netns_state.addresses.extend(link_local_addresses(requested, endpoint));
+        netns_state.addresses.extend(link_local_addresses(endpoint_intent, endpoint));
         let sysctl_path = |name: &String| sysctl::link_sysctl_path(name, &endpoint.interface);
-        netns_state
-            .sysctls
-            .extend(requested.sysctls.iter().filter_map(|(name, value)| Some((sysctl_path(name)?, value.clone()))));
+        netns_state.sysctls.extend(
+            endpoint_intent.sysctls.iter().filter_map(|(name, value)| Some((sysctl_path(name)?, value.clone()))),
+        );
     }
 }
 
@@ -105,7 +115,8 @@ pub(crate) fn add_sandbox_to_scope(state: &State, record: &SandboxRecord, scope:
             addresses.extend(endpoint.ipv6.iter().map(|ipv6| (endpoint.interface.clone(), ipv6.address.into())));
         }
         addresses.extend(
-            endpoints_with_intents(record).flat_map(|(requested, endpoint)| link_local_addresses(requested, endpoint)),
+            endpoints_with_intents(record)
+                .flat_map(|(endpoint_intent, endpoint)| link_local_addresses(endpoint_intent, endpoint)),
         );
     }
     for endpoint in record.sandbox.endpoints.iter().filter(|endpoint| endpoint.parent.is_none()) {
@@ -160,7 +171,7 @@ fn plan_endpoint(
         netns_state.links.insert(endpoint.interface.clone(), link);
         return Ok(());
     }
-    let (bridge_name, mode, mtu) = if endpoint.overlay {
+    let (bridge_name, port_mode, mtu) = if endpoint.overlay {
         let network = state.overlay_network(&endpoint.network)?;
         // The underlay's MTU may have changed since the container joined.
         let mtu = state.node.as_ref().map_or(endpoint.mtu, |node| node.overlay_mtu(network));
@@ -176,9 +187,9 @@ fn plan_endpoint(
         (bridge_name(network), bridge_port_mode(state, network), endpoint.mtu)
     };
     let port = names::outer_veth_name(id.as_str(), endpoint.network.as_str());
-    let outer = VethEnd { netns: outer_veth_namespace(state, endpoint), name: &port };
-    let inner = VethEnd { netns: sandbox_netns.clone(), name: &endpoint.interface };
-    plan_veth_pair(plan, &outer, &bridge_name, &inner, endpoint.mac, mtu, mode);
+    let outer_end = VethEnd { netns: outer_veth_namespace(state, endpoint), name: &port };
+    let inner_end = VethEnd { netns: sandbox_netns.clone(), name: &endpoint.interface };
+    plan_veth_pair(plan, &outer_end, &bridge_name, &inner_end, endpoint.mac, mtu, port_mode);
     if !endpoint.overlay {
         // Some frames are delivered at the bridge port itself, and the host would accept their sender as an IPv6 router.
         plan.namespace_mut(&NetnsId::Host).sysctls.insert(disable_ipv6_sysctl(&port), "1".to_owned());
@@ -260,7 +271,7 @@ pub(crate) fn plan_bridge(state: &State, network: &NetworkDefinition, plan: &mut
     add_link_to_scope(scope, &NetnsId::Host, &name);
     let host = plan.namespace_mut(&NetnsId::Host);
     if host.links.contains_key(&name) {
-        // Already planned for another endpoint.
+        // The bridge has already been planned for another endpoint.
         return;
     }
     let Some(mac) = network.bridge_mac() else { return };

@@ -382,7 +382,7 @@ fn is_for_ipvs(firewall: &Option<Firewall>) -> bool {
 }
 
 #[test]
-fn service_with_idle_timeout_is_balanced_by_nftables_on_both_backends() {
+fn service_with_an_idle_timeout_is_balanced_by_nftables_even_on_an_ipvs_node() {
     for backend in [Backend::Ipvs, Backend::Nftables] {
         let mut state = state_with(backend);
         record_of(&mut state)

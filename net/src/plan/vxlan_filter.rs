@@ -29,11 +29,11 @@ pub(super) fn add_vxlan_filter(node: &NodeRecord, ruleset: &mut Ruleset) {
     let peer_addresses = intent.endpoints.iter().map(|endpoint| endpoint.node_address);
     let nodes: BTreeSet<Ipv4Addr> = peer_addresses.chain([intent.data_path_address]).collect();
     let vnis: BTreeSet<u32> = intent.networks.iter().map(|network| network.vni).collect();
-    let set = |name, key, elements: Vec<Vec<u8>>| Map {
+    let build_set = |name, key, elements: Vec<Vec<u8>>| Map {
         elements: elements.into_iter().map(|element| (element, Value::None)).collect(),
         ..Map::new(name, &[key], Data::None)
     };
-    ruleset.maps.push(set(NODES, Key::Address, nodes.into_iter().map(|node| node.octets().to_vec()).collect()));
+    ruleset.maps.push(build_set(NODES, Key::Address, nodes.into_iter().map(|node| node.octets().to_vec()).collect()));
     let match_vxlan = || {
         concat_rule([
             ruleset::match_protocol(PortProtocol::Udp),
@@ -41,18 +41,18 @@ pub(super) fn add_vxlan_filter(node: &NodeRecord, ruleset: &mut Ruleset) {
         ])
     };
     let mut rules = Vec::new();
-    if let Some(guard) = ruleset.chains.iter_mut().find(|chain| chain.name == GUARD) {
+    if let Some(guard_chain) = ruleset.chains.iter_mut().find(|chain| chain.name == GUARD) {
         let match_from_container = || concat_rule([match_vxlan(), ruleset::match_incoming_link_in_set(BRIDGES)]);
         // A container's VXLAN packet would leave with its node's source address.
         let to_nodes = vec![ruleset::load_destination(Family::Ipv4), E::InSet { set: NODES.to_owned() }];
-        guard.rules.push(concat_rule([match_from_container(), to_nodes, ruleset::drop_packet()]));
+        guard_chain.rules.push(concat_rule([match_from_container(), to_nodes, ruleset::drop_packet()]));
         // A container's VXLAN packet may have any source and destination address.
         rules.push(concat_rule([match_from_container(), ruleset::drop_packet()]));
     }
     // With NAT between the nodes, packets may arrive from addresses other than the nodes' known ones.
     if intent.untranslated {
-        let identifiers = vnis.into_iter().map(|vni| ruleset::vni_bytes(vni).to_vec());
-        ruleset.maps.push(set(OVERLAYS, Key::Number, identifiers.collect()));
+        let vni_elements = vnis.into_iter().map(|vni| ruleset::vni_bytes(vni).to_vec());
+        ruleset.maps.push(build_set(OVERLAYS, Key::Number, vni_elements.collect()));
         let match_local_vni =
             || concat_rule([match_vxlan(), vec![ruleset::load_vni(), E::InSet { set: OVERLAYS.to_owned() }]]);
         let from_others = vec![ruleset::load_source(Family::Ipv4), E::NotInSet { set: NODES.to_owned() }];

@@ -31,8 +31,8 @@ pub struct Ipv6Listeners {
 impl Ipv6Listeners {
     /// Listens on the ports published on all host addresses. `None` if there are none, or none can be bound: IPv6 is
     /// unavailable, or another process holds them.
-    pub fn open(published: &[HostPort]) -> Option<Self> {
-        let wildcard_ports = published.iter().filter(|(address, _, _)| address.is_unspecified());
+    pub fn open(published_ports: &[HostPort]) -> Option<Self> {
+        let wildcard_ports = published_ports.iter().filter(|(address, _, _)| address.is_unspecified());
         let ports: BTreeSet<(u16, PortProtocol)> =
             wildcard_ports.map(|(_, port, protocol)| (*port, *protocol)).collect();
         let sockets: Vec<Socket> = ports

@@ -31,14 +31,14 @@ fn ephemeral_ports_for(id: &SandboxId) -> impl Iterator<Item = u16> + use<> {
     EPHEMERAL_PORTS.cycle().skip(start_offset).take(count)
 }
 
-/// The result of `take` for the first free port.
+/// The result of `try_allocate` for the first free host port.
 fn take_first_free_port<T>(
     mut ports: impl Iterator<Item = u16>,
     protocol: PortProtocol,
-    take: impl Fn(u16) -> Result<T>,
+    try_allocate: impl Fn(u16) -> Result<T>,
 ) -> Result<T> {
     let is_final = |result: &Result<T>| !matches!(result, Err(Error::PortAllocated { .. } | Error::PortForeign { .. }));
-    ports.find_map(|port| Some(take(port)).filter(is_final)).unwrap_or(Err(Error::PortsExhausted { protocol }))
+    ports.find_map(|port| Some(try_allocate(port)).filter(is_final)).unwrap_or(Err(Error::PortsExhausted { protocol }))
 }
 
 /// The address of a sandbox at which its published ports are reached from the host.
@@ -65,32 +65,36 @@ pub(crate) fn allocate_host_ports(
     mappings: &[PortMapping],
     families: &[Family],
     is_routed: impl Fn(IpAddr) -> bool,
-    previous: &[BoundPort],
+    previous_ports: &[BoundPort],
 ) -> Result<Vec<BoundPort>> {
     let mut bound_ports: Vec<BoundPort> = Vec::new();
     for mapping in mappings {
-        let mut hosts = host_addresses_for_mapping(intent, mapping, families)?;
-        hosts.retain(|host| !is_routed(*host));
-        let existing = previous.iter().filter(|old| {
-            hosts.contains(&old.host_ip)
-                && old.container_port == mapping.container_port
-                && old.protocol == mapping.protocol
-                && mapping.host_port.is_none_or(|port| port == old.host_port)
-                && !bound_ports.contains(old)
+        let mut host_ips = host_addresses_for_mapping(intent, mapping, families)?;
+        host_ips.retain(|host| !is_routed(*host));
+        let existing = previous_ports.iter().filter(|old_port| {
+            host_ips.contains(&old_port.host_ip)
+                && old_port.container_port == mapping.container_port
+                && old_port.protocol == mapping.protocol
+                && mapping.host_port.is_none_or(|port| port == old_port.host_port)
+                && !bound_ports.contains(old_port)
         });
         let existing: Vec<&BoundPort> = existing.collect();
         let earlier_ports = bound_ports.clone();
         let allocate_on = |host: IpAddr, port: u16| match existing
             .iter()
-            .find(|old| old.host_ip == host && old.host_port == port)
+            .find(|old_port| old_port.host_ip == host && old_port.host_port == port)
         {
             Some(existing) => Ok(BoundPort::clone(existing)),
-            None => {
-                check_port_available(state, &intent.id, to_bound_port(mapping, host, port), &earlier_ports, previous)
-            }
+            None => check_port_available(
+                state,
+                &intent.id,
+                to_bound_port(mapping, host, port),
+                &earlier_ports,
+                previous_ports,
+            ),
         };
         let allocate_on_all_hosts =
-            |port: u16| hosts.iter().map(|host| allocate_on(*host, port)).collect::<Result<Vec<BoundPort>>>();
+            |port: u16| host_ips.iter().map(|host| allocate_on(*host, port)).collect::<Result<Vec<BoundPort>>>();
         let previous_port = existing.first().map(|existing| existing.host_port);
         bound_ports.extend(match mapping.host_port {
             Some(port) => allocate_on_all_hosts(port)?,
@@ -138,28 +142,30 @@ fn to_bound_port(mapping: &PortMapping, host_ip: IpAddr, host_port: u16) -> Boun
 fn check_port_available(
     state: &State,
     id: &SandboxId,
-    requested: BoundPort,
-    bound: &[BoundPort],
-    previous: &[BoundPort],
+    requested_port: BoundPort,
+    bound_ports: &[BoundPort],
+    previous_ports: &[BoundPort],
 ) -> Result<BoundPort> {
-    let (host_ip, port) = (requested.host_ip, requested.host_port);
-    if bound.iter().any(|other| ports_conflict(other, &requested)) {
+    let (host_ip, port) = (requested_port.host_ip, requested_port.host_port);
+    if bound_ports.iter().any(|bound_port| ports_conflict(bound_port, &requested_port)) {
         return Err(Error::PortAllocated { host_ip, port, owner: "this container".to_owned() });
     }
-    if let Some(owner) = find_port_owner(state, id, &requested) {
+    if let Some(owner) = find_port_owner(state, id, &requested_port) {
         return Err(Error::PortAllocated { host_ip, port, owner });
     }
     // The container's shim still holds its previous ports, and listens on them over IPv6 too.
-    let is_reused = previous.iter().any(|old| (old.host_port, old.protocol) == (port, requested.protocol));
+    let is_reused = previous_ports
+        .iter()
+        .any(|old_port| (old_port.host_port, old_port.protocol) == (port, requested_port.protocol));
     if !state.ports_elsewhere && !is_reused {
-        check_port_bindable(&requested).map_err(|source| to_port_bind_error(&requested, source))?;
+        check_port_bindable(&requested_port).map_err(|source| to_port_bind_error(&requested_port, source))?;
     }
-    Ok(requested)
+    Ok(requested_port)
 }
 
 /// Converts a failure to bind a port into an error.
-pub(crate) fn to_port_bind_error(requested: &BoundPort, source: io::Error) -> Error {
-    let BoundPort { host_ip, host_port: port, protocol, .. } = *requested;
+pub(crate) fn to_port_bind_error(requested_port: &BoundPort, source: io::Error) -> Error {
+    let BoundPort { host_ip, host_port: port, protocol, .. } = *requested_port;
     match source.kind() {
         io::ErrorKind::AddrNotAvailable => Error::HostAddressMissing { host_ip, source },
         io::ErrorKind::PermissionDenied => Error::PortPrivileged { port, source },
@@ -170,25 +176,29 @@ pub(crate) fn to_port_bind_error(requested: &BoundPort, source: io::Error) -> Er
 /// Chooses the host ports of a rootless container and checks that they are free on the real host, where a proxy listens
 /// for the container, and not in the user's network namespace. The container keeps the ports it had.
 pub(crate) fn choose_rootless_ports(state: &State, intent: &mut SandboxIntent) -> Result<()> {
-    let previous = state.sandboxes.get(&intent.id).map(|record| record.sandbox.ports.as_slice()).unwrap_or_default();
+    let previous_ports =
+        state.sandboxes.get(&intent.id).map(|record| record.sandbox.ports.as_slice()).unwrap_or_default();
     let mut chosen_ports = Vec::new();
     for mapping in &mut intent.ports {
         let PortMapping { host_ip, container_port, protocol, .. } = *mapping;
         if protocol == PortProtocol::Sctp {
             return Err(Error::SctpPublished { port: container_port });
         }
-        let is_held = |old: &&BoundPort| {
-            (old.container_port, old.protocol) == (container_port, protocol)
-                && host_ip.is_none_or(|address| address == old.host_ip)
-                && mapping.host_port.is_none_or(|port| port == old.host_port)
-                && !chosen_ports.contains(&(host_ip, old.host_port, protocol))
+        let is_same_mapping = |old_port: &&BoundPort| {
+            (old_port.container_port, old_port.protocol) == (container_port, protocol)
+                && host_ip.is_none_or(|address| address == old_port.host_ip)
+                && mapping.host_port.is_none_or(|port| port == old_port.host_port)
+                && !chosen_ports.contains(&(host_ip, old_port.host_port, protocol))
         };
-        let port = match previous.iter().find(is_held) {
-            Some(existing) => existing.host_port,
+        let port = match previous_ports.iter().find(is_same_mapping) {
+            Some(existing_port) => existing_port.host_port,
             None => {
                 let host_ip = host_ip.unwrap_or(Ipv4Addr::UNSPECIFIED.into());
-                let is_chosen =
-                    |port| chosen_ports.iter().any(|(_, number, other)| (*number, *other) == (port, protocol));
+                let is_chosen = |port| {
+                    chosen_ports
+                        .iter()
+                        .any(|(_, number, chosen_protocol)| (*number, *chosen_protocol) == (port, protocol))
+                };
                 let try_port = |port| -> Result<u16> {
                     check_rootless_port(state, &intent.id, &to_bound_port(mapping, host_ip, port))?;
                     Ok(port)
@@ -210,11 +220,11 @@ pub(crate) fn choose_rootless_ports(state: &State, intent: &mut SandboxIntent) -
 }
 
 /// Checks that a port is free on the real host.
-fn check_rootless_port(state: &State, id: &SandboxId, requested: &BoundPort) -> Result<()> {
-    if let Some(owner) = find_port_owner(state, id, requested) {
-        return Err(Error::PortAllocated { host_ip: requested.host_ip, port: requested.host_port, owner });
+fn check_rootless_port(state: &State, id: &SandboxId, requested_port: &BoundPort) -> Result<()> {
+    if let Some(owner) = find_port_owner(state, id, requested_port) {
+        return Err(Error::PortAllocated { host_ip: requested_port.host_ip, port: requested_port.host_port, owner });
     }
-    check_port_bindable(requested).map_err(|source| to_port_bind_error(requested, source))
+    check_port_bindable(requested_port).map_err(|source| to_port_bind_error(requested_port, source))
 }
 
 fn ports_conflict(a: &BoundPort, b: &BoundPort) -> bool {
@@ -224,10 +234,10 @@ fn ports_conflict(a: &BoundPort, b: &BoundPort) -> bool {
 }
 
 /// The container or routing mesh service that holds the port.
-fn find_port_owner(state: &State, id: &SandboxId, requested: &BoundPort) -> Option<String> {
+fn find_port_owner(state: &State, id: &SandboxId, requested_port: &BoundPort) -> Option<String> {
     let other_sandboxes = state.sandbox_records().filter(|record| record.intent.id != *id);
     for record in other_sandboxes {
-        if record.sandbox.ports.iter().any(|port| ports_conflict(port, requested)) {
+        if record.sandbox.ports.iter().any(|port| ports_conflict(port, requested_port)) {
             return Some(format!("container {}", record.intent.name));
         }
     }
@@ -237,7 +247,10 @@ fn find_port_owner(state: &State, id: &SandboxId, requested: &BoundPort) -> Opti
             service.ports.iter().any(|port| {
                 let host_ip = port.host_ip.unwrap_or(Ipv4Addr::UNSPECIFIED.into());
                 let (host_port, container_port) = (port.published, port.target);
-                ports_conflict(&BoundPort { host_ip, host_port, container_port, protocol: port.protocol }, requested)
+                ports_conflict(
+                    &BoundPort { host_ip, host_port, container_port, protocol: port.protocol },
+                    requested_port,
+                )
             })
         })
         .map(|service| format!("service {}", service.name))
@@ -245,9 +258,9 @@ fn find_port_owner(state: &State, id: &SandboxId, requested: &BoundPort) -> Opti
 }
 
 /// Checks that a process could listen on the port now.
-fn check_port_bindable(requested: &BoundPort) -> io::Result<()> {
-    let port = (requested.host_ip, requested.host_port, requested.protocol);
-    reservation::bind_host_port(port, requested.protocol == PortProtocol::Tcp).map(drop)
+fn check_port_bindable(requested_port: &BoundPort) -> io::Result<()> {
+    let port = (requested_port.host_ip, requested_port.host_port, requested_port.protocol);
+    reservation::bind_host_port(port, requested_port.protocol == PortProtocol::Tcp).map(drop)
 }
 
 #[cfg(test)]

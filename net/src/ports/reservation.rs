@@ -57,9 +57,9 @@ impl HeldPorts {
         )
     }
 
-    fn reserve_ports_up_to(&mut self, limit: usize, desired: &[HostPort]) -> Vec<HostPort> {
-        let mut in_use = Vec::new();
-        for port in desired {
+    fn reserve_ports_up_to(&mut self, limit: usize, desired_ports: &[HostPort]) -> Vec<HostPort> {
+        let mut ports_in_use = Vec::new();
+        for port in desired_ports {
             let is_full = self.reserved.len() >= limit;
             if self.reserved.contains_key(port) || is_full && self.seen.contains(port) {
                 continue;
@@ -68,11 +68,11 @@ impl HeldPorts {
             match bind_host_port(*port, false) {
                 Ok(_) if is_full => _ = self.seen.insert(*port),
                 Ok(socket) => self.reserved.extend(socket.map(|socket| (*port, socket))),
-                Err(error) if error.kind() == io::ErrorKind::AddrInUse => in_use.push(*port),
+                Err(error) if error.kind() == io::ErrorKind::AddrInUse => ports_in_use.push(*port),
                 Err(error) => tracing::debug!(port = port.1, %error, "cannot reserve published port"),
             }
         }
-        in_use
+        ports_in_use
     }
 }
 
@@ -82,7 +82,7 @@ pub(crate) fn bind_host_port(
     (address, port, protocol): HostPort,
     past_connections: bool,
 ) -> io::Result<Option<Socket>> {
-    let kind = match protocol {
+    let socket_type = match protocol {
         PortProtocol::Tcp => Type::STREAM,
         PortProtocol::Udp => Type::DGRAM,
         PortProtocol::Sctp if sockets::has_sctp() => Type::STREAM,
@@ -91,7 +91,7 @@ pub(crate) fn bind_host_port(
         PortProtocol::Sctp => return Ok(None),
     };
     let address = SocketAddr::new(address, port);
-    let socket = Socket::new(Domain::for_address(address), kind, Some(i32::from(protocol.number()).into()))?;
+    let socket = Socket::new(Domain::for_address(address), socket_type, Some(i32::from(protocol.number()).into()))?;
     socket.set_reuse_address(past_connections)?;
     if address.is_ipv6() {
         // Otherwise `::` would bind the IPv4 addresses too.

@@ -61,21 +61,29 @@ impl Target {
     }
 }
 
-/// Runs the proxy: listens on a container's published ports, or only on the `inherited` sockets, writes one line to
-/// `starter`, and forwards clients until `starter` closes. The line is empty on success, otherwise an error message.
+/// Runs the proxy: listens on a container's published ports, or only on the `inherited_fds` sockets, writes one line to
+/// `parent_socket`, and forwards clients until `parent_socket` closes. The line is empty on success, otherwise an error message.
 /// The caller must be single-threaded.
 ///
 /// # Errors
 /// The user's network namespace cannot be entered.
-pub fn run_userland_proxy(net: Net, id: SandboxId, inherited: Vec<OwnedFd>, mut starter: UnixStream) -> Result<()> {
+pub fn run_userland_proxy(
+    net: Net,
+    id: SandboxId,
+    inherited_fds: Vec<OwnedFd>,
+    mut parent_socket: UnixStream,
+) -> Result<()> {
     raise_open_file_limit();
-    let open_result =
-        if inherited.is_empty() { open_listeners(&net, &id) } else { adopt_inherited_listeners(&net, &id, inherited) };
+    let open_result = if inherited_fds.is_empty() {
+        open_listeners(&net, &id)
+    } else {
+        adopt_inherited_listeners(&net, &id, inherited_fds)
+    };
     let listeners = match open_result {
         Ok(listeners) => listeners,
         Err(error) => {
             // A parent that has exited does not need the message.
-            writeln!(starter, "{}", chain_of(&error)).ok();
+            writeln!(parent_socket, "{}", chain_of(&error)).ok();
             return Ok(());
         }
     };
@@ -96,9 +104,9 @@ pub fn run_userland_proxy(net: Net, id: SandboxId, inherited: Vec<OwnedFd>, mut 
                 }
             };
         }
-        writeln!(starter).ok();
+        writeln!(parent_socket).ok();
         // The parent writes nothing: the read returns when it exits.
-        run_blocking(move || starter.read(&mut [0])).await.ok();
+        run_blocking(move || parent_socket.read(&mut [0])).await.ok();
     });
     runtime.shutdown_background();
     Ok(())
@@ -124,14 +132,14 @@ fn published_ports(net: &Net, id: &SandboxId) -> Result<Vec<BoundPort>> {
 }
 
 fn open_listeners(net: &Net, id: &SandboxId) -> Result<Vec<(BoundPort, PortListener)>> {
-    let (published, mut listeners) = (published_ports(net, id)?, Vec::new());
-    for port in &published {
+    let (bound_ports, mut listeners) = (published_ports(net, id)?, Vec::new());
+    for port in &bound_ports {
         let bind_error = |source| ports::to_port_bind_error(port, source);
-        let bound = reservation::bind_host_port(
+        let bind_result = reservation::bind_host_port(
             (port.host_ip, port.host_port, port.protocol),
             port.protocol == PortProtocol::Tcp,
         );
-        let Some(socket) = bound.map_err(bind_error)? else { continue };
+        let Some(socket) = bind_result.map_err(bind_error)? else { continue };
         socket.set_nonblocking(true).map_err(bind_error)?;
         if port.protocol == PortProtocol::Tcp {
             socket.listen(ipv6_listeners::BACKLOG).map_err(bind_error)?;
@@ -139,8 +147,9 @@ fn open_listeners(net: &Net, id: &SandboxId) -> Result<Vec<(BoundPort, PortListe
         listeners.push((port.clone(), PortListener::new(socket, port.protocol)));
     }
     // Also listen on IPv6, if the host has it and the port is free.
-    let requested = net.load_sandbox_record(id)?.intent.ports;
-    for port in published.iter().filter(|port| port.host_ip == Ipv4Addr::UNSPECIFIED && !port.is_ipv4_only(&requested))
+    let requested_ports = net.load_sandbox_record(id)?.intent.ports;
+    for port in
+        bound_ports.iter().filter(|port| port.host_ip == Ipv4Addr::UNSPECIFIED && !port.is_ipv4_only(&requested_ports))
     {
         let socket = ipv6_listeners::listen_on_ipv6_port(port.host_port, port.protocol).ok().flatten();
         listeners.extend(socket.map(|socket| (port.clone(), PortListener::new(socket, port.protocol))));
@@ -152,31 +161,31 @@ fn open_listeners(net: &Net, id: &SandboxId) -> Result<Vec<(BoundPort, PortListe
 fn adopt_inherited_listeners(
     net: &Net,
     id: &SandboxId,
-    inherited: Vec<OwnedFd>,
+    inherited_fds: Vec<OwnedFd>,
 ) -> Result<Vec<(BoundPort, PortListener)>> {
-    let (published, mut adopted) = (published_ports(net, id)?, Vec::new());
-    for socket in inherited.into_iter().map(Socket::from) {
+    let (bound_ports, mut adopted_listeners) = (published_ports(net, id)?, Vec::new());
+    for socket in inherited_fds.into_iter().map(Socket::from) {
         let address = socket.local_addr().ok().and_then(|address| address.as_socket());
         let is_stream = socket.r#type().is_ok_and(|kind| kind == Type::STREAM);
         let protocol = if is_stream { PortProtocol::Tcp } else { PortProtocol::Udp };
         let bound_port = address.map(|address| (address.port(), protocol));
-        let mut wildcard_ports = published.iter().filter(|port| port.host_ip.is_unspecified());
+        let mut wildcard_ports = bound_ports.iter().filter(|port| port.host_ip.is_unspecified());
         let port = wildcard_ports.find(|port| bound_port == Some((port.host_port, port.protocol)));
-        adopted.extend(port.map(|port| (port.clone(), PortListener::new(socket, protocol))));
+        adopted_listeners.extend(port.map(|port| (port.clone(), PortListener::new(socket, protocol))));
     }
-    Ok(adopted)
+    Ok(adopted_listeners)
 }
 
 async fn proxy_tcp_listener(listener: TcpListener, target: Target) -> io::Result<()> {
     let listener = tokio::net::TcpListener::from_std(listener)?;
-    let mut clients = JoinSet::new();
+    let mut client_tasks = JoinSet::new();
     loop {
         tokio::select! {
             accepted = listener.accept() => match accepted {
-                Ok((client, _)) => drop(clients.spawn(proxy_tcp_connection(client, target.clone()))),
+                Ok((client, _)) => drop(client_tasks.spawn(proxy_tcp_connection(client, target.clone()))),
                 Err(_) => tokio::time::sleep(ACCEPT_RETRY_DELAY).await,
             },
-            Some(_) = clients.join_next() => {}
+            Some(_) = client_tasks.join_next() => {}
         }
     }
 }
@@ -189,7 +198,7 @@ async fn proxy_tcp_connection(mut client: TcpStream, target: Target) -> io::Resu
 /// Each client gets its own socket to the container, which identifies the replies for that client.
 async fn proxy_udp(socket: UdpSocket, find_backend: impl Fn() -> io::Result<SocketAddr>) -> io::Result<()> {
     let socket = Arc::new(Datagrams::from_std(socket)?);
-    let mut upstreams: HashMap<SocketAddr, Arc<Datagrams>> = HashMap::new();
+    let mut upstream_sockets: HashMap<SocketAddr, Arc<Datagrams>> = HashMap::new();
     let mut reply_tasks = JoinSet::new();
     let (mut backend, mut last_lookup) = (None, Instant::now());
     let mut buffer = vec![0; DATAGRAM_MAX];
@@ -199,28 +208,28 @@ async fn proxy_udp(socket: UdpSocket, find_backend: impl Fn() -> io::Result<Sock
                 // An error here concerns a datagram sent earlier.
                 let Ok((length, client)) = received else { continue };
                 let mut found = None;
-                if !upstreams.contains_key(&client) || last_lookup.elapsed() >= ADDRESS_CACHE_TTL {
+                if !upstream_sockets.contains_key(&client) || last_lookup.elapsed() >= ADDRESS_CACHE_TTL {
                     (found, last_lookup) = (find_backend().ok(), Instant::now());
                 }
                 // While a port is draining, the lookup returns no address, and the existing clients are kept.
                 if found.is_some() && found != backend {
                     backend = found;
-                    upstreams.clear();
+                    upstream_sockets.clear();
                     reply_tasks.shutdown().await;
                 }
-                let upstream = match upstreams.get(&client) {
-                    Some(upstream) => Arc::clone(upstream),
+                let upstream_socket = match upstream_sockets.get(&client) {
+                    Some(upstream_socket) => Arc::clone(upstream_socket),
                     None => {
                         let Some(address) = found else { continue };
-                        let Ok(upstream) = connect_udp(address).await else { continue };
-                        reply_tasks.spawn(relay_udp_replies(Arc::clone(&upstream), Arc::clone(&socket), client));
-                        upstreams.insert(client, Arc::clone(&upstream));
-                        upstream
+                        let Ok(upstream_socket) = connect_udp(address).await else { continue };
+                        reply_tasks.spawn(relay_udp_replies(Arc::clone(&upstream_socket), Arc::clone(&socket), client));
+                        upstream_sockets.insert(client, Arc::clone(&upstream_socket));
+                        upstream_socket
                     }
                 };
-                upstream.send(&buffer[..length]).await.ok();
+                upstream_socket.send(&buffer[..length]).await.ok();
             }
-            Some(Ok(client)) = reply_tasks.join_next() => drop(upstreams.remove(&client)),
+            Some(Ok(client)) = reply_tasks.join_next() => drop(upstream_sockets.remove(&client)),
         }
     }
 }

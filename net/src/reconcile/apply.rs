@@ -31,13 +31,13 @@ pub(crate) fn execute_by_failure_domain<P: Ord>(
 ) -> BTreeMap<P, Error> {
     let mut failures = BTreeMap::new();
     for op in ops {
-        let domain = domain_of(op);
-        if failures.contains_key(&domain) {
+        let failure_domain = domain_of(op);
+        if failures.contains_key(&failure_domain) {
             continue;
         }
         tracing::debug!(?op, "apply");
         if let Err(failure) = kernel.execute(op) {
-            failures.insert(domain, failure);
+            failures.insert(failure_domain, failure);
         }
     }
     failures

@@ -28,12 +28,12 @@ const RESCAN_ALL_INTERVAL: Duration = Duration::from_secs(600);
 /// Containers' namespaces with their NSIDs and plans.
 type TrackedNamespaces = BTreeMap<NetnsId, (i32, Plan)>;
 
-/// The state kept between scans. The default skips nothing.
+/// The state kept between scans of the kernel's network state. With the default value, a scan skips no namespace.
 #[derive(Debug, Default)]
 pub(crate) struct ChangeTracker {
     /// The notification listener, and when it started.
     notices: Option<(NetlinkMonitor, Instant)>,
-    /// The namespaces that matched the plan in the last scan.
+    /// The network namespaces that matched the desired state in the last scan.
     in_sync: TrackedNamespaces,
     /// Whether the host's namespace matched the plan in the last scan.
     is_host_whole: bool,
@@ -59,34 +59,39 @@ impl ChangeTracker {
         self
     }
 
-    /// Starts a scan for `desired`. Unless it [finishes](Self::finish_scan), the next scan skips nothing.
-    pub(crate) fn start_scan(&mut self, paths: &NetPaths, desired: &Plan) -> Scan {
-        let in_sync = std::mem::take(&mut self.in_sync);
+    /// Starts a scan for `desired_plan`. Unless it [finishes](Self::finish_scan), the next scan skips nothing.
+    pub(crate) fn start_scan(&mut self, paths: &NetPaths, desired_plan: &Plan) -> Scan {
+        let synced_namespaces = std::mem::take(&mut self.in_sync);
         let Some((monitor, _)) = &self.notices else { return Scan::default() };
-        let tracked = tracked_namespaces(paths, desired).unwrap_or_default();
-        let Ok(changed) = monitor.drain_changed_namespaces() else {
+        let all_namespaces = tracked_namespaces(paths, desired_plan).unwrap_or_default();
+        let Ok(changed_namespaces) = monitor.drain_changed_namespaces() else {
             // Notifications were lost, so subscribe again and skip no namespace. This scan's results must still be recorded, because with
             // this much churn another scan follows under the lock.
             self.notices = None;
             self.subscribe_to_netlink();
-            return Scan { shares: tracked, ..Scan::default() };
+            return Scan { shares: all_namespaces, ..Scan::default() };
         };
-        let is_unchanged = |nsid| !changed.routing.contains(&Some(nsid)) && !changed.rules.contains(&Some(nsid));
-        let skipped = tracked.iter().filter(|(netns, tracked_entry)| {
-            is_unchanged(tracked_entry.0) && in_sync.get(netns) == Some(tracked_entry)
+        let is_unchanged =
+            |nsid| !changed_namespaces.routing.contains(&Some(nsid)) && !changed_namespaces.rules.contains(&Some(nsid));
+        let skipped_namespaces = all_namespaces.iter().filter(|(netns, tracked_entry)| {
+            is_unchanged(tracked_entry.0) && synced_namespaces.get(netns) == Some(tracked_entry)
         });
-        let skipped = skipped.map(|(netns, _)| netns.clone()).collect();
+        let skipped_namespaces = skipped_namespaces.map(|(netns, _)| netns.clone()).collect();
         // The host's namespace may have an nsid too.
-        let nsids: BTreeSet<Option<i32>> = tracked.values().map(|(nsid, _)| Some(*nsid)).collect();
-        Scan { with_ports: self.is_host_whole && changed.routing.is_subset(&nsids), shares: tracked, skipped }
+        let nsids: BTreeSet<Option<i32>> = all_namespaces.values().map(|(nsid, _)| Some(*nsid)).collect();
+        Scan {
+            with_ports: self.is_host_whole && changed_namespaces.routing.is_subset(&nsids),
+            shares: all_namespaces,
+            skipped: skipped_namespaces,
+        }
     }
 
     /// Records the result of a scan, which found `ops` to be necessary.
-    pub(crate) fn finish_scan(&mut self, scan: Scan, desired: &Plan, ops: &[Op]) {
+    pub(crate) fn finish_scan(&mut self, scan: Scan, desired_plan: &Plan, ops: &[Op]) {
         (self.in_sync, self.is_host_whole) = (scan.shares, true);
-        let domains = FailureDomains::new(None, desired);
+        let failure_domains = FailureDomains::new(None, desired_plan);
         for op in ops {
-            match domains.failure_domain_of_op(op) {
+            match failure_domains.failure_domain_of_op(op) {
                 FailureDomain::Leg(name, _) | FailureDomain::Other(name) => {
                     _ = self.in_sync.remove(&NetnsId::Named(name))
                 }
@@ -119,18 +124,18 @@ impl Scan {
         remaining_plan
     }
 
-    /// If a veth pair's inner end was skipped, assumes that its existing outer end matches `desired`, because neither end is replaced
+    /// If a veth pair's inner end was skipped, assumes that its existing outer end matches `desired_plan`, because neither end is replaced
     /// without the other.
-    pub(crate) fn fill_in_veth_peers(&self, observed: &mut Plan, desired: &Plan) {
-        for (netns, netns_state) in &mut observed.namespaces {
+    pub(crate) fn fill_in_veth_peers(&self, observed_plan: &mut Plan, desired_plan: &Plan) {
+        for (netns, netns_state) in &mut observed_plan.namespaces {
             for (name, link) in &mut netns_state.links {
-                let planned = desired
+                let planned_kind = desired_plan
                     .namespaces
                     .get(netns)
                     .and_then(|netns_state| netns_state.links.get(name))
                     .map(|link| &link.kind);
-                if let Some(kind @ LinkKind::Veth { peer: Some((inner, _)), .. }) = planned
-                    && self.skipped.contains(inner)
+                if let Some(kind @ LinkKind::Veth { peer: Some((inner_netns, _)), .. }) = planned_kind
+                    && self.skipped.contains(inner_netns)
                     && matches!(link.kind, LinkKind::Veth { .. })
                 {
                     link.kind = kind.clone();
@@ -141,24 +146,28 @@ impl Scan {
 }
 
 /// The desired state of each container namespace that has an NSID. The other namespaces are assigned one and are included in the next scan.
-fn tracked_namespaces(paths: &NetPaths, desired: &Plan) -> io::Result<TrackedNamespaces> {
-    let (socket, mut tracked) = (NetlinkSocket::open(Protocol::Route)?, TrackedNamespaces::new());
-    for (netns, netns_state) in desired.namespaces.iter().filter(|(netns, _)| is_container_namespace(netns)) {
+fn tracked_namespaces(paths: &NetPaths, desired_plan: &Plan) -> io::Result<TrackedNamespaces> {
+    let (socket, mut namespaces) = (NetlinkSocket::open(Protocol::Route)?, TrackedNamespaces::new());
+    for (netns, netns_state) in desired_plan.namespaces.iter().filter(|(netns, _)| is_container_namespace(netns)) {
         let NetnsId::Named(name) = netns else { continue };
         // The namespace may be removed concurrently.
-        let Ok(namespace) = File::open(paths.namespace_file(name)) else { continue };
-        let Ok(Some(number)) = monitor::get_nsid(&socket, namespace.as_fd()) else {
-            monitor::assign_nsid(&socket, namespace.as_fd()).ok();
+        let Ok(netns_file) = File::open(paths.namespace_file(name)) else { continue };
+        let Ok(Some(number)) = monitor::get_nsid(&socket, netns_file.as_fd()) else {
+            monitor::assign_nsid(&socket, netns_file.as_fd()).ok();
             continue;
         };
         let mut netns_plan = Plan { namespaces: [(netns.clone(), netns_state.clone())].into() };
         for link in netns_state.links.values() {
             if let LinkKind::Veth { peer: Some((peer_netns, port)), .. } = &link.kind {
-                let planned = desired.namespaces.get(peer_netns).and_then(|netns_state| netns_state.links.get(port));
-                netns_plan.namespace_mut(peer_netns).links.extend(planned.map(|link| (port.clone(), link.clone())));
+                let planned_link =
+                    desired_plan.namespaces.get(peer_netns).and_then(|netns_state| netns_state.links.get(port));
+                netns_plan
+                    .namespace_mut(peer_netns)
+                    .links
+                    .extend(planned_link.map(|link| (port.clone(), link.clone())));
             }
         }
-        tracked.insert(netns.clone(), (number, netns_plan));
+        namespaces.insert(netns.clone(), (number, netns_plan));
     }
-    Ok(tracked)
+    Ok(namespaces)
 }

@@ -35,14 +35,14 @@ const CONNTRACK_WARN_PERCENT: u64 = 80;
 const DESCRIPTORS_MIN: usize = 16_384;
 
 impl Net {
-    /// Returns all problems found. With `repair`, also corrects the kernel state.
+    /// Returns all problems found. With `should_repair`, also corrects the kernel state.
     ///
     /// # Errors
     /// The state or the kernel cannot be read.
-    pub fn diagnose_and_repair(&self, repair: bool) -> Result<Vec<Finding>> {
+    pub fn diagnose_and_repair(&self, should_repair: bool) -> Result<Vec<Finding>> {
         self.in_host_netns(|| {
-            let mut findings = self.check_kernel_drift(repair)?;
-            if repair {
+            let mut findings = self.check_kernel_drift(should_repair)?;
+            if should_repair {
                 firewalld::trust_bridges(&plan::bridges_in_use(&self.load_state()?));
             }
             if let Some(record) = self.load_node_record()? {
@@ -53,7 +53,7 @@ impl Net {
                 ));
                 findings.extend(self.check_mesh_ipv6(&record)?);
                 findings.extend(self.check_tunnel_reachability(&record));
-                findings.extend(self.check_tunnel_checksums(&record, repair)?);
+                findings.extend(self.check_tunnel_checksums(&record, should_repair)?);
             }
             findings.extend(self.diagnose()?);
             findings.extend(check_conntrack_usage());
@@ -74,39 +74,39 @@ impl Net {
     }
 
     /// Reports differences between the kernel state and the plan.
-    fn check_kernel_drift(&self, repair: bool) -> Result<Vec<Finding>> {
+    fn check_kernel_drift(&self, should_repair: bool) -> Result<Vec<Finding>> {
         let _lock = self.paths.acquire_lock()?;
-        if repair {
+        if should_repair {
             // Retry the features that the kernel rejected earlier.
             remove_replaced(&self.paths.no_bridge_rules_marker())?;
             remove_replaced(&self.paths.no_service_timeouts_marker())?;
         }
         let state = self.load_state()?;
-        let mut linux = Linux::new(&self.paths);
-        let (_, ops) = self.diff_kernel_against_plan(&state, &mut ChangeTracker::default(), &mut linux)?;
+        let mut kernel = Linux::new(&self.paths);
+        let (_, ops) = self.diff_kernel_against_plan(&state, &mut ChangeTracker::default(), &mut kernel)?;
         let mut report = NodeReport::default();
-        if repair && !ops.is_empty() {
-            self.repair_kernel_state(&state, false, &mut ChangeTracker::default(), &mut linux, &mut report)?;
+        if should_repair && !ops.is_empty() {
+            self.repair_kernel_state(&state, false, &mut ChangeTracker::default(), &mut kernel, &mut report)?;
         }
-        let is_repaired = repair && report.failures.is_empty();
-        let remedy = match (repair, state.node.is_some()) {
+        let is_repaired = should_repair && report.failures.is_empty();
+        let remedy = match (should_repair, state.node.is_some()) {
             (false, true) => "nothing, if it is gone in ten seconds; `--repair` fixes it immediately",
             (false, false) => "`--repair` fixes it, and so does starting the next container",
             (true, _) => "see what could not be repaired",
         };
-        let failures = report.failures.iter().map(|failure| {
+        let failure_findings = report.failures.iter().map(|failure| {
             Finding::new(
                 format!("it could not be repaired: {}", chain_of(&failure.error)),
                 "remove the cause of that error",
             )
         });
-        let differences = ops.iter().map(|op| Finding {
+        let drift_findings = ops.iter().map(|op| Finding {
             problem: op.to_string(),
             remedy: if is_repaired { String::new() } else { remedy.to_owned() },
             repaired: is_repaired,
             silent_node: None,
         });
-        Ok(differences.chain(failures).collect())
+        Ok(drift_findings.chain(failure_findings).collect())
     }
 
     /// Reports if local IPv6 clients cannot reach services' published ports, although the routing mesh has IPv6.
@@ -115,8 +115,8 @@ impl Net {
             return Ok(None);
         }
         let state = self.load_state()?;
-        let is_refused = state.mesh_ipv6_address().is_some() && state.kernel.ipv6.filters_bridged;
-        Ok(is_refused.then(|| {
+        let is_ipv6_blocked = state.mesh_ipv6_address().is_some() && state.kernel.ipv6.filters_bridged;
+        Ok(is_ipv6_blocked.then(|| {
             Finding::new(
                 "published ports of services are refused at ::1: bridged frames pass the rules of IPv6 here (br_netfilter)",
                 "no action is needed if clients fall back to 127.0.0.1; otherwise run sysctl -w \
@@ -127,31 +127,35 @@ impl Net {
 
     /// Reports nodes that do not respond through the tunnels, or not to MTU-sized packets.
     fn check_tunnel_reachability(&self, record: &NodeRecord) -> Vec<Finding> {
-        let mut probes: BTreeMap<NetnsId, (u32, BTreeMap<Ipv4Addr, Ipv4Addr>)> = BTreeMap::new();
+        let mut probes_by_netns: BTreeMap<NetnsId, (u32, BTreeMap<Ipv4Addr, Ipv4Addr>)> = BTreeMap::new();
         let mut covered_nodes = Vec::new();
         // Prefer the ingress network, which all nodes are on; fall back to other networks where it is missing.
         let mut networks: Vec<&OverlayIntent> = record.intent.networks.iter().collect();
         networks.sort_by_key(|network| !network.ingress);
         for network in networks.into_iter().filter(|network| network.lb_address.is_some()) {
-            for (node, balancer) in remote_balancer_addresses(record, network) {
+            for (node, balancer_address) in remote_balancer_addresses(record, network) {
                 if !covered_nodes.contains(&node) {
                     covered_nodes.push(node);
-                    let probe = probes.entry(plan::balancer_namespace(network));
-                    probe.or_insert_with(|| (record.overlay_mtu(network), BTreeMap::new())).1.insert(balancer, node);
+                    let probe = probes_by_netns.entry(plan::balancer_namespace(network));
+                    probe
+                        .or_insert_with(|| (record.overlay_mtu(network), BTreeMap::new()))
+                        .1
+                        .insert(balancer_address, node);
                 }
             }
         }
-        let linux = Linux::new(&self.paths);
+        let kernel = Linux::new(&self.paths);
         let (mut findings, mut reachable_nodes) = (Vec::new(), Vec::new());
-        for (netns, (mtu, balancers)) in &probes {
-            let targets: Vec<Ipv4Addr> = balancers.keys().copied().collect();
-            let replies =
-                linux.run_in_namespace(netns, || ping_targets(&targets, *mtu)).map_err(|error| chain_of(&error));
+        for (netns, (mtu, balancers)) in &probes_by_netns {
+            let ping_addresses: Vec<Ipv4Addr> = balancers.keys().copied().collect();
+            let replies = kernel
+                .run_in_namespace(netns, || ping_targets(&ping_addresses, *mtu))
+                .map_err(|error| chain_of(&error));
             let replies = replies.and_then(|replies| replies.map_err(|error| error.to_string()));
             match replies {
                 Ok(replies) => {
-                    for (balancer, node) in balancers {
-                        let replies = replies.get(balancer).copied().unwrap_or_default();
+                    for (balancer_address, node) in balancers {
+                        let replies = replies.get(balancer_address).copied().unwrap_or_default();
                         findings.extend(describe_tunnel_probe_failure(
                             replies,
                             *node,
@@ -172,8 +176,8 @@ impl Net {
     }
 
     /// Some virtual NICs compute wrong checksums for encapsulated packets: pings pass, and nothing else does.
-    fn check_tunnel_checksums(&self, record: &NodeRecord, repair: bool) -> Result<Option<Finding>> {
-        // A failure to probe has already been reported.
+    fn check_tunnel_checksums(&self, record: &NodeRecord, should_repair: bool) -> Result<Option<Finding>> {
+        // Errors from the checksum probe are ignored here, because a failure to probe has already been reported.
         let has_bad_checksums = || matches!(self.probe_checksum_corruption(record), Ok(Some(true)));
         if !has_bad_checksums() {
             return Ok(None);
@@ -183,7 +187,7 @@ impl Net {
              corrupted on transmit",
             "`--repair` disables checksum offload for overlays",
         );
-        if repair {
+        if should_repair {
             self.disable_checksum_offload(record)?;
             finding.repaired = !has_bad_checksums();
             finding.remedy = match finding.repaired {
@@ -196,18 +200,18 @@ impl Net {
 
     /// Whether pings reach other nodes through the tunnels while UDP does not; `None` if no node replies.
     fn probe_checksum_corruption(&self, record: &NodeRecord) -> Result<Option<bool>> {
-        let Some((netns, neighbours)) = checksum_probe_targets(record) else { return Ok(None) };
+        let Some((netns, probe_targets)) = checksum_probe_targets(record) else { return Ok(None) };
         let probe_error = |source| Error::Observe { what: "answers of other nodes", place: netns.to_string(), source };
-        Linux::new(&self.paths).run_in_namespace(&netns, || is_udp_corrupted(&neighbours))?.map_err(probe_error)
+        Linux::new(&self.paths).run_in_namespace(&netns, || is_udp_corrupted(&probe_targets))?.map_err(probe_error)
     }
 
     /// Disables checksum offload for current and future tunnels.
     fn disable_checksum_offload(&self, record: &NodeRecord) -> Result<()> {
-        let (state, linux) = (self.load_state()?, Linux::new(&self.paths));
-        let marker = self.paths.bad_checksums_marker();
-        std::fs::write(&marker, []).map_err(FileError::context("write", marker))?;
+        let (state, kernel) = (self.load_state()?, Linux::new(&self.paths));
+        let marker_path = self.paths.bad_checksums_marker();
+        std::fs::write(&marker_path, []).map_err(FileError::context("write", marker_path))?;
         for network in &record.intent.networks {
-            let result = linux.disable_checksum_offload(&state.overlay_namespace(&network.id), names::OVERLAY_VXLAN);
+            let result = kernel.disable_checksum_offload(&state.overlay_namespace(&network.id), names::OVERLAY_VXLAN);
             if let Err(failure) = result {
                 tracing::warn!(%failure, network.name = network.name, "cannot disable checksum offload");
             }
@@ -235,7 +239,7 @@ impl Net {
 /// answer.
 const PROBED_NODES_MAX: usize = 3;
 
-/// The balancers of the next nodes in address order, and the namespace to probe them from.
+/// The load balancer addresses of the nodes that follow this one in address order, and the namespace to probe them from.
 fn checksum_probe_targets(record: &NodeRecord) -> Option<(NetnsId, Vec<Ipv4Addr>)> {
     let balanced_networks = record.intent.networks.iter().filter(|network| network.lb_address.is_some());
     let network = balanced_networks.max_by_key(|network| network.ingress)?;
@@ -247,9 +251,10 @@ fn checksum_probe_targets(record: &NodeRecord) -> Option<(NetnsId, Vec<Ipv4Addr>
 
 /// The other nodes' balancers on a network, by node.
 fn remote_balancer_addresses(record: &NodeRecord, network: &OverlayIntent) -> Vec<(Ipv4Addr, Ipv4Addr)> {
-    let local = record.intent.data_path_address;
-    let balancers = record.intent.endpoints.for_service(&network.id, None).filter(|endpoint| endpoint.names.is_empty());
-    balancers.map(|it| (it.node_address, it.address)).filter(|(node, _)| *node != local).collect()
+    let local_address = record.intent.data_path_address;
+    let balancer_endpoints =
+        record.intent.endpoints.for_service(&network.id, None).filter(|endpoint| endpoint.names.is_empty());
+    balancer_endpoints.map(|it| (it.node_address, it.address)).filter(|(node, _)| *node != local_address).collect()
 }
 
 /// Reports nodes that advertise the same address: each gets the other's traffic.
@@ -321,14 +326,14 @@ fn check_tunnel_fragmentation(record: &NodeRecord, nodes: &[Ipv4Addr]) -> Vec<Fi
     let max_packet_size = record.intent.networks.iter().map(|network| record.encapsulated_packet_size(network)).max();
     let Some(length) = max_packet_size.filter(|_| !nodes.is_empty()) else { return Vec::new() };
     let replies = ping_targets(nodes, length).unwrap_or_default().into_iter();
-    let fragmented = replies.filter(|(_, replies)| replies.small && !replies.large);
+    let small_only_nodes = replies.filter(|(_, replies)| replies.small && !replies.large);
     let to_finding = |(node, _): (Ipv4Addr, ProbeReplies)| {
         Finding::new(
             format!("tunnel-sized packets of {length} octets reach node {node} only when fragmented"),
             MTU_REMEDY,
         )
     };
-    fragmented.map(to_finding).collect()
+    small_only_nodes.map(to_finding).collect()
 }
 
 /// Reports a nearly full conntrack table.
@@ -349,9 +354,9 @@ fn warn_if_conntrack_nearly_full(count: u64, limit: u64) -> Option<Finding> {
     })
 }
 
-/// Reports the neighbour table sysctls that are too `small`, each with its recommended value.
-fn warn_if_neighbour_table_small(small: &[(String, u32)]) -> Option<Finding> {
-    let settings: Vec<String> = small.iter().map(|(path, minimum)| format!("{path}={minimum}")).collect();
+/// Reports the neighbour table sysctls in `low_limits`, which are too small, each with its recommended value.
+fn warn_if_neighbour_table_small(low_limits: &[(String, u32)]) -> Option<Finding> {
+    let settings: Vec<String> = low_limits.iter().map(|(path, minimum)| format!("{path}={minimum}")).collect();
     (!settings.is_empty()).then(|| {
         Finding::new(
             "the kernel's neighbour table is small: with many containers, new connections fail",

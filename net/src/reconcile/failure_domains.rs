@@ -26,7 +26,7 @@ pub(crate) enum FailureDomain {
     /// A link, with its configuration, in a namespace other than those of the host, the desired overlays and their load balancers: for
     /// example, a container's endpoint. Holds the namespace's and the link's name.
     Leg(String, String),
-    /// Everything else in a container's namespace, or in that of an overlay being removed.
+    /// The rest of a container's network namespace, or of the namespace of an overlay that is being removed.
     Other(String),
     /// The host's namespace.
     Host,
@@ -51,8 +51,8 @@ impl FailureDomains {
         let mut veth_ends = BTreeMap::new();
         for (netns, netns_state) in &plan.namespaces {
             for (name, link) in &netns_state.links {
-                if let LinkKind::Veth { peer: Some(inner), outer: true } = &link.kind {
-                    veth_ends.insert((netns.clone(), name.clone()), inner.clone());
+                if let LinkKind::Veth { peer: Some(inner_end), outer: true } = &link.kind {
+                    veth_ends.insert((netns.clone(), name.clone()), inner_end.clone());
                 }
             }
         }
@@ -89,46 +89,51 @@ impl FailureDomains {
 /// definition if that is still valid. Existing networks take precedence. Endpoints and services are taken from the desired state.
 pub(crate) fn without_conflicting_networks(
     desired: &NodeIntent,
-    previous: Option<&NodeIntent>,
+    previous_intent: Option<&NodeIntent>,
 ) -> (NodeIntent, Vec<NodeFailure>) {
     let mut ids: Vec<NetworkId> = desired.networks.iter().map(|network| network.id.clone()).collect();
-    let is_new =
-        |id: &NetworkId| !previous.is_some_and(|previous| previous.networks.iter().any(|existing| existing.id == *id));
+    let is_new = |id: &NetworkId| {
+        !previous_intent
+            .is_some_and(|previous_intent| previous_intent.networks.iter().any(|existing| existing.id == *id))
+    };
     ids.sort_by_key(|id| (is_new(id), id.clone()));
     ids.dedup();
-    let mut valid = NodeIntent { networks: Vec::new(), ..desired.without_endpoints_and_services() };
+    let mut valid_intent = NodeIntent { networks: Vec::new(), ..desired.without_endpoints_and_services() };
     let mut failures = Vec::new();
     for id in ids {
-        let mut candidates = std::iter::once(desired).chain(previous).map(|source| {
-            let mut extended = valid.clone();
-            extended.networks.extend(source.networks.iter().filter(|network| network.id == id).cloned());
-            extended
+        let mut candidate_intents = std::iter::once(desired).chain(previous_intent).map(|source| {
+            let mut extended_intent = valid_intent.clone();
+            extended_intent.networks.extend(source.networks.iter().filter(|network| network.id == id).cloned());
+            extended_intent
         });
-        let Some(with_desired) = candidates.next() else { continue };
+        let Some(with_desired) = candidate_intents.next() else { continue };
         match with_desired.validate() {
-            Ok(()) => valid = with_desired,
+            Ok(()) => valid_intent = with_desired,
             Err(error) => {
-                let with_previous = candidates.next().filter(|with_previous| with_previous.validate().is_ok());
-                drop(candidates);
-                valid = with_previous.unwrap_or(valid);
+                let with_previous = candidate_intents.next().filter(|with_previous| with_previous.validate().is_ok());
+                drop(candidate_intents);
+                valid_intent = with_previous.unwrap_or(valid_intent);
                 failures.push(NodeFailure { network: Some(id), error });
             }
         }
     }
-    (NodeIntent { networks: valid.networks, ..desired.clone() }.without_orphaned_members(None), failures)
+    (NodeIntent { networks: valid_intent.networks, ..desired.clone() }.without_orphaned_members(None), failures)
 }
 
 /// Removes the endpoints and services that are invalid on their networks and returns the reasons. Such a service keeps
 /// its previous definition if possible. If two services request the same port, its current holder keeps it.
-pub(crate) fn remove_invalid_members(intent: &mut NodeIntent, before: Option<&NodeIntent>) -> Vec<(NetworkId, Error)> {
+pub(crate) fn remove_invalid_members(
+    intent: &mut NodeIntent,
+    previous_intent: Option<&NodeIntent>,
+) -> Vec<(NetworkId, Error)> {
     let networks: BTreeMap<_, _> = intent.networks.iter().map(|network| (&network.id, network)).collect();
     let mut errors = Vec::new();
     intent.endpoints.retain(|endpoint| {
-        let validation = endpoint.validate(networks.get(&endpoint.network).copied());
-        validation.map_err(|error| errors.push((endpoint.network.clone(), error))).is_ok()
+        let validation_result = endpoint.validate(networks.get(&endpoint.network).copied());
+        validation_result.map_err(|error| errors.push((endpoint.network.clone(), error))).is_ok()
     });
     let desired = intent.services.clone();
-    let previous_version = |service: &ServiceIntent| before?.service(&service.network, &service.id);
+    let previous_version = |service: &ServiceIntent| previous_intent?.service(&service.network, &service.id);
     let port_keys = |service: &ServiceIntent| -> BTreeSet<_> {
         service.ports.iter().map(PublishedPort::protocol_and_port).collect()
     };
@@ -137,16 +142,17 @@ pub(crate) fn remove_invalid_members(intent: &mut NodeIntent, before: Option<&No
         port_owners
             .extend(port_keys(current).intersection(&port_keys(previous)).map(|number| (*number, current.key())));
     }
-    let mut admit = |service: &ServiceIntent| {
-        let mut claimed = BTreeSet::new();
-        let is_taken =
-            |number| !claimed.insert(number) || port_owners.get(&number).is_some_and(|it| *it != service.key());
-        let validation = service.validate(networks.get(&service.network).copied(), is_taken);
-        validation.map(|()| port_owners.extend(claimed.into_iter().map(|number| (number, service.key()))))
+    let mut validate_service = |service: &ServiceIntent| {
+        let mut claimed_ports = BTreeSet::new();
+        let is_port_taken =
+            |number| !claimed_ports.insert(number) || port_owners.get(&number).is_some_and(|it| *it != service.key());
+        let validation_result = service.validate(networks.get(&service.network).copied(), is_port_taken);
+        validation_result.map(|()| port_owners.extend(claimed_ports.into_iter().map(|number| (number, service.key()))))
     };
-    let rejected: Vec<_> = desired.iter().filter_map(|service| Some((service, admit(service).err()?))).collect();
-    for (service, error) in rejected {
-        match previous_version(service).filter(|previous_version| admit(previous_version).is_ok()) {
+    let rejected_services: Vec<_> =
+        desired.iter().filter_map(|service| Some((service, validate_service(service).err()?))).collect();
+    for (service, error) in rejected_services {
+        match previous_version(service).filter(|previous_version| validate_service(previous_version).is_ok()) {
             Some(previous_version) => intent.services.insert(previous_version.clone()),
             None => intent.services.remove(&service.key()),
         };
@@ -253,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn ingress_port_conflict_keeps_owner_and_reverts_the_other_service() {
+    fn service_that_claims_an_ingress_port_of_another_service_keeps_its_previous_ports() {
         let mut desired = publishing(&[&[2], &[2, 4], &[5], &[3], &[6, 6]]);
         let rejected = remove_invalid_members(&mut desired, Some(&publishing(&[&[1], &[2], &[3]])));
         assert_eq!((desired, rejected.len()), (publishing(&[&[1], &[2, 4], &[5], &[3]]), 2));

@@ -27,12 +27,12 @@ pub(crate) struct HostFingerprint {
     pub(crate) generation: Option<u32>,
     /// The names of the bridges and bridge ports that should be up.
     links: Vec<String>,
-    /// The host's addresses on these bridges.
+    /// The host's IP addresses on the bridges of the container networks.
     addresses: Vec<Ipv4Addr>,
 }
 
 impl HostFingerprint {
-    /// The fingerprint of a state, with the current ruleset generation.
+    /// Captures the host fingerprint for this network state, with the current nftables ruleset generation.
     pub(crate) fn capture(state: &State, linux: &mut Linux) -> Self {
         let socket = linux.netlink_socket(&NetnsId::Host, Protocol::Netfilter).ok();
         let routed_networks =
@@ -56,7 +56,7 @@ impl HostFingerprint {
         self
     }
 
-    /// Saves the fingerprint for the next command. The caller holds the lock.
+    /// Saves the host fingerprint for the next command. The caller holds the network state lock.
     pub(crate) fn save(&self, paths: &NetPaths) {
         let path = paths.fingerprint_file();
         if self.links.is_empty() || files::store_volatile(&path, self).is_err() {
@@ -69,9 +69,10 @@ impl HostFingerprint {
 pub(crate) fn bridge_port_names(state: &State) -> Vec<String> {
     let mut ports = Vec::new();
     for record in state.sandbox_records() {
-        let bridged = record.sandbox.endpoints.iter().filter(|endpoint| endpoint.is_bridged());
+        let bridged_endpoints = record.sandbox.endpoints.iter().filter(|endpoint| endpoint.is_bridged());
         ports.extend(
-            bridged.map(|endpoint| names::outer_veth_name(record.intent.id.as_str(), endpoint.network.as_str())),
+            bridged_endpoints
+                .map(|endpoint| names::outer_veth_name(record.intent.id.as_str(), endpoint.network.as_str())),
         );
     }
     ports

@@ -13,28 +13,28 @@ use crate::model::{LinkKind, NetnsId, NetnsState, Plan};
 use crate::reconcile::linux::Linux;
 use crate::reconcile::observe;
 
-/// The operations that restore the implicit state in one namespace, given its `observed` state and the `desired` plan.
+/// The operations that restore the implicit state in one namespace, given its `observed_state` state and the `desired` plan.
 pub(crate) fn plan_implicit_state_repairs(
     linux: &mut Linux,
     netns: &NetnsId,
-    observed: &NetnsState,
+    observed_state: &NetnsState,
     desired: &Plan,
 ) -> Result<Vec<Op>> {
-    let Some(planned) = desired.namespaces.get(netns) else { return Ok(Vec::new()) };
+    let Some(planned_state) = desired.namespaces.get(netns) else { return Ok(Vec::new()) };
     let mut ops = Vec::new();
-    for (link, address) in observe::addresses_without_route(linux, netns, observed)? {
-        if planned.addresses.contains(&(link.clone(), address.into())) {
+    for (link, address) in observe::addresses_without_route(linux, netns, observed_state)? {
+        if planned_state.addresses.contains(&(link.clone(), address.into())) {
             ops.push(Op::RestoreSubnet { netns: netns.clone(), link, address });
         }
     }
-    for (name, port) in observed.links.iter().filter(|(_, link)| link.shut) {
+    for (name, port) in observed_state.links.iter().filter(|(_, link)| link.shut) {
         // A bridge that is down blocks all its ports, and a newly attached port is unblocked anyway.
-        let bridge = port.master.as_ref().and_then(|bridge| observed.links.get(bridge));
-        if bridge.is_some_and(|it| it.up) && planned.links.get(name).is_some_and(|it| it.master == port.master) {
+        let bridge = port.master.as_ref().and_then(|bridge| observed_state.links.get(bridge));
+        if bridge.is_some_and(|it| it.up) && planned_state.links.get(name).is_some_and(|it| it.master == port.master) {
             ops.push(Op::OpenPort { netns: netns.clone(), link: name.clone() });
         }
     }
-    ops.extend(remove_static_fdb_entries(linux, netns, planned, desired)?);
+    ops.extend(remove_static_fdb_entries(linux, netns, planned_state, desired)?);
     Ok(ops)
 }
 
@@ -43,27 +43,29 @@ pub(crate) fn plan_implicit_state_repairs(
 fn remove_static_fdb_entries(
     linux: &mut Linux,
     netns: &NetnsId,
-    planned: &NetnsState,
+    planned_state: &NetnsState,
     desired: &Plan,
 ) -> Result<Vec<Op>> {
     let behind_ports =
-        planned.links.values().filter(|link| link.master.is_some()).filter_map(|link| match &link.kind {
-            LinkKind::Veth { peer: Some((other, peer)), .. } => desired.namespaces.get(other)?.links.get(peer)?.mac,
+        planned_state.links.values().filter(|link| link.master.is_some()).filter_map(|link| match &link.kind {
+            LinkKind::Veth { peer: Some((peer_netns, peer)), .. } => {
+                desired.namespaces.get(peer_netns)?.links.get(peer)?.mac
+            }
             _ => None,
         });
     let managed_macs: BTreeSet<MacAddress> =
-        behind_ports.chain(planned.forwarding.keys().map(|(_, mac)| *mac)).collect();
+        behind_ports.chain(planned_state.forwarding.keys().map(|(_, mac)| *mac)).collect();
     if managed_macs.is_empty() {
         return Ok(Vec::new());
     }
-    let observe_failure = |source| Error::Observe { what: "bridge FDB entries", place: netns.to_string(), source };
+    let to_observe_error = |source| Error::Observe { what: "bridge FDB entries", place: netns.to_string(), source };
     let (socket, mut ops) = (linux.route_socket(netns)?, Vec::new());
-    for entry in route::static_fdb_entries(socket).map_err(observe_failure)? {
+    for entry in route::static_fdb_entries(socket).map_err(to_observe_error)? {
         let mac = MacAddress(entry.mac);
         if managed_macs.contains(&mac)
-            && let Some(bridge) = route::link_by_index(socket, entry.bridge).map_err(observe_failure)?
-            && let Some(link) = route::link_by_index(socket, entry.link).map_err(observe_failure)?
-            && planned.links.contains_key(&bridge.name)
+            && let Some(bridge) = route::link_by_index(socket, entry.bridge).map_err(to_observe_error)?
+            && let Some(link) = route::link_by_index(socket, entry.link).map_err(to_observe_error)?
+            && planned_state.links.contains_key(&bridge.name)
             && link.mac != Some(entry.mac)
         {
             ops.push(Op::Unpin { netns: netns.clone(), link: link.name, is_bridge: entry.link == entry.bridge, mac });

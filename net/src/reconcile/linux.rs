@@ -79,7 +79,7 @@ impl Linux {
         }
     }
 
-    /// The socket in a namespace, opened on first use.
+    /// The netlink socket for this protocol in a network namespace, opened on first use.
     pub(crate) fn netlink_socket(&mut self, netns: &NetnsId, protocol: Protocol) -> Result<&NetlinkSocket> {
         let key = (netns.clone(), protocol);
         if !self.sockets.contains_key(&key) {
@@ -108,8 +108,8 @@ impl Linux {
 
     /// How many netlink messages were sent.
     pub(crate) fn messages_sent(&self) -> usize {
-        let routing = self.routing.values().map(RouteSocket::messages_sent);
-        self.sockets.values().map(NetlinkSocket::messages_sent).chain(routing).sum()
+        let route_message_counts = self.routing.values().map(RouteSocket::messages_sent);
+        self.sockets.values().map(NetlinkSocket::messages_sent).chain(route_message_counts).sum()
     }
 
     /// Runs `work` inside a network namespace.
@@ -122,17 +122,17 @@ impl Linux {
 
     /// The generic netlink family ID of IPVS, if the kernel has IPVS.
     pub(crate) fn ipvs_family(&mut self) -> Result<Option<u16>> {
-        if let Some(cached) = self.ipvs_family {
-            return Ok(cached);
+        if let Some(cached_family) = self.ipvs_family {
+            return Ok(cached_family);
         }
         let socket = self.netlink_socket(&NetnsId::Host, Protocol::Generic)?;
-        let family = ipvs::resolve_family_id(socket).map_err(|source| Error::Observe {
+        let family_id = ipvs::resolve_family_id(socket).map_err(|source| Error::Observe {
             what: "generic netlink families",
             place: NetnsId::Host.to_string(),
             source,
         })?;
-        self.ipvs_family = Some(family);
-        Ok(family)
+        self.ipvs_family = Some(family_id);
+        Ok(family_id)
     }
 
     /// Probes whether this kernel can encrypt packets with IPsec.
@@ -184,8 +184,8 @@ impl Linux {
     }
 
     /// Replaces the link index cache; other links are looked up on demand.
-    pub(crate) fn cache_link_indices(&mut self, observed: impl Iterator<Item = ((NetnsId, String), u32)>) {
-        self.indices = observed.collect();
+    pub(crate) fn cache_link_indices(&mut self, link_indices: impl Iterator<Item = ((NetnsId, String), u32)>) {
+        self.indices = link_indices.collect();
     }
 
     /// Runs an operation on a link that must exist.
@@ -193,14 +193,14 @@ impl Linux {
         &mut self,
         netns: &NetnsId,
         name: &str,
-        operation: impl FnOnce() -> String,
-        work: impl FnOnce(&RouteSocket, u32) -> io::Result<()>,
+        describe_operation: impl FnOnce() -> String,
+        send_request: impl FnOnce(&RouteSocket, u32) -> io::Result<()>,
     ) -> Result<()> {
         let index = self.link_index(netns, name)?;
         let socket = self.route_socket(netns)?;
         let no_device_error = || io::Error::from_raw_os_error(nix::libc::ENODEV);
-        let result = index.ok_or_else(no_device_error).and_then(|index| work(socket, index));
-        result.map_err(|source| Error::Kernel { operation: operation(), place: netns.to_string(), source })
+        let result = index.ok_or_else(no_device_error).and_then(|index| send_request(socket, index));
+        result.map_err(|source| Error::Kernel { operation: describe_operation(), place: netns.to_string(), source })
     }
 
     /// The index of a host link that is the parent of other links.
@@ -217,10 +217,10 @@ impl Linux {
             LinkKind::Bridge => {
                 route::add_link(self.route_socket(netns)?, name, mac, link.mtu, &NewLink::Bridge).map_err(kernel_error)
             }
-            LinkKind::Veth { peer: Some((other, peer)), .. } => {
-                let namespace = File::open(self.namespace_file(other)).map_err(kernel_error)?;
+            LinkKind::Veth { peer: Some((peer_netns, peer)), .. } => {
+                let netns_file = File::open(self.namespace_file(peer_netns)).map_err(kernel_error)?;
                 let peer_mac = inner_mac.map(|mac| mac.0);
-                let new_link = NewLink::Veth { peer, peer_mac, peer_namespace: namespace.as_fd() };
+                let new_link = NewLink::Veth { peer, peer_mac, peer_namespace: netns_file.as_fd() };
                 route::add_link(self.route_socket(netns)?, name, mac, link.mtu, &new_link).map_err(kernel_error)
             }
             LinkKind::Vlan(vlan) => {
@@ -235,25 +235,26 @@ impl Linux {
             }
             LinkKind::Shared(parent) => {
                 let index = self.parent_link_index(&parent.link).map_err(kernel_error)?;
-                let namespace = File::open(self.namespace_file(netns)).map_err(kernel_error)?;
-                let new_link = NewLink::Shared { parent: index, sharing: parent.sharing, namespace: namespace.as_fd() };
+                let netns_file = File::open(self.namespace_file(netns)).map_err(kernel_error)?;
+                let new_link =
+                    NewLink::Shared { parent: index, sharing: parent.sharing, namespace: netns_file.as_fd() };
                 self.create_link_via_host(netns, name, link, parent.sharing.driver().name(), &new_link)
             }
             LinkKind::Vxlan { vni, port, local, encrypted } => {
-                let namespace = File::open(self.namespace_file(netns)).map_err(kernel_error)?;
+                let netns_file = File::open(self.namespace_file(netns)).map_err(kernel_error)?;
                 let new_link = NewLink::Vxlan {
                     vni: *vni,
                     port: *port,
                     local: *local,
                     checksums: !*encrypted,
-                    namespace: namespace.as_fd(),
+                    namespace: netns_file.as_fd(),
                 };
                 // Create the VXLAN link from the host's namespace, so that its packets leave through it.
                 match self.create_link_via_host(netns, name, link, "vxlan", &new_link) {
                     Err(Error::Kernel { source, .. }) if errno(&source) == Some(nix::libc::EEXIST) => {
-                        let owner = self.describe_host_link(|link| link.vni == Some(*vni));
-                        let owner = owner.unwrap_or_else(|| "a tunnel in another namespace".to_owned());
-                        Err(Error::VxlanIdentifierTaken { vni: *vni, owner, source })
+                        let vni_owner = self.describe_host_link(|link| link.vni == Some(*vni));
+                        let vni_owner = vni_owner.unwrap_or_else(|| "a tunnel in another namespace".to_owned());
+                        Err(Error::VxlanIdentifierTaken { vni: *vni, owner: vni_owner, source })
                     }
                     Ok(()) if self.paths.bad_checksums_marker().exists() => self.disable_checksum_offload(netns, name),
                     result => result,
@@ -270,19 +271,19 @@ impl Linux {
         netns: &NetnsId,
         name: &str,
         link: &Link,
-        kind: &'static str,
+        link_kind: &'static str,
         new: &NewLink<'_>,
     ) -> Result<()> {
         let temporary_name = names::outer_veth_name(&netns.to_string(), name);
         let mac = link.mac.map(|mac| mac.0);
         if let Err(source) = route::add_link(self.route_socket(&NetnsId::Host)?, &temporary_name, mac, link.mtu, new) {
             return Err(match is_link_kind_unsupported(&source) {
-                true => Error::NoSuchLinks { kind, source },
+                true => Error::NoSuchLinks { kind: link_kind, source },
                 false => Error::Kernel { operation: format!("add link {name}"), place: netns.to_string(), source },
             });
         }
-        let operation = || format!("rename link to {name}");
-        self.run_link_operation(netns, &temporary_name, operation, |socket, index| {
+        let describe_operation = || format!("rename link to {name}");
+        self.run_link_operation(netns, &temporary_name, describe_operation, |socket, index| {
             route::rename_link(socket, index, name)
         })
     }
@@ -304,60 +305,62 @@ impl Linux {
     }
 
     fn change_link(&mut self, netns: &NetnsId, name: &str, link: &Link) -> Result<()> {
-        let master = match &link.master {
-            Some(master) => self.link_index(netns, master)?,
+        let master_link = match &link.master {
+            Some(master_link) => self.link_index(netns, master_link)?,
             None => None,
         };
-        let change = LinkChange { up: None, mac: link.mac.map(|mac| mac.0), mtu: link.mtu, master };
+        let link_change = LinkChange { up: None, mac: link.mac.map(|mac| mac.0), mtu: link.mtu, master: master_link };
         let port = link.master.is_some().then_some(link.port);
         self.run_link_operation(
             netns,
             name,
             || format!("change link {name}"),
             |socket, index| {
-                route::set_link(socket, index, change)?;
+                route::set_link(socket, index, link_change)?;
                 port.map_or(Ok(()), |port| route::set_bridge_port_flags(socket, index, port.isolated, port.hairpin))
             },
         )
     }
 
-    fn set_link_state(&mut self, netns: &NetnsId, name: &str, up: bool) -> Result<()> {
-        let change = LinkChange { up: Some(up), ..LinkChange::default() };
-        let operation = || format!("set link {name} {}", if up { "up" } else { "down" });
-        let outcome =
-            self.run_link_operation(netns, name, operation, |socket, index| route::set_link(socket, index, change));
-        if !up {
-            return ignore_missing(outcome);
+    fn set_link_state(&mut self, netns: &NetnsId, name: &str, is_up: bool) -> Result<()> {
+        let link_change = LinkChange { up: Some(is_up), ..LinkChange::default() };
+        let operation_text = || format!("set link {name} {}", if is_up { "up" } else { "down" });
+        let result = self.run_link_operation(netns, name, operation_text, |socket, index| {
+            route::set_link(socket, index, link_change)
+        });
+        if !is_up {
+            return ignore_missing(result);
         }
-        match outcome {
-            Err(Error::Kernel { operation, place: netns_name, source })
+        match result {
+            Err(Error::Kernel { operation: operation_text, place: netns_name, source })
                 if errno(&source) == Some(nix::libc::EADDRINUSE) =>
             {
                 let link = route::get_link_by_name(self.route_socket(netns)?, name).ok().flatten();
                 Err(match link.and_then(|link| link.port) {
                     Some(port) => {
-                        let owner = self.describe_host_link(|other| other.up && other.port == Some(port));
-                        let owner = owner.unwrap_or_else(|| format!("a program (see `ss -ulnp 'sport = :{port}'`)"));
-                        Error::VxlanPortTaken { port, owner, source }
+                        let port_owner = self.describe_host_link(|other| other.up && other.port == Some(port));
+                        let port_owner =
+                            port_owner.unwrap_or_else(|| format!("a program (see `ss -ulnp 'sport = :{port}'`)"));
+                        Error::VxlanPortTaken { port, owner: port_owner, source }
                     }
                     // Another link on the same parent has the same MAC address.
-                    None => Error::Kernel { operation, place: netns_name, source },
+                    None => Error::Kernel { operation: operation_text, place: netns_name, source },
                 })
             }
-            outcome => outcome,
+            result => result,
         }
     }
 
-    fn change_route(&mut self, netns: &NetnsId, desired: &crate::model::Route, add: bool) -> Result<()> {
-        let verb = if add { "add" } else { "remove" };
-        let operation = || format!("{verb} route to {} over {}", desired.destination, desired.link);
-        let work = |socket: &RouteSocket, index| {
-            route::add_or_remove_route(socket, add, desired.destination, desired.gateway, index)
+    fn change_route(&mut self, netns: &NetnsId, route_entry: &crate::model::Route, is_add: bool) -> Result<()> {
+        let verb = if is_add { "add" } else { "remove" };
+        let describe_operation = || format!("{verb} route to {} over {}", route_entry.destination, route_entry.link);
+        let send_request = |socket: &RouteSocket, index| {
+            route::add_or_remove_route(socket, is_add, route_entry.destination, route_entry.gateway, index)
         };
-        if add {
-            self.run_link_operation(netns, &desired.link, operation, work)
+        if is_add {
+            self.run_link_operation(netns, &route_entry.link, describe_operation, send_request)
         } else {
-            ignore_missing(self.run_link_operation(netns, &desired.link, operation, work))
+            ignore_missing(self.run_link_operation(netns, &route_entry.link, describe_operation, send_request))
         }
     }
 
@@ -367,7 +370,7 @@ impl Linux {
                 ip_forward::save_settings(&self.paths, family)?;
             }
         }
-        let write = |settings: &Settings, (name, value): (&String, &String)| match settings.write(name, value) {
+        let write_sysctl = |settings: &Settings, (name, value): (&String, &String)| match settings.write(name, value) {
             Err(failure) if failure.kind() == io::ErrorKind::NotFound && is_optional_sysctl(name) => Ok(()),
             Err(source) => {
                 Err(Error::Sysctl { name: name.clone(), value: value.clone(), place: netns.to_string(), source })
@@ -376,7 +379,7 @@ impl Linux {
         };
         self.run_in_namespace(netns, || {
             let settings = Settings::default();
-            values.iter().try_for_each(|setting| write(&settings, setting))
+            values.iter().try_for_each(|setting| write_sysctl(&settings, setting))
         })?
     }
 
@@ -390,14 +393,14 @@ impl Linux {
     fn run_ipvs_operation(
         &mut self,
         netns: &NetnsId,
-        operation: impl FnOnce() -> String,
-        work: impl FnOnce(&NetlinkSocket, u16) -> io::Result<()>,
+        describe_operation: impl FnOnce() -> String,
+        send_request: impl FnOnce(&NetlinkSocket, u16) -> io::Result<()>,
     ) -> Result<()> {
         let family = self.ipvs_family()?;
         let socket = self.netlink_socket(netns, Protocol::Generic)?;
         let unsupported_error = || io::Error::from_raw_os_error(nix::libc::EPROTONOSUPPORT);
-        let result = family.ok_or_else(unsupported_error).and_then(|family| work(socket, family));
-        result.map_err(|source| Error::Kernel { operation: operation(), place: netns.to_string(), source })
+        let result = family.ok_or_else(unsupported_error).and_then(|family| send_request(socket, family));
+        result.map_err(|source| Error::Kernel { operation: describe_operation(), place: netns.to_string(), source })
     }
 }
 
@@ -418,8 +421,8 @@ fn is_nftables_feature_missing(failure: &io::Error) -> bool {
 }
 
 /// Treats the removal of a missing object as success.
-fn ignore_missing(removal: Result<()>) -> Result<()> {
-    match removal {
+fn ignore_missing(removal_result: Result<()>) -> Result<()> {
+    match removal_result {
         Err(Error::Kernel { source, .. }) if is_missing_object_error(&source) => Ok(()),
         outcome => outcome,
     }
@@ -449,9 +452,9 @@ impl Linux {
         match op {
             Op::AddNamespace { name } => netns::create(&self.paths.namespace_file(name)).map(drop),
             Op::RemoveNamespace { name } => {
-                let removed = NetnsId::Named(name.clone());
-                self.sockets.retain(|(netns, _), _| *netns != removed);
-                self.routing.remove(&removed);
+                let removed_netns = NetnsId::Named(name.clone());
+                self.sockets.retain(|(netns, _), _| *netns != removed_netns);
+                self.routing.remove(&removed_netns);
                 netns::remove(&self.paths.namespace_file(name))
             }
             Op::AddLink { netns, name, link, inner_mac } => self.add_link(netns, name, link, *inner_mac),
@@ -464,8 +467,8 @@ impl Linux {
                 route::remove_link,
             )),
             Op::AddAddress { netns, link, address } => {
-                let operation = || format!("add address {address} to {link}");
-                match self.run_link_operation(netns, link, operation, |socket, index| {
+                let describe_operation = || format!("add address {address} to {link}");
+                match self.run_link_operation(netns, link, describe_operation, |socket, index| {
                     route::add_address(socket, index, *address)
                 }) {
                     // A dump may miss an existing address if addresses change while it runs.
@@ -495,10 +498,10 @@ impl Linux {
             Op::Unpin { netns, link, is_bridge, mac } => {
                 let delete_entry =
                     if *is_bridge { route::delete_bridge_fdb_entry } else { route::delete_port_fdb_entry };
-                let operation = || format!("remove the forwarding entry for {mac}");
-                ignore_missing(
-                    self.run_link_operation(netns, link, operation, |socket, index| delete_entry(socket, index, mac.0)),
-                )
+                let describe_operation = || format!("remove the forwarding entry for {mac}");
+                ignore_missing(self.run_link_operation(netns, link, describe_operation, |socket, index| {
+                    delete_entry(socket, index, mac.0)
+                }))
             }
             Op::RemoveRoute { netns, route } => self.change_route(netns, route, false),
             Op::AddWayBack { netns, return_route } => self.run_link_operation(
@@ -546,12 +549,14 @@ impl Linux {
         }
     }
 
-    fn set_firewall(&mut self, netns: &NetnsId, ruleset: &Ruleset, before: Option<&Ruleset>) -> Result<()> {
+    fn set_firewall(&mut self, netns: &NetnsId, ruleset: &Ruleset, old_ruleset: Option<&Ruleset>) -> Result<()> {
         if !ruleset.chains.iter().filter_map(|chain| chain.base).any(|base| base.hook == Hook::Forward) {
             self.restore_ip_forwarding_settings(netns, ruleset.layer);
         }
         let socket = self.netlink_socket(netns, Protocol::Netfilter)?;
-        if before.is_some_and(|before| change::apply_ruleset_delta(socket, before.digest(), before, ruleset)) {
+        if old_ruleset
+            .is_some_and(|old_ruleset| change::apply_ruleset_delta(socket, old_ruleset.digest(), old_ruleset, ruleset))
+        {
             return Ok(());
         }
         let Err(refused) = table::replace(socket, ruleset) else { return Ok(()) };
@@ -559,7 +564,7 @@ impl Linux {
         let is_unsupported = is_nftables_feature_missing(&refused.source);
         let has_others =
             || !ruleset.idle_timeouts().is_empty() && table::replace(socket, &ruleset.without_idle_timeouts()).is_ok();
-        let (missing_feature, marker) = match ruleset.layer {
+        let (missing_feature, marker_path) = match ruleset.layer {
             Layer::Frames if is_unsupported => ("rules for bridges", self.paths.no_bridge_rules_marker()),
             Layer::Packets(_) if is_unsupported && has_others() => {
                 ("time-outs of services", self.paths.no_service_timeouts_marker())
@@ -567,25 +572,26 @@ impl Linux {
             _ => return Err(table_error(netns, refused)),
         };
         tracing::warn!(%refused.source, "this kernel has no {missing_feature}");
-        Ok(std::fs::write(&marker, []).map_err(FileError::context("write", marker))?)
+        Ok(std::fs::write(&marker_path, []).map_err(FileError::context("write", marker_path))?)
     }
 
     fn patch_firewall(
         &mut self,
         netns: &NetnsId,
-        before: &Ruleset,
+        old_ruleset: &Ruleset,
         ruleset: &Ruleset,
         digest: Option<u64>,
     ) -> Result<()> {
         let socket = self.netlink_socket(netns, Protocol::Netfilter)?;
         let firewall_error =
             |source| Error::Firewall { place: netns.to_string(), detail: "some rules".to_owned(), source };
-        // The digest is unchanged if only elements differ. Querying it would list all chains.
-        let digest = digest.or_else(|| Some(before.digest()).filter(|digest| *digest == ruleset.digest()));
-        let digest =
-            digest.map_or_else(|| table::read_recorded_digest(socket, ruleset.layer), |provided| Ok(Some(provided)));
+        // The ruleset's digest is unchanged if only set elements differ. Reusing it avoids querying the kernel, which would list all
+        // chains.
+        let digest = digest.or_else(|| Some(old_ruleset.digest()).filter(|digest| *digest == ruleset.digest()));
+        let digest = digest
+            .map_or_else(|| table::read_recorded_digest(socket, ruleset.layer), |known_digest| Ok(Some(known_digest)));
         match digest.map_err(firewall_error)? {
-            Some(digest) if change::apply_ruleset_delta(socket, digest, before, ruleset) => Ok(()),
+            Some(digest) if change::apply_ruleset_delta(socket, digest, old_ruleset, ruleset) => Ok(()),
             _ => Err(firewall_error(std::io::Error::other("the nftables table was changed externally"))),
         }
     }
@@ -596,13 +602,14 @@ impl Linux {
         link: &str,
         address: IpAddr,
         mac: MacAddress,
-        set: bool,
+        is_add: bool,
     ) -> Result<()> {
-        let work = |socket: &RouteSocket, index| route::set_or_remove_neighbour(socket, set, index, address, mac.0);
-        if set {
-            self.run_link_operation(netns, link, || format!("set neighbour {address}"), work)
+        let send_request =
+            |socket: &RouteSocket, index| route::set_or_remove_neighbour(socket, is_add, index, address, mac.0);
+        if is_add {
+            self.run_link_operation(netns, link, || format!("set neighbour {address}"), send_request)
         } else {
-            ignore_missing(self.run_link_operation(netns, link, || format!("remove neighbour {address}"), work))
+            ignore_missing(self.run_link_operation(netns, link, || format!("remove neighbour {address}"), send_request))
         }
     }
 
@@ -612,13 +619,19 @@ impl Linux {
         link: &str,
         mac: MacAddress,
         node: Ipv4Addr,
-        set: bool,
+        is_add: bool,
     ) -> Result<()> {
-        let work = |socket: &RouteSocket, index| route::set_or_remove_fdb_entry(socket, set, index, mac.0, node);
-        if set {
-            self.run_link_operation(netns, link, || format!("forward {mac} to {node}"), work)
+        let send_request =
+            |socket: &RouteSocket, index| route::set_or_remove_fdb_entry(socket, is_add, index, mac.0, node);
+        if is_add {
+            self.run_link_operation(netns, link, || format!("forward {mac} to {node}"), send_request)
         } else {
-            ignore_missing(self.run_link_operation(netns, link, || format!("stop forwarding {mac} to {node}"), work))?;
+            ignore_missing(self.run_link_operation(
+                netns,
+                link,
+                || format!("stop forwarding {mac} to {node}"),
+                send_request,
+            ))?;
             // The bridge has learned the MAC address too; if the address reappeared elsewhere, frames would still go into the tunnel.
             ignore_missing(self.run_link_operation(
                 netns,

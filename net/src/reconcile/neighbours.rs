@@ -36,16 +36,18 @@ pub(crate) fn raise_table_limits() {
     }
 }
 
-/// Announces the addresses of bridge endpoints that the container did not have `before`: their announcement at link-up
+/// Announces the addresses of bridge endpoints that the container did not have `previous_record`: their announcement at link-up
 /// was lost, as the ports did not forward yet. Overlay endpoints do not announce, so the learned bridge entry for the
 /// address is removed instead.
 pub(crate) fn announce_new_addresses(
     state: &State,
     record: &SandboxRecord,
-    before: Option<&SandboxRecord>,
+    previous_record: Option<&SandboxRecord>,
     linux: &mut Linux,
 ) {
-    let is_new = |endpoint: &Endpoint| before.is_none_or(|before| !before.sandbox.endpoints.contains(endpoint));
+    let is_new = |endpoint: &Endpoint| {
+        previous_record.is_none_or(|previous_record| !previous_record.sandbox.endpoints.contains(endpoint))
+    };
     for endpoint in record.sandbox.endpoints.iter().filter(|endpoint| is_new(endpoint)) {
         let result = match endpoint.overlay {
             true => delete_learned_fdb_entry(state, endpoint, linux),
@@ -64,8 +66,8 @@ pub(crate) fn announce_new_addresses(
 /// would then receive nothing for five minutes.
 fn delete_learned_fdb_entry(state: &State, endpoint: &Endpoint, linux: &mut Linux) -> Result<()> {
     let (netns, operation) = (state.overlay_namespace(&endpoint.network), || format!("unlearn {}", endpoint.mac));
-    linux.run_link_operation(&netns, names::OVERLAY_VXLAN, operation, |socket, tunnel| {
-        route::delete_port_fdb_entry(socket, tunnel, endpoint.mac.0)
+    linux.run_link_operation(&netns, names::OVERLAY_VXLAN, operation, |socket, tunnel_index| {
+        route::delete_port_fdb_entry(socket, tunnel_index, endpoint.mac.0)
     })
 }
 
@@ -93,15 +95,15 @@ fn announce_endpoint(record: &SandboxRecord, endpoint: &Endpoint, linux: &mut Li
 }
 
 /// For each container, the operations that flush its neighbour entries for addresses that became service VIPs since
-/// `before`. On an overlay an address determines its MAC address, but a VIP has the balancer's: a container with the
+/// `old_record`. On an overlay an address determines its MAC address, but a VIP has the balancer's: a container with the
 /// old entry would lose packets for most of a minute. In the opposite case the balancer forwards what it gets.
-pub(crate) fn stale_vip_neighbours(state: &State, before: &NodeRecord, after: &NodeRecord) -> Vec<Vec<Op>> {
+pub(crate) fn stale_vip_neighbours(state: &State, old_record: &NodeRecord, new_record: &NodeRecord) -> Vec<Vec<Op>> {
     let mut vips = Vec::new();
-    for (old, new) in after.intent.services.diff_against(&before.intent.services) {
-        if let Some(new) = new
-            && let Some(vip) = new.vip
-            && old.is_none_or(|old| old.vip != new.vip)
-            && let Some(network) = after.overlay_network(&new.network).filter(|network| !network.ingress)
+    for (old_service, new_service) in new_record.intent.services.diff_against(&old_record.intent.services) {
+        if let Some(new_service) = new_service
+            && let Some(vip) = new_service.vip
+            && old_service.is_none_or(|old_service| old_service.vip != new_service.vip)
+            && let Some(network) = new_record.overlay_network(&new_service.network).filter(|network| !network.ingress)
         {
             let ipv6_vip = state.usable_ipv6_subnet(network).map(|subnet| IpAddr::from(ipv6::embed_ipv4(subnet, vip)));
             for address in std::iter::once(IpAddr::from(vip)).chain(ipv6_vip) {
@@ -123,8 +125,8 @@ pub(crate) fn stale_vip_neighbours(state: &State, before: &NodeRecord, after: &N
 }
 
 /// Removes the entries found by [`stale_vip_neighbours`], using one container's socket at a time.
-pub(crate) fn flush_stale_neighbours(paths: &NetPaths, outdated: &[Vec<Op>]) {
-    for ops in outdated {
+pub(crate) fn flush_stale_neighbours(paths: &NetPaths, removal_ops: &[Vec<Op>]) {
+    for ops in removal_ops {
         if let Err(failure) = apply::execute_best_effort(&mut Linux::new(paths), ops) {
             tracing::debug!(%failure, "cannot flush a container's neighbour entry for a service address; it will \
                          expire");
@@ -133,15 +135,15 @@ pub(crate) fn flush_stale_neighbours(paths: &NetPaths, outdated: &[Vec<Op>]) {
 }
 
 /// The neighbour table sysctls that are too low, with their minimum values.
-pub(crate) fn find_low_table_limits(read: impl Fn(&str) -> Option<String>) -> Vec<(String, u32)> {
+pub(crate) fn find_low_table_limits(read_sysctl: impl Fn(&str) -> Option<String>) -> Vec<(String, u32)> {
     let limits = ["ipv4", "ipv6"]
         .into_iter()
         .flat_map(|family| NEIGHBOUR_TABLE_LIMITS.map(|(name, minimum)| (family, name, minimum)));
-    let paths = limits.map(|(family, name, minimum)| (format!("net/{family}/neigh/default/{name}"), minimum));
+    let sysctl_minimums = limits.map(|(family, name, minimum)| (format!("net/{family}/neigh/default/{name}"), minimum));
     let is_too_low = |(path, minimum): &(String, u32)| {
-        read(path).and_then(|text| text.trim().parse::<u32>().ok()).is_some_and(|current| current < *minimum)
+        read_sysctl(path).and_then(|text| text.trim().parse::<u32>().ok()).is_some_and(|current| current < *minimum)
     };
-    paths.filter(is_too_low).collect()
+    sysctl_minimums.filter(is_too_low).collect()
 }
 
 #[cfg(test)]

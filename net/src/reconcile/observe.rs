@@ -42,14 +42,14 @@ pub(crate) fn default_route_mtu() -> Option<u32> {
 /// Returns the link of the default route with the lowest metric in the kernel's routing table text. The destination, metric and mask are
 /// the second, seventh and eighth columns.
 fn parse_default_route_link(routes: &str) -> Option<&str> {
-    let defaults = routes.lines().filter_map(|line| {
+    let default_routes = routes.lines().filter_map(|line| {
         let columns: Vec<&str> = line.split_ascii_whitespace().collect();
         match columns.as_slice() {
             [link, "00000000", _, _, _, _, metric, "00000000", ..] => Some((metric.parse::<u32>().ok()?, *link)),
             _ => None,
         }
     });
-    defaults.min_by_key(|(metric, _)| *metric).map(|(_, link)| link)
+    default_routes.min_by_key(|(metric, _)| *metric).map(|(_, link)| link)
 }
 
 /// Whether a link in this thread's namespace is known to be a physical device, not a tunnel, bridge or other virtual
@@ -60,43 +60,48 @@ pub fn is_physical_link(link: &str) -> bool {
 
 /// Observes the state within the scope. For namespaces that only the node uses, `cached` is trusted, since they may have
 /// thousands of entries. Their links are still read, because containers come and go.
-pub(crate) fn observe_kernel_state(linux: &mut Linux, scope: &Scope, desired: &Plan, mut cached: Plan) -> Result<Plan> {
-    let mut observed = Plan::default();
-    let mut indices = BTreeMap::new();
+pub(crate) fn observe_kernel_state(
+    linux: &mut Linux,
+    scope: &Scope,
+    desired_plan: &Plan,
+    mut cached: Plan,
+) -> Result<Plan> {
+    let mut observed_plan = Plan::default();
+    let mut link_indices = BTreeMap::new();
     for (netns, netns_scope) in scope {
         if !linux.namespace_exists(netns) {
             continue;
         }
-        let planned = desired.namespaces.get(netns);
+        let planned_state = desired_plan.namespaces.get(netns);
         let mut netns_state = NetnsState::default();
-        observe_links(linux, netns, netns_scope, planned, &mut netns_state, &mut indices)?;
-        if planned.is_some_and(|planned| planned.ipsec.is_some()) {
+        observe_links(linux, netns, netns_scope, planned_state, &mut netns_state, &mut link_indices)?;
+        if planned_state.is_some_and(|planned_state| planned_state.ipsec.is_some()) {
             netns_state.ipsec = observe_ipsec(linux, netns)?;
         }
         match cached.namespaces.get_mut(netns).filter(|_| *netns_scope == NetnsScope::Whole) {
             Some(cached) => {
-                observe_routes(linux, netns, netns_scope, planned, &mut netns_state)?;
+                observe_routes(linux, netns, netns_scope, planned_state, &mut netns_state)?;
                 reuse_known_state(cached, &mut netns_state);
             }
-            None if planned.is_some() || *netns_scope == NetnsScope::Whole => {
-                observe_namespace_state(linux, netns, netns_scope, planned, &mut netns_state)?
+            None if planned_state.is_some() || *netns_scope == NetnsScope::Whole => {
+                observe_namespace_state(linux, netns, netns_scope, planned_state, &mut netns_state)?
             }
             None => {}
         }
         // The nftables table for bridged frames changes as containers come and go, so it is read even if the rest was taken from `cached`.
-        if planned.is_some_and(|planned| planned.guard.is_some())
+        if planned_state.is_some_and(|planned_state| planned_state.guard.is_some())
             || matches!(netns_scope, NetnsScope::Links { firewall: true, .. })
         {
-            netns_state.guard = observe_firewall(linux, netns, Layer::Frames, planned)?;
+            netns_state.guard = observe_firewall(linux, netns, Layer::Frames, planned_state)?;
         }
-        observed.namespaces.insert(netns.clone(), netns_state);
+        observed_plan.namespaces.insert(netns.clone(), netns_state);
     }
-    match_veth_peers(&mut observed, desired, &indices);
-    linux.cache_link_indices(indices.into_iter().map(|(link, (index, _))| (link, index)));
-    for (netns, netns_state) in &mut observed.namespaces {
+    match_veth_peers(&mut observed_plan, desired_plan, &link_indices);
+    linux.cache_link_indices(link_indices.into_iter().map(|(link, (index, _))| (link, index)));
+    for (netns, netns_state) in &mut observed_plan.namespaces {
         keep_known_veth_peers(cached.namespaces.get(netns), netns_state);
     }
-    Ok(observed)
+    Ok(observed_plan)
 }
 
 fn reuse_known_state(cached: &mut NetnsState, netns_state: &mut NetnsState) {
@@ -128,8 +133,8 @@ pub(crate) fn keep_known_veth_peers(cached: Option<&NetnsState>, netns_state: &m
 /// Index and peer's index of every observed link.
 type LinkIndices = BTreeMap<(NetnsId, String), (u32, Option<u32>)>;
 
-fn observe_error<'a>(subject: &'static str, netns: &'a NetnsId) -> impl FnOnce(std::io::Error) -> Error + 'a {
-    move |source| Error::Observe { what: subject, place: netns.to_string(), source }
+fn observe_error<'a>(object_name: &'static str, netns: &'a NetnsId) -> impl FnOnce(std::io::Error) -> Error + 'a {
+    move |source| Error::Observe { what: object_name, place: netns.to_string(), source }
 }
 
 fn observe_links(
@@ -151,11 +156,11 @@ fn observe_links(
             kernel_links
         }
     };
-    let parents = parent_link_names(linux, &kernel_links).map_err(observe_error("links", netns))?;
+    let parent_names = parent_link_names(linux, &kernel_links).map_err(observe_error("links", netns))?;
     let socket = linux.route_socket(netns)?;
     let mut by_index: BTreeMap<u32, String> = kernel_links.iter().map(|link| (link.index, link.name.clone())).collect();
     for link in &kernel_links {
-        let kind = link_kind(link, &parents);
+        let kind = link_kind(link, &parent_names);
         // Fallback devices of tunnel modules appear in every namespace and cannot be removed.
         if kind == LinkKind::Other && *netns_scope == NetnsScope::Whole {
             by_index.remove(&link.index);
@@ -196,9 +201,9 @@ fn observe_links(
 
 /// The address families to observe for these desired addresses. If none is IPv6, IPv6 is disabled on the links and is
 /// skipped.
-fn address_families_to_observe(mut planned: impl Iterator<Item = IpAddr>) -> impl Iterator<Item = Family> {
-    let ipv6 = planned.any(|address| address.is_ipv6()).then_some(Family::Ipv6);
-    std::iter::once(Family::Ipv4).chain(ipv6)
+fn address_families_to_observe(mut planned_addresses: impl Iterator<Item = IpAddr>) -> impl Iterator<Item = Family> {
+    let ipv6_family = planned_addresses.any(|address| address.is_ipv6()).then_some(Family::Ipv6);
+    std::iter::once(Family::Ipv4).chain(ipv6_family)
 }
 
 /// The names of these links' parent links on the host, by index.
@@ -212,13 +217,13 @@ fn parent_link_names(linux: &mut Linux, links: &[KernelLink]) -> io::Result<BTre
     Ok(names)
 }
 
-fn link_kind(link: &KernelLink, parents: &BTreeMap<u32, String>) -> LinkKind {
-    let parent = || link.peer.and_then(|index| parents.get(&index)).cloned().unwrap_or_default();
-    if let Some(sharing) = link.sharing {
-        return LinkKind::Shared(Parent { link: parent(), sharing });
+fn link_kind(link: &KernelLink, parent_names: &BTreeMap<u32, String>) -> LinkKind {
+    let parent_name = || link.peer.and_then(|index| parent_names.get(&index)).cloned().unwrap_or_default();
+    if let Some(sharing_mode) = link.sharing {
+        return LinkKind::Shared(Parent { link: parent_name(), sharing: sharing_mode });
     }
     if let Some(id) = link.vlan {
-        return LinkKind::Vlan(Vlan { link: parent(), id });
+        return LinkKind::Vlan(Vlan { link: parent_name(), id });
     }
     match link.kind.as_str() {
         "bridge" => LinkKind::Bridge,
@@ -235,7 +240,7 @@ fn link_kind(link: &KernelLink, parents: &BTreeMap<u32, String>) -> LinkKind {
 }
 
 fn observed_link(link: &KernelLink, kind: LinkKind, names: &BTreeMap<u32, String>) -> Link {
-    // A master outside the observed scope has no name here, so it cannot be the planned one.
+    // A master link outside the observed scope has no known name, so it cannot be the planned master.
     let master = link.master.map(|master| names.get(&master).cloned().unwrap_or_else(|| format!("#{master}")));
     Link {
         kind,
@@ -251,36 +256,36 @@ fn observed_link(link: &KernelLink, kind: LinkKind, names: &BTreeMap<u32, String
 fn observe_namespace_state(
     linux: &mut Linux,
     netns: &NetnsId,
-    reach: &NetnsScope,
+    netns_scope: &NetnsScope,
     desired: Option<&NetnsState>,
-    space: &mut NetnsState,
+    netns_state: &mut NetnsState,
 ) -> Result<()> {
-    if !matches!(reach, NetnsScope::Links { .. }) || desired.is_some_and(|desired| !desired.routes.is_empty()) {
-        observe_routes(linux, netns, reach, desired, space)?;
+    if !matches!(netns_scope, NetnsScope::Links { .. }) || desired.is_some_and(|desired| !desired.routes.is_empty()) {
+        observe_routes(linux, netns, netns_scope, desired, netns_state)?;
     }
     if let Some(desired) = desired.filter(|desired| !desired.return_routes.is_empty()) {
-        observe_return_routes(linux, netns, desired, space)?;
+        observe_return_routes(linux, netns, desired, netns_state)?;
     }
-    if *reach == NetnsScope::Whole && space.links.contains_key(names::OVERLAY_VXLAN) {
-        observe_vxlan_entries(linux, netns, desired, space)?;
+    if *netns_scope == NetnsScope::Whole && netns_state.links.contains_key(names::OVERLAY_VXLAN) {
+        observe_vxlan_entries(linux, netns, desired, netns_state)?;
     }
-    if !matches!(reach, NetnsScope::Links { firewall: false, .. }) {
-        space.firewall = observe_firewall(linux, netns, Family::Ipv4.into(), desired)?;
+    if !matches!(netns_scope, NetnsScope::Links { firewall: false, .. }) {
+        netns_state.firewall = observe_firewall(linux, netns, Family::Ipv4.into(), desired)?;
     }
     // Except on the host, a namespace keeps its IPv6 table for as long as it exists.
     let has_ipv6_rules = desired.is_some_and(|desired| desired.firewall_ipv6.is_some());
-    if has_ipv6_rules || matches!(reach, NetnsScope::Links { firewall: true, .. }) {
-        space.firewall_ipv6 = observe_firewall(linux, netns, Family::Ipv6.into(), desired)?;
+    if has_ipv6_rules || matches!(netns_scope, NetnsScope::Links { firewall: true, .. }) {
+        netns_state.firewall_ipv6 = observe_firewall(linux, netns, Family::Ipv6.into(), desired)?;
     }
-    if should_observe_ipvs(netns, reach)
+    if should_observe_ipvs(netns, netns_scope)
         && let Some(family) = linux.ipvs_family()?
     {
         let socket = linux.netlink_socket(netns, Protocol::Generic)?;
-        (space.services, space.balances) =
+        (netns_state.services, netns_state.balances) =
             ipvs::list_virtual_services(socket, family).map_err(observe_error("virtual services", netns))?;
     }
     if let Some(desired) = desired.filter(|desired| !desired.sysctls.is_empty()) {
-        space.sysctls = observe_sysctls(linux, netns, &desired.sysctls)?;
+        netns_state.sysctls = observe_sysctls(linux, netns, &desired.sysctls)?;
     }
     Ok(())
 }
@@ -301,22 +306,22 @@ fn observe_routes(
 ) -> Result<()> {
     let socket = linux.route_socket(netns)?;
     let planned = || desired.into_iter().flat_map(|desired| &desired.routes);
-    let mut found = Vec::new();
+    let mut observed = Vec::new();
     for family in address_families_to_observe(planned().map(|route| route.destination.addr())) {
-        found.extend(route::list_main_table_routes(socket, family).map_err(observe_error("routes", netns))?);
+        observed.extend(route::list_main_table_routes(socket, family).map_err(observe_error("routes", netns))?);
     }
-    found.retain(|found| !found.by_kernel && found.link != 0);
+    observed.retain(|observed| !observed.by_kernel && observed.link != 0);
     // Fetch only the links that routes use: there may be a bridge port for each container, and no route uses those.
     let mut links = Vec::new();
-    for index in found.iter().map(|found| found.link).collect::<BTreeSet<u32>>() {
+    for index in observed.iter().map(|observed| observed.link).collect::<BTreeSet<u32>>() {
         links.extend(route::link_by_index(socket, index).map_err(observe_error("links", netns))?);
     }
-    for found in found {
-        let Some(link) = links.iter().find(|link| link.index == found.link) else { continue };
-        let route = Route { destination: found.destination, gateway: found.gateway, link: link.name.clone() };
+    for observed in observed {
+        let Some(link) = links.iter().find(|link| link.index == observed.link) else { continue };
+        let route = Route { destination: observed.destination, gateway: observed.gateway, link: link.name.clone() };
         let is_managed = match netns_scope {
             NetnsScope::Whole => true,
-            NetnsScope::Sandbox { .. } if found.destination.prefix_len() == 0 => {
+            NetnsScope::Sandbox { .. } if observed.destination.prefix_len() == 0 => {
                 netns_state.links.contains_key(&link.name)
             }
             NetnsScope::Sandbox { .. } | NetnsScope::Links { .. } => planned().any(|planned| *planned == route),
@@ -328,14 +333,14 @@ fn observe_routes(
     Ok(())
 }
 
-/// The IPv4 addresses in `space` whose link is up but whose subnet has no route.
+/// The IPv4 addresses in `netns_state` whose link is up but whose subnet has no route.
 pub(crate) fn addresses_without_route(
     linux: &mut Linux,
     netns: &NetnsId,
-    space: &NetnsState,
+    netns_state: &NetnsState,
 ) -> Result<Vec<(String, Ipv4Net)>> {
-    let is_up = |link: &String| space.links.get(link).is_some_and(|link| link.up);
-    let addresses = space.addresses.iter().filter(|(link, address)| is_up(link) && address.prefix_len() < 32);
+    let is_up = |link: &String| netns_state.links.get(link).is_some_and(|link| link.up);
+    let addresses = netns_state.addresses.iter().filter(|(link, address)| is_up(link) && address.prefix_len() < 32);
     let mut addresses: Vec<_> =
         addresses.filter_map(|(link, address)| Some((link.clone(), as_ipv4_net(*address)?))).collect();
     if !addresses.is_empty() {
@@ -352,7 +357,7 @@ fn observe_return_routes(
     linux: &mut Linux,
     netns: &NetnsId,
     desired: &NetnsState,
-    space: &mut NetnsState,
+    netns_state: &mut NetnsState,
 ) -> Result<()> {
     let socket = linux.route_socket(netns)?;
     let links: BTreeSet<&String> = desired.return_routes.iter().map(|return_route| &return_route.link).collect();
@@ -363,7 +368,7 @@ fn observe_return_routes(
         for family in address_families_to_observe(desired.return_routes.iter().map(|return_route| return_route.entry)) {
             let entries = netlink::policy_routing::list_return_routes(socket, family, link.index);
             let entries = entries.map_err(observe_error("policy routing rules", netns))?.into_iter();
-            space.return_routes.extend(entries.map(|entry| ReturnRoute { link: name.clone(), entry }));
+            netns_state.return_routes.extend(entries.map(|entry| ReturnRoute { link: name.clone(), entry }));
         }
     }
     Ok(())
@@ -373,7 +378,7 @@ fn observe_vxlan_entries(
     linux: &mut Linux,
     netns: &NetnsId,
     desired: Option<&NetnsState>,
-    space: &mut NetnsState,
+    netns_state: &mut NetnsState,
 ) -> Result<()> {
     let name = names::OVERLAY_VXLAN;
     let socket = linux.route_socket(netns)?;
@@ -386,13 +391,13 @@ fn observe_vxlan_entries(
         for (address, mac) in
             route::list_permanent_neighbours(socket, family, link.index).map_err(observe_error("neighbours", netns))?
         {
-            space.neighbours.insert((name.to_owned(), address), MacAddress(mac));
+            netns_state.neighbours.insert((name.to_owned(), address), MacAddress(mac));
         }
     }
     for (mac, node) in
         route::vxlan_fdb_entries(socket, link.index).map_err(observe_error("forwarding entries", netns))?
     {
-        space.forwarding.insert((name.to_owned(), MacAddress(mac)), node);
+        netns_state.forwarding.insert((name.to_owned(), MacAddress(mac)), node);
     }
     Ok(())
 }
@@ -404,17 +409,17 @@ fn observe_firewall(
     desired: Option<&NetnsState>,
 ) -> Result<Option<Firewall>> {
     let desired = desired.and_then(|desired| desired.table(layer));
-    let is_needed = desired.is_some();
+    let needs_rules = desired.is_some();
     let socket = match linux.netlink_socket(netns, Protocol::Netfilter) {
         Ok(socket) => socket,
         // A kernel without netfilter has no skep rules; that is an error only if the plan needs some.
-        Err(failure) if is_needed => return Err(failure),
+        Err(failure) if needs_rules => return Err(failure),
         Err(_) => return Ok(None),
     };
     let ruleset = desired.and_then(|firewall| firewall.ruleset.as_deref());
     match table::read_table_fingerprint(socket, layer, ruleset) {
         Ok(table_fingerprint) => Ok(table_fingerprint.map(|fingerprint| Firewall { fingerprint, ruleset: None })),
-        Err(source) if is_needed => {
+        Err(source) if needs_rules => {
             Err(Error::Firewall { place: netns.to_string(), detail: "reading the rules".to_owned(), source })
         }
         Err(_) => Ok(None),
@@ -457,26 +462,27 @@ fn observe_sysctls(
 }
 
 /// Records the peer of each veth that is paired as planned: both ends name each other's index.
-fn match_veth_peers(observed: &mut Plan, desired: &Plan, indices: &LinkIndices) {
-    let mut paired = BTreeSet::new();
-    for (netns, netns_state) in &desired.namespaces {
+fn match_veth_peers(observed_plan: &mut Plan, desired_plan: &Plan, indices: &LinkIndices) {
+    let mut paired_veths = BTreeSet::new();
+    for (netns, netns_state) in &desired_plan.namespaces {
         for (name, link) in &netns_state.links {
-            let LinkKind::Veth { peer: Some((other, peer)), .. } = &link.kind else { continue };
+            let LinkKind::Veth { peer: Some((peer_netns, peer)), .. } = &link.kind else { continue };
             let local_end = indices.get(&(netns.clone(), name.clone()));
-            let peer_end = indices.get(&(other.clone(), peer.clone()));
+            let peer_end = indices.get(&(peer_netns.clone(), peer.clone()));
             if let (Some((index, Some(link))), Some((other_index, Some(other_link)))) = (local_end, peer_end)
                 && link == other_index
                 && other_link == index
             {
-                paired.insert((netns.clone(), name.clone(), other.clone(), peer.clone()));
+                paired_veths.insert((netns.clone(), name.clone(), peer_netns.clone(), peer.clone()));
             }
         }
     }
-    for (netns, name, other, peer) in paired {
-        if let Some(link) = observed.namespaces.get_mut(&netns).and_then(|netns_state| netns_state.links.get_mut(&name))
+    for (netns, name, peer_netns, peer) in paired_veths {
+        if let Some(link) =
+            observed_plan.namespaces.get_mut(&netns).and_then(|netns_state| netns_state.links.get_mut(&name))
             && let LinkKind::Veth { peer: observed_peer, .. } = &mut link.kind
         {
-            *observed_peer = Some((other, peer));
+            *observed_peer = Some((peer_netns, peer));
         }
     }
 }

@@ -28,7 +28,7 @@ impl Net {
     /// Restores the rules of running containers after the whole ruleset was flushed (`systemctl restart nftables`). Outside a swarm, it
     /// also restores single rules and the host's links and addresses. It reads no state record unless something has changed.
     pub fn restore_rules(&self) {
-        // Rootless containers are in the user's own network namespace.
+        // The networks of rootless containers are in the user's own network namespace.
         if self.uplink.is_none()
             && self.sandbox_record_file_names().is_ok_and(|names| !names.is_empty())
             && self.host_network_may_be_damaged()
@@ -59,7 +59,8 @@ impl Net {
             Ok(is_host_damaged(&ops))
         };
         outside_async_runtime(|| {
-            // Check without the lock first, so that no container waits. A concurrent change then looks like damage.
+            // Check without the network state lock first, so that no container has to wait. A concurrent change can then be mistaken for
+            // damage.
             if !is_damaged(&self.load_state()?).unwrap_or(true) {
                 return Ok(());
             }
@@ -79,10 +80,11 @@ impl Net {
     /// Whether the rules are missing (some containers need none), or the host differs from the saved fingerprint.
     fn host_network_may_be_damaged(&self) -> bool {
         let Ok(socket) = NetlinkSocket::open(Protocol::Netfilter) else { return false };
-        let has_changed = |recorded: HostFingerprint| {
-            recorded.generation != table::read_ruleset_generation(&socket) || !recorded.links_and_addresses_exist()
+        let has_changed = |saved_fingerprint: HostFingerprint| {
+            saved_fingerprint.generation != table::read_ruleset_generation(&socket)
+                || !saved_fingerprint.links_and_addresses_exist()
         };
-        // A flushed table still exists, so check this chain: it is short, and never empty while a bridge is in use.
+        // A flushed nftables table still exists, so check the guard chain instead: it is short, and never empty while a bridge is in use.
         table::chain_has_rules(&socket, Layer::default(), plan::GUARD).is_ok_and(|has_rules| !has_rules)
             || !self.paths.node_intent_file().exists()
                 && load::<HostFingerprint>(&self.paths.fingerprint_file()).ok().flatten().is_some_and(has_changed)
@@ -96,16 +98,16 @@ impl Net {
         if bridges.is_empty() || !is_in_bridge_namespace(&state, &bridges) {
             return Ok(());
         }
-        let mut linux = Linux::new(&self.paths);
-        let mut observed = HostFingerprint::capture(&state, &mut linux);
-        if observed.links_and_addresses_exist() && self.host_rules_match_plan(&state, &mut linux)? {
-            self.allow_bridge_forwarding(&state, &mut linux);
+        let mut kernel = Linux::new(&self.paths);
+        let mut current_fingerprint = HostFingerprint::capture(&state, &mut kernel);
+        if current_fingerprint.links_and_addresses_exist() && self.host_rules_match_plan(&state, &mut kernel)? {
+            self.allow_bridge_forwarding(&state, &mut kernel);
         } else {
-            self.repair_best_effort(&state, &mut ChangeTracker::default(), &mut linux);
-            observed = HostFingerprint::capture(&state, &mut linux).retain_existing_entries();
+            self.repair_best_effort(&state, &mut ChangeTracker::default(), &mut kernel);
+            current_fingerprint = HostFingerprint::capture(&state, &mut kernel).retain_existing_entries();
         }
         if state.node.is_none() {
-            observed.save(&self.paths);
+            current_fingerprint.save(&self.paths);
         }
         drop(lock);
         firewalld::trust_bridges(&bridges);
@@ -115,30 +117,30 @@ impl Net {
     /// Whether the host's rules match the plan. Usually other programs changed only their own rules, and no container
     /// needs checking.
     fn host_rules_match_plan(&self, state: &State, linux: &mut Linux) -> Result<bool> {
-        let (mut desired, mut scope) = (Plan::default(), Scope::new());
-        self.plan_shared_firewall_rules(state, &mut desired, &mut scope);
-        let observed = observe::observe_kernel_state(linux, &scope, &desired, Plan::default())?;
-        Ok(diff::diff(&observed, &desired).is_empty())
+        let (mut desired_plan, mut scope) = (Plan::default(), Scope::new());
+        self.plan_shared_firewall_rules(state, &mut desired_plan, &mut scope);
+        let observed_plan = observe::observe_kernel_state(linux, &scope, &desired_plan, Plan::default())?;
+        Ok(diff::diff(&observed_plan, &desired_plan).is_empty())
     }
 
-    /// Saves the fingerprint. The caller holds the lock and has just applied the host's rules.
+    /// Saves the host fingerprint. The caller holds the network state lock and has just applied the host's firewall rules.
     pub(crate) fn save_fingerprint(&self, state: &State, linux: &mut Linux) {
         if self.uplink.is_none() && state.node.is_none() {
             HostFingerprint::capture(state, linux).save(&self.paths);
         }
     }
 
-    /// Runs a repair if the host's links show that something is missing. `before` is what was observed before
-    /// `newcomer` was connected.
+    /// Runs a repair if the host's links show that something is missing. `previous_plan` is what was observed before
+    /// `new_sandbox` was connected.
     pub(crate) fn repair_after_connect(
         &self,
         state: &State,
-        newcomer: &SandboxRecord,
-        before: &Plan,
+        new_sandbox: &SandboxRecord,
+        previous_plan: &Plan,
         linux: &mut Linux,
     ) {
         if !fingerprint::are_links_up(&fingerprint::bridge_port_names(state))
-            || was_bridge_recreated(state, newcomer, before)
+            || was_bridge_recreated(state, new_sandbox, previous_plan)
         {
             self.repair_best_effort(state, &mut ChangeTracker::default(), linux);
         }
@@ -168,19 +170,19 @@ fn is_host_damaged(ops: &[Op]) -> bool {
 /// Whether this thread is in the network namespace that has the containers' `bridges`. A command may run in a different one. The bridges'
 /// ports are checked too, because they outlive the bridges.
 fn is_in_bridge_namespace(state: &State, bridges: &[String]) -> bool {
-    let Ok(existing) = crate::kernel::host_links::host_link_names() else { return false };
-    bridges.iter().all(|bridge| existing.contains(bridge))
-        || fingerprint::bridge_port_names(state).iter().any(|port| existing.contains(port))
+    let Ok(existing_links) = crate::kernel::host_links::host_link_names() else { return false };
+    bridges.iter().all(|bridge| existing_links.contains(bridge))
+        || fingerprint::bridge_port_names(state).iter().any(|port| existing_links.contains(port))
 }
 
-/// Whether a bridge was created for `newcomer` although its network has other containers: their links then exist but
+/// Whether a bridge was created for `new_sandbox` although its network has other containers: their links then exist but
 /// are attached to no bridge.
-fn was_bridge_recreated(state: &State, newcomer: &SandboxRecord, before: &Plan) -> bool {
-    let Some(host) = before.namespaces.get(&NetnsId::Host) else { return false };
-    let bridged = newcomer.sandbox.endpoints.iter().filter(|endpoint| endpoint.is_bridged());
-    let networks = bridged.filter_map(|endpoint| state.networks.get(&endpoint.network));
-    networks.filter(|network| !host.links.contains_key(&plan::bridge_name(network))).any(|network| {
-        let other_sandboxes = state.sandbox_records().filter(|record| record.intent.id != newcomer.intent.id);
+fn was_bridge_recreated(state: &State, new_sandbox: &SandboxRecord, previous_plan: &Plan) -> bool {
+    let Some(host_state) = previous_plan.namespaces.get(&NetnsId::Host) else { return false };
+    let bridged_endpoints = new_sandbox.sandbox.endpoints.iter().filter(|endpoint| endpoint.is_bridged());
+    let networks = bridged_endpoints.filter_map(|endpoint| state.networks.get(&endpoint.network));
+    networks.filter(|network| !host_state.links.contains_key(&plan::bridge_name(network))).any(|network| {
+        let other_sandboxes = state.sandbox_records().filter(|record| record.intent.id != new_sandbox.intent.id);
         other_sandboxes.flat_map(|record| &record.sandbox.endpoints).any(|endpoint| endpoint.network == network.id)
     })
 }

@@ -18,7 +18,7 @@ use skep_common::files::{FileError, load, remove_replaced};
 use crate::error::Result;
 use crate::files;
 
-/// A file with fewer entries is always rewritten in full, which is cheap.
+/// A state file with fewer entries than this gets no delta file and is always rewritten in full, which is cheap.
 const DELTA_ENTRIES_MIN: usize = 256;
 /// The base file is rewritten once more than one in this many entries has changed.
 const DELTA_FRACTION_DIVISOR: usize = 8;
@@ -128,18 +128,18 @@ impl<K: Ord + Serialize, V: Serialize, L: Ord + Serialize, W: Serialize> DeltaWr
         length: usize,
         changes: impl Into<Changes<K, V, L, W>>,
     ) -> Result<()> {
-        let Changes { entries, others } = changes.into();
-        if entries.is_empty() && others.is_empty() {
+        let Changes { entries, others: secondary_entries } = changes.into();
+        if entries.is_empty() && secondary_entries.is_empty() {
             return Ok(());
         }
         self.entries
             .serialize_and_insert(entries)
-            .and(self.others.serialize_and_insert(others))
+            .and(self.others.serialize_and_insert(secondary_entries))
             .map_err(FileError::context("write", path))?;
         let is_delta_worthwhile = length >= DELTA_ENTRIES_MIN
             && self.entries.0.len() + self.others.0.len() <= length / DELTA_FRACTION_DIVISOR;
         let Some(base_stamp) = self.stamp.filter(|_| is_delta_worthwhile && self.is_file_unchanged(path)) else {
-            return Self::write_full_file(path, content).map(|stored| *self = stored);
+            return Self::write_full_file(path, content).map(|new_writer| *self = new_writer);
         };
         let delta_file =
             DeltaFile { amends: base_stamp, entries: self.entries.raw_values(), others: self.others.raw_values() };
@@ -184,8 +184,9 @@ where
 {
     let delta_file: Option<DeltaFile<_, _>> = load(&delta_path(path))?;
     let delta_file = delta_file.filter(|delta_file| Some(delta_file.amends) == stamp);
-    let (entries, others) = delta_file.map(|delta_file| (delta_file.entries, delta_file.others)).unwrap_or_default();
-    Ok(Changes { entries, others })
+    let (entries, secondary_entries) =
+        delta_file.map(|delta_file| (delta_file.entries, delta_file.others)).unwrap_or_default();
+    Ok(Changes { entries, others: secondary_entries })
 }
 
 /// Removes a file and its delta file.

@@ -31,7 +31,7 @@ use crate::model::{ipv6, names};
 /// Version of the record formats.
 pub(crate) const VERSION: u32 = 1;
 
-/// A sandbox as requested and as resolved.
+/// The stored record of a container's network sandbox: its requested settings and the resolved result.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SandboxRecord {
     pub(crate) version: u32,
@@ -59,10 +59,10 @@ pub(crate) struct SandboxRecord {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum DnsRedirect {
-    /// By NAT, for which the kernel tracks all of the container's connections.
+    /// DNS queries are redirected by NAT, for which the kernel tracks all of the container's connections.
     #[default]
     Translated,
-    /// By stateless packet rewriting. Newer kernels reject that in a user namespace.
+    /// DNS queries are redirected by stateless packet rewriting, which newer kernels reject in a user namespace.
     Stateless,
 }
 
@@ -87,18 +87,18 @@ pub(crate) struct NodeRecord {
     /// The ingress sandbox's address on the gateway bridge.
     pub(crate) ingress_gateway_address: Option<Ipv4Addr>,
     pub(crate) backend: Backend,
-    /// The mesh's balancers, including this node's: clients may arrive through any of them.
+    /// The addresses of the routing mesh's load balancers, including this node's: clients may arrive through any of them.
     #[serde(default)]
     pub(crate) mesh_entries: Vec<Ipv4Addr>,
 }
 
 impl NodeRecord {
-    /// The mark of a service on a network.
+    /// The firewall mark of a service on a network.
     pub(crate) fn service_firewall_mark(&self, service: &ServiceIntent) -> Option<u32> {
         self.marks.get(&mark_key(service)).copied()
     }
 
-    /// A service's mark together with its key.
+    /// A service's firewall mark, together with the map key under which it is stored.
     pub(crate) fn service_mark_entry(&self, service: &ServiceIntent) -> Option<(String, u32)> {
         Some((mark_key(service), self.service_firewall_mark(service)?))
     }
@@ -108,7 +108,7 @@ impl NodeRecord {
         self.without_members() == other.without_members()
     }
 
-    /// A copy without endpoints and services.
+    /// A copy of the node record without its endpoints and services.
     pub(crate) fn without_members(&self) -> Self {
         Self {
             intent: self.intent.without_endpoints_and_services(),
@@ -125,8 +125,10 @@ impl NodeRecord {
     }
 
     /// Whether new clients are forwarded to an overlay endpoint.
-    pub(crate) fn is_endpoint_serving(&self, local: &Endpoint) -> bool {
-        self.intent.endpoint(&local.network, local.address.addr()).is_some_and(|endpoint| endpoint.serving)
+    pub(crate) fn is_endpoint_serving(&self, local_endpoint: &Endpoint) -> bool {
+        self.intent
+            .endpoint(&local_endpoint.network, local_endpoint.address.addr())
+            .is_some_and(|endpoint| endpoint.serving)
     }
 
     pub(crate) fn overlay_network(&self, id: &NetworkId) -> Option<&OverlayIntent> {
@@ -139,8 +141,9 @@ impl NodeRecord {
 
     /// The link MTU of an overlay, in octets.
     pub(crate) fn overlay_mtu(&self, network: &OverlayIntent) -> u32 {
-        let underlay = self.intent.underlay_mtu.map_or(self.underlay_mtu, |swarm_min| swarm_min.min(self.underlay_mtu));
-        network.mtu.unwrap_or_else(|| underlay.saturating_sub(encapsulation_overhead(network)))
+        let effective_mtu =
+            self.intent.underlay_mtu.map_or(self.underlay_mtu, |swarm_min| swarm_min.min(self.underlay_mtu));
+        network.mtu.unwrap_or_else(|| effective_mtu.saturating_sub(encapsulation_overhead(network)))
     }
 
     /// The size of an overlay's largest packet after encapsulation, in bytes.
@@ -160,35 +163,36 @@ const VXLAN_OVERHEAD: u32 = 50;
 /// (16).
 const ESP_OVERHEAD: u32 = 38;
 
-/// The key under which a service's mark is stored.
+/// The map key under which a service's firewall mark is stored.
 pub(crate) fn mark_key(service: &ServiceIntent) -> String {
     format!("{}/{}", service.id, service.network)
 }
 
-/// Assigns firewall marks to an intent's services. Services that were already in `before` keep their marks, and new ones get the lowest
+/// Assigns firewall marks to an intent's services. Services that were already in `previous_record` keep their marks, and new ones get the lowest
 /// free mark.
-pub(crate) fn assign_service_marks(before: Option<&NodeRecord>, services: &KeyedSet<ServiceIntent>) -> Marks {
-    let (mut marks, previous) = before.map(|it| (it.marks.clone(), it.intent.services.clone())).unwrap_or_default();
+pub(crate) fn assign_service_marks(previous_record: Option<&NodeRecord>, services: &KeyedSet<ServiceIntent>) -> Marks {
+    let (mut firewall_marks, previous_services) =
+        previous_record.map(|it| (it.marks.clone(), it.intent.services.clone())).unwrap_or_default();
     let mut new_keys = BTreeSet::new();
-    for difference in services.diff_against(&previous) {
+    for difference in services.diff_against(&previous_services) {
         match difference {
-            (Some(removed), None) => _ = marks.remove(&mark_key(removed)),
-            (None, Some(added)) => _ = new_keys.insert(mark_key(added)),
+            (Some(removed_service), None) => _ = firewall_marks.remove(&mark_key(removed_service)),
+            (None, Some(added_service)) => _ = new_keys.insert(mark_key(added_service)),
             _ => {}
         }
     }
     if !new_keys.is_empty() {
-        // A range of this size always has enough free marks.
-        let mut is_free = vec![true; marks.len() + new_keys.len()];
-        for mark in marks.values() {
+        // A range as large as the existing and new firewall marks together always has enough free marks.
+        let mut is_free = vec![true; firewall_marks.len() + new_keys.len()];
+        for mark in firewall_marks.values() {
             if let Some(is_free) = is_free.get_mut(mark.wrapping_sub(FIRST_MARK) as usize) {
                 *is_free = false;
             }
         }
         let free_marks = (FIRST_MARK..).zip(is_free).filter_map(|(mark, is_free)| is_free.then_some(mark));
-        marks.extend(new_keys.into_iter().zip(free_marks));
+        firewall_marks.extend(new_keys.into_iter().zip(free_marks));
     }
-    marks
+    firewall_marks
 }
 
 /// The host kernel's per-family settings that affect planning.
@@ -223,34 +227,39 @@ impl Kernel {
             filters_bridged: sysctl::read(&format!("net/bridge/{sysctl_name}")).is_ok_and(|value| value.trim() == "1"),
             forwards_for_us: ip_forward::is_enabled_by_skep(paths, family),
         };
-        let release = nix::sys::utsname::uname().map(|names| names.release().to_string_lossy().into_owned());
+        let kernel_release = nix::sys::utsname::uname().map(|uname| uname.release().to_string_lossy().into_owned());
         Self {
             ipv4: family_settings(Family::Ipv4, "bridge-nf-call-iptables"),
-            // Read only if needed: the kernel looks up a sysctl linearly among those of all namespaces.
+            // Read the IPv6 sysctls only if a network uses IPv6, because the kernel looks up a sysctl linearly among those of all
+            // namespaces.
             ipv6: match networks.iter().any(|network| network.ipv6.is_some()) {
                 true => family_settings(Family::Ipv6, "bridge-nf-call-ip6tables"),
                 false => FamilySettings::default(),
             },
             has_ipv6: sysctl::has_ipv6(),
-            delays_reuse: release.as_deref().is_ok_and(ipvs_delays_port_reuse),
+            delays_reuse: kernel_release.as_deref().is_ok_and(ipvs_delays_port_reuse),
             guards_bridges: !paths.no_bridge_rules_marker().exists(),
             times_services: !paths.no_service_timeouts_marker().exists(),
-            foresees_sealing: release.is_ok_and(|release| !is_kernel_older_than(&release, &[4, 20])),
+            foresees_sealing: kernel_release
+                .is_ok_and(|kernel_release| !is_kernel_older_than(&kernel_release, &[4, 20])),
         }
     }
 }
 
 /// Whether IPVS delays port reuse. Fixed in Linux 5.9 ("ipvs: allow connection reuse for unconfirmed conntrack") and
 /// RHEL 8.5.
-fn ipvs_delays_port_reuse(release: &str) -> bool {
-    let fixed_in: &[u32] =
-        if release.starts_with("4.18.0-") && release.contains(".el8") { &[4, 18, 0, 348] } else { &[5, 9] };
-    is_kernel_older_than(release, fixed_in)
+fn ipvs_delays_port_reuse(kernel_release: &str) -> bool {
+    let first_fixed_version: &[u32] = if kernel_release.starts_with("4.18.0-") && kernel_release.contains(".el8") {
+        &[4, 18, 0, 348]
+    } else {
+        &[5, 9]
+    };
+    is_kernel_older_than(kernel_release, first_fixed_version)
 }
 
-fn is_kernel_older_than(release: &str, version: &[u32]) -> bool {
-    let numbers: Vec<u32> = release.split(['.', '-']).map_while(|number| number.parse().ok()).collect();
-    numbers.as_slice() < version
+fn is_kernel_older_than(kernel_release: &str, version: &[u32]) -> bool {
+    let version_numbers: Vec<u32> = kernel_release.split(['.', '-']).map_while(|number| number.parse().ok()).collect();
+    version_numbers.as_slice() < version
 }
 
 /// All stored records of the network state.
@@ -282,7 +291,7 @@ impl State {
         }
     }
 
-    /// A copy without containers.
+    /// A copy of the network state without the containers' records.
     pub(crate) fn without_containers(&self) -> Self {
         Self { networks: self.networks.clone(), sandboxes: BTreeMap::new(), node: self.node.clone(), ..*self }
     }
@@ -314,9 +323,9 @@ impl State {
     /// The namespace of an overlay's bridge. The ingress bridge is in its balancer's namespace: an extra namespace hop
     /// costs a tenth of the speed.
     pub(crate) fn overlay_namespace(&self, id: &NetworkId) -> NetnsId {
-        let is_mesh =
+        let is_ingress =
             self.node.as_deref().and_then(NodeRecord::ingress_network).is_some_and(|ingress| ingress.id == *id);
-        NetnsId::Named(if is_mesh { names::INGRESS_SANDBOX.to_owned() } else { names::overlay_netns_name(id) })
+        NetnsId::Named(if is_ingress { names::INGRESS_SANDBOX.to_owned() } else { names::overlay_netns_name(id) })
     }
 
     /// An overlay's IPv6 subnet, if this host can carry it: IPv6 has a larger minimum MTU than IPv4 (RFC 8200, section
@@ -336,22 +345,24 @@ impl State {
 
     /// Addresses of a local network that are in use, the gateway's among them.
     pub(crate) fn used_addresses(&self, network: &NetworkDefinition) -> BTreeSet<Ipv4Addr> {
-        let attached = self.sandbox_records().flat_map(|record| &record.sandbox.endpoints);
-        let attached =
-            attached.filter(|endpoint| endpoint.network == network.id).map(|endpoint| endpoint.address.addr());
-        let ingress = self.node.as_ref().and_then(|node| node.ingress_gateway_address);
-        let ingress = ingress.filter(|_| network.name == names::GATEWAY_BRIDGE);
-        attached.chain(network.gateway).chain(ingress).collect()
+        let attached_endpoints = self.sandbox_records().flat_map(|record| &record.sandbox.endpoints);
+        let attached_endpoints = attached_endpoints
+            .filter(|endpoint| endpoint.network == network.id)
+            .map(|endpoint| endpoint.address.addr());
+        let ingress_address = self.node.as_ref().and_then(|node| node.ingress_gateway_address);
+        let ingress_address = ingress_address.filter(|_| network.name == names::GATEWAY_BRIDGE);
+        attached_endpoints.chain(network.gateway).chain(ingress_address).collect()
     }
 
     /// IPv6 addresses of a local network that are in use, the gateway's among them.
     pub(crate) fn used_ipv6_addresses(&self, network: &NetworkDefinition) -> BTreeSet<Ipv6Addr> {
-        let attached = self.sandbox_records().flat_map(|record| &record.sandbox.endpoints);
-        let attached =
-            attached.filter(|endpoint| endpoint.network == network.id).filter_map(|endpoint| endpoint.ipv6.as_ref());
-        let mesh = self.mesh_ipv6_address().filter(|_| network.name == names::GATEWAY_BRIDGE);
+        let attached_endpoints = self.sandbox_records().flat_map(|record| &record.sandbox.endpoints);
+        let attached_endpoints = attached_endpoints
+            .filter(|endpoint| endpoint.network == network.id)
+            .filter_map(|endpoint| endpoint.ipv6.as_ref());
+        let mesh_address = self.mesh_ipv6_address().filter(|_| network.name == names::GATEWAY_BRIDGE);
         let gateway = network.ipv6.as_ref().and_then(|pool| pool.gateway);
-        attached.map(|endpoint| endpoint.address.addr()).chain(gateway).chain(mesh).collect()
+        attached_endpoints.map(|endpoint| endpoint.address.addr()).chain(gateway).chain(mesh_address).collect()
     }
 
     /// The host's bridge networks that are in use.
@@ -362,8 +373,9 @@ impl State {
     /// Whether anything is on a local network.
     pub(crate) fn is_network_in_use(&self, network: &NetworkDefinition) -> bool {
         let has_mesh = self.node.as_ref().is_some_and(|node| node.ingress_gateway_address.is_some());
-        let mut attached = self.sandbox_records().flat_map(|record| &record.sandbox.endpoints);
-        has_mesh && network.name == names::GATEWAY_BRIDGE || attached.any(|endpoint| endpoint.network == network.id)
+        let mut attached_endpoints = self.sandbox_records().flat_map(|record| &record.sandbox.endpoints);
+        has_mesh && network.name == names::GATEWAY_BRIDGE
+            || attached_endpoints.any(|endpoint| endpoint.network == network.id)
     }
 }
 

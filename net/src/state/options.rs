@@ -52,7 +52,7 @@ pub(crate) enum GatewayMode {
 }
 
 impl GatewayMode {
-    /// Parses Docker's name for a mode.
+    /// Parses Docker's name for a gateway mode.
     fn parse(value: &str) -> Option<Self> {
         match value {
             "nat" => Some(Self::Nat),
@@ -65,8 +65,8 @@ impl GatewayMode {
 }
 
 impl NetworkDefinition {
-    fn parse_driver_option<T>(&self, name: &str, read: impl FnOnce(&str) -> Option<T>) -> Option<T> {
-        self.options.get(name).and_then(|value| read(value))
+    fn parse_driver_option<T>(&self, name: &str, parse_value: impl FnOnce(&str) -> Option<T>) -> Option<T> {
+        self.options.get(name).and_then(|value| parse_value(value))
     }
 
     pub(crate) fn gateway_mode(&self, family: Family) -> GatewayMode {
@@ -120,7 +120,7 @@ fn invalid_option(spec: &NetworkSpec, reason: String) -> Error {
 /// Why a Docker driver option is invalid, if it is.
 fn option_rejection_reason(spec: &NetworkSpec, option: &str, value: &str) -> Option<&'static str> {
     let (is_valid, reason) = match option {
-        // These options are validated where they are used.
+        // The MTU and bridge name options are validated where they are used.
         MTU | BRIDGE_NAME => return None,
         ICC | MASQUERADE | INHIBIT => (parse_bool(value).is_some(), "is neither true nor false"),
         BINDING | SOURCE_IPV4 => (value.parse::<Ipv4Addr>().is_ok(), "is not an IPv4 address"),

@@ -74,8 +74,8 @@ impl NetworkSpec {
     /// Whether the spec configures the default bridge, which already exists.
     pub(crate) fn is_for_default_bridge(&self) -> bool {
         let has_settings = self.subnet.is_some() || self.ipv6.is_some() || !self.options.is_empty();
-        let is_plain = !self.config_only && self.swarm_id.is_none();
-        PREDEFINED[0] == (self.name.as_str(), self.driver) && has_settings && is_plain
+        let is_ordinary_network = !self.config_only && self.swarm_id.is_none();
+        PREDEFINED[0] == (self.name.as_str(), self.driver) && has_settings && is_ordinary_network
     }
 }
 
@@ -123,13 +123,16 @@ impl NetworkStore {
             return Err(Error::NetworkPredefined { name: spec.name.clone(), verb: "created" });
         }
         let _lock = self.lock()?;
-        let existing = self.load_and_create_predefined()?;
+        let existing_networks = self.load_and_create_predefined()?;
         let definition = match names::canonical_network_name(&spec.name) {
             // Users create the gateway bridge themselves to choose its subnet.
-            names::GATEWAY_BRIDGE => {
-                build_definition(&gateway_bridge_spec(spec), Some(names::GATEWAY_BRIDGE), &existing, &self.pools)?
-            }
-            _ => build_definition(spec, None, &existing, &self.pools)?,
+            names::GATEWAY_BRIDGE => build_definition(
+                &gateway_bridge_spec(spec),
+                Some(names::GATEWAY_BRIDGE),
+                &existing_networks,
+                &self.pools,
+            )?,
+            _ => build_definition(spec, None, &existing_networks, &self.pools)?,
         };
         if definition.name == names::GATEWAY_BRIDGE && definition.ipv6_only {
             let reason = "overlay networks use it for outbound IPv4 traffic: leave out --ipv4=false".to_owned();
@@ -139,19 +142,19 @@ impl NetworkStore {
         Ok(definition)
     }
 
-    /// Replaces the default bridge's settings with those of `spec`, keeping its id. `clear` is called after they are
+    /// Replaces the default bridge's settings with those of `spec`, keeping its id. `clear_old_bridge` is called after they are
     /// validated and before they take effect.
     pub(crate) fn replace_default_bridge(
         &self,
         spec: &NetworkSpec,
-        clear: impl FnOnce(&NetworkDefinition) -> Result<()>,
+        clear_old_bridge: impl FnOnce(&NetworkDefinition) -> Result<()>,
     ) -> Result<NetworkDefinition> {
         let _lock = self.lock()?;
         let mut other_networks = self.load_and_create_predefined()?;
         let old_definition = find_network(other_networks.clone(), &spec.name)?;
         other_networks.retain(|network| network.id != old_definition.id);
         let new_definition = build_definition(spec, Some(names::DEFAULT_BRIDGE), &other_networks, &self.pools)?;
-        clear(&old_definition)?;
+        clear_old_bridge(&old_definition)?;
         let definition = NetworkDefinition { id: old_definition.id, ..new_definition };
         self.write_definition(&definition)?;
         Ok(definition)
@@ -160,8 +163,8 @@ impl NetworkStore {
     /// Returns the overlays' gateway bridge network, creating it if missing and adding IPv6 if the mesh now needs it.
     pub(crate) fn ensure_gateway_bridge(&self, needs_ipv6: bool) -> Result<NetworkDefinition> {
         let _lock = self.lock()?;
-        let existing = self.load_and_create_predefined()?;
-        let stored_bridge = existing.iter().find(|network| network.name == names::GATEWAY_BRIDGE).cloned();
+        let existing_networks = self.load_and_create_predefined()?;
+        let stored_bridge = existing_networks.iter().find(|network| network.name == names::GATEWAY_BRIDGE).cloned();
         if let Some(stored_bridge) =
             stored_bridge.clone().filter(|stored_bridge| stored_bridge.ipv6.is_some() || !needs_ipv6)
         {
@@ -172,13 +175,13 @@ impl NetworkStore {
             None => build_definition(
                 &gateway_bridge_spec(&NetworkSpec::default()),
                 Some(names::GATEWAY_BRIDGE),
-                &existing,
+                &existing_networks,
                 &self.pools,
             )?,
         };
         if needs_ipv6 {
-            let others: Vec<&NetworkDefinition> = existing.iter().collect();
-            definition.ipv6 = Some(resolve_ipv6_pool(&Ipv6Pool::default(), names::GATEWAY_BRIDGE, &others)?);
+            let other_networks: Vec<&NetworkDefinition> = existing_networks.iter().collect();
+            definition.ipv6 = Some(resolve_ipv6_pool(&Ipv6Pool::default(), names::GATEWAY_BRIDGE, &other_networks)?);
         }
         self.write_definition(&definition)?;
         Ok(definition)
@@ -224,14 +227,14 @@ impl NetworkStore {
 
 /// The spec of a user-created gateway bridge: containers of different overlays are isolated on it unless the user
 /// specifies otherwise.
-fn gateway_bridge_spec(requested: &NetworkSpec) -> NetworkSpec {
-    let mut spec = NetworkSpec { name: names::GATEWAY_BRIDGE.to_owned(), ..requested.clone() };
+fn gateway_bridge_spec(requested_spec: &NetworkSpec) -> NetworkSpec {
+    let mut spec = NetworkSpec { name: names::GATEWAY_BRIDGE.to_owned(), ..requested_spec.clone() };
     spec.options.entry(options::ICC.to_owned()).or_insert_with(|| "false".to_owned());
     spec
 }
 
-fn has_all_predefined_networks(all: &[NetworkDefinition]) -> bool {
-    PREDEFINED.iter().all(|(name, _)| all.iter().any(|network| network.name == *name))
+fn has_all_predefined_networks(networks: &[NetworkDefinition]) -> bool {
+    PREDEFINED.iter().all(|(name, _)| networks.iter().any(|network| network.name == *name))
 }
 
 fn sort_networks(mut networks: Vec<NetworkDefinition>) -> Vec<NetworkDefinition> {
@@ -240,19 +243,20 @@ fn sort_networks(mut networks: Vec<NetworkDefinition>) -> Vec<NetworkDefinition>
 }
 
 /// A full id wins over a name: a network can be named like the id of another.
-fn find_by_id_or_name<'a>(all: &'a [NetworkDefinition], name: &str) -> Option<&'a NetworkDefinition> {
-    all.iter()
+fn find_by_id_or_name<'a>(networks: &'a [NetworkDefinition], name: &str) -> Option<&'a NetworkDefinition> {
+    networks
+        .iter()
         .find(|network| network.id.as_str() == name)
-        .or_else(|| all.iter().find(|network| network.matches_name_or_id(name)))
+        .or_else(|| networks.iter().find(|network| network.matches_name_or_id(name)))
 }
 
 fn find_network(networks: Vec<NetworkDefinition>, name: &str) -> Result<NetworkDefinition> {
-    if let Some(matched) = find_by_id_or_name(&networks, name) {
-        return Ok(matched.clone());
+    if let Some(matched_network) = find_by_id_or_name(&networks, name) {
+        return Ok(matched_network.clone());
     }
-    let mut matching = networks.into_iter().filter(|network| network.id.as_str().starts_with(name));
-    match (matching.next(), matching.count()) {
-        (Some(matched), 0) if !name.is_empty() => Ok(matched),
+    let mut prefix_matches = networks.into_iter().filter(|network| network.id.as_str().starts_with(name));
+    match (prefix_matches.next(), prefix_matches.count()) {
+        (Some(matched_network), 0) if !name.is_empty() => Ok(matched_network),
         (Some(_), other_count) if !name.is_empty() => {
             Err(Error::NetworkAmbiguous { prefix: name.to_owned(), count: other_count + 1 })
         }
@@ -276,35 +280,38 @@ fn resolve_parent_link(spec: &NetworkSpec) -> Result<Option<Parent>> {
 fn build_definition(
     spec: &NetworkSpec,
     bridge: Option<&str>,
-    existing: &[NetworkDefinition],
+    existing_networks: &[NetworkDefinition],
     pools: &[Pool],
 ) -> Result<NetworkDefinition> {
     // Docker allows spaces inside a name.
     if spec.name.ends_with(' ') || !ids::is_valid_name(&spec.name.replace(' ', "_")) {
         return Err(Error::InvalidName { kind: "network name", value: spec.name.clone() });
     }
-    if existing.iter().any(|network| network.name == spec.name) {
+    if existing_networks.iter().any(|network| network.name == spec.name) {
         return Err(Error::NetworkNameTaken { name: spec.name.clone() });
     }
     if spec.config_only {
         return config_only_definition(spec);
     }
-    let spec = &apply_config_from(spec, existing)?;
-    let existing: Vec<&NetworkDefinition> = existing.iter().filter(|network| !network.config_only).collect();
+    let spec = &apply_config_from(spec, existing_networks)?;
+    let existing_networks: Vec<&NetworkDefinition> =
+        existing_networks.iter().filter(|network| !network.config_only).collect();
     options::validate_options(spec)?;
     let parent = resolve_parent_link(spec)?;
     let (vlan, parent_mtu) = match &parent {
-        Some(parent) => parent_vlan_and_mtu(&parent.link, &spec.name, &existing)?,
+        Some(parent) => parent_vlan_and_mtu(&parent.link, &spec.name, &existing_networks)?,
         None => (None, None),
     };
     let id = spec.swarm_id.clone().map_or_else(|| NetworkId::new(random_id()), Ok)?;
     let bridge = match (bridge, spec.options.get(options::BRIDGE_NAME)) {
         _ if parent.is_some() => None,
-        (Some(fixed), _) => Some(fixed.to_owned()),
+        (Some(fixed_name), _) => Some(fixed_name.to_owned()),
         (None, Some(name)) => Some(options::validate_bridge_name(name, &spec.name)?),
         (None, None) => Some(names::bridge_link_name(&id)),
     };
-    let ipv4 = (!spec.ipv6_only).then(|| resolve_ipv4_subnet(spec, bridge.as_deref(), &existing, pools)).transpose()?;
+    let ipv4 = (!spec.ipv6_only)
+        .then(|| resolve_ipv4_subnet(spec, bridge.as_deref(), &existing_networks, pools))
+        .transpose()?;
     Ok(NetworkDefinition {
         version: 1,
         id,
@@ -315,7 +322,7 @@ fn build_definition(
         gateway: ipv4.map(|(_, gateway)| gateway),
         ip_range: spec.ip_range,
         reserved: spec.reserved.clone(),
-        ipv6: spec.ipv6.as_ref().map(|pool| resolve_ipv6_pool(pool, &spec.name, &existing)).transpose()?,
+        ipv6: spec.ipv6.as_ref().map(|pool| resolve_ipv6_pool(pool, &spec.name, &existing_networks)).transpose()?,
         ipv6_only: spec.ipv6_only,
         bridge,
         parent,
@@ -337,7 +344,7 @@ fn build_definition(
 fn resolve_ipv4_subnet(
     spec: &NetworkSpec,
     bridge: Option<&str>,
-    existing: &[&NetworkDefinition],
+    existing_networks: &[&NetworkDefinition],
     pools: &[Pool],
 ) -> Result<(Ipv4Net, Ipv4Addr)> {
     let invalid_subnet_error = |reason: String| Error::InvalidSubnet { network: spec.name.clone(), reason };
@@ -350,18 +357,19 @@ fn resolve_ipv4_subnet(
                     size.prefix_len()
                 )));
             }
-            find_free_subnet(existing, bridge, &pools)?
+            find_free_subnet(existing_networks, bridge, &pools)?
         }
         Some(subnet) => subnet.trunc(),
-        None => find_free_subnet(existing, bridge, pools)?,
+        None => find_free_subnet(existing_networks, bridge, pools)?,
     };
     if subnet.network().is_loopback() || subnet.network().is_multicast() {
         return Err(invalid_subnet_error(format!("{subnet} is for loopback or multicast: choose another subnet")));
     }
-    let overlapping =
-        existing.iter().find(|network| network.subnet.is_some_and(|other| ipam::subnets_overlap(&subnet, &other)));
-    if let Some(NetworkDefinition { name, subnet: Some(other), .. }) = overlapping {
-        return Err(Error::SubnetOverlaps { subnet: subnet.into(), other: format!("network {name} ({other})") });
+    let overlapping_network = existing_networks
+        .iter()
+        .find(|network| network.subnet.is_some_and(|other_subnet| ipam::subnets_overlap(&subnet, &other_subnet)));
+    if let Some(NetworkDefinition { name, subnet: Some(other_subnet), .. }) = overlapping_network {
+        return Err(Error::SubnetOverlaps { subnet: subnet.into(), other: format!("network {name} ({other_subnet})") });
     }
     if let Some(bridge) = bridge.filter(|_| spec.subnet.is_some() && !spec.moves_here) {
         check_route_conflicts(&subnet, bridge)?;
@@ -389,22 +397,27 @@ fn resolve_ipv4_subnet(
 }
 
 /// Chooses a network's IPv6 pool, or checks the requested one against the other networks.
-fn resolve_ipv6_pool(requested: &Ipv6Pool, network: &str, existing: &[&NetworkDefinition]) -> Result<Ipv6Pool> {
+fn resolve_ipv6_pool(
+    requested_pool: &Ipv6Pool,
+    network: &str,
+    existing_networks: &[&NetworkDefinition],
+) -> Result<Ipv6Pool> {
     let invalid_subnet_error = |reason: String| Error::InvalidSubnet { network: network.to_owned(), reason };
     if !sysctl::has_ipv6() {
         return Err(invalid_subnet_error("IPv6 is disabled in this host's kernel".to_owned()));
     }
     let subnet_of = |network: &NetworkDefinition| network.ipv6.as_ref().and_then(|pool| pool.subnet);
-    let used_subnets: Vec<Ipv6Net> = existing.iter().filter_map(|network| subnet_of(network)).collect();
+    let used_subnets: Vec<Ipv6Net> = existing_networks.iter().filter_map(|network| subnet_of(network)).collect();
     // Derive the default IPv6 subnet from a predefined network's ID, which is random and is generated with the first network.
-    let site = existing.iter().find(|network| network.is_predefined()).map_or("", |network| network.id.as_str());
-    let pool = requested.with_defaults(site, &used_subnets).map_err(invalid_subnet_error)?;
+    let site_id =
+        existing_networks.iter().find(|network| network.is_predefined()).map_or("", |network| network.id.as_str());
+    let pool = requested_pool.with_defaults(site_id, &used_subnets).map_err(invalid_subnet_error)?;
     let subnet = pool.subnet.unwrap_or_default();
-    let other = existing.iter().find_map(|network| {
-        let other = subnet_of(network).filter(|other| ipv6::subnets_overlap(&subnet, other))?;
-        Some(format!("network {} ({other})", network.name))
+    let overlap = existing_networks.iter().find_map(|network| {
+        let overlap = subnet_of(network).filter(|overlap| ipv6::subnets_overlap(&subnet, overlap))?;
+        Some(format!("network {} ({overlap})", network.name))
     });
-    other.map_or(Ok(pool), |other| Err(Error::SubnetOverlaps { subnet: subnet.into(), other }))
+    overlap.map_or(Ok(pool), |overlap| Err(Error::SubnetOverlaps { subnet: subnet.into(), other: overlap }))
 }
 
 /// The definition of a config-only network, with its settings as given.
@@ -428,23 +441,23 @@ fn config_only_definition(spec: &NetworkSpec) -> Result<NetworkDefinition> {
     })
 }
 
-/// A spec with the settings that it takes from another network.
-fn apply_config_from(spec: &NetworkSpec, existing: &[NetworkDefinition]) -> Result<NetworkSpec> {
-    let Some(source) = &spec.config_from else { return Ok(spec.clone()) };
+/// Returns the network spec with the settings of the config-only network named in `config_from` filled in.
+fn apply_config_from(spec: &NetworkSpec, existing_networks: &[NetworkDefinition]) -> Result<NetworkSpec> {
+    let Some(config_network_name) = &spec.config_from else { return Ok(spec.clone()) };
     let invalid_option_error = |reason: String| Err(Error::InvalidOption { network: spec.name.clone(), reason });
     if spec.subnet.is_some() || spec.ipv6.is_some() || !spec.options.is_empty() || spec.internal {
         return invalid_option_error(format!(
-            "it takes its settings from {source}: leave out its own subnet and options"
+            "it takes its settings from {config_network_name}: leave out its own subnet and options"
         ));
     }
-    let Some(config_network) = find_by_id_or_name(existing, source) else {
+    let Some(config_network) = find_by_id_or_name(existing_networks, config_network_name) else {
         return invalid_option_error(format!(
-            "there is no network {source} here to take the settings from: create one with --config-only"
+            "there is no network {config_network_name} here to take the settings from: create one with --config-only"
         ));
     };
     if !config_network.config_only {
         return invalid_option_error(format!(
-            "network {source} is not a configuration network: --config-from needs one created with \
+            "network {config_network_name} is not a configuration network: --config-from needs one created with \
                          --config-only"
         ));
     }
@@ -467,10 +480,11 @@ fn apply_config_from(spec: &NetworkSpec, existing: &[NetworkDefinition]) -> Resu
 fn parent_vlan_and_mtu(
     parent: &str,
     network: &str,
-    existing: &[&NetworkDefinition],
+    existing_networks: &[&NetworkDefinition],
 ) -> Result<(Option<Vlan>, Option<u32>)> {
-    let is_parent = |network: &&&NetworkDefinition| network.parent.as_ref().is_some_and(|other| other.link == parent);
-    let existing_vlan = existing.iter().find(is_parent).and_then(|network| network.vlan.clone());
+    let uses_same_parent =
+        |network: &&&NetworkDefinition| network.parent.as_ref().is_some_and(|other_parent| other_parent.link == parent);
+    let existing_vlan = existing_networks.iter().find(uses_same_parent).and_then(|network| network.vlan.clone());
     if let Some(link) = crate::kernel::host_links::find_host_link(parent)? {
         return Ok((existing_vlan, Some(link.mtu)));
     }
@@ -483,10 +497,10 @@ fn parent_vlan_and_mtu(
     Err(Error::InvalidOption { network: network.to_owned(), reason })
 }
 
-fn find_free_subnet(existing: &[&NetworkDefinition], bridge: Option<&str>, pools: &[Pool]) -> Result<Ipv4Net> {
+fn find_free_subnet(existing_networks: &[&NetworkDefinition], bridge: Option<&str>, pools: &[Pool]) -> Result<Ipv4Net> {
     let routes = other_host_routes(bridge)?;
     let find_in_pool = |pool: &Pool, avoid_all_routes: bool| {
-        let existing_subnets = existing.iter().filter_map(|network| network.subnet);
+        let existing_subnets = existing_networks.iter().filter_map(|network| network.subnet);
         let avoided_routes =
             routes.iter().filter(|it| avoid_all_routes || it.is_near || !pool.has_smaller_blocks_than(&it.destination));
         pool.first_free_subnet(
@@ -517,8 +531,8 @@ fn check_route_conflicts(subnet: &Ipv4Net, bridge: &str) -> Result<()> {
     match other_host_routes(Some(bridge))?.into_iter().find(is_shadowed) {
         None => Ok(()),
         Some(HostRoute { destination, device, .. }) => {
-            let other = format!("{destination}, which this machine has at {device}");
-            Err(Error::SubnetOverlaps { subnet: (*subnet).into(), other })
+            let conflict_description = format!("{destination}, which this machine has at {device}");
+            Err(Error::SubnetOverlaps { subnet: (*subnet).into(), other: conflict_description })
         }
     }
 }

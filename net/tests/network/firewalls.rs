@@ -186,7 +186,7 @@ fn deleted_rules_links_and_addresses_are_restored_by_next_command() {
 }
 
 #[test]
-fn repair_leaves_link_changes_made_inside_container() {
+fn network_repair_does_not_revert_interface_changes_made_inside_a_container() {
     on_a_host(|| {
         let host = Machine::new();
         let web = common::connect_web(&host, "bridge", None);

@@ -208,8 +208,8 @@ impl Server {
 
     /// When [`Server::process_ready_events`] has to be called even if nothing is readable.
     pub fn next_deadline(&self) -> Option<Instant> {
-        let forwards = self.forwards.values().map(|f| f.deadline);
-        forwards.chain(self.clients.values().map(|c| c.deadline)).min()
+        let forward_deadlines = self.forwards.values().map(|f| f.deadline);
+        forward_deadlines.chain(self.clients.values().map(|c| c.deadline)).min()
     }
 
     /// Handles ready sockets and expired timeouts. Never blocks.
@@ -232,7 +232,9 @@ impl Server {
         let mut buffer = [0; 4096];
         for _ in 0..BURST {
             match self.udp.recv_from(&mut buffer) {
-                Ok((length, from)) => self.handle_client_query(&buffer[..length], Origin::Udp(from), now),
+                Ok((length, client_address)) => {
+                    self.handle_client_query(&buffer[..length], Origin::Udp(client_address), now)
+                }
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(_) => break,
             }
@@ -241,20 +243,22 @@ impl Server {
 
     fn handle_client_query(&mut self, raw_query: &[u8], origin: Origin, now: Instant) {
         // Containers that start together must not all begin with the same address of a service.
-        let rotation = self
+        let rotation_offset = self
             .round_robin
             .next_rotation(raw_query, origin.transport(), || usize::try_from(random_u64() >> 33).unwrap_or_default());
-        match answer::handle_query(raw_query, &self.zones, rotation, origin.transport()) {
+        match answer::handle_query(raw_query, &self.zones, rotation_offset, origin.transport()) {
             Outcome::Reply(bytes) => self.send_reply(origin, &bytes),
             Outcome::Drop => {}
-            Outcome::Forward(message, fallback) => self.forward_query(raw_query, message, fallback, origin, now),
+            Outcome::Forward(message, fallback_response) => {
+                self.forward_query(raw_query, message, fallback_response, origin, now)
+            }
         }
     }
 
     fn send_reply(&mut self, origin: Origin, bytes: &[u8]) {
         match origin {
             // A client that misses the response retries.
-            Origin::Udp(to) => drop(self.udp.send_to(bytes, to)),
+            Origin::Udp(client_address) => drop(self.udp.send_to(bytes, client_address)),
             Origin::Tcp(token) => match self.clients.get_mut(&token) {
                 // Reading from a backlogged client stops, but responses to earlier queries can still arrive.
                 Some(client) if client.stream.is_backlogged() => drop(self.clients.remove(&token)),
@@ -268,7 +272,7 @@ impl Server {
         &mut self,
         raw_query: &[u8],
         message: Message,
-        fallback: Option<Vec<u8>>,
+        fallback_response: Option<Vec<u8>>,
         origin: Origin,
         now: Instant,
     ) {
@@ -277,19 +281,27 @@ impl Server {
             // With forwarding disabled, unknown names do not exist. Otherwise the host may just have no name server
             // yet.
             let code = if self.upstream == Upstream::None { ResponseCode::NXDomain } else { ResponseCode::ServFail };
-            let answer = fallback.unwrap_or_else(|| answer::error_response(&message, code, origin.transport()));
+            let answer =
+                fallback_response.unwrap_or_else(|| answer::error_response(&message, code, origin.transport()));
             return self.send_reply(origin, &answer);
         }
         let mut servers: Vec<_> = std::iter::repeat_n(servers, ROUNDS).flatten().collect();
         servers.reverse();
         self.try_next_upstream(
-            PendingQuery { origin, raw_query: raw_query.to_vec(), message, servers, upstream_error: None, fallback },
+            PendingQuery {
+                origin,
+                raw_query: raw_query.to_vec(),
+                message,
+                servers,
+                upstream_error: None,
+                fallback: fallback_response,
+            },
             now,
         );
     }
 
-    fn try_next_upstream(&mut self, pending: PendingQuery, now: Instant) {
-        let PendingQuery { origin, raw_query, message, mut servers, upstream_error, fallback } = pending;
+    fn try_next_upstream(&mut self, pending_query: PendingQuery, now: Instant) {
+        let PendingQuery { origin, raw_query, message, mut servers, upstream_error, fallback } = pending_query;
         if self.forwards.len() < FORWARDS_MAX {
             while let Some(server) = servers.pop() {
                 let id = random_u64() as u16;
@@ -301,16 +313,16 @@ impl Server {
                 };
                 let Ok(socket) = send_result else { continue };
                 let token = self.allocate_epoll_token();
-                let interest = match &socket {
+                let epoll_flags = match &socket {
                     UpstreamSocket::Udp(_) => EpollFlags::EPOLLIN,
                     UpstreamSocket::Tcp(_) => EpollFlags::EPOLLIN | EpollFlags::EPOLLOUT,
                 };
-                if add_to_epoll(&self.epoll, &socket, token, interest).is_err() {
+                if add_to_epoll(&self.epoll, &socket, token, epoll_flags).is_err() {
                     continue;
                 }
                 let deadline = now + TRY_TIMEOUT;
-                let pending = PendingQuery { origin, raw_query, message, servers, upstream_error, fallback };
-                self.forwards.insert(token, Forward { inquiry: pending, id, server, socket, deadline });
+                let pending_query = PendingQuery { origin, raw_query, message, servers, upstream_error, fallback };
+                self.forwards.insert(token, Forward { inquiry: pending_query, id, server, socket, deadline });
                 return;
             }
         }
@@ -319,24 +331,24 @@ impl Server {
     }
 
     fn handle_upstream_response(&mut self, token: u64, now: Instant) {
-        let Some(forward) = self.forwards.get_mut(&token) else { return };
-        match forward.receive_upstream_response(&self.epoll, token) {
+        let Some(forwarded_query) = self.forwards.get_mut(&token) else { return };
+        match forwarded_query.receive_upstream_response(&self.epoll, token) {
             Ok(None) => {}
             Ok(Some(mut bytes)) => {
-                self.silence.record_response(forward.server, &forward.inquiry.raw_query);
-                bytes[..2].copy_from_slice(&forward.inquiry.message.metadata.id.to_be_bytes());
+                self.silence.record_response(forwarded_query.server, &forwarded_query.inquiry.raw_query);
+                bytes[..2].copy_from_slice(&forwarded_query.inquiry.message.metadata.id.to_be_bytes());
                 if answer::is_server_failure(&bytes) {
-                    let server = forward.server;
-                    forward.inquiry.servers.retain(|other| *other != server);
-                    forward.inquiry.upstream_error = Some(bytes);
+                    let server = forwarded_query.server;
+                    forwarded_query.inquiry.servers.retain(|other| *other != server);
+                    forwarded_query.inquiry.upstream_error = Some(bytes);
                     return self.retry_with_next_upstream(token, now);
                 }
                 if answer::is_nxdomain(&bytes)
-                    && let Some(fallback) = forward.inquiry.fallback.take()
+                    && let Some(fallback_response) = forwarded_query.inquiry.fallback.take()
                 {
-                    bytes = fallback;
+                    bytes = fallback_response;
                 }
-                let origin = forward.inquiry.origin;
+                let origin = forwarded_query.inquiry.origin;
                 self.forwards.remove(&token);
                 self.send_reply(origin, &bytes);
                 self.resume_tcp_client(origin, now);
@@ -346,9 +358,9 @@ impl Server {
     }
 
     fn retry_with_next_upstream(&mut self, token: u64, now: Instant) {
-        if let Some(forward) = self.forwards.remove(&token) {
-            let origin = forward.inquiry.origin;
-            self.try_next_upstream(forward.inquiry, now);
+        if let Some(forwarded_query) = self.forwards.remove(&token) {
+            let origin = forwarded_query.inquiry.origin;
+            self.try_next_upstream(forwarded_query.inquiry, now);
             self.resume_tcp_client(origin, now);
         }
     }
@@ -372,10 +384,10 @@ impl Server {
         }
     }
 
-    fn handle_tcp_client_event(&mut self, token: u64, ready: EpollFlags, now: Instant) {
+    fn handle_tcp_client_event(&mut self, token: u64, ready_flags: EpollFlags, now: Instant) {
         let Some(client) = self.clients.get_mut(&token) else { return };
-        let is_broken = ready.intersects(EpollFlags::EPOLLERR | EpollFlags::EPOLLHUP);
-        if is_broken || (ready.contains(EpollFlags::EPOLLIN) && client.stream.read_into_buffer().is_err()) {
+        let is_broken = ready_flags.intersects(EpollFlags::EPOLLERR | EpollFlags::EPOLLHUP);
+        if is_broken || (ready_flags.contains(EpollFlags::EPOLLIN) && client.stream.read_into_buffer().is_err()) {
             self.clients.remove(&token);
             return;
         }
@@ -414,8 +426,10 @@ impl Server {
     fn expire_clients_and_forwards(&mut self, now: Instant) {
         self.clients.retain(|_, client| client.deadline > now);
         let mut timed_out = Vec::new();
-        for (token, forward) in self.forwards.iter().filter(|(_, forward)| forward.deadline <= now) {
-            self.silence.record_timeout(forward.server, &forward.inquiry.raw_query, now);
+        for (token, forwarded_query) in
+            self.forwards.iter().filter(|(_, forwarded_query)| forwarded_query.deadline <= now)
+        {
+            self.silence.record_timeout(forwarded_query.server, &forwarded_query.inquiry.raw_query, now);
             timed_out.push(*token);
         }
         for token in timed_out {
@@ -461,12 +475,12 @@ impl Forward {
     /// Whether the message is a response with the query's ID and question. The rest is left to the client to parse.
     fn is_matching_response(&self, bytes: &[u8]) -> bool {
         const RESPONSE_BIT: u8 = 0x80;
-        let [high, low, flags, _, count_high, count_low, ..] = bytes else { return false };
+        let [id_high, id_low, flags, _, count_high, count_low, ..] = bytes else { return false };
         let matches_query = || match (answer::raw_question(bytes), answer::raw_question(&self.inquiry.raw_query)) {
-            (Some(received), Some(sent)) => received.eq_ignore_ascii_case(sent),
+            (Some(received_question), Some(sent_question)) => received_question.eq_ignore_ascii_case(sent_question),
             _ => false,
         };
-        [*high, *low] == self.id.to_be_bytes()
+        [*id_high, *id_low] == self.id.to_be_bytes()
             && flags & RESPONSE_BIT != 0
             && ([*count_high, *count_low] == [0, 0] || matches_query())
     }
@@ -483,11 +497,11 @@ fn send_upstream_query(
     bytes.get_mut(..2).ok_or(io::ErrorKind::InvalidInput)?.copy_from_slice(&id.to_be_bytes());
     match transport {
         Transport::Udp => {
-            let unspecified = match server {
+            let wildcard_address = match server {
                 SocketAddr::V4(_) => IpAddr::from(Ipv4Addr::UNSPECIFIED),
                 SocketAddr::V6(_) => IpAddr::from(Ipv6Addr::UNSPECIFIED),
             };
-            let socket = UdpSocket::bind(SocketAddr::new(unspecified, 0))?;
+            let socket = UdpSocket::bind(SocketAddr::new(wildcard_address, 0))?;
             socket.set_nonblocking(true)?;
             socket.connect(server)?;
             socket.send(&bytes)?;

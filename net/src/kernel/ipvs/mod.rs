@@ -75,24 +75,26 @@ pub(crate) fn list_virtual_services(
     socket: &NetlinkSocket,
     family: u16,
 ) -> io::Result<(Services, BTreeMap<u32, Balance>)> {
-    let (mut services, mut balances) = (Services::new(), BTreeMap::new());
+    let (mut services, mut balancing_by_mark) = (Services::new(), BTreeMap::new());
     for payload in socket.dump_all(new_ipvs_message(family, IPVS_CMD_GET_SERVICE))? {
         let service =
             Attributes::after_header(&payload, HEADER).get(IPVS_CMD_ATTR_SERVICE).map(|service| service.nested());
         let service_attribute = |attribute| service.and_then(|service| service.get(attribute));
-        let Some(mark) = service_attribute(IPVS_SVC_ATTR_FWMARK).and_then(|mark| mark.u32_attribute()) else {
+        let Some(fwmark) = service_attribute(IPVS_SVC_ATTR_FWMARK).and_then(|fwmark| fwmark.u32_attribute()) else {
             continue;
         };
         let scheduler =
             service_attribute(IPVS_SVC_ATTR_SCHED_NAME).map(|name| name.string_attribute()).unwrap_or_default();
-        let balance = BALANCES.into_iter().find(|balance| scheduler_names(*balance).contains(&scheduler.as_str()));
-        balances.extend(balance.map(|balance| (mark, balance)));
+        let balancing_method = BALANCES
+            .into_iter()
+            .find(|balancing_method| scheduler_names(*balancing_method).contains(&scheduler.as_str()));
+        balancing_by_mark.extend(balancing_method.map(|balancing_method| (fwmark, balancing_method)));
         let mut request = new_ipvs_message(family, IPVS_CMD_GET_DEST);
-        put_service_attributes(&mut request, mark, None);
+        put_service_attributes(&mut request, fwmark, None);
         let backends = socket.dump_all(request)?;
-        services.insert(mark, backends.iter().filter_map(|payload| parse_backend(payload)).collect());
+        services.insert(fwmark, backends.iter().filter_map(|payload| parse_backend(payload)).collect());
     }
-    Ok((services, balances))
+    Ok((services, balancing_by_mark))
 }
 
 fn parse_backend(payload: &[u8]) -> Option<(Ipv4Addr, u32)> {
@@ -101,10 +103,10 @@ fn parse_backend(payload: &[u8]) -> Option<(Ipv4Addr, u32)> {
 }
 
 /// Creates a round-robin virtual service without backends. Succeeds if it already exists.
-pub(crate) fn add_service(socket: &NetlinkSocket, family: u16, mark: u32) -> io::Result<()> {
+pub(crate) fn add_service(socket: &NetlinkSocket, family: u16, fwmark: u32) -> io::Result<()> {
     let [scheduler, ..] = scheduler_names(Balance::RoundRobin);
     ignore_errno(
-        socket.request_with_ack(service_message(family, IPVS_CMD_NEW_SERVICE, mark, scheduler)),
+        socket.request_with_ack(service_message(family, IPVS_CMD_NEW_SERVICE, fwmark, scheduler)),
         nix::libc::EEXIST,
     )
 }
@@ -121,11 +123,16 @@ fn scheduler_names(balance: Balance) -> [&'static str; 2] {
 }
 
 /// Changes a virtual service's balancing method.
-pub(crate) fn set_balancing_method(socket: &NetlinkSocket, family: u16, mark: u32, balance: Balance) -> io::Result<()> {
-    let [preferred, fallback] = scheduler_names(balance);
-    match socket.request_with_ack(service_message(family, IPVS_CMD_SET_SERVICE, mark, preferred)) {
+pub(crate) fn set_balancing_method(
+    socket: &NetlinkSocket,
+    family: u16,
+    fwmark: u32,
+    balance: Balance,
+) -> io::Result<()> {
+    let [preferred_scheduler, fallback_scheduler] = scheduler_names(balance);
+    match socket.request_with_ack(service_message(family, IPVS_CMD_SET_SERVICE, fwmark, preferred_scheduler)) {
         Err(failure) if errno(&failure) == Some(nix::libc::ENOENT) => {
-            socket.request_with_ack(service_message(family, IPVS_CMD_SET_SERVICE, mark, fallback))
+            socket.request_with_ack(service_message(family, IPVS_CMD_SET_SERVICE, fwmark, fallback_scheduler))
         }
         result => result,
     }
@@ -139,9 +146,9 @@ pub(crate) fn extend_tcp_idle_timeout(socket: &NetlinkSocket, family: u16) -> io
 }
 
 /// Removes a virtual service with its backends. Succeeds if it does not exist.
-pub(crate) fn remove_service(socket: &NetlinkSocket, family: u16, mark: u32) -> io::Result<()> {
+pub(crate) fn remove_service(socket: &NetlinkSocket, family: u16, fwmark: u32) -> io::Result<()> {
     let mut request = new_ipvs_message(family, IPVS_CMD_DEL_SERVICE);
-    put_service_attributes(&mut request, mark, None);
+    put_service_attributes(&mut request, fwmark, None);
     ignore_errno(socket.request_with_ack(request), nix::libc::ESRCH)
 }
 
@@ -150,27 +157,27 @@ pub(crate) fn remove_service(socket: &NetlinkSocket, family: u16, mark: u32) -> 
 pub(crate) fn set_backend_weight(
     socket: &NetlinkSocket,
     family: u16,
-    mark: u32,
+    fwmark: u32,
     backend: Ipv4Addr,
     weight: u32,
 ) -> io::Result<()> {
-    match socket.request_with_ack(backend_message(family, IPVS_CMD_NEW_DEST, mark, backend, Some(weight))) {
+    match socket.request_with_ack(backend_message(family, IPVS_CMD_NEW_DEST, fwmark, backend, Some(weight))) {
         Err(failure) if errno(&failure) == Some(nix::libc::EEXIST) => {
-            socket.request_with_ack(backend_message(family, IPVS_CMD_SET_DEST, mark, backend, Some(weight)))
+            socket.request_with_ack(backend_message(family, IPVS_CMD_SET_DEST, fwmark, backend, Some(weight)))
         }
         result => result,
     }
 }
 
 /// Removes a backend. Succeeds if it does not exist.
-pub(crate) fn remove_backend(socket: &NetlinkSocket, family: u16, mark: u32, backend: Ipv4Addr) -> io::Result<()> {
-    let request = backend_message(family, IPVS_CMD_DEL_DEST, mark, backend, None);
+pub(crate) fn remove_backend(socket: &NetlinkSocket, family: u16, fwmark: u32, backend: Ipv4Addr) -> io::Result<()> {
+    let request = backend_message(family, IPVS_CMD_DEL_DEST, fwmark, backend, None);
     ignore_errno(socket.request_with_ack(request), nix::libc::ENOENT)
 }
 
-fn ignore_errno(result: io::Result<()>, tolerated: i32) -> io::Result<()> {
+fn ignore_errno(result: io::Result<()>, ignored_errno: i32) -> io::Result<()> {
     match result {
-        Err(failure) if errno(&failure) == Some(tolerated) => Ok(()),
+        Err(failure) if errno(&failure) == Some(ignored_errno) => Ok(()),
         result => result,
     }
 }
@@ -179,17 +186,17 @@ fn new_ipvs_message(family: u16, command: u8) -> Message {
     Message::new(family, 0, &[command, IPVS_VERSION, 0, 0])
 }
 
-fn service_message(family: u16, number: u8, mark: u32, scheduler: &str) -> Message {
-    let mut request = new_ipvs_message(family, number);
-    put_service_attributes(&mut request, mark, Some(scheduler));
+fn service_message(family: u16, command: u8, fwmark: u32, scheduler: &str) -> Message {
+    let mut request = new_ipvs_message(family, command);
+    put_service_attributes(&mut request, fwmark, Some(scheduler));
     request
 }
 
 /// With a scheduler, writes the full service definition; otherwise only its identifier.
-fn put_service_attributes(request: &mut Message, mark: u32, scheduler: Option<&str>) {
+fn put_service_attributes(request: &mut Message, fwmark: u32, scheduler: Option<&str>) {
     request.put_nested(IPVS_CMD_ATTR_SERVICE, |service| {
         service.u16_attribute(IPVS_SVC_ATTR_AF, nix::libc::AF_INET as u16);
-        service.u32_attribute(IPVS_SVC_ATTR_FWMARK, mark);
+        service.u32_attribute(IPVS_SVC_ATTR_FWMARK, fwmark);
         if let Some(scheduler) = scheduler {
             service.string_attribute(IPVS_SVC_ATTR_SCHED_NAME, scheduler);
             // `struct ip_vs_flags`: no flags set, with a mask that covers all flags.
@@ -200,9 +207,9 @@ fn put_service_attributes(request: &mut Message, mark: u32, scheduler: Option<&s
     });
 }
 
-fn backend_message(family: u16, number: u8, mark: u32, backend: Ipv4Addr, weight: Option<u32>) -> Message {
-    let mut request = new_ipvs_message(family, number);
-    put_service_attributes(&mut request, mark, None);
+fn backend_message(family: u16, command: u8, fwmark: u32, backend: Ipv4Addr, weight: Option<u32>) -> Message {
+    let mut request = new_ipvs_message(family, command);
+    put_service_attributes(&mut request, fwmark, None);
     request.put_nested(IPVS_CMD_ATTR_DEST, |dest| {
         // union nf_inet_addr: 16 octets, IPv4 in the first four.
         let mut address = [0_u8; 16];

@@ -47,14 +47,17 @@ pub(crate) struct ChangedNamespaces {
 impl NetlinkMonitor {
     /// Listens in the namespace of the calling thread.
     pub(crate) fn open() -> io::Result<Self> {
-        let listen = |protocol, groups: &[u32]| {
+        let subscribe_to_groups = |protocol, groups: &[u32]| {
             let socket = open_bound_socket(protocol, groups.iter().map(|group| 1 << (group - 1)).sum())?;
             sys::listen_all_namespaces(&socket)?;
             // With a smaller buffer more notifications are lost, but the loss is detected.
             let _ = socket::setsockopt(&socket, sockopt::RcvBufForce, &RECEIVE_BUFFER_BYTES);
             Ok::<_, io::Error>(socket)
         };
-        Ok(Self { routing: listen(Protocol::Route, &ROUTING)?, rules: listen(Protocol::Netfilter, &RULES)? })
+        Ok(Self {
+            routing: subscribe_to_groups(Protocol::Route, &ROUTING)?,
+            rules: subscribe_to_groups(Protocol::Netfilter, &RULES)?,
+        })
     }
 
     /// The changes since the last call.
@@ -76,12 +79,12 @@ fn drain_nsids(socket: &OwnedFd) -> io::Result<BTreeSet<Option<i32>>> {
         }
         _ => None,
     };
-    let (mut nsids, mut control, mut head) = (BTreeSet::new(), nix::cmsg_space!(i32), [0; 1]);
+    let (mut nsids, mut control, mut first_byte) = (BTreeSet::new(), nix::cmsg_space!(i32), [0; 1]);
     for _ in 0..MESSAGES_MAX {
-        let mut iov = [IoSliceMut::new(&mut head)];
+        let mut iov = [IoSliceMut::new(&mut first_byte)];
         match socket::recvmsg::<()>(socket.as_raw_fd(), &mut iov, Some(&mut control), MsgFlags::MSG_DONTWAIT) {
             Err(Errno::EAGAIN) => return Ok(nsids),
-            received => nsids.insert(received?.cmsgs()?.find_map(parse_nsid)),
+            recv_result => nsids.insert(recv_result?.cmsgs()?.find_map(parse_nsid)),
         };
     }
     Err(Errno::ENOBUFS.into())
@@ -101,8 +104,8 @@ pub(crate) fn assign_nsid(socket: &NetlinkSocket, namespace: BorrowedFd<'_>) -> 
     socket.request_with_ack(request)
 }
 
-fn nsid_message(kind: u16, namespace: BorrowedFd<'_>) -> Message {
-    let mut message = Message::new(kind, 0, &[0]);
+fn nsid_message(message_type: u16, namespace: BorrowedFd<'_>) -> Message {
+    let mut message = Message::new(message_type, 0, &[0]);
     message.u32_attribute(NETNSA_FD, namespace.as_raw_fd().cast_unsigned());
     message
 }

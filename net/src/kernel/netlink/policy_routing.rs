@@ -21,10 +21,10 @@ use crate::model::Family;
 const PRIORITY: u32 = 10;
 
 /// The fwmark and routing table ID: the IPv4 address in network byte order, or the last four bytes of an IPv6 address.
-fn mark_and_table_id(balancer: IpAddr) -> u32 {
-    let ipv4 = match balancer {
-        IpAddr::V4(balancer) => balancer,
-        IpAddr::V6(balancer) => Ipv4Addr::from_bits(balancer.to_bits() as u32),
+fn mark_and_table_id(balancer_ip: IpAddr) -> u32 {
+    let ipv4 = match balancer_ip {
+        IpAddr::V4(balancer_ip) => balancer_ip,
+        IpAddr::V6(balancer_ip) => Ipv4Addr::from_bits(balancer_ip.to_bits() as u32),
     };
     u32::from_ne_bytes(ipv4.octets())
 }
@@ -36,7 +36,7 @@ fn empty_rule(family: Family) -> RuleMessage {
 }
 
 /// The addresses, in one family, of the balancers that have a return route over a link.
-pub(crate) fn list_return_routes(socket: &RouteSocket, family: Family, index: u32) -> io::Result<Vec<IpAddr>> {
+pub(crate) fn list_return_routes(socket: &RouteSocket, family: Family, link_index: u32) -> io::Result<Vec<IpAddr>> {
     let rule = |packet| if let Packet::NewRule(rule) = packet { rule_mark(&rule) } else { None };
     let rule_marks: BTreeSet<u32> =
         socket.dump_objects(&Packet::GetRule(empty_rule(family)), rule)?.into_iter().collect();
@@ -44,7 +44,7 @@ pub(crate) fn list_return_routes(socket: &RouteSocket, family: Family, index: u3
         return Ok(Vec::new());
     }
     list_all_table_routes(socket, family, |route| {
-        return_route_gateway(&route, index).filter(|entry| rule_marks.contains(&mark_and_table_id(*entry)))
+        return_route_gateway(&route, link_index).filter(|entry| rule_marks.contains(&mark_and_table_id(*entry)))
     })
 }
 
@@ -63,7 +63,7 @@ fn rule_mark(rule: &RuleMessage) -> Option<u32> {
 }
 
 /// The balancer's address, if this is a return route over the link.
-fn return_route_gateway(route: &RouteMessage, index: u32) -> Option<IpAddr> {
+fn return_route_gateway(route: &RouteMessage, link_index: u32) -> Option<IpAddr> {
     let find_attribute = |extract: fn(&RouteAttribute) -> Option<u32>| route.attributes.iter().find_map(extract);
     let gateway = route.attributes.iter().find_map(|attribute| match attribute {
         RouteAttribute::Gateway(RouteAddress::Inet(address)) => Some(IpAddr::from(*address)),
@@ -75,25 +75,29 @@ fn return_route_gateway(route: &RouteMessage, index: u32) -> Option<IpAddr> {
         _ => None,
     });
     let link = find_attribute(|attribute| match attribute {
-        RouteAttribute::Oif(index) => Some(*index),
+        RouteAttribute::Oif(link_index) => Some(*link_index),
         _ => None,
     });
-    (table == Some(mark_and_table_id(gateway)) && link == Some(index)).then_some(gateway)
+    (table == Some(mark_and_table_id(gateway)) && link == Some(link_index)).then_some(gateway)
 }
 
-fn route_message(index: u32, balancer: IpAddr) -> RouteMessage {
-    let table = mark_and_table_id(balancer);
-    match balancer {
-        IpAddr::V4(balancer) => {
-            RouteMessageBuilder::<Ipv4Addr>::new().output_interface(index).gateway(balancer).table_id(table).build()
-        }
-        IpAddr::V6(balancer) => {
-            RouteMessageBuilder::<Ipv6Addr>::new().output_interface(index).gateway(balancer).table_id(table).build()
-        }
+fn route_message(link_index: u32, balancer_ip: IpAddr) -> RouteMessage {
+    let table = mark_and_table_id(balancer_ip);
+    match balancer_ip {
+        IpAddr::V4(balancer_ip) => RouteMessageBuilder::<Ipv4Addr>::new()
+            .output_interface(link_index)
+            .gateway(balancer_ip)
+            .table_id(table)
+            .build(),
+        IpAddr::V6(balancer_ip) => RouteMessageBuilder::<Ipv6Addr>::new()
+            .output_interface(link_index)
+            .gateway(balancer_ip)
+            .table_id(table)
+            .build(),
     }
 }
 
-/// The rule that maps the mark to the table.
+/// Builds the policy routing rule that selects a load balancer's routing table by fwmark.
 fn rule_message(entry: IpAddr) -> RuleMessage {
     let mut rule = empty_rule(Family::from_address(entry));
     rule.header.action = RuleAction::ToTable;
@@ -106,10 +110,10 @@ fn rule_message(entry: IpAddr) -> RuleMessage {
 }
 
 /// Adds the return route over a link to a balancer. The rule comes last, so that its table exists.
-pub(crate) fn add_return_route(socket: &RouteSocket, index: u32, entry: IpAddr) -> io::Result<()> {
-    socket.execute_request(socket.handle.route().add(route_message(index, entry)).replace().execute())?;
+pub(crate) fn add_return_route(socket: &RouteSocket, link_index: u32, balancer_ip: IpAddr) -> io::Result<()> {
+    socket.execute_request(socket.handle.route().add(route_message(link_index, balancer_ip)).replace().execute())?;
     let mut request = socket.handle.rule().add();
-    *request.message_mut() = rule_message(entry);
+    *request.message_mut() = rule_message(balancer_ip);
     match socket.execute_request(request.execute()) {
         // The rule may already exist, because it outlives a removed link and its route.
         Err(failure) if failure.raw_os_error() == Some(nix::libc::EEXIST) => Ok(()),
@@ -117,7 +121,7 @@ pub(crate) fn add_return_route(socket: &RouteSocket, index: u32, entry: IpAddr) 
     }
 }
 
-/// Removes the return route.
+/// Removes the policy route that sends replies back through a load balancer.
 pub(crate) fn remove_return_route(socket: &RouteSocket, index: u32, entry: IpAddr) -> io::Result<()> {
     socket.execute_request(socket.handle.rule().del(rule_message(entry)).execute())?;
     socket.execute_request(socket.handle.route().del(route_message(index, entry)).execute())

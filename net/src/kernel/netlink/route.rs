@@ -68,7 +68,7 @@ impl RouteSocket {
     pub(crate) fn open() -> io::Result<Self> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_io().enable_time().build()?;
         let (connection, handle, _) = {
-            let _entered = runtime.enter();
+            let _runtime_guard = runtime.enter();
             rtnetlink::new_connection()?
         };
         runtime.spawn(connection);
@@ -141,7 +141,7 @@ pub(crate) struct KernelLink {
     /// Index of a veth's peer (in the peer's namespace), or of the parent link.
     pub(crate) peer: Option<u32>,
     pub(crate) up: bool,
-    /// The kernel and the link's bridge have registered its carrier.
+    /// Whether the link has a carrier, and both the kernel and the link's bridge have noticed it.
     pub(crate) running: bool,
     pub(crate) isolated: bool,
     pub(crate) hairpin: bool,
@@ -269,8 +269,8 @@ fn parse_link_info(link: &mut KernelLink, info: LinkInfo) {
                 match value {
                     InfoVxlan::Id(vni) => link.vni = Some(vni),
                     InfoVxlan::Port(port) => link.port = Some(port),
-                    InfoVxlan::Local(local) => link.local = Some(local),
-                    InfoVxlan::UDPCsum(checksums) => link.checksums = checksums,
+                    InfoVxlan::Local(local_address) => link.local = Some(local_address),
+                    InfoVxlan::UDPCsum(has_udp_checksums) => link.checksums = has_udp_checksums,
                     _ => {}
                 }
             }
@@ -332,26 +332,26 @@ pub(crate) fn add_link(
                 .build()
         }
         NewLink::Vlan { parent, id } => with_mac_and_mtu(LinkVlan::new(name, *parent, *id), mac, mtu).build(),
-        NewLink::Shared { parent, sharing, namespace } => {
-            let macvlan = |mode| {
+        NewLink::Shared { parent, sharing: link_mode, namespace } => {
+            let build_macvlan = |mode| {
                 let link = with_mac_and_mtu(LinkMacVlan::new(name, *parent, mode), mac, mtu);
                 link.setns_by_fd(namespace.as_raw_fd()).build()
             };
-            let ipvlan = |mode| {
+            let build_ipvlan = |mode| {
                 let link = with_mac_and_mtu(LinkIpVlan::new(name, *parent, mode), mac, mtu);
                 link.setns_by_fd(namespace.as_raw_fd()).build()
             };
-            match sharing {
-                Sharing::MacvlanBridge => macvlan(MacVlanMode::Bridge),
-                Sharing::MacvlanVepa => macvlan(MacVlanMode::Vepa),
-                Sharing::MacvlanPrivate => macvlan(MacVlanMode::Private),
-                Sharing::MacvlanPassthru => macvlan(MacVlanMode::Passthrough),
-                Sharing::IpvlanL2 => ipvlan(IpVlanMode::L2),
-                Sharing::IpvlanL3 => ipvlan(IpVlanMode::L3),
-                Sharing::IpvlanL3s => ipvlan(IpVlanMode::L3S),
+            match link_mode {
+                Sharing::MacvlanBridge => build_macvlan(MacVlanMode::Bridge),
+                Sharing::MacvlanVepa => build_macvlan(MacVlanMode::Vepa),
+                Sharing::MacvlanPrivate => build_macvlan(MacVlanMode::Private),
+                Sharing::MacvlanPassthru => build_macvlan(MacVlanMode::Passthrough),
+                Sharing::IpvlanL2 => build_ipvlan(IpVlanMode::L2),
+                Sharing::IpvlanL3 => build_ipvlan(IpVlanMode::L3),
+                Sharing::IpvlanL3s => build_ipvlan(IpVlanMode::L3S),
             }
         }
-        NewLink::Vxlan { vni, port, local, checksums, namespace } => {
+        NewLink::Vxlan { vni, port, local: local_address, checksums: has_udp_checksums, namespace } => {
             let link = with_mac_and_mtu(LinkVxlan::new(name, *vni), mac, mtu)
                 .port(*port)
                 .port_range(VXLAN_SOURCE_PORTS.start, VXLAN_SOURCE_PORTS.end)
@@ -359,9 +359,9 @@ pub(crate) fn add_link(
                 .proxy(true)
                 .l2miss(true)
                 .l3miss(true)
-                .udp_csum(*checksums)
+                .udp_csum(*has_udp_checksums)
                 .setns_by_fd(namespace.as_raw_fd());
-            if local.is_unspecified() { link.build() } else { link.local(*local).build() }
+            if local_address.is_unspecified() { link.build() } else { link.local(*local_address).build() }
         }
     };
     socket.execute_request(socket.handle.link().add(message).execute())
@@ -417,8 +417,13 @@ pub(crate) fn move_link(socket: &RouteSocket, index: u32, name: &str, namespace:
 }
 
 /// Sets how a bridge treats one of its ports.
-pub(crate) fn set_bridge_port_flags(socket: &RouteSocket, index: u32, isolated: bool, hairpin: bool) -> io::Result<()> {
-    let message = LinkBridgePort::new(index).isolated(isolated).hairpin(hairpin).build();
+pub(crate) fn set_bridge_port_flags(
+    socket: &RouteSocket,
+    index: u32,
+    is_isolated: bool,
+    hairpin_mode: bool,
+) -> io::Result<()> {
+    let message = LinkBridgePort::new(index).isolated(is_isolated).hairpin(hairpin_mode).build();
     socket.execute_request(socket.handle.link().set_port(message).execute())
 }
 
@@ -463,11 +468,11 @@ pub(crate) fn permanent_addresses(socket: &RouteSocket, index: u32) -> io::Resul
 fn list_addresses<T>(
     socket: &RouteSocket,
     family: Family,
-    part: impl Fn(&AddressHeader, IpNet) -> Option<T>,
+    select_address: impl Fn(&AddressHeader, IpNet) -> Option<T>,
 ) -> io::Result<Vec<T>> {
-    let parse = |packet| {
+    let parse_address = |packet| {
         let Packet::NewAddress(message) = packet else { return None };
-        // Only IPv4 has both attributes; there `Address` is the peer of a point-to-point link.
+        // Only IPv4 has both the `Local` and `Address` attributes; there, `Address` is the peer of a point-to-point link.
         let address = |attribute: &AddressAttribute| match (family, attribute) {
             (Family::Ipv4, AddressAttribute::Local(address)) | (Family::Ipv6, AddressAttribute::Address(address)) => {
                 Some(*address)
@@ -475,11 +480,11 @@ fn list_addresses<T>(
             _ => None,
         };
         let address = message.attributes.iter().find_map(address)?;
-        part(&message.header, IpNet::new(address, message.header.prefix_len).ok()?)
+        select_address(&message.header, IpNet::new(address, message.header.prefix_len).ok()?)
     };
     let mut request = AddressMessage::default();
     request.header.family = address_family(family);
-    socket.dump_objects(&Packet::GetAddress(request), parse)
+    socket.dump_objects(&Packet::GetAddress(request), parse_address)
 }
 
 /// Converts to rtnetlink's address family type.
@@ -533,7 +538,7 @@ pub(super) fn list_all_table_routes<T>(
 
 fn parse_route(message: RouteMessage, family: Family) -> Option<KernelRoute> {
     let header = &message.header;
-    let unspecified: IpAddr = match family {
+    let unspecified_ip: IpAddr = match family {
         Family::Ipv4 => Ipv4Addr::UNSPECIFIED.into(),
         Family::Ipv6 => Ipv6Addr::UNSPECIFIED.into(),
     };
@@ -542,13 +547,13 @@ fn parse_route(message: RouteMessage, family: Family) -> Option<KernelRoute> {
         RouteAddress::Inet6(address) => Some(IpAddr::from(*address)),
         _ => None,
     };
-    let (mut table, mut destination) = (u32::from(header.table), unspecified);
+    let (mut table, mut destination) = (u32::from(header.table), unspecified_ip);
     let (mut gateway, mut link) = (None, 0);
     for attribute in &message.attributes {
         match attribute {
             RouteAttribute::Table(id) => table = *id,
-            RouteAttribute::Destination(to) => destination = address(to)?,
-            RouteAttribute::Gateway(via) => gateway = address(via),
+            RouteAttribute::Destination(destination_attr) => destination = address(destination_attr)?,
+            RouteAttribute::Gateway(gateway_attr) => gateway = address(gateway_attr),
             RouteAttribute::Oif(index) => link = *index,
             _ => {}
         }
@@ -564,15 +569,15 @@ fn parse_route(message: RouteMessage, family: Family) -> Option<KernelRoute> {
 /// Adds a route, or removes it.
 pub(crate) fn add_or_remove_route(
     socket: &RouteSocket,
-    add: bool,
+    should_add: bool,
     destination: IpNet,
     gateway: Option<IpAddr>,
     index: u32,
 ) -> io::Result<()> {
     let message = match (destination, gateway) {
-        (IpNet::V4(to), gateway) => {
+        (IpNet::V4(destination_net), gateway) => {
             let route = RouteMessageBuilder::<Ipv4Addr>::new()
-                .destination_prefix(to.network(), to.prefix_len())
+                .destination_prefix(destination_net.network(), destination_net.prefix_len())
                 .output_interface(index);
             match gateway {
                 Some(IpAddr::V4(gateway)) => route.gateway(gateway),
@@ -580,22 +585,22 @@ pub(crate) fn add_or_remove_route(
             }
             .build()
         }
-        (IpNet::V6(to), gateway) => {
+        (IpNet::V6(destination_net), gateway) => {
             let route = RouteMessageBuilder::<Ipv6Addr>::new()
-                .destination_prefix(to.network(), to.prefix_len())
+                .destination_prefix(destination_net.network(), destination_net.prefix_len())
                 .output_interface(index);
             match gateway {
                 Some(IpAddr::V6(gateway)) => route.gateway(gateway),
                 // A route for replies to this host itself, which the kernel accepts only from the route's own link. Each such route gets
                 // its own metric, or one would replace another.
-                _ if to.network().is_loopback() => route.kind(RouteType::Local).priority(index),
+                _ if destination_net.network().is_loopback() => route.kind(RouteType::Local).priority(index),
                 _ => route,
             }
             .build()
         }
     };
     let routes = socket.handle.route();
-    if add {
+    if should_add {
         socket.execute_request(routes.add(message).replace().execute())
     } else {
         socket.execute_request(routes.del(message).execute())
@@ -625,7 +630,11 @@ pub(crate) fn list_permanent_neighbours(
 /// The permanent forwarding entries of a VXLAN link: MAC address and remote node.
 pub(crate) fn vxlan_fdb_entries(socket: &RouteSocket, index: u32) -> io::Result<Vec<([u8; 6], Ipv4Addr)>> {
     let entries = list_permanent_neighbour_entries(socket, AddressFamily::Bridge, index)?.into_iter();
-    Ok(entries.filter_map(|(node, mac)| if let IpAddr::V4(node) = node { Some((mac, node)) } else { None }).collect())
+    Ok(entries
+        .filter_map(
+            |(remote_ip, mac)| if let IpAddr::V4(remote_ip) = remote_ip { Some((mac, remote_ip)) } else { None },
+        )
+        .collect())
 }
 
 fn list_permanent_neighbour_entries(
@@ -633,22 +642,26 @@ fn list_permanent_neighbour_entries(
     family: AddressFamily,
     link: u32,
 ) -> io::Result<Vec<(IpAddr, [u8; 6])>> {
-    let parse = |packet| {
+    let parse_neighbour = |packet| {
         let Packet::NewNeighbour(message) = packet else { return None };
-        let permanent = u16::from(NeighbourState::Permanent);
-        if message.header.ifindex != link || u16::from(message.header.state) & permanent == 0 {
+        let permanent_state = u16::from(NeighbourState::Permanent);
+        if message.header.ifindex != link || u16::from(message.header.state) & permanent_state == 0 {
             return None;
         }
         let (mut address, mut mac) = (None, None);
         for attribute in message.attributes {
             match attribute {
-                NeighbourAttribute::Destination(NeighbourAddress::Inet(to)) => address = Some(to.into()),
-                NeighbourAttribute::Destination(NeighbourAddress::Inet6(to)) => address = Some(to.into()),
+                NeighbourAttribute::Destination(NeighbourAddress::Inet(destination_ip)) => {
+                    address = Some(destination_ip.into())
+                }
+                NeighbourAttribute::Destination(NeighbourAddress::Inet6(destination_ip)) => {
+                    address = Some(destination_ip.into())
+                }
                 // In FDB entries, the address family does not indicate the type of the destination.
                 NeighbourAttribute::Destination(NeighbourAddress::Other(octets)) => {
                     address = <[u8; 4]>::try_from(octets).ok().map(IpAddr::from);
                 }
-                // These are reported only if they differ from the link's own, so this is not an entry that skep set.
+                // The kernel reports an entry's VNI or port only if it differs from the VXLAN link's, so skep did not create this entry.
                 NeighbourAttribute::Vni(_) | NeighbourAttribute::Port(_) => return None,
                 NeighbourAttribute::LinkLayerAddress(octets) => mac = octets.try_into().ok(),
                 _ => {}
@@ -658,13 +671,13 @@ fn list_permanent_neighbour_entries(
     };
     let mut request = NeighbourMessage::default();
     request.header.family = family;
-    socket.dump_objects(&Packet::GetNeighbour(request), parse)
+    socket.dump_objects(&Packet::GetNeighbour(request), parse_neighbour)
 }
 
 /// Sets a permanent neighbour, or removes it.
 pub(crate) fn set_or_remove_neighbour(
     socket: &RouteSocket,
-    set: bool,
+    should_set: bool,
     index: u32,
     address: IpAddr,
     mac: [u8; 6],
@@ -676,13 +689,13 @@ pub(crate) fn set_or_remove_neighbour(
         flags: NeighbourFlags::empty(),
         kind: RouteType::Unspec,
     };
-    change_neighbour_table_entry(socket, set, header, address, mac)
+    change_neighbour_table_entry(socket, should_set, header, address, mac)
 }
 
 /// Sets a VXLAN link's forwarding entry, or removes it.
 pub(crate) fn set_or_remove_fdb_entry(
     socket: &RouteSocket,
-    set: bool,
+    should_set: bool,
     index: u32,
     mac: [u8; 6],
     node: Ipv4Addr,
@@ -694,7 +707,7 @@ pub(crate) fn set_or_remove_fdb_entry(
         flags: NeighbourFlags::Own,
         kind: RouteType::Unspec,
     };
-    change_neighbour_table_entry(socket, set, header, node.into(), mac)
+    change_neighbour_table_entry(socket, should_set, header, node.into(), mac)
 }
 
 /// A static or permanent entry of a bridge's forwarding database (FDB).
@@ -709,7 +722,7 @@ pub(crate) struct StaticFdbEntry {
 /// The static FDB entries of all bridges in the namespace, deduplicated across VLANs. Includes the links' own
 /// addresses.
 pub(crate) fn static_fdb_entries(socket: &RouteSocket) -> io::Result<BTreeSet<StaticFdbEntry>> {
-    let parse = |packet| {
+    let parse_fdb_entry = |packet| {
         let Packet::NewNeighbour(message) = packet else { return None };
         let (mut bridge, mut mac) = (None, None);
         for attribute in message.attributes {
@@ -719,12 +732,12 @@ pub(crate) fn static_fdb_entries(socket: &RouteSocket) -> io::Result<BTreeSet<St
                 _ => {}
             }
         }
-        let is_fixed = u16::from(message.header.state) & STATIC_FORWARDING != 0;
-        is_fixed.then_some(StaticFdbEntry { bridge: bridge?, link: message.header.ifindex, mac: mac? })
+        let is_static = u16::from(message.header.state) & STATIC_FORWARDING != 0;
+        is_static.then_some(StaticFdbEntry { bridge: bridge?, link: message.header.ifindex, mac: mac? })
     };
     let mut request = NeighbourMessage::default();
     request.header.family = AddressFamily::Bridge;
-    socket.dump_objects(&Packet::GetNeighbour(request), parse).map(BTreeSet::from_iter)
+    socket.dump_objects(&Packet::GetNeighbour(request), parse_fdb_entry).map(BTreeSet::from_iter)
 }
 
 /// Deletes a MAC address's FDB entry on a bridge port.
@@ -737,11 +750,11 @@ pub(crate) fn delete_bridge_fdb_entry(socket: &RouteSocket, bridge: u32, mac: [u
     delete_fdb_entry(socket, bridge, NeighbourFlags::Own, mac)
 }
 
-fn delete_fdb_entry(socket: &RouteSocket, link: u32, whose: NeighbourFlags, mac: [u8; 6]) -> io::Result<()> {
+fn delete_fdb_entry(socket: &RouteSocket, link_index: u32, owner_flag: NeighbourFlags, mac: [u8; 6]) -> io::Result<()> {
     let mut message = NeighbourMessage::default();
     message.header.family = AddressFamily::Bridge;
-    message.header.ifindex = link;
-    message.header.flags = whose;
+    message.header.ifindex = link_index;
+    message.header.flags = owner_flag;
     message.attributes.push(NeighbourAttribute::LinkLayerAddress(mac.to_vec()));
     match socket.execute_request(socket.handle.neighbours().del(message).execute()) {
         Err(failure) if failure.raw_os_error() == Some(nix::libc::ENOENT) => Ok(()),
@@ -751,7 +764,7 @@ fn delete_fdb_entry(socket: &RouteSocket, link: u32, whose: NeighbourFlags, mac:
 
 fn change_neighbour_table_entry(
     socket: &RouteSocket,
-    set: bool,
+    should_set: bool,
     header: NeighbourHeader,
     address: IpAddr,
     mac: [u8; 6],
@@ -763,7 +776,7 @@ fn change_neighbour_table_entry(
     let attributes =
         vec![NeighbourAttribute::Destination(destination), NeighbourAttribute::LinkLayerAddress(mac.to_vec())];
     let neighbours = socket.handle.neighbours();
-    if set {
+    if should_set {
         let mut request = neighbours.add(header.ifindex, address).replace();
         let message = request.message_mut();
         message.header = header;

@@ -97,45 +97,47 @@ impl NetlinkSocket {
         Err(io::Error::from(io::ErrorKind::Interrupted))
     }
 
-    /// Streams a dump to `each`, for dumps too large to hold. Concurrent changes may be missed.
-    pub(crate) fn stream_dump(&self, mut message: Message, mut each: impl FnMut(&[u8])) -> io::Result<()> {
+    /// Streams a dump to `on_payload`, for dumps too large to hold. Concurrent changes may be missed.
+    pub(crate) fn stream_dump(&self, mut message: Message, mut on_payload: impl FnMut(&[u8])) -> io::Result<()> {
         message.add_flags(wire::NLM_F_REQUEST | NLM_F_DUMP);
-        self.send_and_read_replies(message, |_, payload| each(payload))
+        self.send_and_read_replies(message, |_, payload| on_payload(payload))
     }
 
-    /// Sends messages as one nftables transaction between `begin` and `end`.
+    /// Sends messages as one nftables transaction between `begin_message` and `end_message`.
     pub(crate) fn send_nftables_batch(
         &self,
-        begin: Message,
+        begin_message: Message,
         messages: Vec<Message>,
-        end: Message,
+        end_message: Message,
     ) -> Result<(), BatchError> {
         let batch_error = |source| BatchError { index: None, source };
         let count = messages.len();
         let first_sequence = self.next_sequence();
-        let mut datagram = begin.finish(first_sequence);
+        let mut datagram = begin_message.finish(first_sequence);
         for mut message in messages {
             message.add_flags(wire::NLM_F_REQUEST | NLM_F_ACK);
             datagram.extend(message.finish(self.next_sequence()));
         }
-        datagram.extend(end.finish(self.next_sequence()));
+        datagram.extend(end_message.finish(self.next_sequence()));
         // The kernel takes the transaction as one datagram, and acknowledges each message in it.
         let _ = socket::setsockopt(&self.descriptor, sockopt::SndBufForce, &(datagram.len() * 2).max(1 << 20));
         let _ = socket::setsockopt(&self.descriptor, sockopt::RcvBufForce, &(count * 1024).max(1 << 20));
         self.send_datagram(&datagram).map_err(batch_error)?;
-        let (mut acked, mut failure) = (0, None);
-        while acked < count {
+        let (mut ack_count, mut failure) = (0, None);
+        while ack_count < count {
             let datagram = self.receive_datagram().map_err(batch_error)?;
-            for received in wire::parse_datagram_messages(&datagram).filter(|received| received.kind == NLMSG_ERROR) {
-                let Some(index) = received.sequence.checked_sub(first_sequence).map(|offset| offset as usize) else {
+            for ack_message in
+                wire::parse_datagram_messages(&datagram).filter(|ack_message| ack_message.kind == NLMSG_ERROR)
+            {
+                let Some(index) = ack_message.sequence.checked_sub(first_sequence).map(|offset| offset as usize) else {
                     continue;
                 };
-                let result = parse_ack(received.flags, received.payload);
+                let result = parse_ack(ack_message.flags, ack_message.payload);
                 match (index, result) {
                     (0, Err(source)) => return Err(batch_error(source)),
                     (0, Ok(())) => {}
                     (index, result) => {
-                        acked += 1;
+                        ack_count += 1;
                         if let (None, Err(source)) = (&failure, result) {
                             failure = Some(BatchError { index: Some(index - 1), source });
                         }
@@ -151,11 +153,11 @@ impl NetlinkSocket {
         self.send_datagram(&message.finish(sequence))?;
         loop {
             let datagram = self.receive_datagram()?;
-            for received in wire::parse_datagram_messages(&datagram).filter(|received| received.sequence == sequence) {
-                match received.kind {
-                    NLMSG_ERROR => return parse_ack(received.flags, received.payload),
-                    NLMSG_DONE => return parse_done_message(received.payload),
-                    _ => on_reply(received.flags, received.payload),
+            for reply in wire::parse_datagram_messages(&datagram).filter(|reply| reply.sequence == sequence) {
+                match reply.kind {
+                    NLMSG_ERROR => return parse_ack(reply.flags, reply.payload),
+                    NLMSG_DONE => return parse_done_message(reply.payload),
+                    _ => on_reply(reply.flags, reply.payload),
                 }
             }
         }
@@ -167,48 +169,51 @@ impl NetlinkSocket {
     }
 
     fn next_sequence(&self) -> u32 {
-        let next = self.sequence.get() + 1;
-        self.sequence.set(next);
-        next
+        let next_number = self.sequence.get() + 1;
+        self.sequence.set(next_number);
+        next_number
     }
 
     fn send_datagram(&self, datagram: &[u8]) -> io::Result<()> {
-        let kernel = NetlinkAddr::new(0, 0);
-        let sent =
-            retry_on_eintr(|| socket::sendto(self.descriptor.as_raw_fd(), datagram, &kernel, MsgFlags::empty()))?;
-        if sent == datagram.len() { Ok(()) } else { Err(io::ErrorKind::WriteZero.into()) }
+        let kernel_addr = NetlinkAddr::new(0, 0);
+        let sent_bytes =
+            retry_on_eintr(|| socket::sendto(self.descriptor.as_raw_fd(), datagram, &kernel_addr, MsgFlags::empty()))?;
+        if sent_bytes == datagram.len() { Ok(()) } else { Err(io::ErrorKind::WriteZero.into()) }
     }
 
     fn receive_datagram(&self) -> io::Result<Vec<u8>> {
         let descriptor = self.descriptor.as_raw_fd();
-        let peek = MsgFlags::MSG_PEEK | MsgFlags::MSG_TRUNC;
-        let length = retry_on_eintr(|| socket::recv(descriptor, &mut [0_u8; 0], peek))?;
+        let peek_flags = MsgFlags::MSG_PEEK | MsgFlags::MSG_TRUNC;
+        let length = retry_on_eintr(|| socket::recv(descriptor, &mut [0_u8; 0], peek_flags))?;
         let mut datagram = vec![0; length];
-        let received = retry_on_eintr(|| socket::recv(descriptor, &mut datagram, MsgFlags::empty()))?;
-        datagram.truncate(received);
+        let received_bytes = retry_on_eintr(|| socket::recv(descriptor, &mut datagram, MsgFlags::empty()))?;
+        datagram.truncate(received_bytes);
         Ok(datagram)
     }
 }
 
 /// A socket in the calling thread's namespace, subscribed to the multicast groups whose bits are set.
 pub(super) fn open_bound_socket(protocol: Protocol, groups: u32) -> io::Result<OwnedFd> {
-    let number = match protocol {
+    let protocol_number = match protocol {
         Protocol::Route => nix::libc::NETLINK_ROUTE,
         Protocol::Netfilter => nix::libc::NETLINK_NETFILTER,
         Protocol::Generic => nix::libc::NETLINK_GENERIC,
         Protocol::Xfrm => nix::libc::NETLINK_XFRM,
     };
     // socket2 sets close-on-exec; nix has no constant for the XFRM protocol.
-    let raw_socket =
-        Socket::new(Domain::from(nix::libc::AF_NETLINK), Type::from(nix::libc::SOCK_RAW), Some(number.into()))?;
+    let raw_socket = Socket::new(
+        Domain::from(nix::libc::AF_NETLINK),
+        Type::from(nix::libc::SOCK_RAW),
+        Some(protocol_number.into()),
+    )?;
     let descriptor = OwnedFd::from(raw_socket);
     socket::bind(descriptor.as_raw_fd(), &NetlinkAddr::new(0, groups))?;
     Ok(descriptor)
 }
 
-fn retry_on_eintr(mut call: impl FnMut() -> nix::Result<usize>) -> io::Result<usize> {
+fn retry_on_eintr(mut syscall: impl FnMut() -> nix::Result<usize>) -> io::Result<usize> {
     loop {
-        match call() {
+        match syscall() {
             Err(Errno::EINTR) => {}
             Err(Errno::EAGAIN) => return Err(io::ErrorKind::TimedOut.into()),
             result => return result.map_err(io::Error::from),

@@ -18,7 +18,7 @@ pub(crate) const NLM_F_APPEND: u16 = 0x800;
 const NLA_F_NESTED: u16 = 0x8000;
 const NLA_TYPE_MASK: u16 = 0x3fff;
 
-/// A message being written.
+/// A netlink message that is being encoded.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Message {
     octets: Vec<u8>,
@@ -26,9 +26,9 @@ pub(crate) struct Message {
 
 impl Message {
     /// A message of this type, with its family's fixed header.
-    pub(crate) fn new(kind: u16, flags: u16, family_header: &[u8]) -> Self {
+    pub(crate) fn new(message_type: u16, flags: u16, family_header: &[u8]) -> Self {
         let mut octets = vec![0; HEADER_LENGTH];
-        octets[4..6].copy_from_slice(&kind.to_ne_bytes());
+        octets[4..6].copy_from_slice(&message_type.to_ne_bytes());
         octets[6..8].copy_from_slice(&flags.to_ne_bytes());
         let mut message = Self { octets };
         message.octets.extend_from_slice(family_header);
@@ -44,48 +44,48 @@ impl Message {
         self
     }
 
-    pub(crate) fn put_bytes(&mut self, kind: u16, payload: &[u8]) {
+    pub(crate) fn put_bytes(&mut self, attribute_type: u16, payload: &[u8]) {
         let length = u16::try_from(payload.len() + 4).unwrap_or(u16::MAX);
         self.octets.extend_from_slice(&length.to_ne_bytes());
-        self.octets.extend_from_slice(&kind.to_ne_bytes());
+        self.octets.extend_from_slice(&attribute_type.to_ne_bytes());
         self.octets.extend_from_slice(payload);
         self.pad_to_alignment();
     }
 
-    pub(crate) fn u16_attribute(&mut self, kind: u16, value: u16) {
-        self.put_bytes(kind, &value.to_ne_bytes());
+    pub(crate) fn u16_attribute(&mut self, attribute_type: u16, value: u16) {
+        self.put_bytes(attribute_type, &value.to_ne_bytes());
     }
 
-    pub(crate) fn put_u16_be(&mut self, kind: u16, value: u16) {
-        self.put_bytes(kind, &value.to_be_bytes());
+    pub(crate) fn put_u16_be(&mut self, attribute_type: u16, value: u16) {
+        self.put_bytes(attribute_type, &value.to_be_bytes());
     }
 
-    pub(crate) fn u32_attribute(&mut self, kind: u16, value: u32) {
-        self.put_bytes(kind, &value.to_ne_bytes());
+    pub(crate) fn u32_attribute(&mut self, attribute_type: u16, value: u32) {
+        self.put_bytes(attribute_type, &value.to_ne_bytes());
     }
 
-    pub(crate) fn u32_be_attribute(&mut self, kind: u16, value: u32) {
-        self.put_bytes(kind, &value.to_be_bytes());
+    pub(crate) fn u32_be_attribute(&mut self, attribute_type: u16, value: u32) {
+        self.put_bytes(attribute_type, &value.to_be_bytes());
     }
 
     /// Appends a NUL-terminated string attribute.
-    pub(crate) fn string_attribute(&mut self, kind: u16, value: &str) {
+    pub(crate) fn string_attribute(&mut self, attribute_type: u16, value: &str) {
         let mut octets = value.as_bytes().to_vec();
         octets.push(0);
-        self.put_bytes(kind, &octets);
+        self.put_bytes(attribute_type, &octets);
     }
 
-    pub(crate) fn put_nested(&mut self, kind: u16, fill: impl FnOnce(&mut Self)) {
-        self.put_nested_without_flag(kind | NLA_F_NESTED, fill);
+    pub(crate) fn put_nested(&mut self, attribute_type: u16, write_contents: impl FnOnce(&mut Self)) {
+        self.put_nested_without_flag(attribute_type | NLA_F_NESTED, write_contents);
     }
 
     /// Appends a nested attribute without `NLA_F_NESTED`, for families that predate the flag.
-    pub(crate) fn put_nested_without_flag(&mut self, kind: u16, fill: impl FnOnce(&mut Self)) {
-        let start = self.octets.len();
-        self.put_bytes(kind, &[]);
-        fill(self);
-        let length = u16::try_from(self.octets.len() - start).unwrap_or(u16::MAX);
-        self.octets[start..start + 2].copy_from_slice(&length.to_ne_bytes());
+    pub(crate) fn put_nested_without_flag(&mut self, attribute_type: u16, write_contents: impl FnOnce(&mut Self)) {
+        let start_offset = self.octets.len();
+        self.put_bytes(attribute_type, &[]);
+        write_contents(self);
+        let length = u16::try_from(self.octets.len() - start_offset).unwrap_or(u16::MAX);
+        self.octets[start_offset..start_offset + 2].copy_from_slice(&length.to_ne_bytes());
     }
 
     pub(crate) fn add_flags(&mut self, flags: u16) {
@@ -106,7 +106,7 @@ impl Message {
     }
 }
 
-/// A received message.
+/// A netlink message received from the kernel.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Received<'a> {
     pub(crate) kind: u16,
@@ -121,14 +121,14 @@ pub(crate) fn parse_datagram_messages(mut datagram: &[u8]) -> impl Iterator<Item
         let header = datagram.get(..HEADER_LENGTH)?;
         let length = u32::from_ne_bytes([header[0], header[1], header[2], header[3]]) as usize;
         let payload = datagram.get(HEADER_LENGTH..length)?;
-        let received = Received {
+        let message = Received {
             kind: u16::from_ne_bytes([header[4], header[5]]),
             flags: u16::from_ne_bytes([header[6], header[7]]),
             sequence: u32::from_ne_bytes([header[8], header[9], header[10], header[11]]),
             payload,
         };
         datagram = datagram.get(length.next_multiple_of(4)..).unwrap_or(&[]);
-        Some(received)
+        Some(message)
     })
 }
 
@@ -136,7 +136,7 @@ pub(crate) fn parse_datagram_messages(mut datagram: &[u8]) -> impl Iterator<Item
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Attributes<'a>(&'a [u8]);
 
-/// One attribute being read.
+/// One attribute of a received netlink message.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Attribute<'a> {
     pub(crate) kind: u16,
@@ -144,14 +144,14 @@ pub(crate) struct Attribute<'a> {
 }
 
 impl<'a> Attributes<'a> {
-    /// The attributes after a fixed header of `skip` bytes.
-    pub(crate) fn after_header(payload: &'a [u8], skip: usize) -> Self {
-        Self(payload.get(skip.next_multiple_of(4)..).unwrap_or(&[]))
+    /// The attributes after a fixed header of `header_len` bytes.
+    pub(crate) fn after_header(payload: &'a [u8], header_len: usize) -> Self {
+        Self(payload.get(header_len.next_multiple_of(4)..).unwrap_or(&[]))
     }
 
     /// The first attribute of this type.
-    pub(crate) fn get(self, kind: u16) -> Option<Attribute<'a>> {
-        self.into_iter().find(|attribute| attribute.kind == kind)
+    pub(crate) fn get(self, attribute_type: u16) -> Option<Attribute<'a>> {
+        self.into_iter().find(|attribute| attribute.kind == attribute_type)
     }
 }
 
@@ -161,10 +161,10 @@ impl<'a> Iterator for Attributes<'a> {
     fn next(&mut self) -> Option<Attribute<'a>> {
         let header = self.0.get(..4)?;
         let length = usize::from(u16::from_ne_bytes([header[0], header[1]]));
-        let kind = u16::from_ne_bytes([header[2], header[3]]) & NLA_TYPE_MASK;
+        let attribute_type = u16::from_ne_bytes([header[2], header[3]]) & NLA_TYPE_MASK;
         let payload = self.0.get(4..length)?;
         self.0 = self.0.get(length.next_multiple_of(4)..).unwrap_or(&[]);
-        Some(Attribute { kind, payload })
+        Some(Attribute { kind: attribute_type, payload })
     }
 }
 
@@ -192,8 +192,8 @@ impl<'a> Attribute<'a> {
 
     /// Reads a NUL-terminated string attribute.
     pub(crate) fn string_attribute(self) -> String {
-        let end = self.payload.iter().position(|octet| *octet == 0).unwrap_or(self.payload.len());
-        String::from_utf8_lossy(&self.payload[..end]).into_owned()
+        let nul_offset = self.payload.iter().position(|octet| *octet == 0).unwrap_or(self.payload.len());
+        String::from_utf8_lossy(&self.payload[..nul_offset]).into_owned()
     }
 }
 

@@ -12,14 +12,19 @@ use crate::kernel::netlink::{Message, NetlinkSocket};
 use crate::model::names::TABLE;
 use crate::model::ruleset::{Chain, Map, Ruleset, Value};
 
-/// Replaces `old` with `new` in the table with this digest; both may be excerpts of it. False if the whole table must
+/// Replaces `old_ruleset` with `new_ruleset` in the table with this digest; both may be excerpts of it. False if the whole table must
 /// be replaced: the kernel rejected the change, or a difference cannot be applied incrementally.
-pub(crate) fn apply_ruleset_delta(socket: &NetlinkSocket, digest: u64, old: &Ruleset, new: &Ruleset) -> bool {
-    let Some(messages) = delta_messages(digest, old, new) else { return false };
-    let (begin, end) = encode::batch_delimiters();
+pub(crate) fn apply_ruleset_delta(
+    socket: &NetlinkSocket,
+    digest: u64,
+    old_ruleset: &Ruleset,
+    new_ruleset: &Ruleset,
+) -> bool {
+    let Some(messages) = delta_messages(digest, old_ruleset, new_ruleset) else { return false };
+    let (batch_begin, batch_end) = encode::batch_delimiters();
     let messages =
-        messages.into_iter().map(|message| message.with_address_family(encode::nfproto(new.layer))).collect();
-    match socket.send_nftables_batch(begin, messages, end) {
+        messages.into_iter().map(|message| message.with_address_family(encode::nfproto(new_ruleset.layer))).collect();
+    match socket.send_nftables_batch(batch_begin, messages, batch_end) {
         Ok(()) => true,
         Err(failure) => {
             tracing::debug!(error = %failure.source, message = failure.index, "incremental update failed; replacing the table");
@@ -39,8 +44,8 @@ struct Maps<'a> {
 impl<'a> Maps<'a> {
     fn new(ruleset: &'a Ruleset) -> Self {
         let numbered_maps = (1..).zip(&ruleset.maps).map(|(id, map)| (map.name.as_str(), (id, map)));
-        let (anonymous, named) = numbered_maps.partition(|(_, (_, map))| map.is_anonymous());
-        Self { named, anonymous }
+        let (anonymous_maps, named_maps) = numbered_maps.partition(|(_, (_, map))| map.is_anonymous());
+        Self { named: named_maps, anonymous: anonymous_maps }
     }
 
     /// The anonymous maps of a chain's rules.
@@ -50,15 +55,16 @@ impl<'a> Maps<'a> {
     }
 }
 
-/// The delta's messages in dependency order; `None` if an object's type has changed.
+/// The nftables messages that turn the old ruleset into the new one, in dependency order; `None` if an object's type has changed.
 fn delta_messages(digest: u64, old: &Ruleset, new: &Ruleset) -> Option<Vec<Message>> {
     let (old_chains, new_chains) = (chains_by_name(&old.chains), chains_by_name(&new.chains));
     let (old_maps, new_maps) = (Maps::new(old), Maps::new(new));
     let (old_digest, new_digest) = (digest_chain(digest), digest_chain(new.digest_after_replacing(digest, old)));
     let (old_time_outs, new_time_outs) = (old.idle_timeouts(), new.idle_timeouts());
-    let added = new_time_outs.difference(&old_time_outs);
-    let mut messages: Vec<Message> = added.map(|time_out| encode::add_timeout(TABLE, new.layer, *time_out)).collect();
-    // Any removal makes closing the socket wait for the kernel, so starting containers only add elements.
+    let additions = new_time_outs.difference(&old_time_outs);
+    let mut messages: Vec<Message> =
+        additions.map(|time_out| encode::add_timeout(TABLE, new.layer, *time_out)).collect();
+    // After any nftables removal, closing the netlink socket blocks on the kernel. Starting a container therefore only adds map elements.
     if old_digest != new_digest {
         messages.push(encode::add_chain(TABLE, &new_digest));
     }
@@ -91,21 +97,21 @@ fn delta_messages(digest: u64, old: &Ruleset, new: &Ruleset) -> Option<Vec<Messa
     }
     for (name, (id, map)) in &new_maps.named {
         let old_elements = old_maps.named.get(name).map(|(_, map)| map.elements.as_slice()).unwrap_or_default();
-        let removed = elements_not_in(old_elements, &map.elements).into_iter().map(|(key, _)| key).collect();
-        messages.extend(encode::remove_elements(TABLE, map, *id, removed));
-        let added = Map {
+        let removals = elements_not_in(old_elements, &map.elements).into_iter().map(|(key, _)| key).collect();
+        messages.extend(encode::remove_elements(TABLE, map, *id, removals));
+        let additions = Map {
             elements: elements_not_in(&map.elements, old_elements),
             ..Map::new(map.name.as_str(), &map.key, map.data)
         };
-        messages.extend(encode::add_elements(TABLE, &added, *id));
+        messages.extend(encode::add_elements(TABLE, &additions, *id));
     }
-    let removed: Vec<&str> = old_chains.keys().filter(|name| !new_chains.contains_key(*name)).copied().collect();
-    messages.extend(removed.iter().map(|name| encode::flush_chain(TABLE, name)));
-    messages.extend(removed.iter().map(|name| encode::remove_chain(TABLE, name)));
-    let removed = old_maps.named.keys().filter(|name| !new_maps.named.contains_key(*name));
-    messages.extend(removed.map(|name| encode::remove_map(TABLE, name)));
-    let removed = old_time_outs.difference(&new_time_outs);
-    messages.extend(removed.map(|time_out| encode::remove_timeout(TABLE, *time_out)));
+    let removals: Vec<&str> = old_chains.keys().filter(|name| !new_chains.contains_key(*name)).copied().collect();
+    messages.extend(removals.iter().map(|name| encode::flush_chain(TABLE, name)));
+    messages.extend(removals.iter().map(|name| encode::remove_chain(TABLE, name)));
+    let removals = old_maps.named.keys().filter(|name| !new_maps.named.contains_key(*name));
+    messages.extend(removals.map(|name| encode::remove_map(TABLE, name)));
+    let removals = old_time_outs.difference(&new_time_outs);
+    messages.extend(removals.map(|time_out| encode::remove_timeout(TABLE, *time_out)));
     if old_digest != new_digest {
         messages.push(encode::remove_chain(TABLE, &old_digest.name));
     }
@@ -120,10 +126,10 @@ fn are_maps_equal(old: &[(u32, &Map)], new: &[(u32, &Map)]) -> bool {
     old.iter().map(|(_, map)| map).eq(new.iter().map(|(_, map)| map))
 }
 
-/// The elements of the first map that are not in the second.
-fn elements_not_in(first: &[(Vec<u8>, Value)], second: &[(Vec<u8>, Value)]) -> Vec<(Vec<u8>, Value)> {
-    let excluded: BTreeSet<&(Vec<u8>, Value)> = second.iter().collect();
-    first.iter().filter(|element| !excluded.contains(element)).cloned().collect()
+/// The map elements in `elements` that are not in `other_elements`.
+fn elements_not_in(elements: &[(Vec<u8>, Value)], other_elements: &[(Vec<u8>, Value)]) -> Vec<(Vec<u8>, Value)> {
+    let excluded_elements: BTreeSet<&(Vec<u8>, Value)> = other_elements.iter().collect();
+    elements.iter().filter(|element| !excluded_elements.contains(element)).cloned().collect()
 }
 
 #[cfg(test)]

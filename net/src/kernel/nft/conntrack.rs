@@ -97,15 +97,15 @@ pub(crate) fn delete_stale_connections(
     )?;
     let mut deleted_count = 0;
     for payload in stale_entries {
-        let Some(original) = Attributes::after_header(&payload, HEADER).get(CTA_TUPLE_ORIG) else { continue };
+        let Some(original_tuple) = Attributes::after_header(&payload, HEADER).get(CTA_TUPLE_ORIG) else { continue };
         let mut request = new_conntrack_message(IPCTNL_MSG_CT_DELETE, payload.first().copied().unwrap_or(AF_UNSPEC));
-        request.put_nested(CTA_TUPLE_ORIG, |nest| {
-            for tuple_part in original.nested() {
+        request.put_nested(CTA_TUPLE_ORIG, |tuple_attribute| {
+            for tuple_part in original_tuple.nested() {
                 if tuple_part.kind == CTA_TUPLE_ZONE {
-                    nest.put_bytes(tuple_part.kind, tuple_part.payload);
+                    tuple_attribute.put_bytes(tuple_part.kind, tuple_part.payload);
                     continue;
                 }
-                nest.put_nested(tuple_part.kind, |inner| {
+                tuple_attribute.put_nested(tuple_part.kind, |inner| {
                     for value in tuple_part.nested() {
                         inner.put_bytes(value.kind, value.payload);
                     }
@@ -138,8 +138,8 @@ fn count_tracked_connections(socket: &NetlinkSocket) -> Option<u32> {
 }
 
 /// Creates a conntrack message. Its netfilter header starts with the address family; `AF_UNSPEC` means all.
-fn new_conntrack_message(kind: u16, family: u8) -> Message {
-    Message::new(NFNL_SUBSYS_CTNETLINK << 8 | kind, 0, &[family, 0, 0, 0])
+fn new_conntrack_message(message_type: u16, family: u8) -> Message {
+    Message::new(NFNL_SUBSYS_CTNETLINK << 8 | message_type, 0, &[family, 0, 0, 0])
 }
 
 /// Parses an address from a conntrack tuple; the attribute type differs per family.
@@ -161,17 +161,17 @@ fn is_time_wait(attributes: Attributes<'_>) -> bool {
 }
 
 fn parse_connection(attributes: Attributes<'_>) -> Option<Connection> {
-    let original = attributes.get(CTA_TUPLE_ORIG)?.nested();
-    let reply = attributes.get(CTA_TUPLE_REPLY)?.nested();
-    let protocol = original.get(CTA_TUPLE_PROTO)?.nested();
+    let original_tuple = attributes.get(CTA_TUPLE_ORIG)?.nested();
+    let reply_tuple = attributes.get(CTA_TUPLE_REPLY)?.nested();
+    let protocol = original_tuple.get(CTA_TUPLE_PROTO)?.nested();
     Some(Connection {
         protocol: *protocol.get(CTA_PROTO_NUM)?.payload.first()?,
-        source: parse_tuple_address(original, CTA_IP_V4_SRC, CTA_IP_V6_SRC)?,
-        reply_destination: parse_tuple_address(reply, CTA_IP_V4_DST, CTA_IP_V6_DST)?,
-        destination: parse_tuple_address(original, CTA_IP_V4_DST, CTA_IP_V6_DST)?,
-        destination_port: parse_tuple_port(original, CTA_PROTO_DST_PORT).unwrap_or(0),
-        reply_source: parse_tuple_address(reply, CTA_IP_V4_SRC, CTA_IP_V6_SRC)?,
-        reply_source_port: parse_tuple_port(reply, CTA_PROTO_SRC_PORT).unwrap_or(0),
+        source: parse_tuple_address(original_tuple, CTA_IP_V4_SRC, CTA_IP_V6_SRC)?,
+        reply_destination: parse_tuple_address(reply_tuple, CTA_IP_V4_DST, CTA_IP_V6_DST)?,
+        destination: parse_tuple_address(original_tuple, CTA_IP_V4_DST, CTA_IP_V6_DST)?,
+        destination_port: parse_tuple_port(original_tuple, CTA_PROTO_DST_PORT).unwrap_or(0),
+        reply_source: parse_tuple_address(reply_tuple, CTA_IP_V4_SRC, CTA_IP_V6_SRC)?,
+        reply_source_port: parse_tuple_port(reply_tuple, CTA_PROTO_SRC_PORT).unwrap_or(0),
         has_reply: attributes.get(CTA_STATUS)?.u32_be_attribute()? & SEEN_REPLY != 0,
     })
 }

@@ -109,25 +109,25 @@ pub(super) fn nfproto(layer: Layer) -> u8 {
 }
 
 /// Creates an nftables message with the netfilter header. The address family defaults to IPv4.
-pub(super) fn new_nft_message(kind: u16, flags: u16) -> Message {
-    Message::new(NFNL_SUBSYS_NFTABLES << 8 | kind, flags, &[NFPROTO_IPV4, 0, 0, 0])
+pub(super) fn new_nft_message(message_type: u16, flags: u16) -> Message {
+    Message::new(NFNL_SUBSYS_NFTABLES << 8 | message_type, flags, &[NFPROTO_IPV4, 0, 0, 0])
 }
 
 /// An nftables message for objects of every family.
-pub(super) fn message_of_any_family(kind: u16) -> Message {
-    message_of_family(kind, 0)
+pub(super) fn message_of_any_family(message_type: u16) -> Message {
+    message_of_family(message_type, 0)
 }
 
 /// An nftables message for objects of one family, given by number.
-pub(super) fn message_of_family(kind: u16, family: u8) -> Message {
-    Message::new(NFNL_SUBSYS_NFTABLES << 8 | kind, 0, &[family, 0, 0, 0])
+pub(super) fn message_of_family(message_type: u16, family: u8) -> Message {
+    Message::new(NFNL_SUBSYS_NFTABLES << 8 | message_type, 0, &[family, 0, 0, 0])
 }
 
 /// The begin and end messages of a transaction.
 pub(super) fn batch_delimiters() -> (Message, Message) {
     let subsystem = NFNL_SUBSYS_NFTABLES.to_be_bytes();
     let header = [0, 0, subsystem[0], subsystem[1]];
-    let new_delimiter = |kind| Message::new(kind, crate::kernel::netlink::wire::NLM_F_REQUEST, &header);
+    let new_delimiter = |message_type| Message::new(message_type, crate::kernel::netlink::wire::NLM_F_REQUEST, &header);
     (new_delimiter(NFNL_MSG_BATCH_BEGIN), new_delimiter(NFNL_MSG_BATCH_END))
 }
 
@@ -147,13 +147,13 @@ pub(super) fn add_chain(table: &str, chain: &Chain) -> Message {
     let mut request = new_nft_message(NFT_MSG_NEWCHAIN, NLM_F_CREATE);
     request.string_attribute(NFTA_CHAIN_TABLE, table);
     request.string_attribute(NFTA_CHAIN_NAME, &chain.name);
-    if let Some(Base { kind, hook, priority }) = chain.base {
-        request.put_nested(NFTA_CHAIN_HOOK, |nest| {
-            nest.u32_be_attribute(NFTA_HOOK_HOOKNUM, hook as u32);
-            nest.put_bytes(NFTA_HOOK_PRIORITY, &priority.to_be_bytes());
+    if let Some(Base { kind: chain_type, hook, priority }) = chain.base {
+        request.put_nested(NFTA_CHAIN_HOOK, |hook_attribute| {
+            hook_attribute.u32_be_attribute(NFTA_HOOK_HOOKNUM, hook as u32);
+            hook_attribute.put_bytes(NFTA_HOOK_PRIORITY, &priority.to_be_bytes());
         });
         request.u32_be_attribute(NFTA_CHAIN_POLICY, 1);
-        request.string_attribute(NFTA_CHAIN_TYPE, kind);
+        request.string_attribute(NFTA_CHAIN_TYPE, chain_type);
     }
     request
 }
@@ -182,7 +182,7 @@ pub(super) fn remove_map(table: &str, name: &str) -> Message {
 
 /// Adds the `ct timeout` object that rules reference.
 pub(super) fn add_timeout(table: &str, layer: Layer, time_out: IdleTimeout) -> Message {
-    let states = match time_out.protocol {
+    let conntrack_states = match time_out.protocol {
         PortProtocol::Tcp => TCP_STATES,
         PortProtocol::Udp => UDP_STATES,
         PortProtocol::Sctp => &[],
@@ -192,7 +192,7 @@ pub(super) fn add_timeout(table: &str, layer: Layer, time_out: IdleTimeout) -> M
         data.put_u16_be(NFTA_CT_TIMEOUT_L3PROTO, u16::from(nfproto(layer)));
         data.put_bytes(NFTA_CT_TIMEOUT_L4PROTO, &[time_out.protocol.number()]);
         data.put_nested(NFTA_CT_TIMEOUT_DATA, |seconds| {
-            states.iter().for_each(|state| seconds.u32_be_attribute(*state, time_out.seconds));
+            conntrack_states.iter().for_each(|state| seconds.u32_be_attribute(*state, time_out.seconds));
         });
     });
     request
@@ -203,8 +203,8 @@ pub(super) fn remove_timeout(table: &str, time_out: IdleTimeout) -> Message {
     timeout_message(NFT_MSG_DELOBJ, 0, table, time_out)
 }
 
-fn timeout_message(kind: u16, flags: u16, table: &str, time_out: IdleTimeout) -> Message {
-    let mut request = new_nft_message(kind, flags);
+fn timeout_message(message_type: u16, flags: u16, table: &str, time_out: IdleTimeout) -> Message {
+    let mut request = new_nft_message(message_type, flags);
     request.string_attribute(NFTA_OBJ_TABLE, table);
     request.string_attribute(NFTA_OBJ_NAME, &time_out.name());
     request.u32_be_attribute(NFTA_OBJ_TYPE, NFT_OBJECT_CT_TIMEOUT);
@@ -269,7 +269,7 @@ pub(super) fn add_map(table: &str, map: &Map, id: u32) -> Message {
         [key] => unpadded_length(key),
         keys => keys.iter().map(|key| key_type_and_length(*key).1).sum(),
     };
-    let kind = map.key.iter().fold(0, |kind, key| kind << 6 | key_type_and_length(*key).0);
+    let type_id = map.key.iter().fold(0, |type_id, key| type_id << 6 | key_type_and_length(*key).0);
     let data = match map.data {
         Data::None => None,
         Data::Address => Some((7, 4)),
@@ -285,10 +285,10 @@ pub(super) fn add_map(table: &str, map: &Map, id: u32) -> Message {
     request.string_attribute(1, table);
     request.string_attribute(2, kernel_map_name(map));
     request.u32_be_attribute(3, anonymous_flags | if data.is_some() { NFT_SET_MAP } else { 0 });
-    request.u32_be_attribute(4, kind);
+    request.u32_be_attribute(4, type_id);
     request.u32_be_attribute(5, length);
-    if let Some((kind, length)) = data {
-        request.u32_be_attribute(6, kind);
+    if let Some((type_id, length)) = data {
+        request.u32_be_attribute(6, type_id);
         request.u32_be_attribute(7, length);
     }
     request.u32_be_attribute(10, id);
@@ -310,25 +310,28 @@ pub(super) fn remove_elements(table: &str, map: &Map, id: u32, keys: Vec<Vec<u8>
 }
 
 fn element_messages(
-    template: &Message,
+    empty_message: &Message,
     table: &str,
     map: &Map,
     id: u32,
     all_elements: &[(Vec<u8>, Value)],
 ) -> Vec<Message> {
     let build_message = |elements: &[(Vec<u8>, Value)]| {
-        let mut request = template.clone();
+        let mut request = empty_message.clone();
         request.string_attribute(1, table);
         request.string_attribute(2, kernel_map_name(map));
         request.u32_be_attribute(4, id);
         request.put_nested(3, |list| {
             for (key, value) in elements {
                 list.put_nested(NFTA_LIST_ELEM, |element| {
-                    element.put_nested(1, |nest| nest.put_bytes(NFTA_DATA_VALUE, key));
+                    element.put_nested(1, |nested_attribute| nested_attribute.put_bytes(NFTA_DATA_VALUE, key));
                     match value {
                         Value::None => {}
-                        Value::Octets(octets) => element.put_nested(2, |nest| nest.put_bytes(NFTA_DATA_VALUE, octets)),
-                        Value::Verdict(verdict) => element.put_nested(2, |nest| put_verdict(nest, verdict)),
+                        Value::Octets(octets) => element
+                            .put_nested(2, |nested_attribute| nested_attribute.put_bytes(NFTA_DATA_VALUE, octets)),
+                        Value::Verdict(verdict) => {
+                            element.put_nested(2, |nested_attribute| put_verdict(nested_attribute, verdict))
+                        }
                     }
                 });
             }
@@ -399,62 +402,62 @@ fn expression_name(expression: &Expression) -> &'static str {
 /// Encodes a payload write: base, offset, length, source register and `NFT_PAYLOAD_L4CSUM_PSEUDOHDR`. With that flag
 /// the kernel locates the checksum itself and adds none to a datagram that has none.
 fn put_set_port_expression(data: &mut Message, offset: u32) {
-    for (kind, value) in [(2, TRANSPORT_HEADER), (3, offset), (4, 2), (5, FIRST_WORD), (8, 1)] {
-        data.u32_be_attribute(kind, value);
+    for (attribute_type, value) in [(2, TRANSPORT_HEADER), (3, offset), (4, 2), (5, FIRST_WORD), (8, 1)] {
+        data.u32_be_attribute(attribute_type, value);
     }
 }
 
 fn put_expression(data: &mut Message, expression: &Expression, maps: &[Map]) {
     match expression {
-        Expression::Meta { key, register: word }
-        | Expression::Conntrack { key, register: word }
-        | Expression::Route { key, register: word } => {
-            data.u32_be_attribute(1, FIRST_WORD + word);
+        Expression::Meta { key, register: register }
+        | Expression::Conntrack { key, register: register }
+        | Expression::Route { key, register: register } => {
+            data.u32_be_attribute(1, FIRST_WORD + register);
             data.u32_be_attribute(2, *key);
         }
-        Expression::SetMark { register: word } => {
+        Expression::SetMark { register: register } => {
             data.u32_be_attribute(2, 3);
-            data.u32_be_attribute(3, FIRST_WORD + word);
+            data.u32_be_attribute(3, FIRST_WORD + register);
         }
-        Expression::SetConnectionMark { register: word } => {
+        Expression::SetConnectionMark { register: register } => {
             data.u32_be_attribute(NFTA_CT_KEY, NFT_CT_MARK);
-            data.u32_be_attribute(NFTA_CT_SREG, FIRST_WORD + word);
+            data.u32_be_attribute(NFTA_CT_SREG, FIRST_WORD + register);
         }
-        Expression::SetZone { register: word } => {
+        Expression::SetZone { register: register } => {
             data.u32_be_attribute(NFTA_CT_KEY, NFT_CT_ZONE);
             data.put_bytes(NFTA_CT_DIRECTION, &[IP_CT_DIR_ORIGINAL]);
-            data.u32_be_attribute(NFTA_CT_SREG, FIRST_WORD + word);
+            data.u32_be_attribute(NFTA_CT_SREG, FIRST_WORD + register);
         }
         Expression::SetTimeOut(time_out) => {
             data.u32_be_attribute(NFTA_OBJREF_IMM_TYPE, NFT_OBJECT_CT_TIMEOUT);
             data.string_attribute(NFTA_OBJREF_IMM_NAME, &time_out.name());
         }
-        Expression::DestinationType { register: word } => {
-            data.u32_be_attribute(1, FIRST_WORD + word);
+        Expression::DestinationType { register: register } => {
+            data.u32_be_attribute(1, FIRST_WORD + register);
             data.u32_be_attribute(2, 3);
             data.u32_be_attribute(3, 2);
         }
-        Expression::Payload { base, offset, length, register: word } => {
-            for (kind, value) in [(1, FIRST_WORD + word), (2, *base), (3, *offset), (4, *length)] {
-                data.u32_be_attribute(kind, value);
+        Expression::Payload { base, offset, length, register: register } => {
+            for (attribute_type, value) in [(1, FIRST_WORD + register), (2, *base), (3, *offset), (4, *length)] {
+                data.u32_be_attribute(attribute_type, value);
             }
         }
         Expression::SetPort { offset } => put_set_port_expression(data, *offset),
-        Expression::Compare { equal, value } => {
+        Expression::Compare { equal: must_equal, value } => {
             data.u32_be_attribute(1, FIRST_WORD);
-            data.u32_be_attribute(2, u32::from(!equal));
-            data.put_nested(3, |nest| nest.put_bytes(NFTA_DATA_VALUE, value));
+            data.u32_be_attribute(2, u32::from(!must_equal));
+            data.put_nested(3, |nested_attribute| nested_attribute.put_bytes(NFTA_DATA_VALUE, value));
         }
         Expression::Mask { mask } => {
             data.u32_be_attribute(1, FIRST_WORD);
             data.u32_be_attribute(2, FIRST_WORD);
             data.u32_be_attribute(3, u32::try_from(mask.len()).unwrap_or(u32::MAX));
-            data.put_nested(4, |nest| nest.put_bytes(NFTA_DATA_VALUE, mask));
-            data.put_nested(5, |nest| nest.put_bytes(NFTA_DATA_VALUE, &vec![0; mask.len()]));
+            data.put_nested(4, |nested_attribute| nested_attribute.put_bytes(NFTA_DATA_VALUE, mask));
+            data.put_nested(5, |nested_attribute| nested_attribute.put_bytes(NFTA_DATA_VALUE, &vec![0; mask.len()]));
         }
-        Expression::Immediate { register: word, value } => {
-            data.u32_be_attribute(1, FIRST_WORD + word);
-            data.put_nested(2, |nest| nest.put_bytes(NFTA_DATA_VALUE, value));
+        Expression::Immediate { register: register, value } => {
+            data.u32_be_attribute(1, FIRST_WORD + register);
+            data.put_nested(2, |nested_attribute| nested_attribute.put_bytes(NFTA_DATA_VALUE, value));
         }
         Expression::NumberGenerator { modulus, offset } => {
             data.u32_be_attribute(1, FIRST_WORD);
@@ -462,12 +465,13 @@ fn put_expression(data: &mut Message, expression: &Expression, maps: &[Map]) {
             data.u32_be_attribute(3, 0);
             data.u32_be_attribute(4, *offset);
         }
-        Expression::Hash { registers: words, modulus, offset } => {
+        Expression::Hash { registers: register_count, modulus, offset } => {
             // The attributes of the hash expression are the source register, destination register, length, modulus, seed and offset. The
             // seed is fixed, because the kernel would otherwise pick a different one on each host.
-            for (kind, value) in [(1, FIRST_WORD), (2, FIRST_WORD), (3, 4 * words), (4, *modulus), (5, 1), (6, *offset)]
+            for (attribute_type, value) in
+                [(1, FIRST_WORD), (2, FIRST_WORD), (3, 4 * register_count), (4, *modulus), (5, 1), (6, *offset)]
             {
-                data.u32_be_attribute(kind, value);
+                data.u32_be_attribute(attribute_type, value);
             }
         }
         Expression::InSet { set } => put_lookup_expression(data, set, None, maps),
@@ -492,16 +496,16 @@ fn put_expression(data: &mut Message, expression: &Expression, maps: &[Map]) {
         Expression::Masquerade => {}
         Expression::Verdict(verdict) => {
             data.u32_be_attribute(1, 0);
-            data.put_nested(2, |nest| put_verdict(nest, verdict));
+            data.put_nested(2, |nested_attribute| put_verdict(nested_attribute, verdict));
         }
     }
 }
 
-fn put_lookup_expression(data: &mut Message, set: &str, target: Option<u32>, maps: &[Map]) {
-    let numbered_map = (1..).zip(maps).find(|(_, map)| map.name == set);
-    data.string_attribute(1, numbered_map.map_or(set, |(_, map)| kernel_map_name(map)));
+fn put_lookup_expression(data: &mut Message, set_name: &str, destination_register: Option<u32>, maps: &[Map]) {
+    let numbered_map = (1..).zip(maps).find(|(_, map)| map.name == set_name);
+    data.string_attribute(1, numbered_map.map_or(set_name, |(_, map)| kernel_map_name(map)));
     data.u32_be_attribute(2, FIRST_WORD);
-    if let Some(register) = target {
+    if let Some(register) = destination_register {
         data.u32_be_attribute(3, register);
     }
     if let Some((id, _)) = numbered_map {
@@ -510,21 +514,21 @@ fn put_lookup_expression(data: &mut Message, set: &str, target: Option<u32>, map
 }
 
 /// Encodes NAT to the address starting at register 0, with the port in another register.
-fn put_nat_expression(data: &mut Message, kind: u32, family: Family, port: Option<u32>) {
-    data.u32_be_attribute(1, kind);
+fn put_nat_expression(data: &mut Message, nat_type: u32, family: Family, port_register: Option<u32>) {
+    data.u32_be_attribute(1, nat_type);
     data.u32_be_attribute(2, u32::from(nfproto(family.into())));
     data.u32_be_attribute(3, FIRST_WORD);
-    if let Some(word) = port {
-        data.u32_be_attribute(5, FIRST_WORD + word);
+    if let Some(register) = port_register {
+        data.u32_be_attribute(5, FIRST_WORD + register);
     }
 }
 
 fn put_verdict(data: &mut Message, verdict: &Verdict) {
     let (code, chain) = verdict.code_and_chain();
-    data.put_nested(NFTA_DATA_VERDICT, |nest| {
-        nest.put_bytes(NFTA_VERDICT_CODE, &code.to_be_bytes());
+    data.put_nested(NFTA_DATA_VERDICT, |verdict_attribute| {
+        verdict_attribute.put_bytes(NFTA_VERDICT_CODE, &code.to_be_bytes());
         if !chain.is_empty() {
-            nest.string_attribute(NFTA_VERDICT_CHAIN, chain);
+            verdict_attribute.string_attribute(NFTA_VERDICT_CHAIN, chain);
         }
     });
 }

@@ -68,23 +68,23 @@ pub(crate) fn find_input_chain_closing(socket: &NetlinkSocket, port: u16) -> io:
 fn may_match_port(rule: Attributes<'_>, port: u16) -> Option<bool> {
     let mut is_port_loaded = false;
     for element in rule.get(NFTA_RULE_EXPRESSIONS)?.nested() {
-        let field = |kind| element.nested().get(NFTA_EXPR_DATA)?.nested().get(kind);
-        let number = |kind| field(kind)?.u32_be_attribute();
+        let get_field = |kind| element.nested().get(NFTA_EXPR_DATA)?.nested().get(kind);
+        let get_u32 = |kind| get_field(kind)?.u32_be_attribute();
         let name = element.nested().get(NFTA_EXPR_NAME)?.string_attribute();
-        let matches = match name.as_str() {
+        let matches_port = match name.as_str() {
             // The `tcp` and `multiport` matches of iptables.
-            "match" => field(NFTA_MATCH_INFO)?.payload.chunks(2).any(|word| word == port.to_ne_bytes()),
-            "cmp" if is_port_loaded && number(NFTA_CMP_OP) == Some(NFT_CMP_EQ) => {
-                field(NFTA_CMP_DATA)?.nested().get(NFTA_DATA_VALUE)?.payload == port.to_be_bytes()
+            "match" => get_field(NFTA_MATCH_INFO)?.payload.chunks(2).any(|port_bytes| port_bytes == port.to_ne_bytes()),
+            "cmp" if is_port_loaded && get_u32(NFTA_CMP_OP) == Some(NFT_CMP_EQ) => {
+                get_field(NFTA_CMP_DATA)?.nested().get(NFTA_DATA_VALUE)?.payload == port.to_be_bytes()
             }
             _ => is_port_loaded,
         };
-        if matches {
+        if matches_port {
             return Some(true);
         }
         is_port_loaded = name == "payload"
-            && number(NFTA_PAYLOAD_BASE) == Some(TRANSPORT_HEADER)
-            && number(NFTA_PAYLOAD_OFFSET) == Some(DESTINATION_PORT);
+            && get_u32(NFTA_PAYLOAD_BASE) == Some(TRANSPORT_HEADER)
+            && get_u32(NFTA_PAYLOAD_OFFSET) == Some(DESTINATION_PORT);
     }
     Some(false)
 }
@@ -115,10 +115,10 @@ fn last_rule_drops_all(socket: &NetlinkSocket, family: u8, table: &str, chain: &
     request.string_attribute(NFTA_RULE_TABLE, table);
     request.string_attribute(NFTA_RULE_CHAIN, chain);
     let rules = socket.dump_all(request)?;
-    // Some kernels ignore the filter and dump every chain.
+    // Some kernels ignore the request's table and chain filter, and dump the rules of every chain.
     let last_rule = rules.iter().map(|payload| Attributes::after_header(payload, HEADER)).rfind(|attributes| {
         let attribute_equals =
-            |kind, expected| attributes.get(kind).is_some_and(|name| name.string_attribute() == expected);
+            |kind, expected_name| attributes.get(kind).is_some_and(|name| name.string_attribute() == expected_name);
         attribute_equals(NFTA_RULE_TABLE, table) && attribute_equals(NFTA_RULE_CHAIN, chain)
     });
     Ok(last_rule.is_some_and(|rule| drops_unconditionally(rule).unwrap_or(false)))
@@ -126,11 +126,11 @@ fn last_rule_drops_all(socket: &NetlinkSocket, family: u8, table: &str, chain: &
 
 /// Whether a rule drops or rejects unconditionally, apart from counting and logging.
 fn drops_unconditionally(rule: Attributes<'_>) -> Option<bool> {
-    let mut drops = false;
+    let mut does_drop = false;
     for element in rule.get(NFTA_RULE_EXPRESSIONS)?.nested() {
         let expression = element.nested();
         let data = || expression.get(NFTA_EXPR_DATA).map(|data| data.nested());
-        drops = match expression.get(NFTA_EXPR_NAME)?.string_attribute().as_str() {
+        does_drop = match expression.get(NFTA_EXPR_NAME)?.string_attribute().as_str() {
             "counter" | "log" => false,
             "reject" => true,
             // The form in which iptables writes a reject.
@@ -142,5 +142,5 @@ fn drops_unconditionally(rule: Attributes<'_>) -> Option<bool> {
             _ => return Some(false),
         };
     }
-    Some(drops)
+    Some(does_drop)
 }

@@ -47,14 +47,14 @@ impl SourceField {
         }
     }
 
-    /// Loads the address into the registers starting at `word`.
-    pub(crate) fn load_address_expression(self, word: u32) -> Expression {
+    /// Loads the address into the registers starting at `register`.
+    pub(crate) fn load_address_expression(self, register: u32) -> Expression {
         match self {
-            Self::Ipv4 => payload_expression(NETWORK_HEADER, 12, 4, word),
-            Self::Arp => payload_expression(NETWORK_HEADER, 14, 4, word),
-            Self::Ipv6 => payload_expression(NETWORK_HEADER, 8, 16, word),
-            Self::Advertisement => payload_expression(TRANSPORT_HEADER, 8, 16, word),
-            Self::Mac => payload_expression(LINK_HEADER, 6, 6, word),
+            Self::Ipv4 => payload_expression(NETWORK_HEADER, 12, 4, register),
+            Self::Arp => payload_expression(NETWORK_HEADER, 14, 4, register),
+            Self::Ipv6 => payload_expression(NETWORK_HEADER, 8, 16, register),
+            Self::Advertisement => payload_expression(TRANSPORT_HEADER, 8, 16, register),
+            Self::Mac => payload_expression(LINK_HEADER, 6, 6, register),
         }
     }
 
@@ -71,8 +71,9 @@ impl SourceField {
 /// Rules that match double-tagged frames. Their addresses are not at the offsets that rules check, and a receiver
 /// strips all tags that name no VLAN.
 pub(crate) fn match_double_vlan_tagged() -> impl Iterator<Item = Rule> {
-    let with_outer_tag =
-        |outer| ETHERTYPES_TAGGED.map(|inner| concat_rule([match_ethertype(outer, 0), match_ethertype(inner, 1)]));
+    let with_outer_tag = |outer_tag| {
+        ETHERTYPES_TAGGED.map(|inner_tag| concat_rule([match_ethertype(outer_tag, 0), match_ethertype(inner_tag, 1)]))
+    };
     ETHERTYPES_TAGGED.into_iter().flat_map(with_outer_tag)
 }
 
@@ -84,23 +85,25 @@ pub(crate) fn match_untagged_ipv4() -> Rule {
 /// Matches tagged frames, and all others except IPv4, ARP and, if `with_ipv6`, IPv6.
 pub(crate) fn match_other_ethertypes(with_ipv6: bool) -> Rule {
     let allowed_ethertypes = [ETHERTYPE_IPV4, ETHERTYPE_ARP].into_iter().chain(with_ipv6.then_some(ETHERTYPE_IPV6));
-    let not_equal_to = |kind: u16| Expression::Compare { equal: false, value: kind.to_be_bytes().to_vec() };
-    allowed_ethertypes.flat_map(|kind| [payload_expression(LINK_HEADER, 12, 2, 0), not_equal_to(kind)]).collect()
+    let not_equal_to = |ethertype: u16| Expression::Compare { equal: false, value: ethertype.to_be_bytes().to_vec() };
+    allowed_ethertypes
+        .flat_map(|ethertype| [payload_expression(LINK_HEADER, 12, 2, 0), not_equal_to(ethertype)])
+        .collect()
 }
 
 /// Matches the EtherType after this many VLAN tags. The kernel's `meta protocol` is the type after one or two tags.
-fn match_ethertype(kind: u16, tags: u32) -> Rule {
-    vec![payload_expression(LINK_HEADER, 12 + 4 * tags, 2, 0), equals_expression(&kind.to_be_bytes())]
+fn match_ethertype(ethertype: u16, vlan_tag_count: u32) -> Rule {
+    vec![payload_expression(LINK_HEADER, 12 + 4 * vlan_tag_count, 2, 0), equals_expression(&ethertype.to_be_bytes())]
 }
 
-fn match_meta_protocol(kind: u16) -> Rule {
-    vec![Expression::Meta { key: META_PROTOCOL, register: 0 }, equals_expression(&kind.to_be_bytes())]
+fn match_meta_protocol(ethertype: u16) -> Rule {
+    vec![Expression::Meta { key: META_PROTOCOL, register: 0 }, equals_expression(&ethertype.to_be_bytes())]
 }
 
 fn equals_expression(value: &[u8]) -> Expression {
     Expression::Compare { equal: true, value: value.to_vec() }
 }
 
-fn payload_expression(base: u32, offset: u32, length: u32, word: u32) -> Expression {
-    Expression::Payload { base, offset, length, register: word }
+fn payload_expression(base: u32, offset: u32, length: u32, register_index: u32) -> Expression {
+    Expression::Payload { base, offset, length, register: register_index }
 }

@@ -27,7 +27,7 @@ const NF_ACCEPT: u32 = 1;
 /// A transaction that the kernel rejected.
 #[derive(Debug)]
 pub(crate) struct TableError {
-    /// The part that was rejected.
+    /// A description of the part of the nftables transaction that the kernel rejected.
     pub(crate) detail: String,
     pub(crate) source: io::Error,
 }
@@ -52,15 +52,16 @@ pub(crate) fn read_table_fingerprint(
     let has_accept_policy = |chain: &Attributes<'_>| {
         chain.get(NFTA_CHAIN_POLICY).is_none_or(|policy| policy.u32_be_attribute() == Some(NF_ACCEPT))
     };
-    let has_owner_tag =
-        |rule: &Attributes<'_>| rule.get(NFTA_RULE_USERDATA).is_some_and(|mark| mark.payload == encode::OWNER_TAG);
+    let has_owner_tag = |rule: &Attributes<'_>| {
+        rule.get(NFTA_RULE_USERDATA).is_some_and(|user_data| user_data.payload == encode::OWNER_TAG)
+    };
     let is_unmodified = flags & DORMANT == 0 && chains.iter().all(has_accept_policy) && rules.iter().all(has_owner_tag);
     // A table that lacks the digest chain, or that another program has modified, gets the digest 0 so that it never matches the desired
     // ruleset.
     let digest = digest.filter(|_| is_unmodified).unwrap_or(0);
-    let maps = desired.iter().flat_map(|ruleset| &ruleset.maps).filter(|map| !map.is_anonymous());
+    let named_maps = desired.iter().flat_map(|ruleset| &ruleset.maps).filter(|map| !map.is_anonymous());
     let mut elements_digest = 0_u64;
-    for map in maps {
+    for map in named_maps {
         elements_digest = elements_digest.wrapping_add(map_elements_digest(socket, family, &map.name)?);
     }
     Ok(Some(Fingerprint { digest, rules: rules.len(), elements: elements_digest }))
@@ -139,8 +140,8 @@ fn read_table_flags(socket: &NetlinkSocket, family: u8) -> io::Result<Option<u32
 
 /// Replaces skep's table with `ruleset`.
 pub(crate) fn replace(socket: &NetlinkSocket, ruleset: &Ruleset) -> Result<(), TableError> {
-    let lookup = exists(socket, ruleset.layer);
-    let table_exists = lookup.map_err(|source| TableError { detail: "table".to_owned(), source })?;
+    let exists_result = exists(socket, ruleset.layer);
+    let table_exists = exists_result.map_err(|source| TableError { detail: "table".to_owned(), source })?;
     let mut labels = Vec::new();
     let mut messages = Vec::new();
     for (label, message) in replacement_messages(ruleset, table_exists) {
@@ -163,9 +164,9 @@ fn commit_transaction(
     messages: Vec<Message>,
     labels: &[String],
 ) -> Result<(), TableError> {
-    let (begin, end) = encode::batch_delimiters();
+    let (batch_begin, batch_end) = encode::batch_delimiters();
     let messages = messages.into_iter().map(|message| message.with_address_family(encode::nfproto(layer))).collect();
-    socket.send_nftables_batch(begin, messages, end).map_err(|BatchError { index, source }| TableError {
+    socket.send_nftables_batch(batch_begin, messages, batch_end).map_err(|BatchError { index, source }| TableError {
         detail: index.and_then(|index| labels.get(index)).cloned().unwrap_or_else(|| "transaction".to_owned()),
         source,
     })

@@ -22,7 +22,7 @@ const UDP_HEADER: usize = 8;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
 pub enum TunnelState {
-    /// No reply came.
+    /// The ping through the tunnel got no reply.
     Silent,
     /// Packets of the network's MTU are lost.
     SmallPacketsOnly,
@@ -38,18 +38,18 @@ impl Net {
     /// The node's stored network state cannot be read, or the network's namespace is missing.
     pub fn probe_tunnels(&self, nodes: &[Ipv4Addr], timeout: Duration) -> Result<BTreeMap<Ipv4Addr, TunnelState>> {
         self.in_host_netns(|| {
-            let mut states = BTreeMap::new();
+            let mut tunnel_states = BTreeMap::new();
             let record = {
                 // A ping into a half-configured tunnel would wait a second for the next ARP request.
                 let _lock = self.paths.acquire_lock()?;
                 self.load_node_record()?
             };
-            let Some(record) = record else { return Ok(states) };
-            let Some(ingress) = record.intent.networks.iter().find(|network| network.ingress) else {
-                return Ok(states);
+            let Some(record) = record else { return Ok(tunnel_states) };
+            let Some(ingress_network) = record.intent.networks.iter().find(|network| network.ingress) else {
+                return Ok(tunnel_states);
             };
-            self.ping_balancers(&record, ingress, nodes, timeout, &mut states)?;
-            Ok(states)
+            self.ping_balancers(&record, ingress_network, nodes, timeout, &mut tunnel_states)?;
+            Ok(tunnel_states)
         })
     }
 
@@ -59,17 +59,17 @@ impl Net {
     /// # Errors
     /// The node's stored network state cannot be read, or a network's namespace is missing.
     pub fn ping_nodes(&self, nodes: &[Ipv4Addr], timeout: Duration) -> Result<BTreeMap<Ipv4Addr, TunnelState>> {
-        let mut states = BTreeMap::new();
+        let mut tunnel_states = BTreeMap::new();
         if nodes.is_empty() {
-            return Ok(states);
+            return Ok(tunnel_states);
         }
-        let Some(record) = self.load_node_record()? else { return Ok(states) };
+        let Some(record) = self.load_node_record()? else { return Ok(tunnel_states) };
         let mut networks: Vec<_> = record.intent.networks.iter().filter(|it| it.lb_address.is_some()).collect();
         networks.sort_by_key(|network| !network.ingress);
         for network in networks {
-            self.ping_balancers(&record, network, nodes, timeout, &mut states)?;
+            self.ping_balancers(&record, network, nodes, timeout, &mut tunnel_states)?;
         }
-        Ok(states)
+        Ok(tunnel_states)
     }
 
     /// Pings each of `nodes` that is on the network and not yet in `states`, and adds the results to `states`.
@@ -86,20 +86,20 @@ impl Net {
         if balancers.is_empty() {
             return Ok(());
         }
-        let targets: Vec<Ipv4Addr> = balancers.iter().map(|(_, balancer)| *balancer).collect();
+        let balancer_addresses: Vec<Ipv4Addr> = balancers.iter().map(|(_, balancer)| *balancer).collect();
         let (namespace, mtu) = (plan::balancer_namespace(network), record.overlay_mtu(network));
         let replies = Linux::new(&self.paths)
-            .run_in_namespace(&namespace, || ping_targets_within(&targets, mtu, timeout))?
+            .run_in_namespace(&namespace, || ping_targets_within(&balancer_addresses, mtu, timeout))?
             .map_err(|source| Error::Observe { what: "ping replies", place: namespace.to_string(), source })?;
         for (node, balancer) in balancers {
-            let state = match replies.get(&balancer) {
+            let tunnel_state = match replies.get(&balancer) {
                 None => TunnelState::Silent,
                 Some(reply) if reply.large => TunnelState::Working,
                 Some(_) => TunnelState::SmallPacketsOnly,
             };
             // Keep the best result, because a host that has rejoined is also listed with the dead load balancer of its former node ID.
-            let best_state = states.entry(node).or_insert(state);
-            *best_state = state.max(*best_state);
+            let best_state = states.entry(node).or_insert(tunnel_state);
+            *best_state = tunnel_state.max(*best_state);
         }
         Ok(())
     }

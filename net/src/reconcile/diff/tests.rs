@@ -351,7 +351,7 @@ proptest! {
 }
 
 #[test]
-fn diff_sets_rules_before_link_up_and_removes_services_before_links() {
+fn network_diff_sets_firewall_before_link_up_and_removes_ipvs_services_before_links() {
     let mut plan = Plan::default();
     let netns = NetnsId::Named("a".to_owned());
     let space = plan.namespace_mut(&netns);

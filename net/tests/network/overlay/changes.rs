@@ -51,7 +51,7 @@ fn any(nodes: &[Node; 2], number: u32) -> NodeIntent {
 }
 
 #[test]
-fn each_successive_node_intent_converges_in_one_apply() {
+fn each_successive_overlay_config_converges_in_a_single_apply() {
     on_a_host(|| {
         let (_machine, nodes) = wire();
         for number in 1..=32 {
@@ -331,7 +331,7 @@ fn draining_node_forwards_mesh_clients_to_other_nodes() {
 }
 
 #[test]
-fn large_node_apply_yields_the_lock_to_waiters() {
+fn applying_a_large_overlay_config_yields_the_network_lock_to_waiting_processes() {
     on_a_host(|| {
         let (_machine, nodes) = wire();
         apply(&nodes, &[]);
@@ -465,7 +465,7 @@ fn immediately_readded_backend_keeps_its_new_connections() {
 }
 
 #[test]
-fn overlay_address_is_leased_only_to_the_container_in_the_intent() {
+fn overlay_address_counts_as_leased_only_for_its_assigned_container_and_node() {
     on_a_host(|| {
         let (_machine, nodes) = wire();
         apply(&nodes, &TASKS);

@@ -255,7 +255,7 @@ fn udp_flows_follow_vip_to_another_service() {
 }
 
 #[test]
-fn mesh_stays_balanced_when_task_opens_port_after_its_node() {
+fn routing_mesh_stays_balanced_when_a_port_is_published_on_nodes_before_tasks() {
     on_a_host(|| {
         let (_machine, nodes, tasks) = running();
         let _servers = super::serve(&tasks);

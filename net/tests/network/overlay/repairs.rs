@@ -219,7 +219,7 @@ fn internal_ingress_network_gets_its_gateway_bridge() {
 }
 
 #[test]
-fn drained_backend_connections_are_reset_despite_failure_or_other_changes() {
+fn connections_to_a_drained_backend_are_reset_despite_a_failed_or_larger_network_update() {
     on_a_host(|| {
         let (_machine, nodes, tasks) = running();
         let (node, client) = (&nodes[1], connect(&nodes[1], 3, &[(APP, app(10))]));
