@@ -42,8 +42,8 @@ fn checked_out_commit() -> Option<String> {
 /// enable `crt-static`, so linker scripts replace the shared libraries that rustc names and redirect the linker to the static archives.
 fn link_statically(directory: &Path) -> std::io::Result<()> {
     for library in ["c", "dl", "m", "pthread", "rt", "util", "gcc_s"] {
-        let archive = if library == "gcc_s" { "gcc" } else { library };
-        let script = format!("GROUP(-l:lib{archive}.a -l:libgcc_eh.a -l:libgcc.a)\n");
+        let archive_name = if library == "gcc_s" { "gcc" } else { library };
+        let script = format!("GROUP(-l:lib{archive_name}.a -l:libgcc_eh.a -l:libgcc.a)\n");
         std::fs::write(directory.join(format!("lib{library}.so")), script)?;
     }
     println!("cargo:rustc-link-arg-bins=-L{}", directory.display());

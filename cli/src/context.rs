@@ -22,18 +22,22 @@ pub(crate) struct Node {
 
 impl Node {
     /// Creates the context from the global flags.
-    pub(crate) fn new(global: &Global, log_level: String) -> Result<Self> {
+    pub(crate) fn new(global_flags: &Global, log_level: String) -> Result<Self> {
         let to_absolute = |path: &PathBuf| {
             std::path::absolute(path).with_context(|| format!("{} cannot be made an absolute path", path.display()))
         };
-        let cgroup_parent = match global.cgroup_parent.starts_with('/') {
-            true => global.cgroup_parent.clone(),
-            false => format!("/{}", global.cgroup_parent),
+        let cgroup_parent = match global_flags.cgroup_parent.starts_with('/') {
+            true => global_flags.cgroup_parent.clone(),
+            false => format!("/{}", global_flags.cgroup_parent),
         };
         if cgroup_parent.split('/').any(|part| part == "..") {
             bail!("invalid cgroup parent {cgroup_parent}: it must not lead out of the cgroup tree");
         }
-        let roots = Roots { root: to_absolute(&global.root)?, run_root: to_absolute(&global.run_root)?, cgroup_parent };
+        let roots = Roots {
+            root: to_absolute(&global_flags.root)?,
+            run_root: to_absolute(&global_flags.run_root)?,
+            cgroup_parent,
+        };
         Ok(Self { engine: Engine::new(roots).with_load_balancer(load_balancer_from_env()), log_level })
     }
 
@@ -78,9 +82,9 @@ pub(crate) fn current_binary() -> Result<PathBuf> {
 
 /// The number of sockets passed by socket activation; see sd_listen_fds(3).
 pub(crate) fn listen_fds_count() -> u32 {
-    let env_number = |name| std::env::var(name).ok().and_then(|text| text.parse::<u32>().ok());
-    match env_number("LISTEN_PID") {
-        Some(pid) if pid == std::process::id() => env_number("LISTEN_FDS").unwrap_or(0),
+    let read_env_number = |name| std::env::var(name).ok().and_then(|text| text.parse::<u32>().ok());
+    match read_env_number("LISTEN_PID") {
+        Some(pid) if pid == std::process::id() => read_env_number("LISTEN_FDS").unwrap_or(0),
         _ => 0,
     }
 }
@@ -100,8 +104,11 @@ pub(crate) fn block_on_current_thread<T>(future: impl Future<Output = Result<T>>
 /// only pass messages, and are few because each is woken for every message.
 pub(crate) fn run_on_agent_runtime<T>(future: impl Future<Output = Result<T>>) -> Result<T> {
     const THREADS_MAX: usize = 4;
-    let threads = std::thread::available_parallelism().map_or(1, |cpus| (cpus.get() / 2).clamp(1, THREADS_MAX));
-    run_on_runtime(tokio::runtime::Builder::new_multi_thread().worker_threads(threads).thread_name("agent"), future)
+    let thread_count = std::thread::available_parallelism().map_or(1, |cpus| (cpus.get() / 2).clamp(1, THREADS_MAX));
+    run_on_runtime(
+        tokio::runtime::Builder::new_multi_thread().worker_threads(thread_count).thread_name("agent"),
+        future,
+    )
 }
 
 fn run_on_runtime<T>(runtime: &mut tokio::runtime::Builder, future: impl Future<Output = Result<T>>) -> Result<T> {

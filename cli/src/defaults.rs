@@ -40,7 +40,7 @@ struct Settings {
     other: BTreeMap<String, Value>,
 }
 
-/// The current Docker context, if the file names one.
+/// The current Docker context, if Docker's `config.json` names one.
 pub(crate) fn current_docker_context() -> Option<String> {
     // Parse errors are reported when the other settings are read.
     Settings::read_docker_config().ok()?.current_context
@@ -48,8 +48,8 @@ pub(crate) fn current_docker_context() -> Option<String> {
 
 /// The engine address of a Docker context, if the context exists and has one.
 pub(crate) fn host_of_docker_context(name: &str) -> Option<String> {
-    let contexts = context::registry_environment().docker_config_file()?.with_file_name("contexts").join("meta");
-    let context_meta = fs::read_dir(contexts).ok()?.flatten().find_map(|entry| {
+    let contexts_dir = context::registry_environment().docker_config_file()?.with_file_name("contexts").join("meta");
+    let context_meta = fs::read_dir(contexts_dir).ok()?.flatten().find_map(|entry| {
         let text = fs::read(entry.path().join("meta.json")).ok()?;
         serde_json::from_slice::<Value>(&text).ok().filter(|context| context["Name"] == name)
     })?;
@@ -61,7 +61,7 @@ pub(crate) fn host_of_docker_context(name: &str) -> Option<String> {
 /// # Errors
 /// A setting that the command needs is invalid.
 pub(crate) fn fill_unset_flags(command: &mut Command) -> Result<()> {
-    // As in Docker, an invalid file does not fail the command.
+    // As in Docker, an invalid `config.json` does not fail the command.
     let settings = Settings::read_docker_config().unwrap_or_else(|error| {
         eprintln!("WARNING: ignoring Docker's config.json: {error}");
         Settings::default()
@@ -70,10 +70,10 @@ pub(crate) fn fill_unset_flags(command: &mut Command) -> Result<()> {
 }
 
 fn apply_default_settings(command: &mut Command, settings: &Settings, default_platform: Option<String>) -> Result<()> {
-    if let Some((format, name)) = format_flag_mut(command)
+    if let Some((format, config_key)) = format_flag_mut(command)
         && format.is_none()
     {
-        *format = settings.other.get(name).and_then(Value::as_str).map(str::to_owned);
+        *format = settings.other.get(config_key).and_then(Value::as_str).map(str::to_owned);
     }
     if let Some(keys) = detach_keys_flag_mut(command)
         && keys.is_none()
@@ -110,10 +110,12 @@ impl Settings {
     /// all that protects something from removal.
     fn add_prune_filters(&self, filters: &mut Vec<Filter>) -> Result<()> {
         for text in self.prune_filters.iter().flatten() {
-            let configured = filter::parse_filter(text)
+            let default_filter = filter::parse_filter(text)
                 .map_err(|error| anyhow!("invalid pruneFilters in docker's config.json ({text}): {error}"))?;
-            if !filters.iter().any(|existing| *existing == configured || existing.contradicts(&configured)) {
-                filters.push(configured);
+            if !filters.iter().any(|existing_filter| {
+                *existing_filter == default_filter || existing_filter.contradicts(&default_filter)
+            }) {
+                filters.push(default_filter);
             }
         }
         Ok(())
@@ -125,7 +127,8 @@ impl Settings {
         for (key, name) in PROXIES {
             let Some(value) = proxies.get(key).filter(|value| !value.is_empty()) else { continue };
             for name in [name.to_owned(), name.to_lowercase()] {
-                if !variables.iter().any(|existing| existing.split('=').next() == Some(name.as_str())) {
+                if !variables.iter().any(|existing_variable| existing_variable.split('=').next() == Some(name.as_str()))
+                {
                     variables.push(format!("{name}={value}"));
                 }
             }
@@ -135,7 +138,7 @@ impl Settings {
 
 /// A command's `--format` value and its key in `config.json`; `None` with `--quiet`.
 fn format_flag_mut(command: &mut Command) -> Option<(&mut Option<String>, &'static str)> {
-    let (list, name) = match command {
+    let (list_flags, config_key) = match command {
         Command::Stats(args) | Command::Container(OfContainer::Stats(args)) => {
             return Some((&mut args.format, "statsFormat"));
         }
@@ -154,7 +157,7 @@ fn format_flag_mut(command: &mut Command) -> Option<(&mut Option<String>, &'stat
         Command::Config(blob::Command::Ls(args)) => (&mut args.list, "configFormat"),
         _ => return None,
     };
-    (!list.quiet).then_some((&mut list.format, name))
+    (!list_flags.quiet).then_some((&mut list_flags.format, config_key))
 }
 
 fn detach_keys_flag_mut(command: &mut Command) -> Option<&mut Option<Bytes>> {

@@ -28,14 +28,15 @@ pub(crate) fn reject_remote_target(command: &Command, run_root: &Path) -> Result
     if ignores_docker_host(command) {
         return Ok(());
     }
-    let env_var = |name: &str| std::env::var_os(name).map(|value| value.to_string_lossy().into_owned());
+    let read_env_var = |name: &str| std::env::var_os(name).map(|value| value.to_string_lossy().into_owned());
     let session = context::registry_environment().runtime_directory;
-    let directories = SOCKET_DIRECTORIES.into_iter().map(Path::new).chain([run_root]).chain(session.as_deref());
-    let contexts = Contexts { current: &defaults::current_docker_context, host_of: &defaults::host_of_docker_context };
+    let socket_dirs = SOCKET_DIRECTORIES.into_iter().map(Path::new).chain([run_root]).chain(session.as_deref());
+    let context_lookups =
+        Contexts { current: &defaults::current_docker_context, host_of: &defaults::host_of_docker_context };
     let list_sockets = || {
-        directories.clone().map(|directory| directory.join(SOCKET)).chain(read_registered_sockets(run_root)).collect()
+        socket_dirs.clone().map(|directory| directory.join(SOCKET)).chain(read_registered_sockets(run_root)).collect()
     };
-    require_local_target(env_var, &contexts, &list_sockets)
+    require_local_target(read_env_var, &context_lookups, &list_sockets)
 }
 
 /// Records a socket as this node's, so that a `DOCKER_HOST` pointing to it is accepted.
@@ -77,8 +78,8 @@ fn ignores_docker_host(command: &Command) -> bool {
 }
 
 /// Makes a child skep process use this host, like its parent.
-pub(crate) fn force_local_target(program: &mut std::process::Command) {
-    program.env_remove(skep_client::HOST_VARIABLE).env_remove(HOST).env(CONTEXT, DEFAULT_CONTEXT);
+pub(crate) fn force_local_target(command: &mut std::process::Command) {
+    command.env_remove(skep_client::HOST_VARIABLE).env_remove(HOST).env(CONTEXT, DEFAULT_CONTEXT);
 }
 
 /// Lookups in Docker's context files.
@@ -92,12 +93,12 @@ struct Contexts<'a> {
 fn require_local_target(
     env_var: impl Fn(&str) -> Option<String>,
     contexts: &Contexts<'_>,
-    sockets: &dyn Fn() -> Vec<PathBuf>,
+    list_sockets: &dyn Fn() -> Vec<PathBuf>,
 ) -> Result<()> {
     let non_empty_var =
         |name: &str| env_var(name).map(|value| value.trim().to_owned()).filter(|value| !value.is_empty());
     if let Some(host) = non_empty_var(HOST) {
-        if !is_local_socket(&host, &sockets()) {
+        if !is_local_socket(&host, &list_sockets()) {
             bail!(
                 "{HOST} is {host}, but skep manages only this host's own containers: unset {HOST} to use them, or \
                  use skep -H ssh://HOST for a remote swarm"
@@ -107,9 +108,10 @@ fn require_local_target(
     }
     let context_from_file = || Some(("docker's currentContext", (contexts.current)()?));
     let selected_context = non_empty_var(CONTEXT).map(|context| (CONTEXT, context)).or_else(context_from_file);
-    let is_local = |context: &str| (contexts.host_of)(context).is_some_and(|host| is_local_socket(&host, &sockets()));
-    if let Some((name, context)) =
-        selected_context.filter(|(_, context)| !context.is_empty() && context != DEFAULT_CONTEXT && !is_local(context))
+    let is_local_context =
+        |context: &str| (contexts.host_of)(context).is_some_and(|host| is_local_socket(&host, &list_sockets()));
+    if let Some((name, context)) = selected_context
+        .filter(|(_, context)| !context.is_empty() && context != DEFAULT_CONTEXT && !is_local_context(context))
     {
         bail!(
             "{name} is {context}, but skep manages only this host's own containers: set {CONTEXT}={DEFAULT_CONTEXT} to use \

@@ -64,12 +64,13 @@ pub(crate) fn add_service_hint(node: &Node, error: anyhow::Error) -> anyhow::Err
 }
 
 fn is_service(node: &Node, name: &str) -> bool {
-    let lookup = async {
+    let service_lookup = async {
         let swarm = node.engine().swarm().await?;
         let service = swarm.service(name).await?;
         anyhow::Ok(service.name() == name)
     };
-    context::block_on_current_thread(async { tokio::time::timeout(HINT_TIMEOUT, lookup).await? }).unwrap_or(false)
+    context::block_on_current_thread(async { tokio::time::timeout(HINT_TIMEOUT, service_lookup).await? })
+        .unwrap_or(false)
 }
 
 /// The kind of the engine error in the chain, if any.
@@ -82,7 +83,7 @@ fn as_runtime_error<'a>(cause: &'a (dyn std::error::Error + 'static)) -> Option<
         .downcast_ref::<skep_engine::Error>()
         .or_else(|| cause.downcast_ref::<Box<skep_engine::Error>>().map(|error| &**error));
     match engine_error {
-        Some(skep_engine::Error::Runtime(inner)) => Some(inner),
+        Some(skep_engine::Error::Runtime(runtime_error)) => Some(runtime_error),
         _ => cause.downcast_ref(),
     }
 }
@@ -135,23 +136,23 @@ pub(crate) fn for_each_name_parallel(
     names: &[String],
     action: &(dyn Fn(&str) -> anyhow::Result<String> + Sync),
 ) -> anyhow::Result<i32> {
-    let mut outcome = Ok(0);
+    let mut exit_result = Ok(0);
     parallel::each(
         names,
         CONCURRENCY,
         |name| action(name),
         |result| {
-            if let Ok(previous_code) = outcome {
-                outcome = print_outcome(result).map(|code| code.max(previous_code));
+            if let Ok(previous_code) = exit_result {
+                exit_result = print_outcome(result).map(|code| code.max(previous_code));
             }
         },
     );
-    outcome
+    exit_result
 }
 
 /// Prints a result or its error, and returns the exit code.
-fn print_outcome(done: anyhow::Result<String>) -> anyhow::Result<i32> {
-    match done {
+fn print_outcome(result: anyhow::Result<String>) -> anyhow::Result<i32> {
+    match result {
         Ok(line) if line.is_empty() => Ok(0),
         Ok(line) => crate::format::output::print_line(line).map(|()| 0),
         Err(error) => {

@@ -25,13 +25,13 @@ use crate::traces::{self, Traces};
 
 const OPEN_RETRY_DELAY: Duration = Duration::from_secs(2);
 
-/// The level of `-l` and `-D`, or else `default`.
-pub(crate) fn resolve_log_level(requested: Option<&str>, debug: bool, default: &str) -> String {
-    match requested {
+/// The log level selected by the `-l` and `-D` flags, or else `default_level`.
+pub(crate) fn resolve_log_level(requested_level: Option<&str>, debug: bool, default_level: &str) -> String {
+    match requested_level {
         _ if debug => "debug".to_owned(),
         Some("fatal") => "error".to_owned(),
         Some(level) => level.to_owned(),
-        None => default.to_owned(),
+        None => default_level.to_owned(),
     }
 }
 
@@ -45,26 +45,27 @@ pub(crate) fn init_stderr_logging(level: &str) -> Result<()> {
 /// Starts an agent's non-blocking log, to `file` or stderr, and its traces. Dropping the result flushes the log. A file, a
 /// filter or trace settings that cannot be used are reported as failed features.
 pub(crate) fn init_agent_logging(level: &str, file: Option<&Path>) -> Result<FlushGuard> {
-    let mut errors = Vec::new();
-    let filter = filter_from_environment().map_err(|error| errors.push(("log filter", format!("{error:#}"))));
+    let mut feature_errors = Vec::new();
+    let filter = filter_from_environment().map_err(|error| feature_errors.push(("log filter", format!("{error:#}"))));
     let filter = filter.unwrap_or_default().map_or_else(|| filter_for_level(level), Ok)?;
     // Omit the error's causes, which may quote the endpoint's credentials.
-    let traces = traces::exporter_from_environment().map_err(|error| errors.push((traces::FEATURE, error.to_string())));
+    let trace_exporter =
+        traces::exporter_from_environment().map_err(|error| feature_errors.push((traces::FEATURE, error.to_string())));
     let log_file = Arc::new(OnceLock::new());
-    let queue = Queue::spawn_writer_thread(Writer(AgentLog(log_file.clone())));
-    let queue = queue.context("cannot start the thread that writes the log")?;
-    init_logging_with_writer(filter, BoxMakeWriter::new(queue.clone()), traces.unwrap_or_default());
+    let log_queue = Queue::spawn_writer_thread(Writer(AgentLog(log_file.clone())));
+    let log_queue = log_queue.context("cannot start the thread that writes the log")?;
+    init_logging_with_writer(filter, BoxMakeWriter::new(log_queue.clone()), trace_exporter.unwrap_or_default());
     if let Some(path) = file.map(Path::to_owned).filter(|path| !open_log_file(path, &log_file)) {
-        let retry = move || {
+        let retry_open = move || {
             while !open_log_file(&path, &log_file) {
                 std::thread::sleep(OPEN_RETRY_DELAY);
             }
         };
         // If the retry thread cannot be spawned, the log file failure simply stays reported.
-        std::thread::Builder::new().name("log file".to_owned()).spawn(retry).ok();
+        std::thread::Builder::new().name("log file".to_owned()).spawn(retry_open).ok();
     }
-    errors.into_iter().for_each(|(feature, error)| liveness().set_feature_error(feature, Some(error)));
-    Ok(FlushGuard(queue))
+    feature_errors.into_iter().for_each(|(feature, error)| liveness().set_feature_error(feature, Some(error)));
+    Ok(FlushGuard(log_queue))
 }
 
 fn open_log_file(path: &Path, slot: &OnceLock<File>) -> bool {
@@ -106,15 +107,15 @@ fn filter_for_level(level: &str) -> Result<EnvFilter> {
         .with_context(|| format!("unable to parse logging level: {level}"))
 }
 
-fn init_logging_with_writer(filter: EnvFilter, writer: BoxMakeWriter, traces: Option<Traces>) {
+fn init_logging_with_writer(filter: EnvFilter, writer: BoxMakeWriter, trace_layer: Option<Traces>) {
     // Turn off `log_internal_errors`. It reports a failed log write on stderr, which aborts the process if stderr is on the same full disk.
-    let Some(traces) = traces else {
-        let log = tracing_subscriber::fmt().log_internal_errors(false);
-        log.with_env_filter(filter).with_ansi(false).with_writer(writer).init();
+    let Some(trace_layer) = trace_layer else {
+        let log_subscriber = tracing_subscriber::fmt().log_internal_errors(false);
+        log_subscriber.with_env_filter(filter).with_ansi(false).with_writer(writer).init();
         return;
     };
-    let log = tracing_subscriber::fmt::layer().log_internal_errors(false);
-    let log = log.with_ansi(false).with_writer(writer).with_filter(filter);
-    let traces = traces.with_filter(Targets::new().with_target("skep", Level::INFO));
-    tracing_subscriber::registry().with(log).with(traces).init();
+    let log_subscriber = tracing_subscriber::fmt::layer().log_internal_errors(false);
+    let log_subscriber = log_subscriber.with_ansi(false).with_writer(writer).with_filter(filter);
+    let trace_layer = trace_layer.with_filter(Targets::new().with_target("skep", Level::INFO));
+    tracing_subscriber::registry().with(log_subscriber).with(trace_layer).init();
 }

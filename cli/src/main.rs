@@ -40,8 +40,8 @@ fn main() -> ExitCode {
     if commands::version::is_version_only(&argv) {
         return to_process_exit_code(commands::version::print_short_version().unwrap_or(1));
     }
-    if let Some(outcome) = remote::forward_to_manager(&argv) {
-        return report(outcome);
+    if let Some(remote_result) = remote::forward_to_manager(&argv) {
+        return report(remote_result);
     }
     restrict_umask();
     let settings = install::environment::apply();
@@ -50,14 +50,14 @@ fn main() -> ExitCode {
     }
     let cli = match args::usage::parse_command_line(&argv) {
         Ok(cli) => cli,
-        Err(usage) => return to_process_exit_code(usage.print()),
+        Err(usage_output) => return to_process_exit_code(usage_output.print()),
     };
     settings.iter().flatten().for_each(|warning| eprintln!("WARNING: {warning}"));
     report(settings.and_then(|_| commands::dispatch(cli)))
 }
 
-fn report(outcome: anyhow::Result<i32>) -> ExitCode {
-    match outcome {
+fn report(command_result: anyhow::Result<i32>) -> ExitCode {
+    match command_result {
         Ok(code) => to_process_exit_code(code),
         Err(error) => {
             let failure = failure::to_printable_failure(&error);

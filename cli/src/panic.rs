@@ -6,7 +6,7 @@
 use std::backtrace::Backtrace;
 use std::io::{self, Write};
 
-/// Installs the hook. It aborts in every profile, so that the tests see what users see.
+/// Installs the panic hook. It aborts in every build profile, so that tests behave like release builds.
 pub(crate) fn install_hook() {
     std::panic::set_hook(Box::new(|info| {
         let (version, backtrace) = (skep_engine::VERSION, Backtrace::force_capture());

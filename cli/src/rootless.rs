@@ -36,7 +36,7 @@ impl Requirement {
             | Command::Completion(_)
             | Command::Man(_)
             | Command::Logout(_)
-            // These check for root themselves, since `--destdir` does not need it.
+            // `system install` and `system uninstall` check for root themselves, since `--destdir` does not need it.
             | Command::System(system::Command::Install(_) | system::Command::Uninstall(_))
             | Command::Stack(stack::Command::Config(_)) => Self::Nothing,
             Command::Compose(args) if matches!(args.command, compose::Command::Config(_)) => Self::Nothing,
@@ -59,17 +59,17 @@ impl Requirement {
 
 /// For an unprivileged user, replaces the default `--root` and `--run-root`, which only root can access, with per-user
 /// directories.
-pub(crate) fn apply_user_directories(command: &Command, global: &mut Global) -> Result<()> {
+pub(crate) fn apply_user_directories(command: &Command, global_flags: &mut Global) -> Result<()> {
     if geteuid().is_root() || matches!(Requirement::for_command(command), Requirement::Nothing | Requirement::Root) {
         return Ok(());
     }
-    let defaults = Roots::default();
-    if global.root == defaults.root {
-        global.root = user_data_directory(|name| std::env::var_os(name))?;
+    let default_roots = Roots::default();
+    if global_flags.root == default_roots.root {
+        global_flags.root = user_data_directory(|name| std::env::var_os(name))?;
     }
-    if global.run_root == defaults.run_root {
+    if global_flags.run_root == default_roots.run_root {
         let runtime_dir = directory_from_env(&|name| std::env::var_os(name), "XDG_RUNTIME_DIR");
-        global.run_root = match runtime_dir.filter(|directory| !is_owned_by_other_user(directory)) {
+        global_flags.run_root = match runtime_dir.filter(|directory| !is_owned_by_other_user(directory)) {
             Some(directory) => directory.join("skep"),
             None => fallback_runtime_directory()?,
         };
@@ -115,11 +115,11 @@ pub(crate) fn enter_rootless_namespaces(command: &Command, roots: &Roots) -> Res
     }
     let username = ["USER", "LOGNAME"].iter().find_map(|name| std::env::var(name).ok().filter(|name| !name.is_empty()));
     let enter_result = rootless::enter(roots, username.as_deref());
-    let (presence, warnings) = enter_result.map_err(|error| to_command_failure(command, error.into()))?;
+    let (namespace_guard, warnings) = enter_result.map_err(|error| to_command_failure(command, error.into()))?;
     for warning in warnings {
         eprintln!("WARNING: {warning}");
     }
-    Ok(Some(presence))
+    Ok(Some(namespace_guard))
 }
 
 /// Reports a failure to enter the namespaces with the command's own message format and exit code.
@@ -139,14 +139,14 @@ fn is_owned_by_other_user(directory: &Path) -> bool {
 }
 
 /// Reads a directory from an environment variable, ignoring an empty or relative value (XDG Base Directory Specification).
-fn directory_from_env(read: &dyn Fn(&str) -> Option<OsString>, name: &str) -> Option<PathBuf> {
-    read(name).map(PathBuf::from).filter(|path| path.is_absolute())
+fn directory_from_env(read_env: &dyn Fn(&str) -> Option<OsString>, name: &str) -> Option<PathBuf> {
+    read_env(name).map(PathBuf::from).filter(|path| path.is_absolute())
 }
 
-fn user_data_directory(read: impl Fn(&str) -> Option<OsString>) -> Result<PathBuf> {
-    let data = directory_from_env(&read, "XDG_DATA_HOME")
-        .or_else(|| Some(directory_from_env(&read, "HOME")?.join(".local/share")));
-    Ok(data.context("HOME is not set: set it, or choose a data directory with --root")?.join("skep"))
+fn user_data_directory(read_env: impl Fn(&str) -> Option<OsString>) -> Result<PathBuf> {
+    let data_home = directory_from_env(&read_env, "XDG_DATA_HOME")
+        .or_else(|| Some(directory_from_env(&read_env, "HOME")?.join(".local/share")));
+    Ok(data_home.context("HOME is not set: set it, or choose a data directory with --root")?.join("skep"))
 }
 
 /// The run root for a user without a session: in systemd's directory, or else in a private one under /tmp.

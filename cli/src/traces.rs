@@ -47,14 +47,17 @@ fn first_env_value(names: &[&str]) -> Option<String> {
     names.iter().find_map(|name| env::var(name).ok().filter(|value| !value.is_empty()))
 }
 
-/// The exporter that the environment configures; `None` if it names no endpoint or disables export.
+/// The OTLP trace exporter that the environment configures; `None` if it names no endpoint or disables export.
 ///
 /// # Errors
 /// The configuration is invalid or unsupported.
 pub(crate) fn exporter_from_environment() -> Result<Option<Traces>> {
-    let is_off = first_env_value(&["OTEL_SDK_DISABLED"]).is_some_and(|value| value.eq_ignore_ascii_case("true"))
+    let is_export_disabled = first_env_value(&["OTEL_SDK_DISABLED"])
+        .is_some_and(|value| value.eq_ignore_ascii_case("true"))
         || first_env_value(&["OTEL_TRACES_EXPORTER"]).is_some_and(|value| value == "none");
-    if is_off || first_env_value(&["OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", "OTEL_EXPORTER_OTLP_ENDPOINT"]).is_none() {
+    if is_export_disabled
+        || first_env_value(&["OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", "OTEL_EXPORTER_OTLP_ENDPOINT"]).is_none()
+    {
         return Ok(None);
     }
     let protocol = first_env_value(&["OTEL_EXPORTER_OTLP_TRACES_PROTOCOL", "OTEL_EXPORTER_OTLP_PROTOCOL"]);
@@ -68,9 +71,9 @@ pub(crate) fn exporter_from_environment() -> Result<Option<Traces>> {
     let exporter =
         opentelemetry_otlp::SpanExporter::builder().with_http().with_http_client(build_http_client()?).build();
     let exporter = exporter.context("cannot set up trace export from the OTEL_* environment variables")?;
-    let mut processor = BatchSpanProcessor::builder(Exporter { exporter }).build();
-    processor.set_resource(&agent_resource_attributes());
-    Ok(Some(Traces(processor)))
+    let mut span_processor = BatchSpanProcessor::builder(Exporter { exporter }).build();
+    span_processor.set_resource(&agent_resource_attributes());
+    Ok(Some(Traces(span_processor)))
 }
 
 /// The HTTP client. On a host without CA certificates, it trusts the same roots as registry access.
@@ -107,17 +110,20 @@ struct Exporter {
 
 impl SpanExporter for Exporter {
     async fn export(&self, batch: Vec<SpanData>) -> OTelSdkResult {
-        let outcome = self.exporter.export(batch).await;
+        let export_result = self.exporter.export(batch).await;
         const LOST: &str = "traces are lost: cannot export to OTEL_EXPORTER_OTLP_ENDPOINT";
         let liveness = skep_engine::agent::liveness();
-        if let Err(error) = &outcome
+        if let Err(error) = &export_result
             && !liveness.failed_features().contains_key(FEATURE)
         {
             tracing::warn!(%error, "{LOST}");
         }
         // Leave the error itself out, because it may quote the URL with its credentials and this text goes into alerts.
-        liveness.set_feature_error(FEATURE, outcome.is_err().then(|| format!("{LOST}; the agent's log has the cause")));
-        outcome
+        liveness.set_feature_error(
+            FEATURE,
+            export_result.is_err().then(|| format!("{LOST}; the agent's log has the cause")),
+        );
+        export_result
     }
 
     fn set_resource(&mut self, resource: &Resource) {
@@ -139,17 +145,17 @@ struct SpanState {
 }
 
 impl SpanState {
-    fn new(enclosing: Option<&Self>, is_traced: bool) -> Self {
+    fn new(enclosing_span: Option<&Self>, is_traced: bool) -> Self {
         let id = if is_traced { SpanId::from_bytes(rand::random()) } else { SpanId::INVALID };
-        let parent = enclosing.map_or(SpanId::INVALID, |enclosing| {
-            if enclosing.id == SpanId::INVALID { enclosing.parent } else { enclosing.id }
+        let parent_span_id = enclosing_span.map_or(SpanId::INVALID, |enclosing_span| {
+            if enclosing_span.id == SpanId::INVALID { enclosing_span.parent } else { enclosing_span.id }
         });
         Self {
-            trace: enclosing.and_then(|enclosing| enclosing.trace),
+            trace: enclosing_span.and_then(|enclosing_span| enclosing_span.trace),
             id,
-            parent,
+            parent: parent_span_id,
             started_at: SystemTime::now(),
-            fields: enclosing.map(|enclosing| enclosing.fields.clone()).unwrap_or_default(),
+            fields: enclosing_span.map(|enclosing_span| enclosing_span.fields.clone()).unwrap_or_default(),
             error: None,
         }
     }
@@ -160,19 +166,19 @@ impl SpanState {
             return;
         }
         if field.name() == TASK {
-            let trace = Some(task_trace_id(&value));
-            if self.trace != trace {
-                (self.trace, self.parent) = (trace, SpanId::INVALID);
+            let trace_id = Some(task_trace_id(&value));
+            if self.trace != trace_id {
+                (self.trace, self.parent) = (trace_id, SpanId::INVALID);
             }
         }
-        self.fields.retain(|existing| existing.key.as_str() != field.name());
+        self.fields.retain(|existing_field| existing_field.key.as_str() != field.name());
         self.fields.push(KeyValue::new(field.name(), value));
     }
 
     fn into_span_data(self, name: &'static str) -> SpanData {
-        let (trace, flags) = (self.trace.unwrap_or(TraceId::INVALID), TraceFlags::SAMPLED);
+        let (trace_id, flags) = (self.trace.unwrap_or(TraceId::INVALID), TraceFlags::SAMPLED);
         SpanData {
-            span_context: SpanContext::new(trace, self.id, flags, false, TraceState::default()),
+            span_context: SpanContext::new(trace_id, self.id, flags, false, TraceState::default()),
             parent_span_id: self.parent,
             parent_span_is_remote: false,
             span_kind: SpanKind::Internal,
@@ -200,8 +206,8 @@ impl Visit for SpanState {
 }
 
 /// A task's trace ID: the task ID read as a base-36 number, which fits in 128 bits.
-fn task_trace_id(task: &str) -> TraceId {
-    let digits = task.chars().filter_map(|digit| digit.to_digit(36));
+fn task_trace_id(task_id: &str) -> TraceId {
+    let digits = task_id.chars().filter_map(|digit| digit.to_digit(36));
     let number = digits.fold(0_u128, |number, digit| number.wrapping_mul(36).wrapping_add(digit.into()));
     TraceId::from_bytes(number.to_be_bytes())
 }
@@ -213,8 +219,8 @@ fn is_traced(metadata: &Metadata<'_>) -> bool {
 impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for Traces {
     fn on_new_span(&self, attributes: &Attributes<'_>, id: &Id, context: Context<'_, S>) {
         let Some(span) = context.span(id) else { return };
-        let enclosing = span.parent().and_then(|parent| parent.extensions().get::<SpanState>().cloned());
-        let mut state = SpanState::new(enclosing.as_ref(), is_traced(attributes.metadata()));
+        let parent_state = span.parent().and_then(|parent| parent.extensions().get::<SpanState>().cloned());
+        let mut state = SpanState::new(parent_state.as_ref(), is_traced(attributes.metadata()));
         attributes.record(&mut state);
         // Child spans inherit the trace ID.
         if is_traced(attributes.metadata()) {

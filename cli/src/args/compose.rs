@@ -525,6 +525,7 @@ pub(crate) struct Up {
 }
 
 fn parse_scale_flag(text: &str) -> Result<(String, u64), String> {
-    let parsed = text.split_once('=').and_then(|(service, number)| Some((service.to_owned(), number.parse().ok()?)));
-    parsed.ok_or_else(|| format!("invalid --scale option {text:?}. Should be SERVICE=NUM"))
+    let service_and_count =
+        text.split_once('=').and_then(|(service, number)| Some((service.to_owned(), number.parse().ok()?)));
+    service_and_count.ok_or_else(|| format!("invalid --scale option {text:?}. Should be SERVICE=NUM"))
 }

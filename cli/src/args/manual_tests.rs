@@ -165,7 +165,7 @@ fn argument_parser_accepts_every_command_in_manual() {
 }
 
 #[test]
-fn manual_check_finds_invalid_commands_in_code_blocks_and_text() {
+fn documentation_check_finds_invalid_commands_in_code_blocks_and_text() {
     let root = usage::full_command_tree();
     for page in [
         "```console\nnode1# skep service scale   # web=1\n```",

@@ -7,8 +7,8 @@ const CLUSTER_VOLUMES: &str = "skep has no cluster volumes (CSI); use --opt to m
 
 /// Why there is no such flag, in place of "unknown flag". `path` is the command's, without the program's name.
 pub(super) fn unsupported_flag_hint(path: &str, name: &str) -> Option<&'static str> {
-    let (noun, verb) = path.rsplit_once(' ').unwrap_or(("", path));
-    Some(match (noun, verb, name) {
+    let (parent_command, subcommand) = path.rsplit_once(' ').unwrap_or(("", path));
+    Some(match (parent_command, subcommand, name) {
         ("", "", "-c" | "--context") => NO_REMOTE_HOSTS,
         ("", "", name) if name.starts_with("--tls") => NO_REMOTE_HOSTS,
         ("", "", "--config") => "the variable DOCKER_CONFIG names the directory of docker's config.json",

@@ -64,11 +64,11 @@ fn parse_with_full_tree(argv: &[OsString]) -> Result<(Cli, ArgMatches), UsageOut
 
 /// Fast path: parses with only the named subcommands built, as building the whole tree takes longer than many commands.
 /// Returns `None` if the whole tree is needed to report an error or print help.
-fn parse_with_partial_tree(tree: Command, argv: &[OsString]) -> Option<(Cli, ArgMatches)> {
-    let (_, path) = resolve_subcommand(&tree, argv);
-    let names: Vec<&str> = path.split(' ').skip(1).collect();
+fn parse_with_partial_tree(command_tree: Command, argv: &[OsString]) -> Option<(Cli, ArgMatches)> {
+    let (_, command_path) = resolve_subcommand(&command_tree, argv);
+    let names: Vec<&str> = command_path.split(' ').skip(1).collect();
     names.first()?;
-    let matches = build_subcommand_path(tree, &names).try_get_matches_from(argv).ok()?;
+    let matches = build_subcommand_path(command_tree, &names).try_get_matches_from(argv).ok()?;
     let mut subcommand_matches = Some(&matches);
     for name in names {
         subcommand_matches = subcommand_matches?.subcommand_matches(name);
@@ -91,10 +91,10 @@ pub(crate) fn build_subcommand(command: &Command, name: &str) -> Option<Command>
 /// Builds the subcommands on the path `names`, with pflag's conventions. The others keep only their names.
 fn build_subcommand_path(command: Command, names: &[&str]) -> Command {
     let command = apply_pflag_style(command);
-    let Some((name, rest)) = names.split_first() else { return command };
-    command.mut_subcommands(|sub| match sub.get_name() == *name {
-        true => build_subcommand_path(sub, rest),
-        false => Command::new(sub.get_name().to_owned()),
+    let Some((name, remaining_names)) = names.split_first() else { return command };
+    command.mut_subcommands(|subcommand| match subcommand.get_name() == *name {
+        true => build_subcommand_path(subcommand, remaining_names),
+        false => Command::new(subcommand.get_name().to_owned()),
     })
 }
 
@@ -117,16 +117,16 @@ pub(crate) fn oci_command(name: &'static str) -> Command {
 /// Whether `service update --rollback` is combined with other changes, which it would ignore.
 fn is_rollback_with_other_flags(matches: &ArgMatches) -> bool {
     let service = matches.subcommand_matches("service");
-    let Some(update) = service.and_then(|service| service.subcommand_matches("update")) else { return false };
+    let Some(update_matches) = service.and_then(|service| service.subcommand_matches("update")) else { return false };
     let flags = Update::augment_args(Command::new("update"));
-    let is_set = |flag: &Arg| update.value_source(flag.get_id().as_str()) == Some(ValueSource::CommandLine);
+    let is_set = |flag: &Arg| update_matches.value_source(flag.get_id().as_str()) == Some(ValueSource::CommandLine);
     let is_allowed = |flag: &Arg| {
         matches!(
             flag.get_id().as_str(),
             "roll_back" | "dry_run" | "format" | "detach" | "quiet" | "timeout" | "progress_timeout" | "service"
         )
     };
-    update.get_flag("roll_back") && flags.get_arguments().any(|flag| is_set(flag) && !is_allowed(flag))
+    update_matches.get_flag("roll_back") && flags.get_arguments().any(|flag| is_set(flag) && !is_allowed(flag))
 }
 
 /// The whole command tree, with pflag's conventions.
@@ -139,20 +139,20 @@ fn apply_pflag_style_recursively(command: Command, path: &str) -> Command {
     if let Some(usage) = render_usage_line(&mut command) {
         command = command.override_usage(format!("{path} {usage}"));
     }
-    command.mut_subcommands(|sub| {
-        let path = format!("{path} {}", sub.get_name());
-        apply_pflag_style_recursively(sub, &path)
+    command.mut_subcommands(|subcommand| {
+        let path = format!("{path} {}", subcommand.get_name());
+        apply_pflag_style_recursively(subcommand, &path)
     })
 }
 
 fn apply_pflag_style(command: Command) -> Command {
-    let help = Arg::new("help").long("help").action(ArgAction::Help).help("Print usage").display_order(usize::MAX);
-    let mut command = command.disable_help_flag(true).args_override_self(true).arg(help).next_display_order(0);
-    let (about, long) = (command.get_about().cloned(), command.get_long_about().cloned());
+    let help_flag = Arg::new("help").long("help").action(ArgAction::Help).help("Print usage").display_order(usize::MAX);
+    let mut command = command.disable_help_flag(true).args_override_self(true).arg(help_flag).next_display_order(0);
+    let (about, long_about) = (command.get_about().cloned(), command.get_long_about().cloned());
     // clap builds a deferred command's flags only now, and overwrites its description with the doc comment of their
     // type.
     command.render_usage();
-    command.about(Resettable::from(about)).long_about(Resettable::from(long)).mut_args(apply_pflag_style_to_arg)
+    command.about(Resettable::from(about)).long_about(Resettable::from(long_about)).mut_args(apply_pflag_style_to_arg)
 }
 
 fn apply_pflag_style_to_arg(argument: Arg) -> Arg {
@@ -186,13 +186,13 @@ fn render_usage_line(command: &mut Command) -> Option<String> {
 }
 
 /// The subcommand that the arguments select, and its path (`skep service create`). Stops at an unknown flag.
-fn resolve_subcommand<'a>(tree: &'a Command, argv: &[OsString]) -> (&'a Command, String) {
-    let (mut command, mut path) = (tree, tree.get_name().to_owned());
+fn resolve_subcommand<'a>(root_command: &'a Command, argv: &[OsString]) -> (&'a Command, String) {
+    let (mut command, mut path) = (root_command, root_command.get_name().to_owned());
     let mut remaining_args = argv.iter().skip(1);
     while let Some(arg) = remaining_args.next() {
         let arg = arg.to_string_lossy();
         if arg.starts_with('-') {
-            let mut flags = command.get_arguments().chain(tree.get_arguments());
+            let mut flags = command.get_arguments().chain(root_command.get_arguments());
             let Some(flag) = flags.find(|flag| matches_flag(flag, &arg)) else { break };
             let has_value = arg.contains('=') || !arg.starts_with("--") && arg.len() > 2;
             if !has_value && !flag.is_require_equals_set() && flag.get_action().takes_values() {
@@ -201,9 +201,9 @@ fn resolve_subcommand<'a>(tree: &'a Command, argv: &[OsString]) -> (&'a Command,
             continue;
         }
         match find_subcommand(command, &arg) {
-            Some(sub) => {
-                path = format!("{path} {}", sub.get_name());
-                command = sub;
+            Some(subcommand) => {
+                path = format!("{path} {}", subcommand.get_name());
+                command = subcommand;
             }
             None => break,
         }
@@ -227,8 +227,8 @@ pub(crate) fn matches_flag(flag: &Arg, arg: &str) -> bool {
     }
 }
 
-fn error_to_usage_output(tree: &Command, argv: &[OsString], error: &clap::Error) -> UsageOutput {
-    let (command, path) = resolve_subcommand(tree, argv);
+fn error_to_usage_output(root_command: &Command, argv: &[OsString], error: &clap::Error) -> UsageOutput {
+    let (command, path) = resolve_subcommand(root_command, argv);
     match error.kind() {
         ErrorKind::DisplayHelp | ErrorKind::DisplayVersion | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => {
             return UsageOutput { message: error.render().to_string(), is_requested: true, code: 0 };
@@ -242,14 +242,14 @@ fn error_to_usage_output(tree: &Command, argv: &[OsString], error: &clap::Error)
     // As in Docker, -h asks for help unless the command uses it for something else.
     if error.kind() == ErrorKind::UnknownArgument && error_context_text(error, ContextKind::InvalidArg) == "-h" {
         let argv: Vec<&str> = path.split(' ').chain(["--help"]).collect();
-        if let Err(help) = tree.clone().try_get_matches_from(argv) {
+        if let Err(help) = root_command.clone().try_get_matches_from(argv) {
             return UsageOutput { message: help.render().to_string(), is_requested: true, code: 0 };
         }
     }
-    let unknown = format!("{path} {}", error_context_text(error, ContextKind::InvalidSubcommand));
-    if let Some(reason) = unknown.strip_prefix("skep ").and_then(unsupported::unsupported_command_hint) {
+    let unknown_command = format!("{path} {}", error_context_text(error, ContextKind::InvalidSubcommand));
+    if let Some(reason) = unknown_command.strip_prefix("skep ").and_then(unsupported::unsupported_command_hint) {
         return UsageOutput {
-            message: format!("skep: {unknown} is not supported: {reason}\n"),
+            message: format!("skep: {unknown_command} is not supported: {reason}\n"),
             is_requested: false,
             code: 1,
         };
@@ -257,33 +257,34 @@ fn error_to_usage_output(tree: &Command, argv: &[OsString], error: &clap::Error)
     let usage = render_usage_line(&mut command.clone()).unwrap_or_default();
     let usage = usage.strip_prefix(&path).map_or_else(|| format!("{path} {usage}"), |rest| format!("{path}{rest}"));
     let help = format!("Usage:  {usage}\n\nRun '{path} --help' for more information");
-    let (description, code) = match argv.iter().find(|arg| arg.to_str().is_none()) {
+    let (description, exit_code) = match argv.iter().find(|arg| arg.to_str().is_none()) {
         Some(arg) if error.kind() == ErrorKind::InvalidUtf8 => {
-            let code = if matches!(command.get_name(), "run" | "create" | "exec") { 125 } else { 1 };
-            (format!("skep: the argument {arg:?} is not valid UTF-8"), code)
+            let exit_code = if matches!(command.get_name(), "run" | "create" | "exec") { 125 } else { 1 };
+            (format!("skep: the argument {arg:?} is not valid UTF-8"), exit_code)
         }
         _ => describe_error(command, &path, error),
     };
-    let hint = suggest_correction(tree, command, &path, error).map(|hint| format!("\n{hint}")).unwrap_or_default();
-    UsageOutput { message: format!("{description}{hint}\n\n{help}\n"), is_requested: false, code }
+    let hint =
+        suggest_correction(root_command, command, &path, error).map(|hint| format!("\n{hint}")).unwrap_or_default();
+    UsageOutput { message: format!("{description}{hint}\n\n{help}\n"), is_requested: false, code: exit_code }
 }
 
 /// What the user may have meant by an unknown command or flag.
-fn suggest_correction(tree: &Command, command: &Command, path: &str, error: &clap::Error) -> Option<String> {
+fn suggest_correction(root_command: &Command, command: &Command, path: &str, error: &clap::Error) -> Option<String> {
     let user_input = match error.kind() {
         ErrorKind::InvalidSubcommand => error_context_text(error, ContextKind::InvalidSubcommand),
         ErrorKind::UnknownArgument => error_context_text(error, ContextKind::InvalidArg),
         _ => return None,
     };
     if let Some(name) = user_input.strip_prefix("--").and_then(|name| name.split('=').next()) {
-        let global_flags = tree.get_arguments().filter(|flag| flag.is_global_set());
+        let global_flags = root_command.get_arguments().filter(|flag| flag.is_global_set());
         let flags =
             command.get_arguments().chain(global_flags).filter(|flag| !flag.is_hide_set()).filter_map(Arg::get_long);
         let flag =
             closest_match(name, flags).filter(|_| unsupported_flag_message(path, &format!("--{name}")).is_none())?;
         return Some(format!("Did you mean --{flag}?"));
     }
-    let remedy = match (path, user_input.as_str()) {
+    let suggestion = match (path, user_input.as_str()) {
         ("skep service", "restart") => "To restart a service, run `skep service update --force NAME`.",
         ("skep service", "stop") => "To stop a service, run `skep service scale NAME=0`.",
         ("skep service", "start") => "To start a service, run `skep service scale NAME=1`.",
@@ -294,7 +295,7 @@ fn suggest_correction(tree: &Command, command: &Command, path: &str, error: &cla
             return closest_match(&user_input, names).map(|name| format!("Did you mean `{path} {name}`?"));
         }
     };
-    Some(remedy.to_owned())
+    Some(suggestion.to_owned())
 }
 
 /// The error message and the exit code: 125 for flag errors, 1 for the rest.
@@ -306,9 +307,9 @@ fn describe_error(command: &Command, path: &str, error: &clap::Error) -> (String
             (unsupported_flag_message(path, name).unwrap_or_else(|| format!("unknown flag: {name}")), 125)
         }
         ErrorKind::UnknownArgument if invalid_arg.starts_with('-') => {
-            let letter: String = invalid_arg.chars().skip(1).take(1).collect();
-            let unknown_flag_message = || format!("unknown shorthand flag: '{letter}' in {invalid_arg}");
-            (unsupported_flag_message(path, &format!("-{letter}")).unwrap_or_else(unknown_flag_message), 125)
+            let short_flag: String = invalid_arg.chars().skip(1).take(1).collect();
+            let unknown_flag_message = || format!("unknown shorthand flag: '{short_flag}' in {invalid_arg}");
+            (unsupported_flag_message(path, &format!("-{short_flag}")).unwrap_or_else(unknown_flag_message), 125)
         }
         ErrorKind::InvalidSubcommand => {
             (format!("skep: unknown command: {path} {}", error_context_text(error, ContextKind::InvalidSubcommand)), 1)
@@ -341,10 +342,10 @@ fn describe_error(command: &Command, path: &str, error: &clap::Error) -> (String
             (format!("skep: invalid argument {value:?}: {reason}"), 1)
         }
         ErrorKind::ArgumentConflict if !invalid_arg.is_empty() && error.get(ContextKind::PriorArg).is_some() => {
-            let other = error_context_text(error, ContextKind::PriorArg);
-            let [first, second] =
-                [invalid_arg, other].map(|arg_text| extract_flag_name(arg_text.trim_matches(['[', ']', '<', '>'])));
-            (format!("skep: {first} cannot be combined with {second}"), 1)
+            let conflicting_arg = error_context_text(error, ContextKind::PriorArg);
+            let [first_flag, second_flag] = [invalid_arg, conflicting_arg]
+                .map(|arg_text| extract_flag_name(arg_text.trim_matches(['[', ']', '<', '>'])));
+            (format!("skep: {first_flag} cannot be combined with {second_flag}"), 1)
         }
         _ => (format!("skep: {}", argument_count_message(command, path)), 1),
     }
@@ -383,35 +384,35 @@ fn extract_flag_name(arg: &str) -> String {
 
 /// `-m, --memory`, as pflag names a flag.
 fn flag_display_name(command: &Command, invalid_arg: &str) -> String {
-    let long = extract_flag_name(invalid_arg);
-    let short = command
+    let long_flag = extract_flag_name(invalid_arg);
+    let short_flag = command
         .get_arguments()
-        .find(|argument| argument.get_long().is_some_and(|name| long == format!("--{name}")))
+        .find(|argument| argument.get_long().is_some_and(|name| long_flag == format!("--{name}")))
         .and_then(Arg::get_short);
-    short.map_or(long.clone(), |short| format!("-{short}, {long}"))
+    short_flag.map_or(long_flag.clone(), |short_flag| format!("-{short_flag}, {long_flag}"))
 }
 
 /// `'skep run' requires at least 1 argument`.
 fn argument_count_message(command: &Command, path: &str) -> String {
-    let format_count = |minimum: usize| match minimum {
+    let format_count = |min_count: usize| match min_count {
         1 => "1 argument".to_owned(),
-        minimum => format!("{minimum} arguments"),
+        min_count => format!("{min_count} arguments"),
     };
     let positionals: Vec<&Arg> = command.get_positionals().collect();
-    let minimum: usize = positionals
+    let min_count: usize = positionals
         .iter()
         .filter(|positional| positional.is_required_set())
         .map(|positional| positional.get_num_args().map_or(1, |range| range.min_values().max(1)))
         .sum();
     let is_variadic = positionals.iter().any(|positional| matches!(positional.get_action(), ArgAction::Append));
-    match (positionals.len(), minimum) {
+    match (positionals.len(), min_count) {
         (0, _) => format!("'{path}' accepts no arguments"),
-        (_, minimum) if is_variadic => format!("'{path}' requires at least {}", format_count(minimum)),
-        (maximum, minimum) if maximum > minimum => {
-            let qualifier = if minimum == 0 { "at most" } else { "at least" };
-            format!("'{path}' requires {qualifier} {}", format_count(minimum.max(1)))
+        (_, min_count) if is_variadic => format!("'{path}' requires at least {}", format_count(min_count)),
+        (max_count, min_count) if max_count > min_count => {
+            let qualifier = if min_count == 0 { "at most" } else { "at least" };
+            format!("'{path}' requires {qualifier} {}", format_count(min_count.max(1)))
         }
-        (_, minimum) => format!("'{path}' requires {}", format_count(minimum)),
+        (_, min_count) => format!("'{path}' requires {}", format_count(min_count)),
     }
 }
 

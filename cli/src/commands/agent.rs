@@ -37,11 +37,11 @@ pub(super) fn run_agent<L>(node: &Node, args: &Agent, log: L) -> Result<i32> {
     let image_gc = ImageGcPolicy::new(args.image_gc_high, args.image_gc_low, min_age)
         .context("invalid --image-gc-low or --image-gc-high (SKEP_IMAGE_GC_LOW, SKEP_IMAGE_GC_HIGH)");
     let image_gc = if args.no_image_gc { None } else { optional("image collection", image_gc) };
-    let binary = context::current_binary()?;
+    let binary_path = context::current_binary()?;
     // Leave the caller's session, so that closing the terminal does not kill the agent.
     nix::unistd::setsid().ok();
     if args.exit_when_idle {
-        // Started by a short-lived command, so leave that command's systemd unit.
+        // A short-lived command started the agent, so the agent leaves that command's systemd unit.
         skep_runtime::kernel::cgroup::leave_callers_unit();
     }
     skep_net::raise_open_file_limit();
@@ -52,7 +52,7 @@ pub(super) fn run_agent<L>(node: &Node, args: &Agent, log: L) -> Result<i32> {
         .as_deref()
         .and_then(|path| optional("systemd", Systemd::open(path).map(Arc::new).context("cannot use NOTIFY_SOCKET")));
     let watchdog_timeout = start_watchdog(node, args, systemd.clone());
-    optional("API server upgrade", spawn_server_restart(binary.clone()));
+    optional("API server upgrade", spawn_server_restart(binary_path.clone()));
     if args.api {
         optional(api_child::FEATURE, api_child::spawn_api_supervisor(node, args));
     } else if args.api_group.is_some() || args.api_mode.is_some() {
@@ -74,30 +74,30 @@ pub(super) fn run_agent<L>(node: &Node, args: &Agent, log: L) -> Result<i32> {
             }
         }),
     };
-    let exit = context::run_on_agent_runtime(async {
-        Ok(node.engine().serve_swarm_with_image_gc(agent_options, binary.clone(), image_gc).await?)
+    let exit_reason = context::run_on_agent_runtime(async {
+        Ok(node.engine().serve_swarm_with_image_gc(agent_options, binary_path.clone(), image_gc).await?)
     })?;
     if let Some(systemd) = systemd {
         systemd.stop_watchdog();
     }
     drop(log);
-    let binary = skep_engine::release::installed_binary(&binary);
-    match exit {
+    let binary_path = skep_engine::release::installed_binary(&binary_path);
+    match exit_reason {
         AgentExit::Stopped => Ok(0),
         // `exec` keeps the process ID, so this works with and without a service manager.
-        AgentExit::Restart => Err(Command::new(&binary).args(std::env::args_os().skip(1)).exec())
-            .with_context(|| format!("cannot execute the upgraded binary {}", binary.display())),
+        AgentExit::Restart => Err(Command::new(&binary_path).args(std::env::args_os().skip(1)).exec())
+            .with_context(|| format!("cannot execute the upgraded binary {}", binary_path.display())),
     }
 }
 
 /// Completes an upgrade by restarting outdated API servers on a background thread. The new agent does this, because the agent that carried
 /// out `swarm upgrade` may be of any earlier version.
 fn spawn_server_restart(binary: PathBuf) -> Result<()> {
-    let restart = move || match servers::restart_outdated(&binary) {
+    let restart_servers = move || match servers::restart_outdated(&binary) {
         Ok(warnings) => warnings.iter().for_each(|warning| tracing::warn!("{warning}")),
         Err(error) => tracing::warn!(%error, "cannot look for outdated API servers"),
     };
-    thread::Builder::new().name("upgrade".to_owned()).spawn(restart).map(drop).context("cannot start a thread")
+    thread::Builder::new().name("upgrade".to_owned()).spawn(restart_servers).map(drop).context("cannot start a thread")
 }
 
 /// Reports the failure of a feature without which the agent can run.
@@ -108,11 +108,16 @@ fn optional<T>(feature: &'static str, result: Result<T>) -> Option<T> {
 /// Starts the agent's watchdog thread. Returns the watchdog timeout to give systemd, or `None` if systemd must not restart a stalled agent.
 fn start_watchdog(node: &Node, args: &Agent, systemd: Option<Arc<Systemd>>) -> Option<Duration> {
     let default_timeout = systemd::unit_watchdog_timeout().unwrap_or_else(|| waiting::scaled(WATCHDOG_TIMEOUT));
-    let setting = args.watchdog_timeout.as_deref().and_then(|text| optional("watchdog", parse_watchdog_timeout(text)));
-    let timeout = setting.filter(|timeout| !timeout.is_zero()).unwrap_or(default_timeout).max(WATCHDOG_TIMEOUT_MIN);
-    let feed = move || systemd.iter().for_each(|systemd| systemd.feed_watchdog());
-    optional("watchdog", node.engine().start_agent_watchdog(timeout, feed).context("cannot start its thread"))?;
-    (setting != Some(Duration::ZERO)).then_some(timeout)
+    let configured_timeout =
+        args.watchdog_timeout.as_deref().and_then(|text| optional("watchdog", parse_watchdog_timeout(text)));
+    let timeout =
+        configured_timeout.filter(|timeout| !timeout.is_zero()).unwrap_or(default_timeout).max(WATCHDOG_TIMEOUT_MIN);
+    let feed_watchdog = move || systemd.iter().for_each(|systemd| systemd.feed_watchdog());
+    optional(
+        "watchdog",
+        node.engine().start_agent_watchdog(timeout, feed_watchdog).context("cannot start its thread"),
+    )?;
+    (configured_timeout != Some(Duration::ZERO)).then_some(timeout)
 }
 
 fn parse_watchdog_timeout(text: &str) -> Result<Duration> {
@@ -124,18 +129,18 @@ fn parse_watchdog_timeout(text: &str) -> Result<Duration> {
     })
 }
 
-/// Starts a thread that returns freed heap memory to the kernel: once after argument parsing, then every `pause`.
-pub(super) fn spawn_memory_trimmer(pause: Duration) {
+/// Starts a thread that returns freed heap memory to the kernel: once after argument parsing, then every `interval`.
+pub(super) fn spawn_memory_trimmer(interval: Duration) {
     const FIRST_TRIM_DELAY: Duration = Duration::from_secs(3);
     skep_runtime::kernel::share_heaps();
-    let trim = move || {
+    let trim_loop = move || {
         thread::sleep(FIRST_TRIM_DELAY);
         loop {
             skep_runtime::kernel::trim_memory();
-            thread::sleep(pause);
+            thread::sleep(interval);
         }
     };
-    if let Err(error) = thread::Builder::new().name("memory".to_owned()).spawn(trim) {
+    if let Err(error) = thread::Builder::new().name("memory".to_owned()).spawn(trim_loop) {
         tracing::warn!(%error, "cannot start the memory trimming thread; unused memory will not be released");
     }
 }

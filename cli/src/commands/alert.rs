@@ -50,15 +50,15 @@ async fn create_target(swarm: &Swarm, Create { format, heartbeat, url_secret, na
 }
 
 async fn create_silence(swarm: &Swarm, args: Silence) -> Result<()> {
-    let single_value = |flag: &str, mut values: Vec<String>| {
+    let require_single_value = |flag: &str, mut values: Vec<String>| {
         ensure!(values.len() <= 1, "a silence takes one --{flag}: create a silence for each");
         Ok(values.pop())
     };
     let request = CreateAlertSilenceRequest {
-        kind: single_value("kind", args.kind)?,
-        node: single_value("node", args.node)?,
-        stack: single_value("stack", args.stack)?,
-        service: single_value("service", args.service)?,
+        kind: require_single_value("kind", args.kind)?,
+        node: require_single_value("node", args.node)?,
+        stack: require_single_value("stack", args.stack)?,
+        service: require_single_value("service", args.service)?,
         all: args.all,
         duration_ns: args.duration,
         comment: args.comment.unwrap_or_default(),
@@ -66,21 +66,23 @@ async fn create_silence(swarm: &Swarm, args: Silence) -> Result<()> {
     output::print_line(swarm.create_alert_silence(request).await?)
 }
 
-async fn update_kind(swarm: &Swarm, Set { delay, reset, threshold, kind }: Set) -> Result<()> {
+async fn update_kind(swarm: &Swarm, Set { delay, reset, threshold, kind: alert_kind }: Set) -> Result<()> {
     ensure!(delay.is_some() || threshold.is_some() || reset, "nothing to change: use --delay, --threshold or --reset");
-    swarm.update_alert_kind(UpdateAlertKindRequest { kind: kind.clone(), delay_ns: delay, threshold, reset }).await?;
-    output::print_line(kind)
+    swarm
+        .update_alert_kind(UpdateAlertKindRequest { kind: alert_kind.clone(), delay_ns: delay, threshold, reset })
+        .await?;
+    output::print_line(alert_kind)
 }
 
 async fn update_and_print_settings(swarm: &Swarm, args: Settings) -> Result<()> {
-    let change = AlertSettings {
+    let settings_change = AlertSettings {
         group_interval_ns: args.group_interval,
         resolve_after_ns: args.resolve_after,
         repeat_interval_ns: args.repeat_interval,
         swarm_name: args.swarm_name,
     };
-    if change != AlertSettings::default() {
-        swarm.update_alert_settings(change).await?;
+    if settings_change != AlertSettings::default() {
+        swarm.update_alert_settings(settings_change).await?;
     }
     let settings = swarm.alert_config().await?.settings.unwrap_or_default();
     output::print(&format!(
@@ -128,9 +130,9 @@ async fn list_silences(swarm: &Swarm, flags: &ListFlags) -> Result<()> {
 }
 
 async fn list_kinds(swarm: &Swarm, flags: &ListFlags) -> Result<()> {
-    let rows = swarm.alert_config().await?.kinds.into_iter().map(|kind| {
-        let threshold = kind.threshold.map(|value| format!("{value} {}", kind.unit)).unwrap_or_default();
-        json!({ "Kind": kind.name, "Delay": display(kind.delay_ns), "Threshold": threshold })
+    let rows = swarm.alert_config().await?.kinds.into_iter().map(|alert_kind| {
+        let threshold = alert_kind.threshold.map(|value| format!("{value} {}", alert_kind.unit)).unwrap_or_default();
+        json!({ "Kind": alert_kind.name, "Delay": display(alert_kind.delay_ns), "Threshold": threshold })
     });
     print_list(&[("KIND", "Kind"), ("DELAY", "Delay"), ("THRESHOLD", "Threshold")], rows.collect(), flags)
 }

@@ -24,23 +24,23 @@ pub(super) fn prune(node: &Node, selection: PruneSelection, warning: &str, force
     if !force && !prompt_confirmation(&extend_warning(warning, &selection))? {
         return Ok(0);
     }
-    // `network prune` reports no space.
+    // `network prune` does not print the amount of reclaimed disk space.
     let frees_space = selection.containers.is_some() || selection.volumes.is_some() || selection.images.is_some();
-    let results =
+    let node_results =
         context::block_on(async { Ok(node.engine().swarm().await?.prune_all_nodes_with_notes(selection).await?) })?;
-    let (reports, mut errors) = split_results(results);
-    let mut reclaimed = 0_u64;
+    let (reports, mut errors) = split_results(node_results);
+    let mut reclaimed_bytes = 0_u64;
     for (hostname, NodePrune { report, kept: retained_notes, .. }) in reports {
         retained_notes.iter().for_each(|note| eprintln!("{hostname}: {note}"));
         print_removed(&format!("Deleted Containers on {hostname}:"), &report.containers)?;
         print_removed(&format!("Deleted Networks on {hostname}:"), &report.networks)?;
         print_removed(&format!("Deleted Volumes on {hostname}:"), &report.volumes)?;
         print_removed(&format!("Deleted Images on {hostname}:"), &format_pruned_images(&report.images))?;
-        reclaimed = reclaimed.saturating_add(report.space_reclaimed);
+        reclaimed_bytes = reclaimed_bytes.saturating_add(report.space_reclaimed);
         errors.extend(report.errors.into_iter().map(|error| (hostname.clone(), error)));
     }
     if frees_space {
-        print_reclaimed_space(reclaimed)?;
+        print_reclaimed_space(reclaimed_bytes)?;
     }
     Ok(print_node_errors(&errors))
 }
@@ -56,7 +56,7 @@ fn extend_warning(warning: &str, selection: &PruneSelection) -> String {
     text
 }
 
-/// Values with the host names of their nodes.
+/// Per-node values, each paired with the hostname of its node.
 pub(super) type ByNode<T> = Vec<(String, T)>;
 
 /// Separates the nodes' successful responses from their error messages.

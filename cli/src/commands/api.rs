@@ -36,8 +36,8 @@ const DEFAULT_SOCKET_GROUP: &str = "docker";
 /// Implements `skep api`.
 pub(super) fn run_api_server(node: &Node, args: &Api) -> Result<i32> {
     node.engine().require_root()?;
-    if let Some(agent) = args.agent {
-        exit_with_parent(agent)?;
+    if let Some(agent_pid) = args.agent {
+        exit_with_parent(agent_pid)?;
     }
     let inherited_fds = match args.listen_stdin {
         true => vec![take_stdin_socket().context("cannot take over the socket on the standard input")?],
@@ -74,8 +74,8 @@ pub(super) fn run_api_server(node: &Node, args: &Api) -> Result<i32> {
     skep_net::raise_open_file_limit();
     agent::spawn_memory_trimmer(TRIM_INTERVAL);
     context::block_on(async {
-        let stop = shutdown_signal()?;
-        Ok(skep_api::serve(api_node, listeners, &serve_options, stop).await?)
+        let shutdown = shutdown_signal()?;
+        Ok(skep_api::serve(api_node, listeners, &serve_options, shutdown).await?)
     })?;
     Ok(0)
 }
@@ -90,13 +90,13 @@ fn take_stdin_socket() -> std::io::Result<OwnedFd> {
 /// Marks the Unix sockets as this node's, so that `skep` commands accept a `DOCKER_HOST` that points to one of them.
 fn mark_own_sockets(node: &Node, listening: &[Listening]) {
     let run_root = &node.engine().roots().run_root;
-    let path = |listening: &Listening| match listening {
+    let socket_path = |listening: &Listening| match listening {
         // Skip a socket on which another server is listening.
-        Listening::Unix(path) => UnixStream::connect(path).is_err().then(|| path.clone()),
+        Listening::Unix(socket_path) => UnixStream::connect(socket_path).is_err().then(|| socket_path.clone()),
         Listening::Open(socket) => Some(getsockname::<UnixAddr>(socket.as_raw_fd()).ok()?.path()?.to_owned()),
         Listening::Tcp(_) => None,
     };
-    for socket in listening.iter().filter_map(path) {
+    for socket in listening.iter().filter_map(socket_path) {
         if let Err(error) = docker_host::register_own_socket(&socket, run_root) {
             tracing::warn!(socket = %socket.display(), %error, "cannot mark the socket as this node's; skep commands \
                          will treat it as another engine's");
@@ -120,9 +120,9 @@ pub(super) fn shutdown_signal() -> Result<impl Future<Output = ()>> {
 }
 
 /// Makes this process exit when its parent agent does.
-fn exit_with_parent(agent: i32) -> Result<()> {
+fn exit_with_parent(agent_pid: i32) -> Result<()> {
     set_pdeathsig(Signal::SIGTERM).context("cannot set the parent-death signal")?;
-    if getppid().as_raw() != agent {
+    if getppid().as_raw() != agent_pid {
         bail!("the agent that started this API server has exited");
     }
     // Do not inherit the agent's protection from the OOM killer; if the write fails, the lower score stays.
@@ -135,10 +135,10 @@ fn tcp_client_policy(args: &Api) -> Result<TcpClients> {
     match (&args.tlscacert, &args.tlscert, &args.tlskey, args.insecure_tcp) {
         (None, None, None, false) => Ok(TcpClients::Nobody),
         (None, None, None, true) => Ok(TcpClients::Everybody),
-        (Some(authorities), Some(certificate), Some(key), false) => Ok(TcpClients::Certified(TlsFiles {
-            authorities: authorities.clone(),
-            certificate: certificate.clone(),
-            key: key.clone(),
+        (Some(ca_file), Some(cert_file), Some(key_file), false) => Ok(TcpClients::Certified(TlsFiles {
+            authorities: ca_file.clone(),
+            certificate: cert_file.clone(),
+            key: key_file.clone(),
         })),
         (.., true) => {
             bail!("--insecure-tcp cannot be combined with --tlscacert, --tlscert or --tlskey")
@@ -148,16 +148,16 @@ fn tcp_client_policy(args: &Api) -> Result<TcpClients> {
 }
 
 /// The GID for the sockets: that of the requested group, or else of `docker` if that group exists.
-pub(super) fn resolve_socket_gid(requested: Option<&str>) -> Result<Option<u32>> {
-    let groups = fs::read_to_string("/etc/group").unwrap_or_default();
-    let Some(name) = requested else { return Ok(find_gid(&groups, DEFAULT_SOCKET_GROUP)) };
-    let number = name.parse().ok().or_else(|| find_gid(&groups, name));
+pub(super) fn resolve_socket_gid(requested_group: Option<&str>) -> Result<Option<u32>> {
+    let group_file = fs::read_to_string("/etc/group").unwrap_or_default();
+    let Some(name) = requested_group else { return Ok(find_gid(&group_file, DEFAULT_SOCKET_GROUP)) };
+    let number = name.parse().ok().or_else(|| find_gid(&group_file, name));
     number.map(Some).with_context(|| format!("group {name} does not exist; create it with groupadd --system {name}"))
 }
 
 /// Looks up a group's GID in the contents of group(5).
-fn find_gid(groups: &str, name: &str) -> Option<u32> {
-    let fields = groups.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))?;
+fn find_gid(group_file: &str, name: &str) -> Option<u32> {
+    let fields = group_file.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))?;
     fields.split(':').nth(1)?.parse().ok()
 }
 

@@ -34,7 +34,7 @@ pub(super) fn dispatch(node: &Node, command: Command) -> Result<i32> {
     }
 }
 
-/// The repository of `--url`, if that was given.
+/// The backup repository that `--url` specifies, if that flag was given.
 pub(super) fn repository_files(args: &Repository) -> Option<RepositoryFiles> {
     Some(RepositoryFiles {
         url: args.url.clone()?,
@@ -65,39 +65,41 @@ pub(super) fn print_warning(warning: Option<String>) {
     }
 }
 
-/// `stored` with the `--keep-…` flags applied.
-pub(super) fn merge_retention(args: &Retention, stored: Option<BackupRetention>) -> Option<BackupRetention> {
-    let stored = stored.unwrap_or_default();
-    let merged = BackupRetention {
-        last: args.keep_last.unwrap_or(stored.last),
-        hourly: args.keep_hourly.unwrap_or(stored.hourly),
-        daily: args.keep_daily.unwrap_or(stored.daily),
-        weekly: args.keep_weekly.unwrap_or(stored.weekly),
-        monthly: args.keep_monthly.unwrap_or(stored.monthly),
-        yearly: args.keep_yearly.unwrap_or(stored.yearly),
+/// Returns `stored_retention` with the `--keep-…` flags applied.
+pub(super) fn merge_retention(args: &Retention, stored_retention: Option<BackupRetention>) -> Option<BackupRetention> {
+    let stored_retention = stored_retention.unwrap_or_default();
+    let merged_retention = BackupRetention {
+        last: args.keep_last.unwrap_or(stored_retention.last),
+        hourly: args.keep_hourly.unwrap_or(stored_retention.hourly),
+        daily: args.keep_daily.unwrap_or(stored_retention.daily),
+        weekly: args.keep_weekly.unwrap_or(stored_retention.weekly),
+        monthly: args.keep_monthly.unwrap_or(stored_retention.monthly),
+        yearly: args.keep_yearly.unwrap_or(stored_retention.yearly),
     };
-    (merged != BackupRetention::default()).then_some(merged)
+    (merged_retention != BackupRetention::default()).then_some(merged_retention)
 }
 
-fn merge_target(args: &TargetSettings, stored: BackupTarget) -> Result<BackupTarget> {
-    let policy = stored.swarm_snapshots.unwrap_or_default();
-    let policy = BackupPolicy {
-        schedule: args.swarm_schedule.clone().unwrap_or(policy.schedule),
-        time_zone: args.time_zone.clone().unwrap_or(policy.time_zone),
-        keep: merge_retention(&args.retention, policy.keep),
+fn merge_target(args: &TargetSettings, stored_target: BackupTarget) -> Result<BackupTarget> {
+    let snapshot_policy = stored_target.swarm_snapshots.unwrap_or_default();
+    let snapshot_policy = BackupPolicy {
+        schedule: args.swarm_schedule.clone().unwrap_or(snapshot_policy.schedule),
+        time_zone: args.time_zone.clone().unwrap_or(snapshot_policy.time_zone),
+        keep: merge_retention(&args.retention, snapshot_policy.keep),
         ..BackupPolicy::default()
     };
-    if policy.schedule.is_empty() && (args.time_zone.is_some() || merge_retention(&args.retention, None).is_some()) {
+    if snapshot_policy.schedule.is_empty()
+        && (args.time_zone.is_some() || merge_retention(&args.retention, None).is_some())
+    {
         bail!(
             "--time-zone and the --keep flags need --swarm-schedule; a volume's retention is part of its --volume-backup"
         );
     }
     let target = BackupTarget {
         name: args.name.clone(),
-        url: args.url.clone().unwrap_or(stored.url),
-        password_secret: args.password.clone().unwrap_or(stored.password_secret),
-        credentials_secret: args.credentials.clone().unwrap_or(stored.credentials_secret),
-        swarm_snapshots: (!policy.schedule.is_empty()).then_some(policy),
+        url: args.url.clone().unwrap_or(stored_target.url),
+        password_secret: args.password.clone().unwrap_or(stored_target.password_secret),
+        credentials_secret: args.credentials.clone().unwrap_or(stored_target.credentials_secret),
+        swarm_snapshots: (!snapshot_policy.schedule.is_empty()).then_some(snapshot_policy),
     };
     if target.url.is_empty() || target.password_secret.is_empty() {
         bail!("a backup target needs --url, and --password with the name of a secret");
@@ -105,19 +107,19 @@ fn merge_target(args: &TargetSettings, stored: BackupTarget) -> Result<BackupTar
     Ok(target)
 }
 
-fn put_target(node: &Node, args: &TargetSettings, replace: bool) -> Result<i32> {
+fn put_target(node: &Node, args: &TargetSettings, replace_existing: bool) -> Result<i32> {
     context::block_on(async {
         let swarm = node.engine().swarm().await?;
-        let mut stored = BackupTarget::default();
-        if replace {
+        let mut stored_target = BackupTarget::default();
+        if replace_existing {
             let existing_target =
                 swarm.list_backup_targets().await?.into_iter().find(|target| target.name == args.name);
-            stored = existing_target
+            stored_target = existing_target
                 .with_context(|| format!("backup target {} not found: see `skep backup target ls`", args.name))?;
         }
-        let target = merge_target(args, stored)?;
+        let target = merge_target(args, stored_target)?;
         let saves_state = target.swarm_snapshots.is_some();
-        swarm.put_backup_target(target, replace).await?;
+        swarm.put_backup_target(target, replace_existing).await?;
         if saves_state {
             print_warning(swarm.swarm_backup_warning(&args.name).await?);
         }

@@ -50,10 +50,10 @@ fn run_secret_or_config_command<K: Kind>(
     node: &Node,
     kind: BlobKind,
     command: Command<K>,
-    new: impl FnOnce(K::Create) -> Result<BlobSpec>,
+    build_spec: impl FnOnce(K::Create) -> Result<BlobSpec>,
 ) -> Result<i32> {
     match command {
-        Command::Create(args) => create_secret_or_config(node, kind, &new(args)?),
+        Command::Create(args) => create_secret_or_config(node, kind, &build_spec(args)?),
         Command::History(args) => print_version_history(node, kind, &args.name, args.format.as_deref(), args.quiet),
         Command::Inspect(args) => {
             inspect_secrets_or_configs(node, kind, &args.names, args.format.as_deref(), args.pretty)
@@ -111,14 +111,14 @@ fn change_version_and_wait(
     node: &Node,
     name: &str,
     flags: &ProgressFlags,
-    change: impl AsyncFnOnce(&Swarm) -> Result<NewVersion>,
+    change_version: impl AsyncFnOnce(&Swarm) -> Result<NewVersion>,
 ) -> Result<i32> {
     context::block_on(async {
         let swarm = node.engine().swarm().await?;
-        let changed = change(&swarm).await?;
+        let new_version = change_version(&swarm).await?;
         output::print_line(name)?;
         let options = converge::WaitOptions::without_deploy(flags.quiet, &flags.limits);
-        converge::wait_unless_detached(&swarm, &changed.services, flags.detach, options).await?;
+        converge::wait_unless_detached(&swarm, &new_version.services, flags.detach, options).await?;
         Ok(0)
     })
 }
@@ -168,26 +168,27 @@ fn inspect_secrets_or_configs(
 }
 
 /// Formats a secret or config for `inspect --pretty`.
-fn format_pretty(kind: BlobKind, object: &Blob) -> String {
+fn format_pretty(kind: BlobKind, secret_or_config: &Blob) -> String {
     let format_time = |text: &str| docker::parse_json_time(text).map(human::format_local_time).unwrap_or_default();
-    let labels = object.spec.labels.iter().flatten().map(|(key, value)| match value.as_str() {
+    let labels = secret_or_config.spec.labels.iter().flatten().map(|(key, value)| match value.as_str() {
         "" => format!("\n - {key}"),
         value => format!("\n - {key}={value}"),
     });
     let labels: String = labels.collect();
     let labels = if labels.is_empty() { labels } else { format!("\nLabels:{labels}") };
-    let (id, name) = (&object.id, object.name());
-    let (created, updated) = (format_time(&object.created_at), format_time(&object.updated_at));
+    let (id, name) = (&secret_or_config.id, secret_or_config.name());
+    let (created_at, updated_at) =
+        (format_time(&secret_or_config.created_at), format_time(&secret_or_config.updated_at));
     match kind {
         BlobKind::Secret | BlobKind::Login => format!(
             "ID:              {id}\nName:              {name}{labels}\nDriver:            \n\
-             Created at:        {created}\nUpdated at:        {updated}"
+             Created at:        {created_at}\nUpdated at:        {updated_at}"
         ),
         BlobKind::Config => {
-            let data = object.spec.data.clone().unwrap_or_default().0;
+            let data = secret_or_config.spec.data.clone().unwrap_or_default().0;
             format!(
-                "ID:\t\t\t{id}\nName:\t\t\t{name}{labels}\nCreated at:            \t{created}\n\
-                 Updated at:            \t{updated}\nData:\n{}",
+                "ID:\t\t\t{id}\nName:\t\t\t{name}{labels}\nCreated at:            \t{created_at}\n\
+                 Updated at:            \t{updated_at}\nData:\n{}",
                 String::from_utf8_lossy(&data)
             )
         }
@@ -199,11 +200,13 @@ fn list_secrets_or_configs(node: &Node, kind: BlobKind, args: &ListFlags) -> Res
     request.check()?;
     let objects =
         context::block_on_current_thread(async { Ok(node.engine().swarm().await?.list_blobs(kind, &request).await?) })?;
-    let [id, name, created, updated] =
+    let [id_column, name_column, created_column, updated_column] =
         [("ID", "ID"), ("NAME", "Name"), ("CREATED", "CreatedAt"), ("UPDATED", "UpdatedAt")];
     let columns = match kind {
-        BlobKind::Secret | BlobKind::Login => vec![id, name, ("DRIVER", "Driver"), created, updated],
-        BlobKind::Config => vec![id, name, created, updated],
+        BlobKind::Secret | BlobKind::Login => {
+            vec![id_column, name_column, ("DRIVER", "Driver"), created_column, updated_column]
+        }
+        BlobKind::Config => vec![id_column, name_column, created_column, updated_column],
     };
     let rows = objects.iter().map(|object| build_table_row(kind, object)).collect();
     let list = List { columns: &columns, extra_columns: &[("LABELS", "Labels")], rows };
@@ -211,18 +214,18 @@ fn list_secrets_or_configs(node: &Node, kind: BlobKind, args: &ListFlags) -> Res
     Ok(0)
 }
 
-fn build_table_row(kind: BlobKind, object: &Blob) -> Value {
+fn build_table_row(kind: BlobKind, secret_or_config: &Blob) -> Value {
     let now = jiff::Timestamp::now();
     let format_age = |text: &str| {
         docker::parse_json_time(text).map(|timestamp| human::format_time_ago(timestamp, now)).unwrap_or_default()
     };
-    let labels = object.spec.labels.clone().unwrap_or_default();
+    let labels = secret_or_config.spec.labels.clone().unwrap_or_default();
     let label_pairs: Vec<String> = labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
     let mut row = json!({
-        "ID": object.id,
-        "Name": object.name(),
-        "CreatedAt": format_age(&object.created_at),
-        "UpdatedAt": format_age(&object.updated_at),
+        "ID": secret_or_config.id,
+        "Name": secret_or_config.name(),
+        "CreatedAt": format_age(&secret_or_config.created_at),
+        "UpdatedAt": format_age(&secret_or_config.updated_at),
         "Labels": label_pairs.join(","),
         "Label": labels,
     });

@@ -31,7 +31,7 @@ pub(super) fn serve_dashboard(node: &Node, args: &Dashboard) -> Result<i32> {
         let swarm = node.engine().swarm().await?;
         let swarm_info = swarm.info().await?;
         if !swarm_info.control_available {
-            // Fails with the usual error if this node is not a manager.
+            // This request fails with the usual "not a swarm manager" error if this node is not a manager.
             swarm.networks().await?;
         }
         let listener = match &args.listen {
@@ -97,8 +97,13 @@ fn listen_tcp(address: SocketAddr, node_address: &str, args: &Dashboard) -> Resu
              provide your own).\nCheck that its SHA-256 fingerprint is\n\n    {fingerprint}\n\n"
         );
     }
-    let tcp = TcpClients::Asked(server_cert.map(|server_cert| server_cert.identity));
-    Ok(DashboardListener { listening: Listening::Open(listener.into()), tcp, token: Some(token), instructions })
+    let tcp_clients = TcpClients::Asked(server_cert.map(|server_cert| server_cert.identity));
+    Ok(DashboardListener {
+        listening: Listening::Open(listener.into()),
+        tcp: tcp_clients,
+        token: Some(token),
+        instructions,
+    })
 }
 
 /// The address to print for a listener: for a wildcard address, the node's swarm address.

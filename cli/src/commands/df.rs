@@ -23,31 +23,34 @@ pub(super) fn print_disk_usage(node: &Node, args: &Df) -> Result<i32> {
     if args.all_nodes {
         return print_usage_of_all_nodes(node, args.verbose, format);
     }
-    let usage = node.engine().disk_usage(&Kind::ALL)?;
+    let disk_usage = node.engine().disk_usage(&Kind::ALL)?;
     match (args.verbose, format) {
         (false, _) => {
-            let rows = Kind::ALL.map(|kind| summary_row(kind, kind.totals(&usage))).to_vec();
+            let rows = Kind::ALL.map(|kind| summary_row(kind, kind.totals(&disk_usage))).to_vec();
             List { columns: &SUMMARY_COLUMNS, extra_columns: &[], rows }.print(format, None)?;
         }
-        (true, None) => print_details(&[("", &usage)], &[])?,
-        (true, Some(format)) => output::print_single_object(verbose_json(&usage), format)?,
+        (true, None) => print_details(&[("", &disk_usage)], &[])?,
+        (true, Some(format)) => output::print_single_object(verbose_json(&disk_usage), format)?,
     }
     Ok(0)
 }
 
 /// Implements `skep system df --all-nodes`.
 fn print_usage_of_all_nodes(node: &Node, verbose: bool, format: Option<&str>) -> Result<i32> {
-    let results =
+    let node_results =
         context::block_on(async { Ok(node.engine().swarm().await?.disk_usage_of_all_nodes(verbose).await?) })?;
-    let (nodes, errors) = all_nodes::split_results(results);
-    let details: Vec<_> = nodes.iter().map(|(hostname, usage)| (hostname.as_str(), &usage.details)).collect();
+    let (node_usages, errors) = all_nodes::split_results(node_results);
+    let node_details: Vec<_> =
+        node_usages.iter().map(|(hostname, usage)| (hostname.as_str(), &usage.details)).collect();
     match (verbose, format) {
         (false, _) => {
-            let mut totals: Vec<_> = nodes.iter().map(|(hostname, usage)| (hostname.as_str(), usage.totals)).collect();
+            let mut totals: Vec<_> =
+                node_usages.iter().map(|(hostname, usage)| (hostname.as_str(), usage.totals)).collect();
             // Omit the totals with `--format`, or a script that adds up the rows would count everything twice.
             if format.is_none() {
-                let sums = std::array::from_fn(|kind| nodes.iter().map(|(_, usage)| usage.totals[kind]).sum());
-                totals.push(("(total)", sums));
+                let cluster_totals =
+                    std::array::from_fn(|kind| node_usages.iter().map(|(_, usage)| usage.totals[kind]).sum());
+                totals.push(("(total)", cluster_totals));
             }
             let rows = totals.into_iter().flat_map(|(hostname, totals)| {
                 Kind::ALL
@@ -58,9 +61,9 @@ fn print_usage_of_all_nodes(node: &Node, verbose: bool, format: Option<&str>) ->
             let columns = [&[NODE_COLUMN][..], &SUMMARY_COLUMNS].concat();
             List { columns: &columns, extra_columns: &[], rows: rows.collect() }.print(format, None)?;
         }
-        (true, None) => print_details(&details, &[NODE_COLUMN])?,
+        (true, None) => print_details(&node_details, &[NODE_COLUMN])?,
         (true, Some(format)) => {
-            for (hostname, usage) in details {
+            for (hostname, usage) in node_details {
                 output::print_single_object(with_node(verbose_json(usage), hostname), format)?;
             }
         }
@@ -73,11 +76,14 @@ fn with_node(mut row: Value, hostname: &str) -> Value {
     row
 }
 
-/// One line of the summary.
-fn summary_row(kind: Kind, Totals { active, total, reclaimable, size }: Totals) -> Value {
-    let mut reclaimable_text = human::size(reclaimable as f64, 4);
+/// One row of the `system df` summary table.
+fn summary_row(
+    kind: Kind,
+    Totals { active: active_count, total: total_count, reclaimable: reclaimable_bytes, size }: Totals,
+) -> Value {
+    let mut reclaimable_text = human::size(reclaimable_bytes as f64, 4);
     if size > 0 {
-        reclaimable_text.push_str(&format!(" ({}%)", reclaimable.saturating_mul(100) / size));
+        reclaimable_text.push_str(&format!(" ({}%)", reclaimable_bytes.saturating_mul(100) / size));
     }
     json!({
         "Type": match kind {
@@ -86,14 +92,14 @@ fn summary_row(kind: Kind, Totals { active, total, reclaimable, size }: Totals) 
             Kind::Volume => "Local Volumes",
             Kind::BuildCache => "Build Cache",
         },
-        "TotalCount": total.to_string(),
-        "Active": active.to_string(),
+        "TotalCount": total_count.to_string(),
+        "Active": active_count.to_string(),
         "Size": human::size(size as f64, 4),
         "Reclaimable": reclaimable_text,
     })
 }
 
-/// The rows of each kind, with all fields that templates can use.
+/// The disk usage rows of images, containers and volumes, with all fields that `--format` templates can use.
 fn detail_rows_by_kind(usage: &DiskUsage, no_trunc: bool) -> [Vec<Value>; 3] {
     let now = Timestamp::now();
     [
@@ -112,22 +118,22 @@ fn without_image_size(container: &Summary) -> Summary {
     Summary { size_root_fs: None, ..container.clone() }
 }
 
-/// Prints a table for each kind, with the rows of all `nodes` and the `leading` columns first.
-fn print_details(nodes: &[(&str, &DiskUsage)], leading: &[Column]) -> Result<()> {
+/// Prints a disk usage table for each object type, with the rows of all `nodes`. The `leading_columns` come first.
+fn print_details(nodes: &[(&str, &DiskUsage)], leading_columns: &[Column]) -> Result<()> {
     let mut tables: [Vec<Value>; 4] = Default::default();
     for (hostname, usage) in nodes {
-        let caches = usage.build_cache.iter().map(|cache| {
+        let cache_rows = usage.build_cache.iter().map(|cache| {
             let size = human::size(cache.size as f64, 4);
             json!({ "ID": cache.id, "CacheType": cache.kind, "Size": size, "Shared": cache.shared })
         });
-        let kinds = detail_rows_by_kind(usage, false).into_iter().chain([caches.collect()]);
-        for (table, rows) in tables.iter_mut().zip(kinds) {
+        let rows_by_kind = detail_rows_by_kind(usage, false).into_iter().chain([cache_rows.collect()]);
+        for (table, rows) in tables.iter_mut().zip(rows_by_kind) {
             table.extend(rows.into_iter().map(|row| with_node(row, hostname)));
         }
     }
-    let [images, containers, volumes, caches] = tables;
+    let [images, containers, volumes, cache_rows] = tables;
     let print_table = |columns: &[Column], rows| {
-        List { columns: &[leading, columns].concat(), extra_columns: &[], rows }.print(None, None)
+        List { columns: &[leading_columns, columns].concat(), extra_columns: &[], rows }.print(None, None)
     };
     output::print("Images space usage:\n\n")?;
     let columns = &[
@@ -168,7 +174,7 @@ fn print_details(nodes: &[(&str, &DiskUsage)], leading: &[Column]) -> Result<()>
         ("USAGE", "UsageCount"),
         ("SHARED", "Shared"),
     ];
-    print_table(columns, caches)
+    print_table(columns, cache_rows)
 }
 
 /// All disk usage as one object, for a template.

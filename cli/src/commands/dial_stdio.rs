@@ -20,12 +20,12 @@ const START_TIMEOUT: Duration = Duration::from_secs(20);
 pub(super) fn relay_stdio_to_api(node: &Node) -> Result<i32> {
     let socket = connect_or_start_api(node)?;
     let (input, sender) = (File::from(io::stdin().as_fd().try_clone_to_owned()?), socket.try_clone()?);
-    let send = move || {
+    let forward_stdin = move || {
         // Ignore errors here. If the API has stopped reading, its response gives the reason.
         copy_without_splice(&input, &sender).ok();
         sender.shutdown(Shutdown::Write).ok();
     };
-    thread::Builder::new().spawn(send)?;
+    thread::Builder::new().spawn(forward_stdin)?;
     match copy_without_splice(&socket, &File::from(io::stdout().as_fd().try_clone_to_owned()?)) {
         Err(error) if !matches!(error.kind(), io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionReset) => {
             Err(error.into())
@@ -35,12 +35,12 @@ pub(super) fn relay_stdio_to_api(node: &Node) -> Result<i32> {
 }
 
 /// Copies through a buffer: `io::copy` uses splice(2), which holds the pipe's lock while it waits for the socket.
-fn copy_without_splice(mut from: impl Read, mut to: impl Write) -> io::Result<()> {
+fn copy_without_splice(mut reader: impl Read, mut writer: impl Write) -> io::Result<()> {
     let mut buffer = vec![0; 64 << 10];
     loop {
-        match from.read(&mut buffer)? {
+        match reader.read(&mut buffer)? {
             0 => return Ok(()),
-            length => to.write_all(&buffer[..length])?,
+            length => writer.write_all(&buffer[..length])?,
         }
     }
 }
@@ -64,13 +64,14 @@ fn connect_or_start_api(node: &Node) -> Result<UnixStream> {
         return Ok(socket);
     }
     node.engine().require_root()?;
-    let mut api = Command::new(context::current_binary()?);
-    api.args(node.child_process_flags())
+    let mut api_command = Command::new(context::current_binary()?);
+    api_command
+        .args(node.child_process_flags())
         .args(["api", "--idle=1m", "--mode=0600"])
         .arg(format!("--listen=unix://{}", private_socket.display()));
-    api.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).current_dir("/").process_group(0);
+    api_command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).current_dir("/").process_group(0);
     // If two commands each start an API process, the second process exits.
-    drop(api.spawn().context("cannot start `skep api`")?);
+    drop(api_command.spawn().context("cannot start `skep api`")?);
     let deadline = Instant::now() + START_TIMEOUT;
     loop {
         match UnixStream::connect(&private_socket) {

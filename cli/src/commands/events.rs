@@ -125,8 +125,8 @@ impl EventFormat {
                     .map_err(|error| anyhow!(error))?
             }
         };
-        let mut out = std::io::stdout().lock();
-        match out.write_all(format!("{text}\n").as_bytes()).and_then(|()| out.flush()) {
+        let mut stdout_lock = std::io::stdout().lock();
+        match stdout_lock.write_all(format!("{text}\n").as_bytes()).and_then(|()| stdout_lock.flush()) {
             Err(failure) if failure.kind() == ErrorKind::BrokenPipe => Ok(false),
             write_result => Ok(write_result.map(|()| true)?),
         }

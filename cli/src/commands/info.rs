@@ -54,11 +54,11 @@ pub(super) fn print_system_info(node: &Node, args: &Info) -> Result<i32> {
         None if engine.is_in_swarm() => context::block_on(async { Ok(engine.info().await?) })?,
         None => engine.machine_info()?,
     };
-    let document = info_json(&info)?;
+    let json_value = info_json(&info)?;
     match format {
-        Some(format) => output::print_single_object(document, format)?,
+        Some(format) => output::print_single_object(json_value, format)?,
         None => {
-            output::print(&format_info(&document))?;
+            output::print(&format_info(&json_value))?;
             for warning in info.warnings.iter().flatten() {
                 eprintln!("WARNING: {warning}");
             }
@@ -68,27 +68,27 @@ pub(super) fn print_system_info(node: &Node, args: &Info) -> Result<i32> {
 }
 
 fn info_json(info: &docker::Info) -> Result<Value> {
-    let mut document = order_fields(serde_json::to_value(info)?, &FIELD_ORDER);
-    if let Some(swarm) = document.get_mut("Swarm").filter(|swarm| swarm.get("Cluster").is_none()) {
+    let mut json_value = order_fields(serde_json::to_value(info)?, &FIELD_ORDER);
+    if let Some(swarm) = json_value.get_mut("Swarm").filter(|swarm| swarm.get("Cluster").is_none()) {
         *swarm = order_fields(swarm.take(), &ORDER_WITHOUT_SWARM);
     }
-    Ok(document)
+    Ok(json_value)
 }
 
 /// Orders the listed fields first, then the others.
-fn order_fields(object: Value, order: &[&str]) -> Value {
+fn order_fields(object: Value, field_order: &[&str]) -> Value {
     let Value::Object(mut fields) = object else { return object };
-    let leading_fields: Vec<_> = order.iter().filter_map(|name| fields.shift_remove_entry(*name)).collect();
+    let leading_fields: Vec<_> = field_order.iter().filter_map(|name| fields.shift_remove_entry(*name)).collect();
     Value::Object(leading_fields.into_iter().chain(fields).collect())
 }
 
 fn format_info(info: &Value) -> String {
-    let get = |name: &str| match info.get(name) {
+    let field_text = |name: &str| match info.get(name) {
         Some(Value::String(text)) => text.clone(),
         Some(other) => other.to_string(),
         None => String::new(),
     };
-    let memory = info.get("MemTotal").and_then(Value::as_u64).unwrap_or(0);
+    let memory_bytes = info.get("MemTotal").and_then(Value::as_u64).unwrap_or(0);
     let mut text = format!("Client: skep\n Version:    {VERSION}\n\nServer:\n");
     for (title, field) in [
         ("Containers", "Containers"),
@@ -103,12 +103,12 @@ fn format_info(info: &Value) -> String {
         ("Cgroup Version", "CgroupVersion"),
         ("Cgroup Parent", "CgroupParent"),
     ] {
-        text.push_str(&format!(" {title}: {}\n", get(field)));
+        text.push_str(&format!(" {title}: {}\n", field_text(field)));
     }
     text.push_str(&format_plugins(info));
     text.push_str(&format_devices(info));
     text.push_str(&format_swarm(info.get("Swarm").unwrap_or(&Value::Null)));
-    text.push_str(&format!(" Load Balancer: {}\n", get("LoadBalancer")));
+    text.push_str(&format!(" Load Balancer: {}\n", field_text("LoadBalancer")));
     text.push_str(&format_security_options(info));
     for (title, field) in [
         ("Kernel Version", "KernelVersion"),
@@ -117,23 +117,24 @@ fn format_info(info: &Value) -> String {
         ("Architecture", "Architecture"),
         ("CPUs", "NCPU"),
     ] {
-        text.push_str(&format!(" {title}: {}\n", get(field)));
+        text.push_str(&format!(" {title}: {}\n", field_text(field)));
     }
-    text.push_str(&format!(" Total Memory: {}\n", human::binary_size(memory as f64)));
+    text.push_str(&format!(" Total Memory: {}\n", human::binary_size(memory_bytes as f64)));
     for (title, field) in
         [("Name", "Name"), ("ID", "ID"), ("Skep Root Dir", "RootDir"), ("Skep Run Root Dir", "RunRootDir")]
     {
-        text.push_str(&format!(" {title}: {}\n", get(field)));
+        text.push_str(&format!(" {title}: {}\n", field_text(field)));
     }
     text
 }
 
 fn format_plugins(info: &Value) -> String {
     let mut text = " Plugins:\n".to_owned();
-    for kind in ["Volume", "Network", "Log"] {
-        let drivers = info.pointer(&format!("/Plugins/{kind}")).and_then(Value::as_array).cloned().unwrap_or_default();
+    for plugin_type in ["Volume", "Network", "Log"] {
+        let drivers =
+            info.pointer(&format!("/Plugins/{plugin_type}")).and_then(Value::as_array).cloned().unwrap_or_default();
         let names: Vec<&str> = drivers.iter().filter_map(Value::as_str).collect();
-        text.push_str(&format!("  {kind}: {}\n", names.join(" ")));
+        text.push_str(&format!("  {plugin_type}: {}\n", names.join(" ")));
     }
     text
 }
@@ -164,36 +165,36 @@ fn format_devices(info: &Value) -> String {
         text.push_str(" Discovered Devices:\n");
     }
     for device in devices {
-        let field = |name: &str| device.get(name).and_then(Value::as_str).unwrap_or_default();
-        text.push_str(&format!("  {}: {}\n", field("Source"), field("ID")));
+        let field_text = |name: &str| device.get(name).and_then(Value::as_str).unwrap_or_default();
+        text.push_str(&format!("  {}: {}\n", field_text("Source"), field_text("ID")));
     }
     text
 }
 
 fn format_swarm(swarm: &Value) -> String {
-    let get = |name: &str| match swarm.get(name) {
+    let field_text = |name: &str| match swarm.get(name) {
         Some(Value::String(text)) => text.clone(),
         Some(other) => other.to_string(),
         None => String::new(),
     };
-    let state = get("LocalNodeState");
+    let state = field_text("LocalNodeState");
     let mut text = format!(" Swarm: {state}\n");
     if matches!(state.as_str(), "inactive" | "locked") {
         return text;
     }
-    text.push_str(&format!("  NodeID: {}\n", get("NodeID")));
-    if !get("Error").is_empty() {
-        text.push_str(&format!("  Error: {}\n", get("Error")));
+    text.push_str(&format!("  NodeID: {}\n", field_text("NodeID")));
+    if !field_text("Error").is_empty() {
+        text.push_str(&format!("  Error: {}\n", field_text("Error")));
     }
-    text.push_str(&format!("  Is Manager: {}\n", get("ControlAvailable")));
-    if get("ControlAvailable") == "true" {
+    text.push_str(&format!("  Is Manager: {}\n", field_text("ControlAvailable")));
+    if field_text("ControlAvailable") == "true" {
         let cluster = swarm.pointer("/Cluster/ID").and_then(Value::as_str).unwrap_or_default();
         text.push_str(&format!(
             "  ClusterID: {cluster}\n  Managers: {}\n  Nodes: {}\n  Leader: {}\n  Placement Strategy: {}\n",
-            get("Managers"),
-            get("Nodes"),
-            get("IsLeader"),
-            get("PlacementStrategy")
+            field_text("Managers"),
+            field_text("Nodes"),
+            field_text("IsLeader"),
+            field_text("PlacementStrategy")
         ));
         let proxy_sections =
             ["/Cluster/Spec/Proxy", "/Cluster/Spec/ProxyOptions"].map(|path| swarm.pointer(path)?.as_object());
@@ -202,16 +203,16 @@ fn format_swarm(swarm: &Value) -> String {
                 proxy_sections.into_iter().flatten().flat_map(Clone::clone).collect(),
             )));
         }
-        let authorities = swarm.pointer("/Cluster/Spec/CAConfig/ExternalCAs").and_then(Value::as_array);
-        if let Some(authorities) = authorities {
+        let external_cas = swarm.pointer("/Cluster/Spec/CAConfig/ExternalCAs").and_then(Value::as_array);
+        if let Some(external_cas) = external_cas {
             text.push_str("  CA Configuration:\n   External CAs:\n");
-            for authority in authorities {
-                let get = |name: &str| authority.get(name).and_then(Value::as_str).unwrap_or_default();
-                text.push_str(&format!("     {}: {}\n", get("Protocol"), get("URL")));
+            for external_ca in external_cas {
+                let field_text = |name: &str| external_ca.get(name).and_then(Value::as_str).unwrap_or_default();
+                text.push_str(&format!("     {}: {}\n", field_text("Protocol"), field_text("URL")));
             }
         }
     }
-    text.push_str(&format!("  Node Address: {}\n", get("NodeAddr")));
+    text.push_str(&format!("  Node Address: {}\n", field_text("NodeAddr")));
     let managers = swarm.get("RemoteManagers").and_then(Value::as_array).cloned().unwrap_or_default();
     if !managers.is_empty() {
         text.push_str("  Manager Addresses:\n");

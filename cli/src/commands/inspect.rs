@@ -42,14 +42,14 @@ pub(super) fn print_objects(
 }
 
 fn find_any_object(node: &Node, name: &str, args: &Inspect) -> Result<Value> {
-    if let Some(kind) = &args.r#type {
-        return find_object_of_kind(node, name, kind, args.size);
+    if let Some(object_type) = &args.r#type {
+        return find_object_of_kind(node, name, object_type, args.size);
     }
-    for kind in OBJECT_KINDS {
-        if matches!(kind, "service" | "task" | "node" | "secret" | "config") && !node.engine().is_in_swarm() {
+    for object_type in OBJECT_KINDS {
+        if matches!(object_type, "service" | "task" | "node" | "secret" | "config") && !node.engine().is_in_swarm() {
             continue;
         }
-        match find_object_of_kind(node, name, kind, args.size) {
+        match find_object_of_kind(node, name, object_type, args.size) {
             Ok(object) => return Ok(object),
             Err(error) if failure::engine_error_kind(&error).is_none_or(may_be_of_another_kind) => {}
             Err(error) => return Err(error),
@@ -64,9 +64,9 @@ fn may_be_of_another_kind(kind: ErrorKind) -> bool {
 }
 
 /// Looks up a name among the objects of one type.
-pub(super) fn find_object_of_kind(node: &Node, name: &str, kind: &str, size: bool) -> Result<Value> {
-    match kind {
-        "container" => container::inspect::inspect_json(node, name, size),
+pub(super) fn find_object_of_kind(node: &Node, name: &str, object_type: &str, include_size: bool) -> Result<Value> {
+    match object_type {
+        "container" => container::inspect::inspect_json(node, name, include_size),
         "image" => image::inspect::inspect_json(node, name, &PlatformChoice::default()),
         "network" => network::inspect::inspect_json(node, name),
         "volume" => volume::inspect_json(node, name),
@@ -75,6 +75,6 @@ pub(super) fn find_object_of_kind(node: &Node, name: &str, kind: &str, size: boo
         "node" => nodes::inspect_json(node, name),
         "secret" => blob::inspect_json(node, BlobKind::Secret, name),
         "config" => blob::inspect_json(node, BlobKind::Config, name),
-        other => Err(anyhow!("{other:?} is not a kind of object")),
+        unknown_type => Err(anyhow!("{unknown_type:?} is not a kind of object")),
     }
 }

@@ -33,37 +33,41 @@ pub(super) fn install_on_host(node: &Node, args: &Install) -> Result<i32> {
     require_root()?;
     let root = environment::configured_roots()?.root;
     data_root::require_usable(&root)?;
-    let layout = Layout::detect_on_host(prefix)?;
-    let mut state = State::lock_and_load()?;
-    let units_moved = install_files(&layout, args)?;
-    state.create_settings_template()?;
-    state.record.no_firewall |= args.no_firewall;
-    state.save()?;
+    let install_layout = Layout::detect_on_host(prefix)?;
+    let mut install_state = State::lock_and_load()?;
+    let units_moved = install_files(&install_layout, args)?;
+    install_state.create_settings_template()?;
+    install_state.record.no_firewall |= args.no_firewall;
+    install_state.save()?;
     data_root::require_mounts(&root)?;
     data_root::remove_purge_record()?;
     let remedy = "exempt skep-agent in its override_rc, or it may restart all managers at once";
     warn_if_step_failed("configure needrestart", needrestart::exempt_units().context(remedy));
-    systemd::enable_units(&mut state, units_moved)?;
+    systemd::enable_units(&mut install_state, units_moved)?;
     if !systemd::is_systemd_running() {
         if !args.no_start {
-            restart_outdated_servers(&layout);
+            restart_outdated_servers(&install_layout);
         }
         output::print_line(format!(
             "Installed skep {VERSION} as {}. systemd is not running, so kernel modules, sysctls, the firewall and \
              services were left alone: run `skep system install` again once it is.",
-            layout.binary_path().display()
+            install_layout.binary_path().display()
         ))?;
         return Ok(0);
     }
     kernel::apply_settings();
-    warn_if_step_failed("label the binary for SELinux", selinux::label_binary(&mut state, &layout.binary_path()));
-    warn_if_step_failed("provide /var/run/docker.sock", layout.link_docker_socket());
+    warn_if_step_failed(
+        "label the binary for SELinux",
+        selinux::label_binary(&mut install_state, &install_layout.binary_path()),
+    );
+    warn_if_step_failed("provide /var/run/docker.sock", install_layout.link_docker_socket());
     systemd::reload_systemd_config()?;
-    if let Err(conflict) = node.engine().roots().check_run_root() {
-        let message = format!("no service was started or restarted, and the agent may not start again: {conflict}");
+    if let Err(run_root_conflict) = node.engine().roots().check_run_root() {
+        let message =
+            format!("no service was started or restarted, and the agent may not start again: {run_root_conflict}");
         // Failing here stops `swarm upgrade` while the old agent still runs. A packaged installation does not fail, because that would
         // block the package manager.
-        ensure!(layout.is_packaged(), "the files are installed, but {message}");
+        ensure!(install_layout.is_packaged(), "the files are installed, but {message}");
         eprintln!("WARNING: {message}");
     } else {
         data_root::warn_of_other_roots(&root, &node.engine().roots().root);
@@ -72,11 +76,11 @@ pub(super) fn install_on_host(node: &Node, args: &Install) -> Result<i32> {
             node.engine().close_unused_swarm_ports().map_err(Into::into),
         );
         if !args.no_start {
-            start_services(node, &mut state, &layout)?;
-            restart_outdated_servers(&layout);
+            start_services(node, &mut install_state, &install_layout)?;
+            restart_outdated_servers(&install_layout);
         }
     }
-    output::print_line(format!("Installed skep {VERSION} as {}.", layout.binary_path().display()))?;
+    output::print_line(format!("Installed skep {VERSION} as {}.", install_layout.binary_path().display()))?;
     Ok(0)
 }
 
@@ -98,25 +102,27 @@ fn install_files(layout: &Layout, args: &Install) -> Result<bool> {
 }
 
 /// Restarts outdated API servers, even on a manager: the API has no part in the quorum.
-fn restart_outdated_servers(layout: &Layout) {
+fn restart_outdated_servers(install_layout: &Layout) {
     let print_warnings = |warnings: Vec<String>| warnings.iter().for_each(|warning| eprintln!("WARNING: {warning}"));
     warn_if_step_failed(
         "look for outdated API servers",
-        servers::restart_outdated(&layout.binary_path()).map(print_warnings),
+        servers::restart_outdated(&install_layout.binary_path()).map(print_warnings),
     );
 }
 
 /// Starts skep's systemd units, or restarts an agent that runs an outdated binary. It never restarts `skep.service`, because stopping that
 /// unit halts all containers. It never restarts a manager's agent, because unattended upgrades could restart all managers at the same time.
-fn start_services(node: &Node, state: &mut State, layout: &Layout) -> Result<()> {
-    let Some(pid) = node.engine().agent_pid() else { return systemd::start_units_once(state) };
+fn start_services(node: &Node, install_state: &mut State, install_layout: &Layout) -> Result<()> {
+    let Some(pid) = node.engine().agent_pid() else { return systemd::start_units_once(install_state) };
     let device_and_inode = |path: &Path| fs::metadata(path).map(|file| (file.dev(), file.ino())).ok();
     if !systemd::is_agent_active() {
         output::print_line(format!(
             "An agent that systemd did not start is running. Hand over with: kill {pid} && systemctl start skep-agent"
         ))?;
-    } else if device_and_inode(Path::new(&format!("/proc/{pid}/exe"))) == device_and_inode(&layout.binary_path()) {
-        systemd::start_units_once(state)?;
+    } else if device_and_inode(Path::new(&format!("/proc/{pid}/exe")))
+        == device_and_inode(&install_layout.binary_path())
+    {
+        systemd::start_units_once(install_state)?;
     } else if may_be_manager(node) {
         output::print_line(
             "This node is a manager, and its agent still runs the old version. Restart the managers one at a time: \
@@ -139,7 +145,7 @@ fn may_be_manager(node: &Node) -> bool {
 /// Implements `skep system uninstall`.
 pub(super) fn uninstall_from_host(node: &Node, args: &Uninstall) -> Result<i32> {
     require_root()?;
-    let (engine, layout) = (node.engine(), Layout::detect_on_host(None)?);
+    let (engine, install_layout) = (node.engine(), Layout::detect_on_host(None)?);
     data_root::require_usable(&engine.roots().root)?;
     engine.roots().check_run_root()?;
     data_root::require_host_roots(engine.roots())?;
@@ -152,15 +158,15 @@ pub(super) fn uninstall_from_host(node: &Node, args: &Uninstall) -> Result<i32> 
     }
     // Cancel the rollback before taking the lock, because a rollback runs the installer.
     engine.cancel_upgrade_rollback()?;
-    let mut state = State::lock_and_load()?;
+    let mut install_state = State::lock_and_load()?;
     if args.purge && engine.is_in_swarm() {
         leave_swarm(node);
     }
-    systemd::stop_and_disable_units(&mut state)?;
+    systemd::stop_and_disable_units(&mut install_state)?;
     engine.shut_down()?;
     engine.close_swarm_ports()?;
-    warn_if_step_failed("remove the SELinux file context", selinux::remove_file_context(&mut state));
-    layout.unlink_docker_socket()?;
+    warn_if_step_failed("remove the SELinux file context", selinux::remove_file_context(&mut install_state));
+    install_layout.unlink_docker_socket()?;
     kernel::remove_bridge_settings()?;
     needrestart::remove_exemption(args.purge)?;
     data_root::remove_drop_ins()?;
@@ -169,15 +175,15 @@ pub(super) fn uninstall_from_host(node: &Node, args: &Uninstall) -> Result<i32> 
             eprintln!("WARNING: {} is not skep's, and was not deleted", foreign_path.display());
         }
         migrate::remove_overrides()?;
-    } else if layout.is_packaged() && engine.roots().root != Roots::default().root {
+    } else if install_layout.is_packaged() && engine.roots().root != Roots::default().root {
         data_root::record_for_purge(&engine.roots().root)?;
     }
-    state.remove_install_record(args.purge)?;
-    if layout.is_packaged() {
+    install_state.remove_install_record(args.purge)?;
+    if install_layout.is_packaged() {
         output::print_line("skep is stopped. Its program files belong to the package, which apt or dnf removes.")?;
     } else {
         migrate::remove_old_units()?;
-        layout.remove_files()?;
+        install_layout.remove_files()?;
         systemd::unload_removed_units()?;
         output::print_line("skep is uninstalled.")?;
     }
@@ -197,12 +203,12 @@ fn leave_swarm(node: &Node) {
     }
 }
 
-fn format_uninstall_summary(root: &Path, data: Option<&StoredData>, purges: bool) -> String {
+fn format_uninstall_summary(root: &Path, data: Option<&StoredData>, should_purge: bool) -> String {
     let format_size = |bytes: u64| binary_size(bytes as f64);
     let mut lines = vec![
         "This stops all containers on this host and removes skep's services, network links and firewall rules."
             .to_owned(),
-        if purges { "WARNING! It DELETES:" } else { "It keeps:" }.to_owned(),
+        if should_purge { "WARNING! It DELETES:" } else { "It keeps:" }.to_owned(),
         format!("  - the settings in {SETTINGS_DIRECTORY}"),
     ];
     if let Some(data) = data {

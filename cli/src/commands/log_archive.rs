@@ -34,18 +34,19 @@ fn send(
 }
 
 fn list_services(node: &Node, args: &List) -> Result<i32> {
-    let (reports, errors) = send(node, args.all_nodes, LogArchiveRequest::List)?;
+    let (node_reports, errors) = send(node, args.all_nodes, LogArchiveRequest::List)?;
     let mut rows = Vec::new();
-    for (hostname, report) in reports {
+    for (hostname, report) in node_reports {
         rows.extend(report.services.iter().map(|service| {
             let is_damaged = service.oldest.task_id.is_empty();
-            let oldest = (!is_damaged).then(|| human::format_time_ago(service.oldest.created, Timestamp::now()));
+            let oldest_log_age =
+                (!is_damaged).then(|| human::format_time_ago(service.oldest.created, Timestamp::now()));
             json!({
                 "Node": hostname,
                 "ID": human::short_id(&service.oldest.service_id),
                 "Service": service.oldest.service_name,
                 "Tasks": service.tasks.to_string(),
-                "Oldest": oldest.as_deref().unwrap_or("unknown"),
+                "Oldest": oldest_log_age.as_deref().unwrap_or("unknown"),
                 "Size": human::binary_size(service.bytes as f64),
             })
         }));
@@ -67,8 +68,8 @@ fn set_and_print_limits(node: &Node, args: &Limits) -> Result<i32> {
         (None, None) => LogArchiveRequest::List,
         (max_age_seconds, max_bytes) => LogArchiveRequest::SetLimits { max_age_seconds, max_bytes },
     };
-    let (reports, errors) = send(node, args.all_nodes, request)?;
-    let rows = reports.iter().map(|(hostname, report)| {
+    let (node_reports, errors) = send(node, args.all_nodes, request)?;
+    let rows = node_reports.iter().map(|(hostname, report)| {
         let max_age = std::time::Duration::from_secs(report.limits.max_age_seconds);
         json!({
             "Node": hostname,
@@ -85,20 +86,20 @@ fn set_and_print_limits(node: &Node, args: &Limits) -> Result<i32> {
 fn remove_logs(node: &Node, args: &Remove) -> Result<i32> {
     ensure!(args.all || !args.names.is_empty(), "name the services or tasks whose logs to delete, or use --all");
     let request = if args.all { LogArchiveRequest::RemoveAll } else { LogArchiveRequest::Remove(args.names.clone()) };
-    let (reports, errors) = send(node, args.all_nodes, request)?;
-    let (mut unmatched, mut reclaimed) = (args.names.clone(), 0_u64);
-    for (hostname, report) in reports {
+    let (node_reports, errors) = send(node, args.all_nodes, request)?;
+    let (mut unmatched_names, mut reclaimed_bytes) = (args.names.clone(), 0_u64);
+    for (hostname, report) in node_reports {
         let names: Vec<String> = report.removed.iter().map(|service| service.oldest.service_name.clone()).collect();
         print_removed(&format!("Deleted Logs on {hostname}:"), &names)?;
-        reclaimed = report.removed.iter().fold(reclaimed, |sum, service| sum.saturating_add(service.bytes));
-        unmatched.retain(|name| !report.matched.contains(name));
+        reclaimed_bytes = report.removed.iter().fold(reclaimed_bytes, |sum, service| sum.saturating_add(service.bytes));
+        unmatched_names.retain(|name| !report.matched.contains(name));
     }
-    print_reclaimed_space(reclaimed)?;
+    print_reclaimed_space(reclaimed_bytes)?;
     let code = print_node_errors(&errors);
     ensure!(
-        unmatched.is_empty(),
+        unmatched_names.is_empty(),
         "found no archived logs of {}: see `skep system log-archive ls --all-nodes`",
-        unmatched.join(", ")
+        unmatched_names.join(", ")
     );
     Ok(code)
 }

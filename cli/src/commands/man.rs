@@ -21,14 +21,14 @@ pub(super) fn write_man_pages(args: &system::Man) -> Result<i32> {
     Ok(0)
 }
 
-/// The file name and the content of every page.
+/// The file name and the content of every man page.
 pub(crate) fn generate_man_pages() -> io::Result<Vec<(String, Vec<u8>)>> {
     // The `help` command would only repeat the pages.
-    let mut tree = usage::full_command_tree().mut_subcommand("help", |help| help.hide(true));
+    let mut command_tree = usage::full_command_tree().mut_subcommand("help", |help| help.hide(true));
     // Gives each command the name of its page: skep-service-create.
-    tree.build();
+    command_tree.build();
     let mut pages = Vec::new();
-    render_pages_recursively(&tree, &mut pages)?;
+    render_pages_recursively(&command_tree, &mut pages)?;
     Ok(pages)
 }
 

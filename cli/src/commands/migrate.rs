@@ -33,35 +33,35 @@ fn migrate_from_docker(node: &Node, args: &Flags) -> Result<i32> {
         live: args.live,
         start: args.start,
     };
-    let (docker, plan) = context::block_on(async {
+    let (docker, migration_plan) = context::block_on(async {
         let docker = Docker::connect(&args.from).await?;
-        let plan = node.engine().plan_migration(&docker, &options).await?;
-        Ok((docker, plan))
+        let migration_plan = node.engine().plan_migration(&docker, &options).await?;
+        Ok((docker, migration_plan))
     })?;
     if format.is_some() {
-        plan_table(&plan).print(format, None)?;
+        plan_table(&migration_plan).print(format, None)?;
         return Ok(0);
     }
-    let plan_text = format_plan(&plan);
-    let has_work = plan.items.iter().any(|item| item.fate == MigrationAction::Comes);
+    let plan_text = format_plan(&migration_plan);
+    let has_work = migration_plan.items.iter().any(|item| item.fate == MigrationAction::Comes);
     if args.dry_run || args.force || !has_work {
         output::print(&plan_text)?;
     }
     if args.dry_run || !has_work || !args.force && !prompt_confirmation(&plan_text)? {
         return Ok(0);
     }
-    context::block_on(apply_plan(node, &docker, &plan))
+    context::block_on(apply_plan(node, &docker, &migration_plan))
 }
 
-/// Applies the plan's steps in order, continuing after errors.
-async fn apply_plan(node: &Node, docker: &Docker, plan: &Plan) -> Result<i32> {
+/// Applies the steps of a migration from Docker in order, continuing after errors.
+async fn apply_plan(node: &Node, docker: &Docker, migration_plan: &Plan) -> Result<i32> {
     let mut code = 0;
-    for step in plan.steps() {
-        for item in &step {
+    for migration_step in migration_plan.steps() {
+        for item in &migration_step {
             output::print_line(format!("Bringing {} {}", item.kind.word(), item.name))?;
         }
         let progress = Arc::new(PullProgress::new(io::stdout().is_terminal(), false));
-        let result = node.engine().apply_migration_step(docker, &step, progress.clone()).await;
+        let result = node.engine().apply_migration_step(docker, &migration_step, progress.clone()).await;
         progress.finish();
         match result {
             Ok(warnings) => print_warnings(&warnings),
@@ -74,31 +74,31 @@ async fn apply_plan(node: &Node, docker: &Docker, plan: &Plan) -> Result<i32> {
     Ok(code)
 }
 
-fn plan_table(plan: &Plan) -> List<'static> {
+fn plan_table(migration_plan: &Plan) -> List<'static> {
     let to_row = |item: &Item| json!({ "Kind": item.kind.word(), "Name": item.name, "Action": item.fate.word(), "Note": item.note });
     List {
         columns: &[("KIND", "Kind"), ("NAME", "Name"), ("ACTION", "Action"), ("NOTE", "Note")],
         extra_columns: &[],
-        rows: plan.items.iter().map(to_row).collect(),
+        rows: migration_plan.items.iter().map(to_row).collect(),
     }
 }
 
-/// Formats the plan as plain text.
-fn format_plan(plan: &Plan) -> String {
-    let titles = [
+/// Formats the plan for a migration from Docker as plain text.
+fn format_plan(migration_plan: &Plan) -> String {
+    let section_titles = [
         (MigrationAction::Comes, "This will bring over from docker:"),
         (MigrationAction::Here, "This is here already:"),
         (MigrationAction::Stays, "This cannot be brought over:"),
     ];
     let mut sections = Vec::new();
-    for (action, title) in titles {
-        let items = plan.items.iter().filter(|item| item.fate == action);
+    for (action, title) in section_titles {
+        let items = migration_plan.items.iter().filter(|item| item.fate == action);
         let lines: String = items.map(format_plan_item).collect();
         if !lines.is_empty() {
             sections.push(format!("{title}\n{lines}"));
         }
     }
-    if plan.items.iter().any(|item| item.kind == Kind::Container && item.fate == MigrationAction::Comes) {
+    if migration_plan.items.iter().any(|item| item.kind == Kind::Container && item.fate == MigrationAction::Comes) {
         sections.push(
             "Files that containers wrote outside of volumes are not migrated: save them as images with docker \
              commit.\n"

@@ -97,8 +97,8 @@ pub(crate) fn dispatch(mut cli: Cli) -> Result<i32> {
 fn disable_core_dumps() {
     // The limit is 1 because the kernel ignores 0 when it pipes dumps to a program (see fs/coredump.c).
     const NONE: u64 = 1;
-    if let Ok((_, hard)) = getrlimit(Resource::RLIMIT_CORE) {
-        setrlimit(Resource::RLIMIT_CORE, NONE.min(hard), hard).ok();
+    if let Ok((_, hard_limit)) = getrlimit(Resource::RLIMIT_CORE) {
+        setrlimit(Resource::RLIMIT_CORE, NONE.min(hard_limit), hard_limit).ok();
     }
 }
 

@@ -67,7 +67,7 @@ fn list_nodes(node: &Node, args: &ListFlags) -> Result<i32> {
         .iter()
         .map(|node| node_table_row(node, &local_id, tls_status(node, &desired_trust), is_default_table))
         .collect();
-    let list = List {
+    let table = List {
         columns: &[
             ("ID", "IDAndSelf"),
             ("HOSTNAME", "Hostname"),
@@ -84,7 +84,7 @@ fn list_nodes(node: &Node, args: &ListFlags) -> Result<i32> {
         ],
         rows,
     };
-    list.print(args.list.format.as_deref(), args.list.quiet.then_some("ID"))?;
+    table.print(args.list.format.as_deref(), args.list.quiet.then_some("ID"))?;
     if args.list.format.is_none() && !args.list.quiet {
         for node in nodes.iter().filter(|node| node.status.state.as_deref() == Some("ready")) {
             if let Some(message) = node.status.message.as_ref().filter(|message| !message.is_empty()) {
@@ -97,7 +97,7 @@ fn list_nodes(node: &Node, args: &ListFlags) -> Result<i32> {
 
 fn node_table_row(node: &SwarmNode, local_id: &str, tls_status: &str, is_default_table: bool) -> Value {
     let is_self = node.id == local_id;
-    let note = if is_default_table && node.is_restart_pending() { " (restart pending)" } else { "" };
+    let restart_suffix = if is_default_table && node.is_restart_pending() { " (restart pending)" } else { "" };
     json!({
         "ID": node.id,
         "IDAndSelf": format!("{} {}", node.id, if is_self { "*" } else { " " }),
@@ -107,7 +107,7 @@ fn node_table_row(node: &SwarmNode, local_id: &str, tls_status: &str, is_default
         "Availability": capitalize(node.spec.availability.as_deref().unwrap_or_default()),
         "ManagerStatus": format_manager_status(node),
         "TLSStatus": tls_status,
-        "EngineVersion": node.description.engine.engine_version.as_ref().map(|version| format!("{version}{note}")),
+        "EngineVersion": node.description.engine.engine_version.as_ref().map(|version| format!("{version}{restart_suffix}")),
         "RestartPending": node.is_restart_pending(),
         "Label": node.spec.labels,
     })
@@ -138,8 +138,8 @@ fn inspect_nodes(node: &Node, args: &Inspect) -> Result<i32> {
         Ok(())
     })?;
     if args.pretty {
-        let pages: Vec<String> = swarm_nodes.iter().map(format_node_pretty).collect();
-        output::print(&pages.join("\n"))?;
+        let formatted_nodes: Vec<String> = swarm_nodes.iter().map(format_node_pretty).collect();
+        output::print(&formatted_nodes.join("\n"))?;
     } else {
         output::print_inspect_output(
             &swarm_nodes.iter().map(serde_json::to_value).collect::<Result<Vec<_>, _>>()?,
@@ -153,18 +153,19 @@ fn format_node_pretty(node: &SwarmNode) -> String {
     fn or_empty(field: &Option<String>) -> &str {
         field.as_deref().unwrap_or_default()
     }
-    let created = docker::parse_json_time(&node.created_at).map(human::format_local_time).unwrap_or_default();
-    let mut page = format!("ID:\t\t\t{}\n", node.id);
+    let created_text = docker::parse_json_time(&node.created_at).map(human::format_local_time).unwrap_or_default();
+    let mut pretty_text = format!("ID:\t\t\t{}\n", node.id);
     let labels = node.spec.labels.as_ref().filter(|labels| !labels.is_empty());
     if let Some(labels) = labels {
-        page.push_str("Labels:\n");
+        pretty_text.push_str("Labels:\n");
         for (key, value) in labels {
-            page.push_str(&format!(" - {key}={value}\n"));
+            pretty_text.push_str(&format!(" - {key}={value}\n"));
         }
     }
-    page.push_str(&format!("Hostname:              \t{}\nJoined at:             \t{created}\n", node.hostname()));
+    pretty_text
+        .push_str(&format!("Hostname:              \t{}\nJoined at:             \t{created_text}\n", node.hostname()));
     let message = node.status.message.as_ref().filter(|message| !message.is_empty());
-    page.push_str(&format!(
+    pretty_text.push_str(&format!(
         "Status:\n State:\t\t\t{}\n{} Availability:         \t{}\n Address:\t\t{}\n",
         format_state(node),
         message.map(|message| format!(" Message:\t\t{message}\n")).unwrap_or_default(),
@@ -172,33 +173,33 @@ fn format_node_pretty(node: &SwarmNode) -> String {
         or_empty(&node.status.addr)
     ));
     if let Some(manager) = &node.manager_status {
-        let leader = if manager.leader == Some(true) { "Yes" } else { "No" };
+        let leader_text = if manager.leader == Some(true) { "Yes" } else { "No" };
         let is_reachable = manager.reachability.as_deref() == Some("reachable");
         let reachability_text = if is_reachable { "Reachable" } else { "Unreachable" };
-        page.push_str(&format!(
-            "Manager Status:\n Address:\t\t{}\n Raft Status:\t\t{reachability_text}\n Leader:\t\t{leader}\n",
+        pretty_text.push_str(&format!(
+            "Manager Status:\n Address:\t\t{}\n Raft Status:\t\t{reachability_text}\n Leader:\t\t{leader_text}\n",
             or_empty(&manager.addr)
         ));
     }
     let (platform, resources) = (&node.description.platform, &node.description.resources);
-    page.push_str(&format!(
+    pretty_text.push_str(&format!(
         "Platform:\n Operating System:\t{}\n Architecture:\t\t{}\nResources:\n CPUs:\t\t\t{}\n Memory:\t\t{}\n",
         or_empty(&platform.os),
         or_empty(&platform.architecture),
         resources.nano_cpus.unwrap_or_default() / 1_000_000_000,
         human::binary_size(resources.memory_bytes.unwrap_or_default() as f64)
     ));
-    if let Some(generic) = &resources.generic_resources {
-        page.push_str(&format!(" Generic:\t\t{}\n", format_generic_resources(generic)));
+    if let Some(generic_resources) = &resources.generic_resources {
+        pretty_text.push_str(&format!(" Generic:\t\t{}\n", format_generic_resources(generic_resources)));
     }
     let engine = &node.description.engine;
-    page.push_str(&format!("Engine Version:\t\t{}\n", or_empty(&engine.engine_version)));
+    pretty_text.push_str(&format!("Engine Version:\t\t{}\n", or_empty(&engine.engine_version)));
     // The heading matches Docker's.
     for (index, (key, value)) in engine.labels.iter().flatten().enumerate() {
         let heading = if index == 0 { "Engine Labels:\n" } else { "" };
-        page.push_str(&format!("{heading} - {key}={value}\n"));
+        pretty_text.push_str(&format!("{heading} - {key}={value}\n"));
     }
-    page
+    pretty_text
 }
 
 fn update_node(node: &Node, args: &Update) -> Result<i32> {
@@ -218,14 +219,14 @@ fn update_node(node: &Node, args: &Update) -> Result<i32> {
     );
     context::block_on_current_thread(async {
         let swarm = node.engine().swarm().await?;
-        let watch = if should_wait { Some(swarm.watch_drain(&args.node).await?) } else { None };
+        let drain_watch = if should_wait { Some(swarm.watch_drain(&args.node).await?) } else { None };
         let warnings =
             if is_drain { swarm.data_left_on_node(&args.node, NodeDeparture::Drain).await? } else { Vec::new() };
         swarm.change_node(&args.node, &change).await?;
         warnings.iter().for_each(|warning| eprintln!("WARNING: {warning}"));
-        if let Some(watch) = watch {
+        if let Some(drain_watch) = drain_watch {
             let timeout = args.timeout.and_then(positive_duration);
-            swarm.wait_for_drain(watch, timeout, &mut |line| eprintln!("{line}")).await?;
+            swarm.wait_for_drain(drain_watch, timeout, &mut |line| eprintln!("{line}")).await?;
         }
         Ok(())
     })?;
@@ -237,8 +238,8 @@ fn set_node_roles(node: &Node, args: &Names, new_role: Role) -> Result<i32> {
     context::block_on(async {
         let swarm = node.engine().swarm().await?;
         for name in &args.nodes {
-            let changed = swarm.set_role(name, new_role).await?;
-            output::print_line(match (changed, new_role) {
+            let role_changed = swarm.set_role(name, new_role).await?;
+            output::print_line(match (role_changed, new_role) {
                 (true, Role::Manager) => format!("Node {name} promoted to a manager in the swarm."),
                 (true, Role::Worker) => format!("Manager {name} demoted in the swarm."),
                 (false, role) => format!("Node {name} is already a {}.", role.word()),

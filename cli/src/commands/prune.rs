@@ -23,7 +23,7 @@ pub(super) fn prune_system(node: &Node, args: &Prune) -> Result<i32> {
         bail!("the \"until\" filter is not supported with \"--volumes\"");
     }
     let containers = PruneContainers { filters: filters.clone() };
-    let networks = PruneNetworks { filters: filters.clone() };
+    let network_prune = PruneNetworks { filters: filters.clone() };
     let volumes = PruneVolumes { filters: filters.clone() };
     let mut images = PruneImages { filters: filters.clone() };
     containers.check()?;
@@ -33,7 +33,7 @@ pub(super) fn prune_system(node: &Node, args: &Prune) -> Result<i32> {
     if args.all_nodes {
         let selection = PruneSelection {
             containers: Some(containers.filters),
-            networks: Some(networks.filters),
+            networks: Some(network_prune.filters),
             volumes: args.volumes.then_some(volumes.filters),
             images: Some(images.filters),
             build_cache: should_prune_build_cache(&filters),
@@ -43,23 +43,23 @@ pub(super) fn prune_system(node: &Node, args: &Prune) -> Result<i32> {
     if !args.force && !prompt_confirmation(&format_prune_warning(args, &filters))? {
         return Ok(0);
     }
-    let pruned = node.engine().prune_containers(&containers)?;
-    print_removed("Deleted Containers:", &pruned.containers_deleted)?;
-    let mut reclaimed = pruned.space_reclaimed;
-    let networks = network::remove::prune_networks_without_prompt(node, &networks);
+    let prune_report = node.engine().prune_containers(&containers)?;
+    print_removed("Deleted Containers:", &prune_report.containers_deleted)?;
+    let mut reclaimed_bytes = prune_report.space_reclaimed;
+    let network_prune = network::remove::prune_networks_without_prompt(node, &network_prune);
     if args.volumes {
-        let pruned = node.engine().prune_volumes(&volumes)?;
+        let prune_report = node.engine().prune_volumes(&volumes)?;
         super::volume::follow::print_notes(&node.engine().volumes_kept_by_prune(&volumes)?);
-        print_removed("Deleted Volumes:", &pruned.volumes_deleted)?;
-        reclaimed += pruned.space_reclaimed;
+        print_removed("Deleted Volumes:", &prune_report.volumes_deleted)?;
+        reclaimed_bytes += prune_report.space_reclaimed;
     }
-    reclaimed += image::remove::prune_images_without_prompt(node, &images)?;
+    reclaimed_bytes += image::remove::prune_images_without_prompt(node, &images)?;
     if should_prune_build_cache(&filters) {
-        reclaimed += node.engine().prune_builds(&Filters::default())?;
+        reclaimed_bytes += node.engine().prune_builds(&Filters::default())?;
     }
-    print_reclaimed_space(reclaimed)?;
+    print_reclaimed_space(reclaimed_bytes)?;
     // An unreachable swarm fails the network prune; report that last, so that the rest is still pruned.
-    networks.map(|()| 0)
+    network_prune.map(|()| 0)
 }
 
 /// Whether the build cache is pruned. It is removed as a whole, and has no age or labels to filter by.
@@ -69,19 +69,19 @@ fn should_prune_build_cache(filters: &Filters) -> bool {
 
 /// The confirmation text: what will be removed, and the filters.
 fn format_prune_warning(args: &Prune, filters: &Filters) -> String {
-    let mut removals = vec!["all stopped containers", "all networks not used by at least one container"];
+    let mut removal_descriptions = vec!["all stopped containers", "all networks not used by at least one container"];
     if args.volumes {
-        removals.push("all anonymous volumes not used by at least one container");
+        removal_descriptions.push("all anonymous volumes not used by at least one container");
     }
-    removals.push(match args.all {
+    removal_descriptions.push(match args.all {
         true => "all images without at least one container associated to them",
         false => "all dangling images",
     });
     if should_prune_build_cache(filters) {
-        removals.push(if args.all { "all build cache" } else { "unused build cache" });
+        removal_descriptions.push(if args.all { "all build cache" } else { "unused build cache" });
     }
     let lines = |lines: &[String]| lines.iter().map(|line| format!("\n  - {line}")).collect::<String>();
-    let removals: Vec<String> = removals.into_iter().map(str::to_owned).collect();
+    let removal_descriptions: Vec<String> = removal_descriptions.into_iter().map(str::to_owned).collect();
     let filter_lines = FILTERS.into_iter();
     let filter_lines =
         filter_lines.flat_map(|key| filters.values(key).iter().map(move |value| format!("{key}={value}")));
@@ -91,7 +91,7 @@ fn format_prune_warning(args: &Prune, filters: &Filters) -> String {
         true => String::new(),
         false => format!("\n  Items to be pruned will be filtered with:{}\n", lines(&filter_lines)),
     };
-    format!("WARNING! This will remove:{}\n{filter_note}", lines(&removals))
+    format!("WARNING! This will remove:{}\n{filter_note}", lines(&removal_descriptions))
 }
 
 #[cfg(test)]

@@ -68,21 +68,21 @@ fn renew_keys(node: &Node, args: Renew) -> Result<i32> {
     let mut options = RenewKeys::default();
     (options.hosts, options.revoke, options.new_account) = (args.hosts, args.revoke, args.new_account);
     let mut code = 0;
-    let mut report = |name: &str, outcome| match (&outcome, args.all) {
+    let mut print_outcome = |name: &str, outcome| match (&outcome, args.all) {
         (KeyOutcome::NotRevocable, _) | (KeyOutcome::InSecret(_), true) => eprintln!("WARNING: {name}: {outcome}"),
         (KeyOutcome::Failed(_) | KeyOutcome::InSecret(_), _) => {
             eprintln!("Error: {name}: {outcome}");
             code = 1;
         }
-        // A failed write must not stop the command between a revocation and its renewal.
+        // A failed write to stdout must not stop the command between revoking a certificate and renewing it.
         _ => code |= i32::from(output::print_line(format!("{name}: {outcome}")).is_err()),
     };
     let route_list = context::block_on(async {
         let swarm = node.engine().swarm().await?;
-        swarm.renew_route_keys(&options, &mut report).await?;
+        swarm.renew_route_keys(&options, &mut print_outcome).await?;
         Ok(swarm.list_routes(&filter::to_filters(&[])).await?)
     })?;
-    // The warnings name the disconnected proxies, which keep the old keys.
+    // The warnings name the disconnected proxies, which still use the old certificate keys.
     for warning in &route_list.warnings {
         eprintln!("WARNING: {warning}");
     }
@@ -90,8 +90,8 @@ fn renew_keys(node: &Node, args: Renew) -> Result<i32> {
 }
 
 fn print_access_log(node: &Node, args: &Logs) -> Result<()> {
-    let tail = parse_tail(&args.tail)?.map(|lines| usize::try_from(lines).unwrap_or(usize::MAX));
-    Ok(node.engine().read_access_log(tail, args.follow, &mut std::io::stdout().lock())?)
+    let tail_lines = parse_tail(&args.tail)?.map(|lines| usize::try_from(lines).unwrap_or(usize::MAX));
+    Ok(node.engine().read_access_log(tail_lines, args.follow, &mut std::io::stdout().lock())?)
 }
 
 fn list_routes(node: &Node, args: &ListFlags) -> Result<()> {
@@ -100,9 +100,9 @@ fn list_routes(node: &Node, args: &ListFlags) -> Result<()> {
         context::block_on(async { Ok(node.engine().swarm().await?.list_and_probe_routes(&filters).await?) })?;
     let format = output::non_empty_format(args.list.format.as_deref());
     // A truncated name is of no use to a script.
-    let truncates = !args.no_trunc && !args.list.quiet && matches!(format, None | Some("table"));
+    let should_truncate = !args.no_trunc && !args.list.quiet && matches!(format, None | Some("table"));
     let now = Timestamp::now();
-    let list = List {
+    let table = List {
         columns: &[
             ("ROUTE", "Route"),
             ("SERVICE", "Target"),
@@ -112,18 +112,18 @@ fn list_routes(node: &Node, args: &ListFlags) -> Result<()> {
             ("ERROR", "Error"),
         ],
         extra_columns: &[("HOST", "Host"), ("SERVICE", "Service"), ("PORT", "Port"), ("EXPIRES AT", "ExpiresAt")],
-        rows: route_list.routes.iter().map(|route| route_row(route, truncates, now)).collect(),
+        rows: route_list.routes.iter().map(|route| route_row(route, should_truncate, now)).collect(),
     };
-    list.print(format, args.list.quiet.then_some("Route"))?;
+    table.print(format, args.list.quiet.then_some("Route"))?;
     for warning in &route_list.warnings {
         eprintln!("WARNING: {warning}");
     }
     Ok(())
 }
 
-fn route_row(route: &ListedRoute, truncates: bool, now: Timestamp) -> Value {
+fn route_row(route: &ListedRoute, should_truncate: bool, now: Timestamp) -> Value {
     json!({
-        "Route": human::ellipsis(&route.name, if truncates { NAME_WIDTH } else { usize::MAX }),
+        "Route": human::ellipsis(&route.name, if should_truncate { NAME_WIDTH } else { usize::MAX }),
         "Host": route.host,
         "Service": route.service,
         "Port": route.port.map(|port| port.to_string()).unwrap_or_default(),

@@ -25,8 +25,8 @@ pub(super) fn check(node: &Node, args: &Check) -> Result<i32> {
             let swarm = node.engine().swarm().await?;
             let route_context = swarm.route_context().await?;
             let services = swarm.services_to_check(args.inputs.traefik_service.as_deref()).await?;
-            let (mut report, configuration) = route_context.check(&services, &sources(&args.inputs));
-            swarm.import_traefik(&route_context, configuration, ImportMode::DryRun, &mut report).await?;
+            let (mut report, traefik_config) = route_context.check(&services, &sources(&args.inputs));
+            swarm.import_traefik(&route_context, traefik_config, ImportMode::DryRun, &mut report).await?;
             Ok(report)
         })?,
     };
@@ -49,7 +49,7 @@ pub(super) fn import(node: &Node, args: &Import) -> Result<()> {
         if args.show {
             return print_configuration(&route_context.imported.redacted());
         }
-        let (mut report, configuration) = match from_files {
+        let (mut report, traefik_config) = match from_files {
             _ if args.clear => Default::default(),
             Some(services) => route_context.check(&services, &sources(&args.inputs)),
             None => {
@@ -57,19 +57,19 @@ pub(super) fn import(node: &Node, args: &Import) -> Result<()> {
                 route_context.check(&services, &sources(&args.inputs))
             }
         };
-        if !args.clear && configuration == Configuration::default() {
+        if !args.clear && traefik_config == Configuration::default() {
             print_differences(&report)?;
             anyhow::bail!(
                 "there is nothing to import: name Traefik's files with --traefik-static and --traefik-dynamic"
             );
         }
-        let outcome = match configuration == route_context.imported {
+        let result_message = match traefik_config == route_context.imported {
             true => "The imported configuration is unchanged.",
             false if args.clear => "Removed the imported configuration.",
             false => "Imported Traefik's configuration.",
         };
         let mode = if args.force { ImportMode::Force } else { ImportMode::IfSafe };
-        let is_stored = swarm.import_traefik(&route_context, configuration, mode, &mut report).await?;
+        let is_stored = swarm.import_traefik(&route_context, traefik_config, mode, &mut report).await?;
         print_differences(&report)?;
         let cause = match report.is_incomplete {
             true => "a part of the configuration could not be read",
@@ -79,7 +79,7 @@ pub(super) fn import(node: &Node, args: &Import) -> Result<()> {
         if !args.clear {
             print_summary(&report)?;
         }
-        output::print_line(outcome)
+        output::print_line(result_message)
     })
 }
 
@@ -187,9 +187,10 @@ fn print_summary(report: &Report) -> Result<()> {
     Ok(())
 }
 
-fn quote_for_shell(word: &str) -> String {
-    let is_plain = word.chars().all(|character| character.is_ascii_alphanumeric() || "-_=@:/.+".contains(character));
-    if is_plain { word.to_owned() } else { format!("'{}'", word.replace('\'', r"'\''")) }
+fn quote_for_shell(argument: &str) -> String {
+    let is_shell_safe =
+        argument.chars().all(|character| character.is_ascii_alphanumeric() || "-_=@:/.+".contains(character));
+    if is_shell_safe { argument.to_owned() } else { format!("'{}'", argument.replace('\'', r"'\''")) }
 }
 
 fn print_configuration(configuration: &Configuration) -> Result<()> {

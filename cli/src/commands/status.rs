@@ -41,7 +41,7 @@ pub(super) fn print_status(node: &Node, args: Status) -> Result<i32> {
 }
 
 fn print_problems(status: &GetStatusResponse, format: Option<&str>) -> Result<()> {
-    let list = List {
+    let problem_table = List {
         columns: &[("SINCE", "Since"), ("KIND", "Kind"), ("OBJECT", "Object"), ("DETAIL", "Detail")],
         extra_columns: &[
             ("CAUSE", "Cause"),
@@ -57,21 +57,21 @@ fn print_problems(status: &GetStatusResponse, format: Option<&str>) -> Result<()
         ],
         rows: status.problems.iter().map(|problem| problem_row(problem, status.time_ns)).collect(),
     };
-    list.print(format, None)?;
+    problem_table.print(format, None)?;
     if format.is_none() {
         let remedies = status.problems.iter().map(|it| printable::line(&format!("{}: {}", it.object, it.remedy)));
-        let mut seen = BTreeSet::new();
-        let remedies: Vec<String> = remedies.filter(|remedy| seen.insert(remedy.clone())).collect();
+        let mut seen_remedies = BTreeSet::new();
+        let remedies: Vec<String> = remedies.filter(|remedy| seen_remedies.insert(remedy.clone())).collect();
         output::print_line(format!("\nWhat to do:\n  {}", remedies.join("\n  ")))?;
     }
     Ok(())
 }
 
 fn problem_row(problem: &Problem, now_ns: i64) -> Value {
-    let started = timestamp(problem.since_ns);
+    let start_time = timestamp(problem.since_ns);
     json!({
-        "Since": started.map_or("-".to_owned(), |_| format_age(now_ns.saturating_sub(problem.since_ns) / SECOND_NS)),
-        "StartedAt": started.map(|time| format!("{time:.0}")).unwrap_or_default(),
+        "Since": start_time.map_or("-".to_owned(), |_| format_age(now_ns.saturating_sub(problem.since_ns) / SECOND_NS)),
+        "StartedAt": start_time.map(|time| format!("{time:.0}")).unwrap_or_default(),
         "Kind": problem.kind,
         "Object": problem.object,
         "ObjectID": problem.object_id,

@@ -71,7 +71,7 @@ fn list_volumes(node: &Node, args: &ListFlags) -> Result<i32> {
     let mut volumes = node.engine().list_volumes(&filter::to_filters(&args.list.filter))?.volumes;
     volumes.sort_by(|a, b| natural_order(&a.name, &b.name));
     let rows = volumes.iter().map(volume_table_row).collect();
-    let list = List {
+    let volume_table = List {
         columns: &[("DRIVER", "Driver"), ("VOLUME NAME", "Name")],
         extra_columns: &[
             ("SCOPE", "Scope"),
@@ -82,7 +82,7 @@ fn list_volumes(node: &Node, args: &ListFlags) -> Result<i32> {
         ],
         rows,
     };
-    list.print(args.list.format.as_deref(), args.list.quiet.then_some("Name"))?;
+    volume_table.print(args.list.format.as_deref(), args.list.quiet.then_some("Name"))?;
     Ok(0)
 }
 
@@ -124,7 +124,7 @@ fn list_volumes_of_all_nodes(node: &Node, args: &ListFlags) -> Result<i32> {
             "Label": volume.labels,
         })
     };
-    let list = List {
+    let volume_table = List {
         columns: &[
             ("NODE", "Node"),
             ("VOLUME NAME", "Name"),
@@ -136,7 +136,7 @@ fn list_volumes_of_all_nodes(node: &Node, args: &ListFlags) -> Result<i32> {
         extra_columns: &[("DATA ID", "DataID")],
         rows: volumes.iter().map(to_row).collect(),
     };
-    list.print(args.list.format.as_deref(), args.list.quiet.then_some("Name"))?;
+    volume_table.print(args.list.format.as_deref(), args.list.quiet.then_some("Name"))?;
     warnings.iter().for_each(|warning| eprintln!("WARNING: {warning}"));
     Ok(0)
 }
@@ -164,8 +164,8 @@ fn prune_volumes(node: &Node, args: &Prune) -> Result<i32> {
     if !args.force && !prompt_confirmation(warning)? {
         return Ok(0);
     }
-    let pruned = node.engine().prune_volumes(&request)?;
+    let pruned_volumes = node.engine().prune_volumes(&request)?;
     follow::print_notes(&node.engine().volumes_kept_by_prune(&request)?);
-    print_prune_report("Deleted Volumes:", &pruned.volumes_deleted, pruned.space_reclaimed)?;
+    print_prune_report("Deleted Volumes:", &pruned_volumes.volumes_deleted, pruned_volumes.space_reclaimed)?;
     Ok(0)
 }

@@ -13,22 +13,22 @@ use skep_common::files::{Durability, FileError, replace_by};
 pub(crate) fn write_to_file_or_stdout(
     path: Option<&str>,
     action: &str,
-    write: impl FnOnce(&File) -> Result<()>,
+    write_archive: impl FnOnce(&File) -> Result<()>,
 ) -> Result<()> {
     let Some(path) = path.filter(|path| !path.is_empty()).map(Path::new) else {
         if io::stdout().is_terminal() {
             bail!("cowardly refusing to save to a terminal. Use the -o flag or redirect");
         }
         // Bypass stdout's line buffer.
-        return write(&File::from(io::stdout().as_fd().try_clone_to_owned()?));
+        return write_archive(&File::from(io::stdout().as_fd().try_clone_to_owned()?));
     };
     let path = resolve_output_path(path).map_err(|error| error.context(format!("failed to {action}")))?;
-    replace_by(&path, 0o600, Durability::Volatile, |file| write(file).map_err(WriteError::Inside)).map_err(|error| {
-        match error {
+    replace_by(&path, 0o600, Durability::Volatile, |file| write_archive(file).map_err(WriteError::Inside)).map_err(
+        |error| match error {
             WriteError::Inside(error) => error,
             WriteError::File(error) => error.into(),
-        }
-    })
+        },
+    )
 }
 
 enum WriteError {
@@ -57,8 +57,8 @@ pub(crate) fn resolve_output_path(path: &Path) -> Result<PathBuf> {
         Ok(metadata) if metadata.is_dir() => Err(anyhow!("invalid output path: {path:?} is a directory")),
         Ok(metadata) if !metadata.is_file() => {
             let is_device = metadata.file_type().is_block_device() || metadata.file_type().is_char_device();
-            let kind = if is_device { "a device" } else { "an irregular file" };
-            Err(anyhow!("invalid output path: {path:?} must be a directory or a regular file: got {kind}"))
+            let file_type_name = if is_device { "a device" } else { "an irregular file" };
+            Err(anyhow!("invalid output path: {path:?} must be a directory or a regular file: got {file_type_name}"))
         }
         Ok(_) => Ok(path.canonicalize()?),
         Err(_) => Ok(path.to_owned()),

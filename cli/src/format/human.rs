@@ -31,34 +31,34 @@ pub(crate) fn format_local_time(time: Timestamp) -> String {
 }
 
 /// Formats a pair of I/O byte counts: `1.2kB / 648B`.
-pub(crate) fn format_io_pair(first: u64, second: u64) -> String {
-    format!("{} / {}", size(first as f64, 3), size(second as f64, 3))
+pub(crate) fn format_io_pair(input_bytes: u64, output_bytes: u64) -> String {
+    format!("{} / {}", size(input_bytes as f64, 3), size(output_bytes as f64, 3))
 }
 
 /// Quotes a string like Go's `strconv.Quote`, so that it cannot control a terminal.
 pub(crate) fn quote_like_go(text: &str) -> String {
-    let mut quoted = String::from("\"");
+    let mut quoted_text = String::from("\"");
     for character in text.chars() {
         match character {
-            '"' | '\\' => quoted.extend(['\\', character]),
-            '\u{7}' => quoted.push_str("\\a"),
-            '\u{8}' => quoted.push_str("\\b"),
-            '\u{b}' => quoted.push_str("\\v"),
-            '\u{c}' => quoted.push_str("\\f"),
-            '\n' => quoted.push_str("\\n"),
-            '\r' => quoted.push_str("\\r"),
-            '\t' => quoted.push_str("\\t"),
-            '\0'..' ' | '\u{7f}' => quoted.push_str(&format!("\\x{:02x}", u32::from(character))),
+            '"' | '\\' => quoted_text.extend(['\\', character]),
+            '\u{7}' => quoted_text.push_str("\\a"),
+            '\u{8}' => quoted_text.push_str("\\b"),
+            '\u{b}' => quoted_text.push_str("\\v"),
+            '\u{c}' => quoted_text.push_str("\\f"),
+            '\n' => quoted_text.push_str("\\n"),
+            '\r' => quoted_text.push_str("\\r"),
+            '\t' => quoted_text.push_str("\\t"),
+            '\0'..' ' | '\u{7f}' => quoted_text.push_str(&format!("\\x{:02x}", u32::from(character))),
             // Escape the same characters as Rust: control and format characters, and all whitespace except the space.
             _ if character != '\'' && character.escape_debug().len() > 1 => {
                 let code = u32::from(character);
-                quoted.push_str(&if code > 0xffff { format!("\\U{code:08x}") } else { format!("\\u{code:04x}") });
+                quoted_text.push_str(&if code > 0xffff { format!("\\U{code:08x}") } else { format!("\\u{code:04x}") });
             }
-            _ => quoted.push(character),
+            _ => quoted_text.push(character),
         }
     }
-    quoted.push('"');
-    quoted
+    quoted_text.push('"');
+    quoted_text
 }
 
 #[cfg(test)]

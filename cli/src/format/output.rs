@@ -161,8 +161,8 @@ pub(crate) fn print(text: &str) -> Result<()> {
 }
 
 /// Prints encoded JSON and a line end.
-pub(crate) fn print_json(encoded: impl std::fmt::Display) -> Result<()> {
-    print_verbatim(&printable::json(&format!("{encoded}\n")))
+pub(crate) fn print_json(json_text: impl std::fmt::Display) -> Result<()> {
+    print_verbatim(&printable::json(&format!("{json_text}\n")))
 }
 
 /// As [`print()`], but keeps control characters. Use it for a document that must stay exact, or for sanitized text to which escape

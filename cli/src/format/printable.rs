@@ -35,15 +35,15 @@ pub(crate) fn lines(text: &str) -> String {
 }
 
 /// Escapes the control characters that JSON allows in strings. The value stays the same.
-pub(crate) fn json(encoded: &str) -> String {
-    let mut escaped = String::with_capacity(encoded.len());
-    for character in encoded.chars() {
+pub(crate) fn json(json_text: &str) -> String {
+    let mut escaped_json = String::with_capacity(json_text.len());
+    for character in json_text.chars() {
         match character > ' ' && is_control(character) {
-            true => escaped.push_str(&format!("\\u{:04x}", u32::from(character))),
-            false => escaped.push(character),
+            true => escaped_json.push_str(&format!("\\u{:04x}", u32::from(character))),
+            false => escaped_json.push(character),
         }
     }
-    escaped
+    escaped_json
 }
 
 /// Sanitizes all strings and keys of a JSON value.

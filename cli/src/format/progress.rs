@@ -23,10 +23,10 @@ struct Layer {
 
 impl PullProgress {
     /// Creates the display, which uses progress bars on a terminal.
-    pub(crate) fn new(terminal: bool, to_stderr: bool) -> Self {
-        let target = if to_stderr { ProgressDrawTarget::stderr() } else { ProgressDrawTarget::stdout() };
+    pub(crate) fn new(is_terminal: bool, to_stderr: bool) -> Self {
+        let draw_target = if to_stderr { ProgressDrawTarget::stderr() } else { ProgressDrawTarget::stdout() };
         Self {
-            bars: terminal.then(|| MultiProgress::with_draw_target(target)),
+            bars: is_terminal.then(|| MultiProgress::with_draw_target(draw_target)),
             layers: Mutex::new(HashMap::new()),
             to_stderr,
         }
@@ -61,16 +61,16 @@ impl PullProgress {
             bar
         });
         let byte_progress = event.bytes_done_and_total();
-        let template = match byte_progress {
+        let bar_template = match byte_progress {
             Some(_) => "{prefix}: {msg} [{bar:50}] {bytes}/{total_bytes}",
             None => "{prefix}: {msg}",
         };
-        if let Ok(style) = ProgressStyle::with_template(template) {
+        if let Ok(style) = ProgressStyle::with_template(bar_template) {
             bar.set_style(style.progress_chars("=> "));
         }
-        if let Some((current, total)) = byte_progress {
-            bar.set_length(total);
-            bar.set_position(current);
+        if let Some((current_bytes, total_bytes)) = byte_progress {
+            bar.set_length(total_bytes);
+            bar.set_position(current_bytes);
         }
         bar.set_message(super::printable::line(&words::layer_status(event)));
     }

@@ -18,11 +18,12 @@ pub(crate) fn format_with_min_width(width_min: usize, rows: &[Vec<String>]) -> S
 
 fn align(width_min: usize, rows: &[Vec<String>]) -> String {
     let columns = rows.iter().map(Vec::len).max().unwrap_or(0);
-    let column_width = |column: usize| {
-        let longest = rows.iter().filter(|row| column + 1 < row.len()).map(|row| cell_char_count(&row[column])).max();
-        longest.map_or(0, |longest| (longest + PADDING).max(width_min))
+    let measure_column = |column: usize| {
+        let longest_cell =
+            rows.iter().filter(|row| column + 1 < row.len()).map(|row| cell_char_count(&row[column])).max();
+        longest_cell.map_or(0, |longest_cell| (longest_cell + PADDING).max(width_min))
     };
-    let widths: Vec<usize> = (0..columns).map(column_width).collect();
+    let widths: Vec<usize> = (0..columns).map(measure_column).collect();
     let mut text = String::new();
     for row in rows {
         for (column, cell) in row.iter().enumerate() {

@@ -39,15 +39,15 @@ pub(crate) fn require_usable(root: &Path) -> Result<()> {
 
 /// Refuses to uninstall with the directories of another node: the binary, the units and the settings belong to the whole host.
 pub(crate) fn require_host_roots(roots: &Roots) -> Result<()> {
-    let host = environment::configured_roots()?;
-    for (actual, expected) in [(&roots.root, &host.root), (&roots.run_root, &host.run_root)] {
+    let host_roots = environment::configured_roots()?;
+    for (actual_root, host_root) in [(&roots.root, &host_roots.root), (&roots.run_root, &host_roots.run_root)] {
         ensure!(
-            real_path(actual) == real_path(expected),
+            real_path(actual_root) == real_path(host_root),
             "this host's installation uses {}, not {}; nothing was changed. To stop only that node, run `skep system \
              halt --release` with the same directories. To uninstall the whole host, omit --root, --run-root and \
              their variables, or set SKEP_ROOT and SKEP_RUN_ROOT in {}",
-            expected.display(),
-            actual.display(),
+            host_root.display(),
+            actual_root.display(),
             environment::FILE
         );
     }
@@ -72,24 +72,26 @@ fn missing_mount(root: &Path) -> Option<PathBuf> {
 }
 
 fn fstab_mount_points() -> Vec<PathBuf> {
-    let parse = |line: &str| {
+    let parse_mount_point = |line: &str| {
         let mut fields = line.split_ascii_whitespace();
         let (device, mount_point, fs_type) = (fields.next()?, fields.next()?, fields.next());
-        let is_mount = !device.starts_with('#') && !matches!(fs_type, Some("swap" | "ignore"));
-        is_mount.then(|| files::unescape_mount_path(mount_point.as_bytes()))
+        let is_mount_entry = !device.starts_with('#') && !matches!(fs_type, Some("swap" | "ignore"));
+        is_mount_entry.then(|| files::unescape_mount_path(mount_point.as_bytes()))
     };
-    String::from_utf8_lossy(&fs::read("/etc/fstab").unwrap_or_default()).lines().filter_map(parse).collect()
+    String::from_utf8_lossy(&fs::read("/etc/fstab").unwrap_or_default()).lines().filter_map(parse_mount_point).collect()
 }
 
-fn is_mountable_entry(point: &Path, root: &Path) -> bool {
-    MOUNTABLE_ENTRIES.iter().any(|name| point == root.join(name))
+fn is_mountable_entry(mount_point: &Path, root: &Path) -> bool {
+    MOUNTABLE_ENTRIES.iter().any(|name| mount_point == root.join(name))
 }
 
 /// Whether nothing is mounted at this path. Device numbers are compared first, because the mount table is long on a host with many
 /// containers.
 fn is_unmounted(mount_point: &Path) -> bool {
-    let device_id = |path: &Path| fs::metadata(path).map(|file| file.dev()).ok();
-    mount_point.parent().is_some_and(|parent| device_id(mount_point).is_none_or(|it| Some(it) == device_id(parent)))
+    let read_device_id = |path: &Path| fs::metadata(path).map(|metadata| metadata.dev()).ok();
+    mount_point
+        .parent()
+        .is_some_and(|parent| read_device_id(mount_point).is_none_or(|it| Some(it) == read_device_id(parent)))
         && files::mounts_in_tree(mount_point).is_ok_and(|mount_points| mount_points.iter().all(|it| it != mount_point))
 }
 
@@ -122,21 +124,23 @@ pub(crate) fn diagnose() -> Result<Vec<Finding>> {
     Ok(Vec::from_iter(is_outdated.then(|| Finding::new(problem, "run `skep system install`"))))
 }
 
-/// Warns about data in another data root. The root user's commands and the systemd units use `configured`, and will not see that data.
-pub(crate) fn warn_of_other_roots(configured: &Path, command_root: &Path) {
-    let (default, file) = (Roots::default().root, environment::FILE);
-    if real_path(command_root) != real_path(configured) {
-        let (configured, other) = (configured.display(), command_root.display());
-        eprintln!("WARNING: the units use the data root {configured}. For {other}, set SKEP_ROOT in {file}");
+/// Warns about data in another data root. The root user's commands and the systemd units use `configured_root`, and will not see that data.
+pub(crate) fn warn_of_other_roots(configured_root: &Path, command_root: &Path) {
+    let (default_root, env_file) = (Roots::default().root, environment::FILE);
+    if real_path(command_root) != real_path(configured_root) {
+        let (configured_root, other_root) = (configured_root.display(), command_root.display());
+        eprintln!(
+            "WARNING: the units use the data root {configured_root}. For {other_root}, set SKEP_ROOT in {env_file}"
+        );
     }
     let engine = skep_engine::Engine::new(Roots::default());
-    if real_path(&default) != real_path(configured)
+    if real_path(&default_root) != real_path(configured_root)
         && engine.stored_data().is_some_and(|data| data.containers > 0 || !data.volumes.is_empty() || data.has_swarm)
     {
-        let (configured, default) = (configured.display(), default.display());
+        let (configured_root, default_root) = (configured_root.display(), default_root.display());
         eprintln!(
-            "WARNING: the containers, volumes or swarm state in {default} are not used, because {file} sets SKEP_ROOT \
-             to {configured}. Copy what you need, and delete {default}"
+            "WARNING: the containers, volumes or swarm state in {default_root} are not used, because {env_file} sets SKEP_ROOT \
+             to {configured_root}. Copy what you need, and delete {default_root}"
         );
     }
 }
@@ -159,11 +163,13 @@ fn drop_in_paths() -> impl Iterator<Item = PathBuf> {
 fn drop_in(root: &Path) -> Option<String> {
     let mut paths = BTreeSet::from([root.to_owned(), real_path(root)]);
     let mut entries = fstab_mount_points();
-    entries.retain(|point| paths.iter().any(|root| is_mountable_entry(point, root)));
+    entries.retain(|mount_point| paths.iter().any(|root| is_mountable_entry(mount_point, root)));
     paths.extend(entries);
     paths.remove(&Roots::default().root);
-    let escape = |path: &PathBuf| path.to_string_lossy().replace('\\', "\\\\").replace('"', "\\\"").replace('%', "%%");
-    let lines: String = paths.iter().map(|path| format!("RequiresMountsFor=\"{}\"\n", escape(path))).collect();
+    let escape_unit_path =
+        |path: &PathBuf| path.to_string_lossy().replace('\\', "\\\\").replace('"', "\\\"").replace('%', "%%");
+    let lines: String =
+        paths.iter().map(|path| format!("RequiresMountsFor=\"{}\"\n", escape_unit_path(path))).collect();
     (!lines.is_empty()).then(|| format!("# Written by each `skep system install`.\n[Unit]\n{lines}"))
 }
 
@@ -172,6 +178,6 @@ fn real_path(path: &Path) -> PathBuf {
     let follow_link = |ancestor: &Path| {
         fs::canonicalize(ancestor).ok().or_else(|| Some(ancestor.parent()?.join(fs::read_link(ancestor).ok()?)))
     };
-    let resolve = |ancestor: &Path| Some(follow_link(ancestor)?.join(path.strip_prefix(ancestor).ok()?));
-    path.ancestors().find_map(resolve).as_deref().unwrap_or(path).components().collect()
+    let resolve_from_ancestor = |ancestor: &Path| Some(follow_link(ancestor)?.join(path.strip_prefix(ancestor).ok()?));
+    path.ancestors().find_map(resolve_from_ancestor).as_deref().unwrap_or(path).components().collect()
 }

@@ -15,7 +15,8 @@ const SIZE_MAX: usize = 1 << 20;
 const ROOT: &str = "SKEP_ROOT";
 const RUN_ROOT: &str = "SKEP_RUN_ROOT";
 
-/// Sets the file's `SKEP_` variables that the environment lacks, and returns warnings. No thread may have been started.
+/// Sets the `SKEP_` variables from `/etc/skep/skep.env` that are not already in the environment, and returns warnings. Must be called
+/// before any thread is started.
 ///
 /// Other variables apply only to the systemd units, because Compose files and builds can read a command's environment, and a proxy's
 /// address may hold a password. `SKEP_LOG` also applies only to the units, because it would add log lines to each command's output.
@@ -27,9 +28,9 @@ pub(crate) fn apply() -> Result<Vec<String>> {
         } else if name == skep_client::HOST_VARIABLE {
             warnings.push(format!("{name} in {FILE} has no effect: set it in your shell"));
         } else if name.starts_with("SKEP_") && name != "SKEP_LOG" && std::env::var_os(&name).is_none() {
-            let is_directory = name == ROOT || name == RUN_ROOT;
+            let is_root_setting = name == ROOT || name == RUN_ROOT;
             ensure!(
-                !is_directory || value.starts_with('/'),
+                !is_root_setting || value.starts_with('/'),
                 "{name} in {FILE} must be an absolute path, not {value:?}"
             );
             #[allow(unsafe_code, reason = "clap and child processes read the environment")]
@@ -44,11 +45,11 @@ pub(crate) fn apply() -> Result<Vec<String>> {
 
 /// The root directories that the systemd units use, regardless of this command's flags and environment.
 pub(crate) fn configured_roots() -> Result<Roots> {
-    let (mut variables, default) = (load()?, Roots::default());
+    let (mut variables, default_roots) = (load()?, Roots::default());
     Ok(Roots {
-        root: variables.remove(ROOT).map_or(default.root, PathBuf::from),
-        run_root: variables.remove(RUN_ROOT).map_or(default.run_root, PathBuf::from),
-        cgroup_parent: variables.remove("SKEP_CGROUP_PARENT").unwrap_or(default.cgroup_parent),
+        root: variables.remove(ROOT).map_or(default_roots.root, PathBuf::from),
+        run_root: variables.remove(RUN_ROOT).map_or(default_roots.run_root, PathBuf::from),
+        cgroup_parent: variables.remove("SKEP_CGROUP_PARENT").unwrap_or(default_roots.cgroup_parent),
     })
 }
 
@@ -73,12 +74,12 @@ fn load() -> Result<BTreeMap<String, String>> {
 fn parse(text: &str) -> BTreeMap<String, String> {
     let mut variables = BTreeMap::new();
     let mut input = text.trim_start_matches('\u{feff}').chars().peekable();
-    while let Some(first) = input.find(|c| !c.is_ascii_whitespace()) {
-        if matches!(first, '#' | ';') {
+    while let Some(first_char) = input.find(|c| !c.is_ascii_whitespace()) {
+        if matches!(first_char, '#' | ';') {
             input.find(is_newline);
             continue;
         }
-        let mut name = String::from(first);
+        let mut name = String::from(first_char);
         name.extend(std::iter::from_fn(|| input.next_if(|c| *c != '=' && !is_newline(c))));
         if input.next() == Some('=') {
             variables.insert(name.trim_end().to_owned(), parse_value(&mut input));
@@ -112,7 +113,7 @@ fn parse_double_quoted(input: &mut Peekable<Chars<'_>>, value: &mut String) {
     while let Some(c) = input.next().filter(|c| *c != '"') {
         match input.next_if(|next| c == '\\' && "\"\\`$\n".contains(*next)) {
             Some('\n') => {}
-            escaped => value.push(escaped.unwrap_or(c)),
+            escaped_char => value.push(escaped_char.unwrap_or(c)),
         }
     }
 }

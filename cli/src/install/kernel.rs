@@ -30,8 +30,8 @@ pub(crate) fn apply_settings() {
              /etc/sysctl.d/90-skep-bridge.conf and run `sysctl --system`"
         );
     }
-    let remedy = "a loaded profile stays in force; reboot to replace it";
-    warn_if_step_failed("update the AppArmor profile", update_apparmor_profile().context(remedy));
+    let fix_hint = "a loaded profile stays in force; reboot to replace it";
+    warn_if_step_failed("update the AppArmor profile", update_apparmor_profile().context(fix_hint));
 }
 
 fn is_bridged_traffic_filtered() -> bool {
@@ -82,7 +82,7 @@ fn non_comment_lines(file: &str) -> impl Iterator<Item = &str> {
 }
 
 fn has_global_br_netfilter() -> bool {
-    let release = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
-    let version: Vec<u32> = release.split('.').take(2).map_while(|part| part.parse().ok()).collect();
-    !version.is_empty() && version < vec![5, 3]
+    let kernel_release = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
+    let kernel_version: Vec<u32> = kernel_release.split('.').take(2).map_while(|part| part.parse().ok()).collect();
+    !kernel_version.is_empty() && kernel_version < vec![5, 3]
 }

@@ -29,7 +29,7 @@ const API_SOCKET: &str = "/run/skep/docker.sock";
 
 /// Where skep is installed.
 pub(crate) struct Layout {
-    /// `/`, or `--destdir`.
+    /// The directory that installation paths are placed under: `/`, or the value of `--destdir`.
     root: PathBuf,
     prefix: PathBuf,
 }
@@ -71,10 +71,10 @@ impl Layout {
         self.path_under_root(&self.prefix.join(DOCKER_TMPFILES)).exists()
     }
 
-    /// Writes all files. `docker` adds the Docker aliases, which later installations keep.
-    pub(crate) fn write_files(&self, docker: bool) -> Result<()> {
+    /// Writes all files. `add_docker_aliases` adds the Docker aliases, which later installations keep.
+    pub(crate) fn write_files(&self, add_docker_aliases: bool) -> Result<()> {
         let (entries, old_manifest) =
-            (self.files_to_install(docker || self.has_docker_aliases())?, self.read_manifest()?);
+            (self.files_to_install(add_docker_aliases || self.has_docker_aliases())?, self.read_manifest()?);
         for (path, entry) in &entries {
             let full_path = self.path_under_root(path);
             if let Entry::Link(target) = entry
@@ -88,9 +88,9 @@ impl Layout {
             }
         }
         // If the binary comes without bundled documents, keep the documents that are already installed.
-        let documents = old_manifest.iter().filter(|path| path.starts_with(self.prefix.join(DOCUMENTS)));
+        let old_doc_files = old_manifest.iter().filter(|path| path.starts_with(self.prefix.join(DOCUMENTS)));
         let mut new_manifest: BTreeSet<PathBuf> =
-            entries.keys().chain(documents).cloned().chain([self.binary_path()]).collect();
+            entries.keys().chain(old_doc_files).cloned().chain([self.binary_path()]).collect();
         self.write_manifest(&(&old_manifest | &new_manifest))?;
         // Write the largest file first, so that nothing else changes if the disk is full.
         self.write_file_if_changed(
@@ -124,8 +124,8 @@ impl Layout {
                 write_result?;
             }
         }
-        let remedy = "make their directory writable, and run `skep system install`";
-        warn_if_step_failed("install all manual pages and completions", docs_result.context(remedy));
+        let fix_hint = "make their directory writable, and run `skep system install`";
+        warn_if_step_failed("install all manual pages and completions", docs_result.context(fix_hint));
         Ok(())
     }
 
@@ -134,12 +134,13 @@ impl Layout {
         self.remove_files_except(None)
     }
 
-    pub(super) fn remove_files_except(&self, excluded: Option<&Path>) -> Result<()> {
+    pub(super) fn remove_files_except(&self, excluded_path: Option<&Path>) -> Result<()> {
         let (manifest_paths, binary) = (self.read_manifest()?, self.binary_path());
         if manifest_paths.is_empty() {
             return Ok(());
         }
-        let other_files = manifest_paths.iter().filter(|path| **path != binary && Some(path.as_path()) != excluded);
+        let other_files =
+            manifest_paths.iter().filter(|path| **path != binary && Some(path.as_path()) != excluded_path);
         other_files
             .chain([&release::previous_binary(&binary), &binary, &release::manifest(&self.prefix)])
             .try_for_each(|path| self.remove_installed_file(path))
@@ -161,7 +162,7 @@ impl Layout {
     }
 
     /// All files to install except the binary, keyed by their path on the installed host.
-    fn files_to_install(&self, docker: bool) -> Result<BTreeMap<PathBuf, Entry>> {
+    fn files_to_install(&self, add_docker_aliases: bool) -> Result<BTreeMap<PathBuf, Entry>> {
         let mut entries = BTreeMap::new();
         let mut file =
             |path: &str, content: &[u8]| entries.insert(self.prefix.join(path), Entry::File(content.to_vec()));
@@ -173,11 +174,11 @@ impl Layout {
         file("share/skep/x-skep.schema.json", include_bytes!("../../../docs/reference/x-skep.schema.json"));
         file("lib/modules-load.d/skep.conf", kernel::MODULES.as_bytes());
         file("lib/sysctl.d/90-skep.conf", kernel::SYSCTLS.as_bytes());
-        for name in ["skep"].into_iter().chain(docker.then_some("docker")) {
-            let completion_script = |shell| completion::generate_completion_script(shell, name);
-            file(&format!("share/bash-completion/completions/{name}"), completion_script(Shell::Bash).as_bytes());
-            file(&format!("share/zsh/site-functions/_{name}"), completion_script(Shell::Zsh).as_bytes());
-            file(&format!("share/fish/vendor_completions.d/{name}.fish"), completion_script(Shell::Fish).as_bytes());
+        for name in ["skep"].into_iter().chain(add_docker_aliases.then_some("docker")) {
+            let generate_completion = |shell| completion::generate_completion_script(shell, name);
+            file(&format!("share/bash-completion/completions/{name}"), generate_completion(Shell::Bash).as_bytes());
+            file(&format!("share/zsh/site-functions/_{name}"), generate_completion(Shell::Zsh).as_bytes());
+            file(&format!("share/fish/vendor_completions.d/{name}.fish"), generate_completion(Shell::Fish).as_bytes());
         }
         for (name, page) in man::generate_man_pages()? {
             file(&format!("share/man/man1/{name}"), &page);
@@ -185,7 +186,7 @@ impl Layout {
         for (name, content) in read_bundled_licences()? {
             file(&format!("{DOCUMENTS}/{name}"), &content);
         }
-        if docker {
+        if add_docker_aliases {
             file(DOCKER_TMPFILES, include_bytes!("data/docker-tmpfiles.conf"));
             entries.insert(self.prefix.join("bin/docker"), Entry::Link("skep"));
         }
@@ -199,7 +200,7 @@ impl Layout {
     /// Leaves an identical file untouched, so that reinstalling does not call for a restart.
     fn write_file_if_changed(&self, path: &Path, content: &[u8], mode: u32, durability: Durability) -> Result<()> {
         let path = self.path_under_root(path);
-        if fs::read(&path).is_ok_and(|old| old == content) {
+        if fs::read(&path).is_ok_and(|old_content| old_content == content) {
             return Ok(());
         }
         create_parent_directory(&path)?;
@@ -218,9 +219,9 @@ impl Layout {
     /// Removes an installed file and the directories that become empty, except for the standard ones.
     fn remove_installed_file(&self, path: &Path) -> Result<()> {
         files::remove_replaced(&self.path_under_root(path))?;
-        let is_standard =
+        let is_standard_dir =
             |directory: &Path| ["bin", "lib", "share", "share/man"].iter().any(|it| self.prefix.join(it) == directory);
-        let parents = path.ancestors().skip(1).take_while(|it| it.starts_with(&self.prefix) && !is_standard(it));
+        let parents = path.ancestors().skip(1).take_while(|it| it.starts_with(&self.prefix) && !is_standard_dir(it));
         parents.map(|directory| fs::remove_dir(self.path_under_root(directory))).find(Result::is_err);
         Ok(())
     }
@@ -243,8 +244,8 @@ impl Layout {
         }
     }
 
-    fn write_manifest(&self, listed: &BTreeSet<PathBuf>) -> Result<()> {
-        let text: String = listed.iter().map(|path| format!("{}\n", path.display())).collect();
+    fn write_manifest(&self, installed_paths: &BTreeSet<PathBuf>) -> Result<()> {
+        let text: String = installed_paths.iter().map(|path| format!("{}\n", path.display())).collect();
         self.write_file_if_changed(&release::manifest(&self.prefix), text.as_bytes(), 0o644, Durability::Durable)
     }
 }
@@ -260,10 +261,11 @@ fn is_docker_socket_ours() -> bool {
 /// Removes the Docker socket left by an uninstalled engine: a socket or link without a listener, or the empty directory of a bind mount.
 fn remove_dead_docker_socket() -> Result<()> {
     let path = Path::new(DOCKER_SOCKET);
-    let is_dead = |error: std::io::Error| matches!(error.kind(), ErrorKind::ConnectionRefused | ErrorKind::NotFound);
+    let has_no_listener =
+        |error: std::io::Error| matches!(error.kind(), ErrorKind::ConnectionRefused | ErrorKind::NotFound);
     if path.is_dir() {
         fs::remove_dir(path).ok();
-    } else if !path.is_file() && UnixStream::connect(path).is_err_and(is_dead) {
+    } else if !path.is_file() && UnixStream::connect(path).is_err_and(has_no_listener) {
         files::remove_file(path)?;
     }
     Ok(())

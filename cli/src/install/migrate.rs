@@ -21,7 +21,7 @@ const OLD_UNITS: [&str; 5] = [
     "00fa766ce9657c059be8861500fc76bd70896426c6df451c0c506e516e5ec351",
 ];
 
-/// Files in /etc that override skep's of the same names. Versions before 0.2.0 wrote them.
+/// Files in /etc that override skep's installed files of the same names. Versions before 0.2.0 wrote them.
 const OVERRIDES: [&str; 3] =
     ["/etc/modules-load.d/skep.conf", "/etc/sysctl.d/90-skep.conf", "/etc/systemd/network/00-skep.network"];
 
@@ -47,15 +47,18 @@ pub(crate) fn remove_old_units() -> Result<bool> {
 
 /// Removes an installation in `/usr/local`, whose binary and units would take precedence over the package's. Returns whether that
 /// installation had units.
-pub(crate) fn remove_local_installation(package: &Layout) -> Result<bool> {
-    let local = Layout::in_destdir(Path::new("/"), Some(Path::new(LOCAL_PREFIX)));
+pub(crate) fn remove_local_installation(package_layout: &Layout) -> Result<bool> {
+    let local_layout = Layout::in_destdir(Path::new("/"), Some(Path::new(LOCAL_PREFIX)));
     let had_units = skep_engine::release::manifest(Path::new(LOCAL_PREFIX)).exists();
-    if local.has_docker_aliases() && !package.has_docker_aliases() {
+    if local_layout.has_docker_aliases() && !package_layout.has_docker_aliases() {
         eprintln!("WARNING: to keep the docker command and /var/run/docker.sock, install the package skep-docker");
     }
-    local.remove_files_except(Some(&package.binary_path()))?;
-    if local.binary_path().exists() {
-        eprintln!("WARNING: {} comes before the package's binary in PATH: delete it", local.binary_path().display());
+    local_layout.remove_files_except(Some(&package_layout.binary_path()))?;
+    if local_layout.binary_path().exists() {
+        eprintln!(
+            "WARNING: {} comes before the package's binary in PATH: delete it",
+            local_layout.binary_path().display()
+        );
     }
     Ok(had_units)
 }

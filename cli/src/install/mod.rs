@@ -3,7 +3,7 @@
 //! Invariants:
 //! - Every step can be repeated, even after a kill. A change that uninstalling must undo is recorded in [`state`] before it is applied.
 //! - Files below the prefix are skep's and are overwritten. Files in /etc are the operator's: systemd lets them override skep's.
-//! - A setting that was made once, such as an enabled unit, is not made again: the operator may have reverted it.
+//! - The installer applies a setting, such as enabling a unit, only once, because the operator may have reverted it since.
 
 pub(crate) mod data_root;
 pub(crate) mod environment;
@@ -21,8 +21,8 @@ mod tool;
 pub(crate) const SETTINGS_DIRECTORY: &str = "/etc/skep";
 
 /// Only warns if a non-essential step fails, so that a package's installation still succeeds.
-pub(crate) fn warn_if_step_failed(action: &str, outcome: anyhow::Result<()>) {
-    if let Err(error) = outcome {
+pub(crate) fn warn_if_step_failed(action: &str, step_result: anyhow::Result<()>) {
+    if let Err(error) = step_result {
         eprintln!("WARNING: cannot {action}: {}", crate::failure::format_error_chain(&error));
     }
 }

@@ -12,8 +12,8 @@ const CONTENT: &str = include_str!("data/needrestart.conf");
 
 /// Writes the exemption for skep's units, even on hosts where needrestart may only be installed later. An existing file is kept.
 pub(crate) fn exempt_units() -> Result<()> {
-    let exists = |path: &str| fs::symlink_metadata(path).is_ok();
-    if (exists("/etc/debian_version") || exists("/etc/needrestart")) && !exists(FILE) {
+    let path_exists = |path: &str| fs::symlink_metadata(path).is_ok();
+    if (path_exists("/etc/debian_version") || path_exists("/etc/needrestart")) && !path_exists(FILE) {
         files::make_directory_for_all(Path::new(DIRECTORIES[0]))?;
         files::replace(Path::new(FILE), CONTENT.as_bytes(), 0o644, Durability::Durable)?;
     }

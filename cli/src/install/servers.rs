@@ -41,8 +41,8 @@ pub(crate) fn restart_outdated(binary: &Path) -> Result<Vec<String>> {
     let pids = fs::read_dir("/proc")?.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());
     let servers: Vec<OutdatedServer> = pids.filter_map(|pid| OutdatedServer::inspect(pid, &binary)).collect();
     // Request all restarts first, so that the servers drain their connections concurrently.
-    let requests: Vec<Result<()>> = servers.iter().map(OutdatedServer::request_restart).collect();
-    let warnings = servers.iter().zip(requests).filter_map(|(server, request)| {
+    let restart_results: Vec<Result<()>> = servers.iter().map(OutdatedServer::request_restart).collect();
+    let warnings = servers.iter().zip(restart_results).filter_map(|(server, request)| {
         let error = request.and_then(|()| server.wait_for_exit()).err()?;
         Some(format!(
             "restart `skep {}` (pid {}), which still runs the old version: {error:#}",
@@ -105,11 +105,11 @@ impl OutdatedServer {
 }
 
 /// Whether the process is this user's, and `binary` has replaced its executable. In a container, the same path names another file.
-fn is_superseded(process: &Path, binary: &Path) -> bool {
-    let file_id = |path: &Path| fs::metadata(path).map(|file| (file.dev(), file.ino())).ok();
-    let link = fs::read_link(process.join("exe")).unwrap_or_default();
+fn is_superseded(proc_dir: &Path, binary: &Path) -> bool {
+    let read_file_id = |path: &Path| fs::metadata(path).map(|metadata| (metadata.dev(), metadata.ino())).ok();
+    let link = fs::read_link(proc_dir.join("exe")).unwrap_or_default();
     let deleted_path = link.as_os_str().as_bytes().strip_suffix(b" (deleted)").map(OsStr::from_bytes);
     deleted_path.is_some_and(|path| skep_engine::release::installed_binary(Path::new(path)) == binary)
-        && fs::metadata(process).is_ok_and(|directory| directory.uid() == geteuid().as_raw())
-        && file_id(&process.join("root").join(binary.strip_prefix("/").unwrap_or(binary))) == file_id(binary)
+        && fs::metadata(proc_dir).is_ok_and(|directory| directory.uid() == geteuid().as_raw())
+        && read_file_id(&proc_dir.join("root").join(binary.strip_prefix("/").unwrap_or(binary))) == read_file_id(binary)
 }

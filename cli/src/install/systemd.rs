@@ -30,7 +30,7 @@ pub(crate) fn is_systemd_running() -> bool {
 }
 
 /// Enables the units at the first installation. If the unit files have `moved`, recreates the symlinks of the enabled units.
-pub(crate) fn enable_units(state: &mut State, moved: bool) -> Result<()> {
+pub(crate) fn enable_units(install_state: &mut State, moved: bool) -> Result<()> {
     let Some(systemctl) = Tool::find_in_path("systemctl") else { return Ok(()) };
     for unit in ENABLED {
         let is_masked = std::fs::read_link(Path::new("/etc/systemd/system").join(unit))
@@ -38,12 +38,14 @@ pub(crate) fn enable_units(state: &mut State, moved: bool) -> Result<()> {
         if is_masked {
             continue;
         }
-        if !state.record.units_enabled || (moved && systemctl.exits_successfully(&["is-enabled", "--quiet", unit])) {
+        if !install_state.record.units_enabled
+            || (moved && systemctl.exits_successfully(&["is-enabled", "--quiet", unit]))
+        {
             systemctl.run_for_stdout(&["reenable", unit])?;
         }
     }
-    state.record.units_enabled = true;
-    state.save()
+    install_state.record.units_enabled = true;
+    install_state.save()
 }
 
 pub(crate) fn reload_systemd_config() -> Result<()> {
@@ -57,23 +59,23 @@ pub(crate) fn reload_systemd_config() -> Result<()> {
     Ok(())
 }
 
-/// Starts the enabled units, once. Later, a stopped unit is the operator's choice.
-pub(crate) fn start_units_once(state: &mut State) -> Result<()> {
-    if state.record.units_started {
+/// Starts the enabled systemd units, but only once: if a unit is stopped later, that is the operator's choice.
+pub(crate) fn start_units_once(install_state: &mut State) -> Result<()> {
+    if install_state.record.units_started {
         return Ok(());
     }
     let systemctl = Tool::find_or_fail("systemctl")?;
     for unit in ENABLED.into_iter().filter(|unit| systemctl.exits_successfully(&["is-enabled", "--quiet", unit])) {
         let start_result = systemctl.run_for_stdout(&["start", unit]).map(drop);
         if unit == API_SOCKET {
-            let remedy = "if there is no group docker, create it; then run `systemctl start skep-api.socket`";
-            warn_if_step_failed("serve the Engine API", start_result.context(remedy));
+            let fix_hint = "if there is no group docker, create it; then run `systemctl start skep-api.socket`";
+            warn_if_step_failed("serve the Engine API", start_result.context(fix_hint));
         } else {
             start_result?;
         }
     }
-    state.record.units_started = true;
-    state.save()
+    install_state.record.units_started = true;
+    install_state.save()
 }
 
 pub(crate) fn is_agent_active() -> bool {
@@ -86,7 +88,7 @@ pub(crate) fn restart_agent() -> Result<()> {
     Tool::find_or_fail("systemctl")?.run_for_stdout(&["try-restart", AGENT, API]).map(drop)
 }
 
-/// The process of `skep-api.service`.
+/// The PID of `skep-api.service`.
 pub(super) fn api_pid() -> Result<Option<i32>> {
     if !is_systemd_running() {
         return Ok(None);
@@ -100,10 +102,10 @@ pub(super) fn restart_api() -> Result<()> {
 }
 
 /// Stops the agent and the API. The next installation starts them again.
-pub(crate) fn stop_units_until_installed(state: &mut State) -> Result<()> {
+pub(crate) fn stop_units_until_installed(install_state: &mut State) -> Result<()> {
     let Some(systemctl) = Tool::find_in_path("systemctl") else { return Ok(()) };
-    state.record.units_started = false;
-    state.save()?;
+    install_state.record.units_started = false;
+    install_state.save()?;
     stop_units(&systemctl)
 }
 
@@ -119,12 +121,12 @@ fn stop_units(systemctl: &Tool) -> Result<()> {
     Ok(())
 }
 
-pub(crate) fn stop_and_disable_units(state: &mut State) -> Result<()> {
+pub(crate) fn stop_and_disable_units(install_state: &mut State) -> Result<()> {
     let Some(systemctl) = Tool::find_in_path("systemctl") else { return Ok(()) };
     // Reset the installation record first: if the removal fails, dpkg runs the installer, which then restores the units. A failure to save
     // it is only a warning, because a full disk must not prevent the removal.
-    (state.record.units_enabled, state.record.units_started) = (false, false);
-    warn_if_step_failed("record the removal", state.save());
+    (install_state.record.units_enabled, install_state.record.units_started) = (false, false);
+    warn_if_step_failed("record the removal", install_state.save());
     stop_units(&systemctl)?;
     for unit in ENABLED.into_iter().filter(|unit| systemctl.exits_successfully(&["is-enabled", "--quiet", unit])) {
         systemctl.run_for_stdout(&["disable", unit])?;

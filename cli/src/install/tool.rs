@@ -8,7 +8,7 @@ use anyhow::{Context, Result, ensure};
 /// Directories searched after `PATH`, which lacks them under `su` and in package scripts.
 const DIRECTORIES: [&str; 6] = ["/usr/sbin", "/usr/bin", "/sbin", "/bin", "/usr/lib/systemd", "/lib/systemd"];
 
-/// A program that is installed.
+/// The path of an administration tool, such as `systemctl`, that is installed on the host.
 pub(super) struct Tool(PathBuf);
 
 impl Tool {

@@ -7,10 +7,10 @@ use std::time::Duration;
 
 /// While this many bytes are queued, further lines are dropped.
 const BYTES_MAX: usize = 1 << 20;
-/// How long the process waits at exit for the queue to drain.
+/// How long the process waits at exit for queued log lines to be written.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Accepts one line per write, and never blocks.
+/// A queue of log lines. It accepts one line per write, and never blocks.
 #[derive(Default)]
 pub(super) struct Queue {
     state: Mutex<State>,

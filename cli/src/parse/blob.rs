@@ -18,12 +18,15 @@ pub(crate) fn parse_config_reference(text: &str) -> Result<FileReference, String
 }
 
 fn parse_reference(text: &str, object_kind: &str) -> Result<(String, FileReference), String> {
-    let zero = || Some("0".to_owned());
-    let mut file = FileTarget { name: None, uid: zero(), gid: zero(), mode: Some(0o444) };
+    let default_owner_id = || Some("0".to_owned());
+    let mut file = FileTarget { name: None, uid: default_owner_id(), gid: default_owner_id(), mode: Some(0o444) };
     let (mut name, mut on_change, mut kind) = (String::new(), None, None);
     let fields = csv::split_csv_fields(text)?;
     let has_key = |key: &str| {
-        fields.iter().filter_map(|field| field.split_once('=')).any(|(other, _)| other.eq_ignore_ascii_case(key))
+        fields
+            .iter()
+            .filter_map(|field| field.split_once('='))
+            .any(|(field_key, _)| field_key.eq_ignore_ascii_case(key))
     };
     match fields.as_slice() {
         [bare_name] if !bare_name.contains('=') => name.clone_from(bare_name),
@@ -33,8 +36,9 @@ fn parse_reference(text: &str, object_kind: &str) -> Result<(String, FileReferen
                     name.clone_from(field);
                     continue;
                 }
-                let pair = field.split_once('=').filter(|(key, _)| !key.is_empty());
-                let (key, value) = pair.ok_or_else(|| format!("invalid field '{field}' must be a key=value pair"))?;
+                let key_value = field.split_once('=').filter(|(key, _)| !key.is_empty());
+                let (key, value) =
+                    key_value.ok_or_else(|| format!("invalid field '{field}' must be a key=value pair"))?;
                 match key.to_ascii_lowercase().as_str() {
                     "source" | "src" => value.clone_into(&mut name),
                     "target" => file.name = Some(value.to_owned()),
@@ -60,19 +64,19 @@ fn parse_reference(text: &str, object_kind: &str) -> Result<(String, FileReferen
 
 /// Parses a file mode as Go parses a number: octal with a leading zero, else decimal.
 fn parse_file_mode(text: &str) -> Result<u32, String> {
-    let lowercase = text.to_ascii_lowercase();
+    let lowercase_text = text.to_ascii_lowercase();
     let syntax_error = || format!("invalid mode specified: strconv.ParseUint: parsing {text:?}: invalid syntax");
     if text.contains('+') {
         return Err(syntax_error());
     }
-    let parsed = match lowercase.split_at_checked(2) {
+    let parsed_mode = match lowercase_text.split_at_checked(2) {
         Some(("0x", digits)) => u32::from_str_radix(digits, 16),
         Some(("0b", digits)) => u32::from_str_radix(digits, 2),
         Some(("0o", digits)) => u32::from_str_radix(digits, 8),
-        _ if lowercase.starts_with('0') => u32::from_str_radix(&lowercase, 8),
-        _ => lowercase.parse(),
+        _ if lowercase_text.starts_with('0') => u32::from_str_radix(&lowercase_text, 8),
+        _ => lowercase_text.parse(),
     };
-    parsed.map_err(|_| syntax_error())
+    parsed_mode.map_err(|_| syntax_error())
 }
 
 #[cfg(test)]

@@ -13,26 +13,26 @@ pub(crate) fn parse_build_secret(
     text: &str,
     environment: impl Fn(&str) -> Option<String>,
 ) -> Result<(String, BuildSecret), String> {
-    let (mut id, mut kind, mut source, mut variable) = (None, None, None, None);
+    let (mut id, mut secret_type, mut source, mut env_variable) = (None, None, None, None);
     for (key, value) in parse_key_value_pairs(text)? {
         match key.as_str() {
             "id" => id = Some(value),
-            "type" => kind = Some(value),
+            "type" => secret_type = Some(value),
             "src" | "source" => source = Some(value),
-            "env" => variable = Some(value),
+            "env" => env_variable = Some(value),
             _ => return Err(format!("unexpected key '{key}' in '{text}'")),
         }
     }
     let id = id.ok_or_else(|| format!("secret missing ID in '{text}'"))?;
-    match kind.as_deref() {
+    match secret_type.as_deref() {
         None | Some("file") => {}
-        Some("env") => variable = variable.or_else(|| source.take()),
-        Some(kind) => return Err(format!("unsupported secret type {kind:?}")),
+        Some("env") => env_variable = env_variable.or_else(|| source.take()),
+        Some(secret_type) => return Err(format!("unsupported secret type {secret_type:?}")),
     }
-    let is_source_unspecified = kind.is_none() && source.is_none() && variable.is_none();
+    let is_source_unspecified = secret_type.is_none() && source.is_none() && env_variable.is_none();
     let value = match is_source_unspecified {
         true => environment(&id),
-        false => variable.map(|name| environment(&name).unwrap_or_default()),
+        false => env_variable.map(|name| environment(&name).unwrap_or_default()),
     };
     let secret = match value {
         Some(value) => BuildSecret::Value(value.into_bytes()),
@@ -92,8 +92,8 @@ pub(crate) fn parse_attestation_flag(text: &str) -> Option<String> {
 /// destination.
 pub(crate) fn parse_output_flag(text: &str) -> Result<(BuildPlace, Option<String>), String> {
     if !text.contains('=') {
-        let kind = if text == "-" { "tar" } else { "local" };
-        return Ok((BuildPlace { kind: kind.to_owned(), ..BuildPlace::default() }, Some(text.to_owned())));
+        let exporter_type = if text == "-" { "tar" } else { "local" };
+        return Ok((BuildPlace { kind: exporter_type.to_owned(), ..BuildPlace::default() }, Some(text.to_owned())));
     }
     let mut exporter = parse_typed_attributes(text)?;
     if exporter.kind.is_empty() {

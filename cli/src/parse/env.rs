@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn unset_bare_env_name_is_retained_but_overrides_no_value() {
+    fn env_flag_naming_an_unset_variable_does_not_override_an_earlier_value() {
         let flags = ["UNSET_A", "UNSET_B=", "UNSET_B", "C=1", "C=2"].map(str::to_owned);
         assert_eq!(merge_env_files_and_flags(&[], &flags).unwrap(), ["UNSET_A", "UNSET_B=", "C=2"]);
     }

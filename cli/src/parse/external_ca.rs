@@ -8,7 +8,7 @@ use super::csv;
 
 /// `protocol=cfssl,url=https://HOST/PATH[,cacert=FILE]`
 pub(crate) fn parse_external_ca(text: &str) -> Result<ExternalCa, String> {
-    let (mut protocol, mut url, mut authority) = (None, None, ExternalCa::default());
+    let (mut protocol, mut url, mut external_ca) = (None, None, ExternalCa::default());
     for field in csv::split_csv_fields(text)? {
         let Some((key, value)) = field.split_once('=') else {
             return Err(format!("invalid field '{field}' must be a key=value pair"));
@@ -17,13 +17,13 @@ pub(crate) fn parse_external_ca(text: &str) -> Result<ExternalCa, String> {
             "protocol" if value.eq_ignore_ascii_case("cfssl") => protocol = Some("cfssl".to_owned()),
             "protocol" => return Err(format!("unrecognized external CA protocol {value}")),
             "url" => url = Some(value.to_owned()),
-            "cacert" => authority.ca_cert = read_pem_certificate(value)?,
-            _ => _ = authority.options.insert(key.to_owned(), value.to_owned()),
+            "cacert" => external_ca.ca_cert = read_pem_certificate(value)?,
+            _ => _ = external_ca.options.insert(key.to_owned(), value.to_owned()),
         }
     }
-    authority.protocol = protocol.ok_or("the external-ca option needs a protocol= parameter")?;
-    authority.url = url.ok_or("the external-ca option needs a url= parameter")?;
-    Ok(authority)
+    external_ca.protocol = protocol.ok_or("the external-ca option needs a protocol= parameter")?;
+    external_ca.url = url.ok_or("the external-ca option needs a url= parameter")?;
+    Ok(external_ca)
 }
 
 /// Parses `--external-ca`, accepting an empty value, which makes the managers sign certificates themselves.

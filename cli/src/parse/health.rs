@@ -53,7 +53,7 @@ impl HealthFlags {
             Some(nanos) if nanos > 0 && nanos < 1_000_000 => Err(format!("{flag} cannot be less than 1ms")),
             value => Ok(value.unwrap_or(0)),
         };
-        // An empty command would always succeed.
+        // Ignore an empty `--health-cmd`, because it would always succeed.
         let command = self.health_cmd.iter().filter(|command| !command.is_empty());
         Ok(Some(HealthCheck {
             test: command.flat_map(|command| ["CMD-SHELL".to_owned(), command.clone()]).collect(),

@@ -19,8 +19,8 @@ pub(crate) fn parse_listen_address(text: &str) -> Result<Address, String> {
     match text.split_once("://") {
         Some(("unix", path)) if !path.is_empty() => Ok(Address::Unix(path.into())),
         Some(("tcp", address)) => {
-            let parsed = address.parse().map(Address::Tcp);
-            parsed.map_err(|_| format!("{address:?} is not an IP address with a port"))
+            let tcp_address = address.parse().map(Address::Tcp);
+            tcp_address.map_err(|_| format!("{address:?} is not an IP address with a port"))
         }
         Some(("fd", _)) => Err("fd:// is not needed: sockets passed by systemd are served automatically".to_owned()),
         _ => Err("expected unix://PATH or tcp://ADDRESS:PORT".to_owned()),
@@ -41,8 +41,8 @@ pub(crate) fn parse_metrics_address(text: &str) -> Result<MetricsAddress, String
 
 /// The mode of a file, as chmod(1) takes it.
 pub(crate) fn parse_socket_mode(text: &str) -> Result<u32, String> {
-    let parsed = u32::from_str_radix(text, 8).ok().filter(|mode| *mode <= 0o777);
-    parsed.ok_or_else(|| "expected an octal mode, such as 0660".to_owned())
+    let valid_mode = u32::from_str_radix(text, 8).ok().filter(|mode| *mode <= 0o777);
+    valid_mode.ok_or_else(|| "expected an octal mode, such as 0660".to_owned())
 }
 
 #[cfg(test)]

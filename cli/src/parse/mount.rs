@@ -19,9 +19,9 @@ pub(crate) fn parse_mount(text: &str) -> Result<MountSpec, String> {
             }
             None => return Err(format!("invalid field '{field}' must be a key=value pair")),
         };
-        for group in ["bind", "volume", "tmpfs", "image"] {
-            if key.strip_prefix(group).is_some_and(|rest| rest.starts_with('-')) {
-                option_groups.push(group);
+        for option_group in ["bind", "volume", "tmpfs", "image"] {
+            if key.strip_prefix(option_group).is_some_and(|rest| rest.starts_with('-')) {
+                option_groups.push(option_group);
             }
         }
         set_mount_option(&mut mount, &key, value, &field)?;
@@ -29,8 +29,8 @@ pub(crate) fn parse_mount(text: &str) -> Result<MountSpec, String> {
     if mount.target.is_empty() {
         return Err("target is required".to_owned());
     }
-    if let Some(group) = option_groups.into_iter().find(|group| *group != mount.kind.name()) {
-        return Err(format!("cannot mix '{group}-*' options with mount type '{}'", mount.kind.name()));
+    if let Some(option_group) = option_groups.into_iter().find(|option_group| *option_group != mount.kind.name()) {
+        return Err(format!("cannot mix '{option_group}-*' options with mount type '{}'", mount.kind.name()));
     }
     if mount.kind == Kind::Bind {
         mount.source = resolve_relative_host_path(&mount.source);
@@ -81,8 +81,9 @@ fn set_mount_option(mount: &mut MountSpec, key: &str, value: &str, field: &str) 
         "volume-subpath" => mount.volume_subpath = value.to_owned(),
         "volume-label" | "volume-opt" => {
             let (name, value) = value.split_once('=').unwrap_or((value, ""));
-            let map = if key == "volume-label" { &mut mount.volume_labels } else { &mut mount.volume_options };
-            map.insert(name.to_owned(), value.to_owned());
+            let labels_or_options =
+                if key == "volume-label" { &mut mount.volume_labels } else { &mut mount.volume_options };
+            labels_or_options.insert(name.to_owned(), value.to_owned());
         }
         "image-subpath" => mount.image_subpath = value.to_owned(),
         "tmpfs-size" => mount.tmpfs_size = Some(parse_binary_size(value).map_err(|_| invalid_value_error())?),

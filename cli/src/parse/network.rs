@@ -62,12 +62,12 @@ pub(crate) fn parse_network_spec(text: &str) -> Result<NetworkSpec, String> {
     Ok(network)
 }
 
-/// An IPv4 address of a flag.
+/// Parses a flag's value as an IPv4 address.
 pub(crate) fn parse_ipv4_address(text: &str) -> Result<Ipv4Addr, String> {
     text.parse().map_err(|_| format!("invalid IPv4 address: {text}"))
 }
 
-/// An IPv6 address of a flag.
+/// Parses a flag's value as an IPv6 address.
 pub(crate) fn parse_ipv6_address(text: &str) -> Result<Ipv6Addr, String> {
     text.parse().map_err(|_| format!("invalid IPv6 address: {text}"))
 }

@@ -34,12 +34,12 @@ pub(crate) fn parse_ulimit(text: &str) -> Result<Ulimit, String> {
         Ok(value) if value >= -1 => Ok(value),
         _ => Err(format!("invalid ulimit argument: {text}")),
     };
-    let (soft, hard) = limits.split_once(':').unwrap_or((limits, limits));
-    let (soft, hard) = (parse_limit(soft)?, parse_limit(hard)?);
-    if hard != -1 && (soft == -1 || soft > hard) {
-        return Err(format!("ulimit soft limit must be less than or equal to hard limit: {soft} > {hard}"));
+    let (soft_limit, hard_limit) = limits.split_once(':').unwrap_or((limits, limits));
+    let (soft_limit, hard_limit) = (parse_limit(soft_limit)?, parse_limit(hard_limit)?);
+    if hard_limit != -1 && (soft_limit == -1 || soft_limit > hard_limit) {
+        return Err(format!("ulimit soft limit must be less than or equal to hard limit: {soft_limit} > {hard_limit}"));
     }
-    Ok(Ulimit { name: name.to_owned(), soft, hard })
+    Ok(Ulimit { name: name.to_owned(), soft: soft_limit, hard: hard_limit })
 }
 
 /// One `--storage-opt`: `NAME=VALUE`.

@@ -24,11 +24,13 @@ pub(crate) struct AdvertisedFlags {
 }
 
 impl AdvertisedFlags {
-    /// The values to advertise from now on; those without a flag stay unchanged.
+    /// The labels and resources that the node advertises from now on; those without a flag stay unchanged.
     pub(crate) fn parse_labels_and_resources(&self) -> Result<Advertised, String> {
-        let non_empty = |texts: &[String]| texts.iter().filter(|text| !text.is_empty()).cloned().collect::<Vec<_>>();
-        let labels = non_empty(&self.label).iter().map(|text| env::parse_label(text)).collect::<Result<Vec<_>, _>>()?;
-        let resources = non_empty(&self.node_generic_resource)
+        let drop_empty_values =
+            |texts: &[String]| texts.iter().filter(|text| !text.is_empty()).cloned().collect::<Vec<_>>();
+        let labels =
+            drop_empty_values(&self.label).iter().map(|text| env::parse_label(text)).collect::<Result<Vec<_>, _>>()?;
+        let resources = drop_empty_values(&self.node_generic_resource)
             .iter()
             .map(|text| parse_node_resource(text))
             .collect::<Result<_, _>>()?;
@@ -41,30 +43,30 @@ impl AdvertisedFlags {
 
 /// Parses a node's generic resource: `KIND=NUMBER` or `KIND=ID`.
 fn parse_node_resource(text: &str) -> Result<GenericResource, String> {
-    let (kind, value) = split_kind_and_value(text)?;
-    let kind = Some(kind.to_owned());
+    let (resource_kind, value) = split_kind_and_value(text)?;
+    let resource_kind = Some(resource_kind.to_owned());
     Ok(match value.parse() {
         Ok(count) => GenericResource {
-            discrete_resource_spec: Some(DiscreteResource { kind, value: Some(count) }),
+            discrete_resource_spec: Some(DiscreteResource { kind: resource_kind, value: Some(count) }),
             ..GenericResource::default()
         },
         Err(_) => GenericResource {
-            named_resource_spec: Some(NamedResource { kind, value: Some(value.to_owned()) }),
+            named_resource_spec: Some(NamedResource { kind: resource_kind, value: Some(value.to_owned()) }),
             ..GenericResource::default()
         },
     })
 }
 
 fn split_kind_and_value(text: &str) -> Result<(&str, &str), String> {
-    let pair = text.split_once('=').filter(|(kind, value)| !kind.is_empty() && !value.is_empty());
-    pair.ok_or_else(|| format!("incorrect term {text}, missing '=' or malformed expression"))
+    let kind_and_value = text.split_once('=').filter(|(kind, value)| !kind.is_empty() && !value.is_empty());
+    kind_and_value.ok_or_else(|| format!("incorrect term {text}, missing '=' or malformed expression"))
 }
 
 /// One `--generic-resource`: `KIND=NUMBER`.
 pub(crate) fn parse_resource_reservation(text: &str) -> Result<(String, i64), String> {
-    let (kind, count) = split_kind_and_value(text)?;
+    let (resource_kind, count) = split_kind_and_value(text)?;
     match count.parse() {
-        Ok(count) if count > 0 => Ok((kind.to_owned(), count)),
+        Ok(count) if count > 0 => Ok((resource_kind.to_owned(), count)),
         _ => Err(format!(
             "invalid generic-resource request {text}: give a number; the scheduler chooses which units a task gets"
         )),
@@ -88,7 +90,7 @@ pub(crate) fn parse_placement_preference(text: &str) -> Result<Preference, Strin
     }
 }
 
-fn parse_affinity(text: &str, value: &str, sign: i64) -> Result<Preference, String> {
+fn parse_affinity(text: &str, value: &str, weight_sign: i64) -> Result<Preference, String> {
     let syntax_error = || format!("invalid placement preference {text}: use service:NAME[,weight=NUMBER]");
     let (service, weight) = match value.split_once(',') {
         None => (value, WEIGHT_DEFAULT),
@@ -98,7 +100,7 @@ fn parse_affinity(text: &str, value: &str, sign: i64) -> Result<Preference, Stri
         }
     };
     let service = service.strip_prefix("service:").filter(|service| !service.is_empty()).ok_or_else(syntax_error)?;
-    let affinity = Affinity { service: service.to_owned(), weight: sign * weight };
+    let affinity = Affinity { service: service.to_owned(), weight: weight_sign * weight };
     Ok(Preference { affinity: Some(affinity), ..Preference::default() })
 }
 

@@ -40,7 +40,7 @@ fn parse_port_range(text: &str) -> Option<Range> {
     parse_range(text).map(|(first, last)| Range(first, last))
 }
 
-/// `IP`, host part and container part of a specification.
+/// Splits a port specification into its IP address, host port and container port.
 fn split_port_spec(spec: &str) -> Result<(Option<&str>, &str, &str), String> {
     if let Some(rest) = spec.strip_prefix('[') {
         let (address, ports) = rest.split_once("]:").ok_or_else(|| format!("invalid IP address: {spec}"))?;
@@ -64,7 +64,7 @@ pub(crate) fn parse_published_ports(spec: &str) -> Result<Vec<PortSpec>, String>
     if container.is_empty() {
         return Err(format!("no port specified: {spec}<empty>"));
     }
-    let Range(first, last) = parse_port_range(container)
+    let Range(first_port, last_port) = parse_port_range(container)
         .filter(|range| range.0 > 0)
         .ok_or_else(|| format!("invalid containerPort: {container}"))?;
     let protocol: PortProtocol = protocol_text.parse().map_err(|error: PortProtocolError| error.to_string())?;
@@ -76,11 +76,11 @@ pub(crate) fn parse_published_ports(spec: &str) -> Result<Vec<PortSpec>, String>
         "" => None,
         text => Some(parse_port_range(text).ok_or_else(|| format!("invalid hostPort: {text}"))?),
     };
-    let port_pairs = pair_port_ranges(host, Range(first, last))?.into_iter();
+    let port_pairs = pair_port_ranges(host, Range(first_port, last_port))?.into_iter();
     Ok(port_pairs
         .map(|(host, container)| PortSpec {
             host_ip,
-            host: host.map(|Range(low, high)| (low, high)),
+            host: host.map(|Range(first_host_port, last_host_port)| (first_host_port, last_host_port)),
             container,
             protocol,
         })
@@ -88,23 +88,26 @@ pub(crate) fn parse_published_ports(spec: &str) -> Result<Vec<PortSpec>, String>
 }
 
 /// Pairs each container port with the host ports that it may use.
-fn pair_port_ranges(host: Option<Range>, Range(first, last): Range) -> Result<Vec<(Option<Range>, u16)>, String> {
-    let host = host.filter(|range| *range != Range(0, 0));
-    if let Some(host) = host
-        && last - first != host.1 - host.0
-        && first != last
+fn pair_port_ranges(
+    host_range: Option<Range>,
+    Range(first_port, last_port): Range,
+) -> Result<Vec<(Option<Range>, u16)>, String> {
+    let host_range = host_range.filter(|range| *range != Range(0, 0));
+    if let Some(host_range) = host_range
+        && last_port - first_port != host_range.1 - host_range.0
+        && first_port != last_port
     {
         return Err(format!(
-            "invalid ranges specified for container and host Ports: {} and {host}",
-            Range(first, last)
+            "invalid ranges specified for container and host Ports: {} and {host_range}",
+            Range(first_port, last_port)
         ));
     }
-    let port_pairs = (first..=last).map(|port| {
-        let host = host.map(|Range(low, high)| match first == last {
-            true => Range(low, high),
-            false => Range(low + (port - first), low + (port - first)),
+    let port_pairs = (first_port..=last_port).map(|port| {
+        let host_range = host_range.map(|Range(first_host_port, last_host_port)| match first_port == last_port {
+            true => Range(first_host_port, last_host_port),
+            false => Range(first_host_port + (port - first_port), first_host_port + (port - first_port)),
         });
-        (host, port)
+        (host_range, port)
     });
     Ok(port_pairs.collect())
 }
@@ -124,26 +127,26 @@ pub(crate) fn parse_port_forward(spec: &str) -> Result<Forward, String> {
     let parse_port = |text: &str| text.parse::<u16>().map_err(|_| format!("invalid port: {text:?}"));
     let port = parts.next().map(parse_port).transpose()?.filter(|port| *port > 0);
     let port = port.ok_or_else(|| format!("invalid port: {spec:?}"))?;
-    let local = match parts.next() {
+    let local_port = match parts.next() {
         Some("") => 0,
         Some(text) => parse_port(text)?,
         None => port,
     };
     let address = match parts.next() {
         Some(text) => {
-            let unbracketed = text.strip_prefix('[').and_then(|text| text.strip_suffix(']')).unwrap_or(text);
-            unbracketed.parse().map_err(|_| format!("invalid IP address: {text}"))?
+            let address_text = text.strip_prefix('[').and_then(|text| text.strip_suffix(']')).unwrap_or(text);
+            address_text.parse().map_err(|_| format!("invalid IP address: {text}"))?
         }
         None => IpAddr::from(Ipv4Addr::LOCALHOST),
     };
-    Ok(Forward { listen: SocketAddr::new(address, local), port })
+    Ok(Forward { listen: SocketAddr::new(address, local_port), port })
 }
 
 /// `80`, `80/udp` or `8000-8010/tcp` of `--expose` and of an image.
 pub(crate) fn parse_exposed_port_range(spec: &str) -> Result<Vec<(u16, PortProtocol)>, String> {
     let ports = parse_exposed(spec).ok_or_else(|| format!("invalid range format for --expose: {spec}"))?;
-    let (first, last, protocol) = ports;
-    Ok((first..=last).map(|port| (port, protocol)).collect())
+    let (first_port, last_port, protocol) = ports;
+    Ok((first_port..=last_port).map(|port| (port, protocol)).collect())
 }
 
 /// One `--publish` of a service, short or long.
@@ -152,10 +155,10 @@ pub(crate) fn parse_service_ports(spec: &str) -> Result<Vec<PortConfig>, String>
         return parse_short_service_ports(spec);
     }
     let mut port = PortConfig::default();
-    let (mut host, mut target) = (None, None);
+    let (mut host_ports, mut target_ports) = (None, None);
     for field in csv::split_csv_fields(spec)? {
-        let lowercase = field.to_ascii_lowercase();
-        let (key, value) = lowercase
+        let lowercase_field = field.to_ascii_lowercase();
+        let (key, value) = lowercase_field
             .split_once('=')
             .filter(|(key, _)| !key.is_empty())
             .ok_or_else(|| format!("invalid field {field}"))?;
@@ -180,16 +183,16 @@ pub(crate) fn parse_service_ports(spec: &str) -> Result<Vec<PortConfig>, String>
                 port.source = Some(value.to_owned());
             }
             "host_ip" => port.host_ip = Some(parse_host_ip(value)?.to_string()),
-            "target" => target = Some(parse_port_field("target", value)?),
-            "published" => host = Some(parse_port_field("published", value)?),
+            "target" => target_ports = Some(parse_port_field("target", value)?),
+            "published" => host_ports = Some(parse_port_field("published", value)?),
             _ => return Err(format!("invalid field key {key}")),
         }
     }
-    let target = target.filter(|range| range.0 > 0).ok_or("missing mandatory field 'target'")?;
+    let target_ports = target_ports.filter(|range| range.0 > 0).ok_or("missing mandatory field 'target'")?;
     let mut ports = Vec::new();
-    for (host_range, container) in pair_port_ranges(host, target)? {
-        for published in expand_host_port_range(host_range) {
-            let published_port = host.is_some().then_some(u32::from(published));
+    for (host_range, container) in pair_port_ranges(host_ports, target_ports)? {
+        for host_port in expand_host_port_range(host_range) {
+            let published_port = host_ports.is_some().then_some(u32::from(host_port));
             ports.push(PortConfig { target_port: Some(container.into()), published_port, ..port.clone() });
         }
     }
@@ -210,16 +213,16 @@ fn parse_port_field(field: &str, value: &str) -> Result<Range, String> {
 }
 
 /// The host ports to publish. A service publishes every port of a range, and port 0 means any port.
-fn expand_host_port_range(host: Option<Range>) -> std::ops::RangeInclusive<u16> {
-    host.map_or(0..=0, |Range(low, high)| low..=high)
+fn expand_host_port_range(host_range: Option<Range>) -> std::ops::RangeInclusive<u16> {
+    host_range.map_or(0..=0, |Range(low, high)| low..=high)
 }
 
 fn parse_short_service_ports(spec: &str) -> Result<Vec<PortConfig>, String> {
     let ports = parse_published_ports(spec)?.into_iter().flat_map(|port| {
-        expand_host_port_range(port.host.map(|(low, high)| Range(low, high))).map(move |published| PortConfig {
+        expand_host_port_range(port.host.map(|(low, high)| Range(low, high))).map(move |host_port| PortConfig {
             protocol: Some(port.protocol.to_string()),
             target_port: Some(port.container.into()),
-            published_port: Some(published.into()),
+            published_port: Some(host_port.into()),
             host_ip: port.host_ip.map(|address| address.to_string()),
             ..PortConfig::default()
         })

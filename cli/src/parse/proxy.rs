@@ -15,8 +15,12 @@ pub(crate) fn parse_labels(text: &str) -> Result<bool, String> {
     parse_switch(text, "traefik", "none")
 }
 
-fn parse_switch(text: &str, on: &str, off: &str) -> Result<bool, String> {
-    if [on, off, ""].contains(&text) { Ok(text == on) } else { Err(format!("use {on} or {off}")) }
+fn parse_switch(text: &str, on_keyword: &str, off_keyword: &str) -> Result<bool, String> {
+    if [on_keyword, off_keyword, ""].contains(&text) {
+        Ok(text == on_keyword)
+    } else {
+        Err(format!("use {on_keyword} or {off_keyword}"))
+    }
 }
 
 /// Parses a listener's port. An empty value gives 0, which selects the default. An explicit 0 is rejected, because it would not turn the

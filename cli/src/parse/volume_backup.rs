@@ -30,7 +30,7 @@ pub(crate) fn parse_volume_backup(text: &str) -> Result<VolumeBackup, String> {
         })?;
         let count =
             || value.parse::<u32>().map(Some).map_err(|_| format!("invalid {key} {value:?}: use a whole number"));
-        let shell_command = || (!value.is_empty()).then(|| ["/bin/sh", "-c", value].map(str::to_owned).to_vec());
+        let to_shell_command = || (!value.is_empty()).then(|| ["/bin/sh", "-c", value].map(str::to_owned).to_vec());
         match key.to_ascii_lowercase().as_str() {
             "volume" => value.clone_into(&mut backup.volume),
             "target" => value.clone_into(&mut backup.target),
@@ -43,8 +43,8 @@ pub(crate) fn parse_volume_backup(text: &str) -> Result<VolumeBackup, String> {
             "keep-monthly" => backup.keep.get_or_insert_default().monthly = count()?,
             "keep-yearly" => backup.keep.get_or_insert_default().yearly = count()?,
             "consistency" => backup.consistency = Some(value.to_owned()),
-            "pre-hook" => backup.pre_hook = shell_command(),
-            "post-hook" => backup.post_hook = shell_command(),
+            "pre-hook" => backup.pre_hook = to_shell_command(),
+            "post-hook" => backup.post_hook = to_shell_command(),
             _ => {
                 return Err(match closest_match(key, KEYS) {
                     Some(suggestion) => format!("unknown key '{key}': did you mean '{suggestion}'?"),

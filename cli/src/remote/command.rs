@@ -18,17 +18,17 @@ use crate::commands;
 use crate::format::output;
 
 /// `skep remote --socket NAME`
-pub(crate) fn run_client_command(socket: &str, global: Global) -> Result<i32> {
+pub(crate) fn run_client_command(socket_name: &str, global_flags: Global) -> Result<i32> {
     // If the parent died before the death signal was set, the connection below fails.
     set_parent_process_death_signal(Some(Signal::KILL))?;
-    let address = SocketAddr::from_abstract_name(socket)?;
+    let address = SocketAddr::from_abstract_name(socket_name)?;
     let parent = UnixStream::connect_addr(requests::PARENT.get_or_init(|| address));
     let parent = parent.context("cannot reach `skep remote`")?;
     let client_args: Vec<String> = message::receive(&parent)?;
     let arguments: Vec<OsString> = ["skep".to_owned()].into_iter().chain(client_args).map(OsString::from).collect();
     let (cli, matches) = match usage::parse_with_matches(&arguments) {
         Ok(parsed) => parsed,
-        Err(usage) => return Ok(usage.print()),
+        Err(usage_error) => return Ok(usage_error.print()),
     };
     let command = ParsedCommand::new(&matches);
     command.check()?;
@@ -40,5 +40,5 @@ pub(crate) fn run_client_command(socket: &str, global: Global) -> Result<i32> {
         let request = Request::StackConfig(requests::stack_files(&args.files), args.skip_interpolation);
         return output::print_verbatim(&requests::call::<String>(&request)?).map(|()| 0);
     }
-    commands::dispatch(Cli { global, ..cli })
+    commands::dispatch(Cli { global: global_flags, ..cli })
 }

@@ -53,22 +53,22 @@ pub(crate) fn receive_images(node: &Node, stream: UnixStream, quiet: bool) -> Re
     message::send(&stream, &request)?;
     let mut images = Vec::new();
     loop {
-        let offer = match next_message(&stream)? {
-            ClientMessage::Offer(offer) => offer,
+        let image_offer = match next_message(&stream)? {
+            ClientMessage::Offer(image_offer) => image_offer,
             ClientMessage::Done => return Ok(images),
             _ => bail!("the client sent a part of an image that it has not offered"),
         };
-        let name = offer.names.keys().next().context("the client offered an image without a name")?;
-        let (image, traffic) = receive_image(node, &stream, &offer, &request.platforms)
+        let name = image_offer.names.keys().next().context("the client offered an image without a name")?;
+        let (image, transfer_stats) = receive_image(node, &stream, &image_offer, &request.platforms)
             .with_context(|| format!("cannot send {name} to the swarm"))?;
         if !quiet {
-            output::print_line(format!("Image {name} (from {}): {traffic}", offer.builder)).ok();
+            output::print_line(format!("Image {name} (from {}): {transfer_stats}", image_offer.builder)).ok();
         }
         images.push(image);
     }
 }
 
-/// Deletes what a killed transfer has left in the image store.
+/// Deletes the partial data that a killed image transfer has left in the image store.
 pub(crate) fn remove_unfinished(node: &Node) {
     // Every prune collects garbage, even one that selects no image.
     let collect_garbage =
@@ -100,20 +100,21 @@ fn next_message(stream: &UnixStream) -> Result<ClientMessage> {
 fn receive_image(
     node: &Node,
     stream: &UnixStream,
-    offer: &Offer,
+    image_offer: &Offer,
     platforms: &BTreeSet<String>,
 ) -> Result<(ReceivedImage, Traffic)> {
-    require_node_platform(&offer.platform, platforms)?;
-    let tags = offer.names.keys().map(|name| parse_allowed_tag(name)).collect::<Result<Vec<_>>>()?;
-    let mut traffic = Traffic { layers: offer.diff_ids.len(), ..Traffic::default() };
-    let (image, lease) = store_image(node, stream, offer, &mut traffic)?;
+    require_node_platform(&image_offer.platform, platforms)?;
+    let tags = image_offer.names.keys().map(|name| parse_allowed_tag(name)).collect::<Result<Vec<_>>>()?;
+    let mut transfer_stats = Traffic { layers: image_offer.diff_ids.len(), ..Traffic::default() };
+    let (image, image_lease) = store_image(node, stream, image_offer, &mut transfer_stats)?;
     for tag in tags.iter().filter(|tag| !image.references.contains(tag)) {
         node.engine().tag_image(&image.id.to_string(), tag)?;
     }
-    let pinned = context::block_on(async { Ok(node.engine().swarm().await?.share_image(image.id, tags).await?) })?;
-    let names = pinned.into_iter().zip(offer.names.values().cloned()).collect();
+    let pinned_references =
+        context::block_on(async { Ok(node.engine().swarm().await?.share_image(image.id, tags).await?) })?;
+    let names = pinned_references.into_iter().zip(image_offer.names.values().cloned()).collect();
     let platform = Platform { os: Some(image.os), architecture: Some(image.architecture) };
-    Ok((ReceivedImage { names, platform, _lease: lease }, traffic))
+    Ok((ReceivedImage { names, platform, _lease: image_lease }, transfer_stats))
 }
 
 /// Parses an image name, and checks that the signature policy allows an unsigned image under that name.
@@ -133,18 +134,23 @@ fn parse_allowed_tag(name: &str) -> Result<Reference> {
 }
 
 /// Asks for the parts of an image that the store lacks, and stores them.
-fn store_image(node: &Node, stream: &UnixStream, offer: &Offer, traffic: &mut Traffic) -> Result<(Image, Lease)> {
+fn store_image(
+    node: &Node,
+    stream: &UnixStream,
+    image_offer: &Offer,
+    transfer_stats: &mut Traffic,
+) -> Result<(Image, Lease)> {
     let runtime = node.runtime()?;
-    let diff_ids = offer.diff_ids.iter().map(|text| text.parse()).collect::<Result<Vec<Digest>, _>>()?;
-    let mut incoming = IncomingImage::begin(runtime.images(), &diff_ids)?;
-    if incoming.missing_layers().is_empty()
-        && let Some(id) = ImageId::from_full_id(&offer.id)
-        && let Ok(stored) = runtime.images().resolve_pinned(&id.to_string())
+    let diff_ids = image_offer.diff_ids.iter().map(|text| text.parse()).collect::<Result<Vec<Digest>, _>>()?;
+    let mut incoming_image = IncomingImage::begin(runtime.images(), &diff_ids)?;
+    if incoming_image.missing_layers().is_empty()
+        && let Some(id) = ImageId::from_full_id(&image_offer.id)
+        && let Ok(stored_image) = runtime.images().resolve_pinned(&id.to_string())
     {
         message::send(stream, &Missing::Nothing)?;
-        return Ok(stored);
+        return Ok(stored_image);
     }
-    message::send(stream, &Missing::Layers(incoming.missing_layers().iter().map(Digest::to_string).collect()))?;
+    message::send(stream, &Missing::Layers(incoming_image.missing_layers().iter().map(Digest::to_string).collect()))?;
     loop {
         let diff_id = match next_message(stream)? {
             ClientMessage::Layer(diff_id) => diff_id.parse()?,
@@ -152,14 +158,14 @@ fn store_image(node: &Node, stream: &UnixStream, offer: &Offer, traffic: &mut Tr
             _ => bail!("the client did not complete the image"),
         };
         let mut content = ContentReader::new(stream);
-        incoming.add_layer(&diff_id, &mut content)?;
-        traffic.sent_layers += 1;
-        traffic.bytes += content.received();
+        incoming_image.add_layer(&diff_id, &mut content)?;
+        transfer_stats.sent_layers += 1;
+        transfer_stats.bytes += content.received();
     }
     let mut config = Vec::new();
-    traffic.bytes += ContentReader::new(stream).take(DOCUMENT_BYTES_MAX + 1).read_to_end(&mut config)? as u64;
-    let (image, lease) = incoming.finish(&config)?;
+    transfer_stats.bytes += ContentReader::new(stream).take(DOCUMENT_BYTES_MAX + 1).read_to_end(&mut config)? as u64;
+    let (image, image_lease) = incoming_image.finish(&config)?;
     let id = image.id.to_string();
     runtime.journal().record_image_event("load", &id, &id, &image.config.labels);
-    Ok((image, lease))
+    Ok((image, image_lease))
 }

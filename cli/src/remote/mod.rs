@@ -40,9 +40,10 @@ const LOCAL_COMMANDS: &[&[&str]] = &[
 /// Runs the command on a manager, if `--host` or `SKEP_HOST` names one. `arguments` begins with the program's name.
 pub(crate) fn forward_to_manager(arguments: &[OsString]) -> Option<Result<i32>> {
     let invocation = Invocation::detect(arguments.get(1..)?, std::env::var_os(HOST_VARIABLE))?;
-    let is_command = |path: &&[&str]| invocation.command().get(..path.len()).is_some_and(|start| start == *path);
+    let matches_command =
+        |path: &&[&str]| invocation.command().get(..path.len()).is_some_and(|command_prefix| command_prefix == *path);
     let is_help = || crate::args::usage::parse_command_line(arguments).is_err_and(|usage| usage.is_requested);
-    let is_local = || invocation.command().is_empty() || LOCAL_COMMANDS.iter().any(is_command) || is_help();
+    let is_local = || invocation.command().is_empty() || LOCAL_COMMANDS.iter().any(matches_command) || is_help();
     (invocation.has_host_flag() || !is_local())
         .then(|| skep_client::run(&invocation, Some(vec![crate::context::current_binary()?.into()])))
 }

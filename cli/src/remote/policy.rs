@@ -62,9 +62,10 @@ impl<'a> ParsedCommand<'a> {
         let path = &self.path;
         if !is_allowed(path) && !SWARM_FLAGS.iter().any(|flag| self.is_set(flag)) {
             let flag = SWARM_FLAGS.iter().find(|flag| self.has(flag));
-            let condition = flag.map(|flag| format!(" without --{}", flag.replace('_', "-"))).unwrap_or_default();
+            let missing_flag_hint =
+                flag.map(|flag| format!(" without --{}", flag.replace('_', "-"))).unwrap_or_default();
             bail!(
-                "`skep {path}`{condition} is not available through --host or SKEP_HOST: run it on the host with \
+                "`skep {path}`{missing_flag_hint} is not available through --host or SKEP_HOST: run it on the host with \
                  `ssh -t HOST skep {path}`, or on this machine with `SKEP_HOST= skep {path}`"
             );
         }
@@ -82,10 +83,10 @@ impl<'a> ParsedCommand<'a> {
 
     /// Whether the command reads stdin. Other commands leave the client's stdin unread, as they would when run on a manager.
     pub(super) fn reads_stdin(&self) -> bool {
-        let prompts =
+        let prompts_for_confirmation =
             (self.path.ends_with(" prune") || self.is_set("volumes")) && self.has("force") && !self.is_set("force");
-        let attaches = self.is_set("interactive") || self.path == "service attach" && !self.is_set("no_stdin");
-        prompts || attaches || self.is_dash("file") || self.is_dash("source")
+        let attaches_stdin = self.is_set("interactive") || self.path == "service attach" && !self.is_set("no_stdin");
+        prompts_for_confirmation || attaches_stdin || self.is_dash("file") || self.is_dash("source")
     }
 
     /// Whether a flag is on the command line, and is not a switch that is turned off.

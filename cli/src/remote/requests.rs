@@ -66,7 +66,7 @@ pub(crate) fn read_variable(name: &str) -> Option<String> {
     if !is_active() {
         return std::env::var(name).ok();
     }
-    // The command must not go on as if the variable were unset.
+    // If the client cannot be queried, the command must not continue as if the environment variable were unset.
     call(&Request::Variable(name.to_owned())).unwrap_or_else(|error| {
         eprintln!("Error: cannot read the variable {name}: {error}");
         std::process::exit(1)
@@ -78,7 +78,7 @@ pub(crate) fn write_private_file(path: &Path, bytes: &[u8]) -> Result<()> {
     Ok(exchange::<()>(&Request::WriteFile { path: path.display().to_string(), size: bytes.len() }, bytes).map(drop)?)
 }
 
-/// Has the client load a stack's files, and prints the warnings.
+/// Requests the remote client to load a stack's Compose files, and prints the warnings.
 pub(crate) fn load_stack_project(flags: &FileFlags, name: &str) -> Result<Project> {
     let Loaded { project, warnings } =
         call::<Bundle>(&Request::Project(stack_files(flags), name.to_owned()))?.unpack()?;
@@ -94,12 +94,12 @@ pub(super) fn stack_files(flags: &FileFlags) -> StackFiles {
 /// The client's credentials for a repository.
 pub(crate) fn find_credentials(registry: &str, repository: &str) -> Result<Option<Credentials>, String> {
     let request = Request::Credentials(registry.to_owned(), repository.to_owned());
-    let non_empty = |token: String| (!token.is_empty()).then_some(token);
+    let none_if_empty = |token: String| (!token.is_empty()).then_some(token);
     Ok(call::<Option<Login>>(&request).map_err(|error| error.to_string())?.map(|login| Credentials {
         username: login.username,
         password: login.password,
-        identity_token: non_empty(login.identity_token),
-        registry_token: non_empty(login.registry_token),
+        identity_token: none_if_empty(login.identity_token),
+        registry_token: none_if_empty(login.registry_token),
     }))
 }
 

@@ -53,14 +53,16 @@ pub(crate) fn serve(node: &Node) -> Result<i32> {
     let mut output = File::from(io::stdout().as_fd().try_clone_to_owned()?);
     output.write_all(format!("{GREETING}{PROTOCOL} {VERSION}\n").as_bytes())?;
     let connection = Connection::new(io::stdin(), output);
-    let mut control = connection.open()?;
-    let streams = [connection.open()?, connection.open()?, connection.open()?];
+    let mut control_stream = connection.open()?;
+    let stdio_streams = [connection.open()?, connection.open()?, connection.open()?];
     loop {
-        match message::receive(&mut control) {
+        match message::receive(&mut control_stream) {
             Ok(Control::Probe) => {
-                message::send(&mut control, &probe(node).map_err(|error| failure::format_error_chain(&error)))?;
+                message::send(&mut control_stream, &probe(node).map_err(|error| failure::format_error_chain(&error)))?;
             }
-            Ok(Control::Start(start)) => return run_session(node, connection, control, streams, start),
+            Ok(Control::Start(start_request)) => {
+                return run_session(node, connection, control_stream, stdio_streams, start_request);
+            }
             Ok(_) => bail!("the client sent no command"),
             Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => return Ok(1),
             Err(error) => return Err(error).context("cannot read the client's command"),
@@ -81,18 +83,19 @@ fn probe(node: &Node) -> Result<()> {
 fn run_session(
     node: &Node,
     connection: Connection,
-    control: Stream,
+    control_stream: Stream,
     streams: [Stream; 3],
-    start: Start,
+    start_request: Start,
 ) -> Result<i32> {
     let socket = format!("skep-remote-{:032x}", rand::random::<u128>());
     let listener = UnixListener::bind_addr(&SocketAddr::from_abstract_name(&socket)?)?;
-    let (mut child, terminals) = start_command(node, &socket, &start, streams).context("cannot start the command")?;
+    let (mut child, terminals) =
+        start_command(node, &socket, &start_request, streams).context("cannot start the command")?;
     let pid = Pid::from_raw(child.id() as i32);
     let (sender, events) = mpsc::channel();
-    watch(control.clone(), pid, &sender);
+    watch(control_stream.clone(), pid, &sender);
     thread::spawn(move || {
-        if let Err(error) = relay_requests(&listener, pid, &start.arguments, &connection, &sender) {
+        if let Err(error) = relay_requests(&listener, pid, &start_request.arguments, &connection, &sender) {
             eprintln!("Error: cannot relay the command's requests: {error}");
             sender.send(Event::Disconnected).ok();
         }
@@ -105,44 +108,49 @@ fn run_session(
     let code = status.code().or(status.signal().map(|signal| 128 + signal)).unwrap_or(1);
     // The client closes the connection when it has all the output.
     let is_complete = is_connected
-        && message::send(control, &code).is_ok()
+        && message::send(control_stream, &code).is_ok()
         && events.iter().any(|event| matches!(event, Event::Disconnected));
     Ok(i32::from(!is_complete))
 }
 
 /// Passes the client's events on until the command has exited, and ends the command when the client is gone.
-fn supervise(command: Pid, terminals: &Terminals, events: &Receiver<Event>) -> Result<Supervision> {
+fn supervise(command_pid: Pid, terminals: &Terminals, events: &Receiver<Event>) -> Result<Supervision> {
     let mut state = Supervision { is_connected: true, has_images: false };
     loop {
         match events.recv()? {
-            Event::Control(Control::Signal(name)) => kill(command, name.parse::<Signal>()?)?,
+            Event::Control(Control::Signal(name)) => kill(command_pid, name.parse::<Signal>()?)?,
             Event::Control(Control::Resize(rows, columns)) => {
                 terminals.resize(rows, columns)?;
-                kill(command, Signal::SIGWINCH)?;
+                kill(command_pid, Signal::SIGWINCH)?;
             }
             Event::ImagesRequested => state.has_images = true,
             Event::Disconnected | Event::Control(_) => {
                 state.is_connected = false;
                 // Use SIGKILL, because `service attach` would forward any other signal to the task.
-                kill(command, Signal::SIGKILL)?;
+                kill(command_pid, Signal::SIGKILL)?;
             }
             Event::Exited => return Ok(state),
         }
     }
 }
 
-fn start_command(node: &Node, socket: &str, start: &Start, streams: [Stream; 3]) -> Result<(Child, Terminals)> {
-    let [stdin, stdout, stderr] = streams;
+fn start_command(
+    node: &Node,
+    socket: &str,
+    start_request: &Start,
+    stdio_streams: [Stream; 3],
+) -> Result<(Child, Terminals)> {
+    let [stdin, stdout, stderr] = stdio_streams;
     let mut command = Command::new(context::current_binary()?);
     command.args(node.child_process_flags()).args(["remote", "--socket", socket]).current_dir("/");
     docker_host::force_local_target(&mut command);
     for name in DISPLAY_VARIABLES {
         // Reject values that are paths, because `TZ` can also name a file.
         let is_plain_name = |value: &&String| !value.contains("..") && !value.starts_with(['/', ':']);
-        command.envs(start.variables.get(name).filter(is_plain_name).map(|value| (name, value)));
+        command.envs(start_request.variables.get(name).filter(is_plain_name).map(|value| (name, value)));
     }
     let mut terminals = Terminals::default();
-    let (parent_end, input) = terminals.open_stream(start.terminals[0], true)?;
+    let (parent_end, input) = terminals.open_stream(start_request.terminals[0], true)?;
     thread::spawn(move || stdio::forward_input(stdin, parent_end));
     let mut open_output = |stream: Stream, is_terminal| {
         let (parent_end, child_end) = terminals.open_stream(is_terminal, false)?;
@@ -150,17 +158,21 @@ fn start_command(node: &Node, socket: &str, start: &Start, streams: [Stream; 3])
         thread::spawn(move || skep_client::copy(parent_end, stream).ok());
         io::Result::Ok(child_end)
     };
-    let output = open_output(stdout, start.terminals[1])?;
-    let error_output = if start.merges_output { output.try_clone()? } else { open_output(stderr, start.terminals[2])? };
-    terminals.resize(start.size.0, start.size.1)?;
+    let output = open_output(stdout, start_request.terminals[1])?;
+    let error_output = if start_request.merges_output {
+        output.try_clone()?
+    } else {
+        open_output(stderr, start_request.terminals[2])?
+    };
+    terminals.resize(start_request.size.0, start_request.size.1)?;
     Ok((command.stdin(input).stdout(output).stderr(error_output).spawn()?, terminals))
 }
 
 /// Turns the client's messages and the command's exit into events.
-fn watch(mut control: Stream, command_pid: Pid, events: &Sender<Event>) {
+fn watch(mut control_stream: Stream, command_pid: Pid, events: &Sender<Event>) {
     let (message_sender, exit_sender) = (events.clone(), events.clone());
     thread::spawn(move || {
-        while let Ok(message) = message::receive(&mut control) {
+        while let Ok(message) = message::receive(&mut control_stream) {
             message_sender.send(Event::Control(message)).ok();
         }
         message_sender.send(Event::Disconnected).ok();
@@ -171,7 +183,7 @@ fn watch(mut control: Stream, command_pid: Pid, events: &Sender<Event>) {
     });
 }
 
-/// Sends the arguments over the command's first connection, and relays each further one to the client.
+/// Sends the command-line arguments over the child process's first connection, and relays each later connection to the remote client.
 fn relay_requests(
     listener: &UnixListener,
     command: Pid,
@@ -180,15 +192,15 @@ fn relay_requests(
     events: &Sender<Event>,
 ) -> io::Result<()> {
     // Accept only connections from the command's PID, because any process can connect to an abstract socket.
-    let accept = || loop {
+    let accept_connection = || loop {
         let (socket, _) = listener.accept()?;
         if getsockopt(&socket, sockopt::PeerCredentials)?.pid() == command.as_raw() {
             return io::Result::Ok(socket);
         }
     };
-    message::send(accept()?, arguments)?;
+    message::send(accept_connection()?, arguments)?;
     loop {
-        let (socket, connection, events) = (accept()?, connection.clone(), events.clone());
+        let (socket, connection, events) = (accept_connection()?, connection.clone(), events.clone());
         // Ignore errors here, because the child command reports a failed request itself.
         thread::Builder::new().spawn(move || relay_request(&socket, &connection, &events).ok())?;
     }

@@ -16,7 +16,7 @@ const END_OF_FILE: &[u8] = b"\x04\x04";
 pub(super) struct Terminals(Vec<OwnedFd>);
 
 impl Terminals {
-    /// Returns our end of a stream, and the command's.
+    /// Opens a pty or pipe, and returns this process's end and the child command's end.
     pub(super) fn open_stream(&mut self, is_terminal: bool, is_input: bool) -> io::Result<(File, OwnedFd)> {
         if !is_terminal {
             let (reader, writer) = io::pipe()?;
@@ -24,17 +24,17 @@ impl Terminals {
             return Ok(if is_input { (writer.into(), reader) } else { (reader.into(), writer) });
         }
         let flags = OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC;
-        let master = openpt(flags)?;
-        unlockpt(&master)?;
-        let slave = ioctl_tiocgptpeer(&master, flags)?;
+        let pty_master = openpt(flags)?;
+        unlockpt(&pty_master)?;
+        let pty_slave = ioctl_tiocgptpeer(&pty_master, flags)?;
         // The client's terminal already echoes and translates characters. Keep canonical mode, because only that mode can signal the end of
         // input.
-        let mut modes = tcgetattr(&slave)?;
-        modes.make_raw();
-        modes.local_modes.insert(LocalModes::ICANON);
-        tcsetattr(&slave, OptionalActions::Now, &modes)?;
-        self.0.push(master.try_clone()?);
-        Ok((master.into(), slave))
+        let mut terminal_modes = tcgetattr(&pty_slave)?;
+        terminal_modes.make_raw();
+        terminal_modes.local_modes.insert(LocalModes::ICANON);
+        tcsetattr(&pty_slave, OptionalActions::Now, &terminal_modes)?;
+        self.0.push(pty_master.try_clone()?);
+        Ok((pty_master.into(), pty_slave))
     }
 
     pub(super) fn resize(&self, ws_row: u16, ws_col: u16) -> io::Result<()> {

@@ -10,10 +10,10 @@ use ratatui::style::{Color, Modifier};
 use super::raw;
 use crate::format::printable;
 
-/// The default size, if the terminal reports none.
+/// The default size in rows and columns, used if the terminal reports none.
 const DEFAULT_SIZE: (u16, u16) = (24, 80);
 
-/// Buffers the bytes to write. An unchanged frame adds none.
+/// Buffers the bytes to write to the terminal. An unchanged frame adds no bytes.
 #[derive(Debug)]
 pub(super) struct Canvas {
     pub(super) bytes: Vec<u8>,
@@ -42,8 +42,8 @@ impl Canvas {
         let modifiers =
             [(Modifier::BOLD, "1"), (Modifier::DIM, "2"), (Modifier::UNDERLINED, "4"), (Modifier::REVERSED, "7")];
         let modifier_codes = modifiers.into_iter().filter(|(flag, _)| modifier.contains(*flag)).map(|(_, code)| code);
-        let codes: Vec<&str> = std::iter::once("0").chain(modifier_codes).chain(ansi_colour_code(colour)).collect();
-        self.append_text(&format!("\x1b[{}m", codes.join(";")));
+        let sgr_codes: Vec<&str> = std::iter::once("0").chain(modifier_codes).chain(ansi_colour_code(colour)).collect();
+        self.append_text(&format!("\x1b[{}m", sgr_codes.join(";")));
     }
 }
 

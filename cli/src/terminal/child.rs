@@ -31,7 +31,7 @@ pub(crate) fn supervise_child(pid: i32, terminal: Option<OwnedFd>, signals: &Sig
         Some(_) => RawTerminal::enter_raw_mode(stdin.as_fd()).context("cannot set up the terminal")?,
         None => None,
     };
-    let mut console = terminal.map(|master| Console::new(master, io::stdout().as_fd())).transpose()?;
+    let mut console = terminal.map(|pty_master| Console::new(pty_master, io::stdout().as_fd())).transpose()?;
     console.iter().for_each(Console::sync_window_size);
     // The child may have exited before SIGCHLD was blocked.
     let mut exit_code = reap_children(pid)?;
@@ -42,8 +42,8 @@ pub(crate) fn supervise_child(pid: i32, terminal: Option<OwnedFd>, signals: &Sig
             drop(raw_terminal);
             return Ok(code);
         }
-        for source in ready_sources {
-            match (source, &mut console) {
+        for event_source in ready_sources {
+            match (event_source, &mut console) {
                 (Source::Signals, console) => forward_pending_signals(pid, signals, console, &mut exit_code)?,
                 (Source::Keys, Some(console)) => console.read_keys(stdin.as_fd()),
                 (Source::Input, Some(console)) => console.flush_input(),
@@ -102,10 +102,10 @@ struct Console {
 }
 
 impl Console {
-    fn new(master: OwnedFd, screen: BorrowedFd<'_>) -> Result<Self> {
-        rustix::io::ioctl_fionbio(&master, true).context("cannot set up the process's terminal")?;
-        let screen = Sink::new(screen).context(WRITE_FAILED)?;
-        Ok(Self { master: master.into(), screen, typed: Vec::new(), prints: true, reads: true })
+    fn new(pty_master: OwnedFd, user_output: BorrowedFd<'_>) -> Result<Self> {
+        rustix::io::ioctl_fionbio(&pty_master, true).context("cannot set up the process's terminal")?;
+        let user_output = Sink::new(user_output).context(WRITE_FAILED)?;
+        Ok(Self { master: pty_master.into(), screen: user_output, typed: Vec::new(), prints: true, reads: true })
     }
 
     /// Resizes the process's terminal to match ours.
@@ -122,16 +122,16 @@ impl Console {
     }
 
     /// The descriptors to poll. A side is not read until its previous data has been written. Once the process has
-    /// `ended`, only its output matters.
-    fn fds_to_poll<'a>(&'a self, stdin: BorrowedFd<'a>, ended: bool) -> Vec<(Source, BorrowedFd<'a>, PollFlags)> {
+    /// `has_exited`, only its output matters.
+    fn fds_to_poll<'a>(&'a self, stdin: BorrowedFd<'a>, has_exited: bool) -> Vec<(Source, BorrowedFd<'a>, PollFlags)> {
         let mut poll_entries = Vec::new();
-        if !ended && !self.typed.is_empty() {
+        if !has_exited && !self.typed.is_empty() {
             poll_entries.push((Source::Input, self.master.as_fd(), PollFlags::POLLOUT));
-        } else if !ended && self.reads {
+        } else if !has_exited && self.reads {
             poll_entries.push((Source::Keys, stdin, PollFlags::POLLIN));
         }
         match self.screen.fd_awaiting_writability() {
-            Some(screen) => poll_entries.push((Source::Screen, screen, PollFlags::POLLOUT)),
+            Some(output_fd) => poll_entries.push((Source::Screen, output_fd, PollFlags::POLLOUT)),
             None if self.prints => poll_entries.push((Source::Output, self.master.as_fd(), PollFlags::POLLIN)),
             None => {}
         }
@@ -158,7 +158,7 @@ impl Console {
         match self.master.write(&self.typed) {
             Ok(count) => _ = self.typed.drain(..count),
             Err(error) if is_transient_io_error(&error) => {}
-            // The other end has closed.
+            // The process's side of the pseudo-terminal has closed.
             Err(_) => (self.reads, self.typed) = (false, Vec::new()),
         }
     }
@@ -180,23 +180,23 @@ fn is_transient_io_error(error: &io::Error) -> bool {
     matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted)
 }
 
-/// Polls for events. Once the process has `ended`, it blocks only while output is waiting for the screen.
+/// Polls for events. Once the child process has exited, this blocks only while output is queued for the user's terminal.
 fn poll_event_sources(
     signals: &Signals,
     console: Option<&Console>,
     stdin: BorrowedFd<'_>,
-    ended: bool,
+    has_exited: bool,
 ) -> Result<Vec<Source>> {
     let mut poll_entries = vec![(Source::Signals, signals.as_fd(), PollFlags::POLLIN)];
-    poll_entries.extend(console.into_iter().flat_map(|console| console.fds_to_poll(stdin, ended)));
+    poll_entries.extend(console.into_iter().flat_map(|console| console.fds_to_poll(stdin, has_exited)));
     let mut fds: Vec<PollFd<'_>> = poll_entries.iter().map(|(_, fd, flags)| PollFd::new(*fd, *flags)).collect();
-    let should_block = !ended || console.is_some_and(Console::has_pending_output);
+    let should_block = !has_exited || console.is_some_and(Console::has_pending_output);
     match poll(&mut fds, if should_block { PollTimeout::NONE } else { PollTimeout::ZERO }) {
         Ok(_) | Err(Errno::EINTR) => {}
         Err(errno) => return Err(errno).context("poll failed"),
     }
-    let ready = poll_entries.iter().zip(&fds).filter(|(_, fd)| fd.any().unwrap_or(false));
-    Ok(ready.map(|((source, ..), _)| *source).collect())
+    let ready_entries = poll_entries.iter().zip(&fds).filter(|(_, fd)| fd.any().unwrap_or(false));
+    Ok(ready_entries.map(|((source, ..), _)| *source).collect())
 }
 
 /// The process's exit code, if it has exited. Also reaps orphans that were reparented to this process.

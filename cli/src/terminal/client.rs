@@ -19,7 +19,8 @@ use super::sink::Sink;
 
 /// Buffer size for one read.
 const READ_SIZE: usize = 16 << 10;
-/// Backpressure limit: with this many bytes queued for one side, the other is not read.
+/// Backpressure limit: while this many bytes are queued for the terminal or the session, the client stops reading from the other of the
+/// two.
 const WAITING_MAX: usize = 64 << 10;
 /// The error context for a failed write of output.
 const WRITE_FAILED: &str = "write the container's output failed";
@@ -94,7 +95,7 @@ pub(crate) fn relay_session(session: Session, signals: Signals, options: &Option
 }
 
 struct Client {
-    /// Declared first, so that the terminal is restored first on drop.
+    /// The raw mode guard. It is the first field, so that the terminal is restored first on drop.
     raw: Option<RawTerminal>,
     signals: Signals,
     forward: bool,
@@ -123,8 +124,8 @@ impl Client {
     fn run_loop(&mut self) -> Result<End> {
         let mut buffer = vec![0; READ_SIZE];
         loop {
-            for (source, events) in self.poll_event_sources()? {
-                let end = match source {
+            for (event_source, events) in self.poll_event_sources()? {
+                let session_end = match event_source {
                     Source::Signals => self.handle_pending_signals(),
                     Source::Keys => self.read_and_queue_input(&mut buffer),
                     Source::Socket => self.read_session_output(events, &mut buffer)?,
@@ -134,9 +135,9 @@ impl Client {
                         None
                     }
                 };
-                if let Some(end) = end {
+                if let Some(session_end) = session_end {
                     self.send_queued_input();
-                    return Ok(end);
+                    return Ok(session_end);
                 }
             }
             self.send_queued_input();
@@ -216,8 +217,8 @@ impl Client {
 
     /// Handles SIGCONT: the shell has used the terminal while this process was stopped.
     fn on_resume(&mut self) {
-        if let Some(raw) = &self.raw
-            && let Err(error) = raw.make_raw()
+        if let Some(raw_terminal) = &self.raw
+            && let Err(error) = raw_terminal.make_raw()
         {
             tracing::debug!(%error, "cannot put the terminal back into raw mode");
         }
@@ -284,12 +285,12 @@ impl Client {
     }
 
     /// A closed output ends the client. The session is notified, so that the process ends as it would on a broken pipe.
-    fn handle_write_result(&mut self, outcome: io::Result<()>) -> Result<()> {
-        if outcome.is_err() {
+    fn handle_write_result(&mut self, write_result: io::Result<()>) -> Result<()> {
+        if write_result.is_err() {
             Input::EndOfOutput.encode(&mut self.waiting);
             self.send_queued_input();
         }
-        outcome.context(WRITE_FAILED)
+        write_result.context(WRITE_FAILED)
     }
 
     fn queue_window_size(&mut self) {
@@ -300,19 +301,19 @@ impl Client {
 
     /// Sends as much queued input as the socket accepts.
     fn send_queued_input(&mut self) {
-        let mut sent = 0;
-        while sent < self.waiting.len() {
-            match self.socket.write(&self.waiting[sent..]) {
-                Ok(count) => sent += count,
+        let mut bytes_sent = 0;
+        while bytes_sent < self.waiting.len() {
+            match self.socket.write(&self.waiting[bytes_sent..]) {
+                Ok(count) => bytes_sent += count,
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
                 // The process has exited; its remaining output is read next.
                 Err(_) => {
-                    sent = self.waiting.len();
+                    bytes_sent = self.waiting.len();
                     self.reads_input = false;
                 }
             }
         }
-        self.waiting.drain(..sent);
+        self.waiting.drain(..bytes_sent);
     }
 }

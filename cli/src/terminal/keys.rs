@@ -53,20 +53,20 @@ impl KeyDecoder {
 
     /// Ends a pending sequence after no more input has arrived.
     pub(super) fn finish_incomplete_sequence(&mut self) -> Option<Key> {
-        let incomplete = std::mem::take(&mut self.waiting);
-        (incomplete.as_slice() == [ESCAPE]).then_some(Key::Escape)
+        let pending_bytes = std::mem::take(&mut self.waiting);
+        (pending_bytes.as_slice() == [ESCAPE]).then_some(Key::Escape)
     }
 }
 
 /// The first key, if recognized, and its length in bytes; `None` if it is incomplete.
 fn decode_key(bytes: &[u8]) -> Option<(Option<Key>, usize)> {
-    let (first, rest) = bytes.split_first()?;
-    let key = match *first {
+    let (first_byte, rest) = bytes.split_first()?;
+    let key = match *first_byte {
         ESCAPE => return decode_escape_sequence(rest).map(|(key, length)| (key, length + 1)),
         b'\r' | b'\n' => Some(Key::Enter),
         b'\t' => Some(Key::Tab),
         0x08 | 0x7f => Some(Key::Backspace),
-        letter @ 1..=26 => Some(Key::Ctrl(char::from(letter + b'a' - 1))),
+        control_code @ 1..=26 => Some(Key::Ctrl(char::from(control_code + b'a' - 1))),
         0..=31 => None,
         _ => return decode_utf8(bytes),
     };
@@ -96,8 +96,8 @@ fn decode_escape_sequence(bytes: &[u8]) -> Option<(Option<Key>, usize)> {
     }
 }
 
-fn decode_special_key(number: &[u8], last: u8) -> Option<Key> {
-    Some(match (last, number) {
+fn decode_special_key(parameter: &[u8], final_byte: u8) -> Option<Key> {
+    Some(match (final_byte, parameter) {
         (b'A', _) => Key::Up,
         (b'B', _) => Key::Down,
         (b'C', _) => Key::Right,

@@ -7,7 +7,7 @@
 //! Invariants:
 //! - **The terminal is restored on every exit path** except SIGKILL: normal exit, an error, detaching, a signal, a
 //!   closed window; and while this process is stopped.
-//! - **Keys are read however slow the screen is**: nothing in the loop blocks, and all queues are bounded.
+//! - **Keyboard input is read however slow terminal output is**: nothing in the event loop blocks, and all queues are bounded.
 
 mod canvas;
 mod child;

@@ -35,7 +35,7 @@ pub(crate) fn prompt_for_line(prompt: &str, is_secret: bool) -> io::Result<Strin
     writeln!(out)?;
     let input = input?;
     match input.as_bytes().last() {
-        Some(last) if *last == interrupt_char => Err(io::ErrorKind::Interrupted.into()),
+        Some(last_byte) if *last_byte == interrupt_char => Err(io::ErrorKind::Interrupted.into()),
         _ => Ok(input),
     }
 }

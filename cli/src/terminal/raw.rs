@@ -25,9 +25,9 @@ impl RawTerminal {
 
     /// Enters or re-enters raw mode.
     pub(super) fn make_raw(&self) -> io::Result<()> {
-        let mut raw = self.before.clone();
-        raw.make_raw();
-        tcsetattr(&self.fd, OptionalActions::Now, &raw)?;
+        let mut raw_termios = self.before.clone();
+        raw_termios.make_raw();
+        tcsetattr(&self.fd, OptionalActions::Now, &raw_termios)?;
         crate::remote::set_raw_terminal(true)
     }
 

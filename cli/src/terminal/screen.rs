@@ -71,16 +71,17 @@ impl Screen {
     /// # Errors
     /// There is no terminal.
     pub(crate) fn open(signals: Arc<Signals>, is_coloured: bool) -> io::Result<Self> {
-        let sink = Sink::new(io::stdout().as_fd())?;
-        let raw = Arc::new(RawTerminal::enter_raw_mode(io::stdin().as_fd())?.ok_or(io::ErrorKind::NotConnected)?);
-        restore_on_panic(Arc::clone(&raw));
+        let stdout_sink = Sink::new(io::stdout().as_fd())?;
+        let raw_terminal =
+            Arc::new(RawTerminal::enter_raw_mode(io::stdin().as_fd())?.ok_or(io::ErrorKind::NotConnected)?);
+        restore_on_panic(Arc::clone(&raw_terminal));
         let mut screen = Self {
             canvas: new_blank_terminal(is_coloured),
             is_coloured,
-            sink,
+            sink: stdout_sink,
             keys: KeyDecoder::default(),
             signals,
-            raw,
+            raw: raw_terminal,
         };
         screen.enter_alternate_screen()?;
         Ok(screen)
@@ -105,7 +106,7 @@ impl Screen {
         self.raw.restore_previous_mode();
     }
 
-    /// Whether the last frame is fully written; otherwise a new one would only queue.
+    /// Whether the last frame has been fully written to the terminal; otherwise a new frame would only be queued.
     pub(crate) fn is_ready_to_draw(&self) -> bool {
         self.sink.pending_bytes() == 0
     }
@@ -114,22 +115,22 @@ impl Screen {
     ///
     /// # Errors
     /// Writing to the terminal fails.
-    pub(crate) fn draw_frame(&mut self, picture: impl FnOnce(&mut Frame<'_>)) -> io::Result<()> {
-        let Ok(_) = self.canvas.draw(picture);
+    pub(crate) fn draw_frame(&mut self, render_frame: impl FnOnce(&mut Frame<'_>)) -> io::Result<()> {
+        let Ok(_) = self.canvas.draw(render_frame);
         let bytes = std::mem::take(&mut self.canvas.backend_mut().bytes);
         self.sink.write(&bytes)
     }
 
-    /// Waits for input, for `bell` to become readable, or until another frame can be drawn.
+    /// Waits for input, for `wakeup_fd` to become readable, or until another frame can be drawn.
     ///
     /// # Errors
     /// Terminal I/O fails.
-    pub(crate) fn wait_for_input(&mut self, bell: BorrowedFd<'_>) -> io::Result<Vec<InputEvent>> {
+    pub(crate) fn wait_for_input(&mut self, wakeup_fd: BorrowedFd<'_>) -> io::Result<Vec<InputEvent>> {
         let stdin = io::stdin();
         let mut poll_fds = vec![
             PollFd::new(stdin.as_fd(), PollFlags::POLLIN),
             PollFd::new(self.signals.as_fd(), PollFlags::POLLIN),
-            PollFd::new(bell, PollFlags::POLLIN),
+            PollFd::new(wakeup_fd, PollFlags::POLLIN),
         ];
         poll_fds.extend(self.sink.fd_awaiting_writability().map(|fd| PollFd::new(fd, PollFlags::POLLOUT)));
         match poll(&mut poll_fds, PollTimeout::NONE) {
@@ -268,11 +269,11 @@ fn new_blank_terminal(is_coloured: bool) -> Terminal<Canvas> {
 
 /// Installs a panic hook that restores the terminal. A panic aborts without running destructors, and its message would be lost with the
 /// alternate screen.
-fn restore_on_panic(raw: Arc<RawTerminal>) {
+fn restore_on_panic(raw_terminal: Arc<RawTerminal>) {
     let previous_hook = std::panic::take_hook();
-    std::panic::set_hook(Box::new(move |panic| {
+    std::panic::set_hook(Box::new(move |panic_info| {
         io::stdout().write_all(LEAVE).and_then(|()| io::stdout().flush()).ok();
-        raw.restore_previous_mode();
-        previous_hook(panic);
+        raw_terminal.restore_previous_mode();
+        previous_hook(panic_info);
     }));
 }

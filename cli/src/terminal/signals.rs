@@ -103,7 +103,7 @@ impl Drop for Signals {
     }
 }
 
-/// The default action of a signal that is read here.
+/// The default action of a signal that is read from the signalfd.
 pub(super) fn default_action(signal: i32) -> DefaultAction {
     match Signal::try_from(signal) {
         Ok(Signal::SIGWINCH | Signal::SIGCONT | Signal::SIGCHLD) => DefaultAction::Nothing,

@@ -9,7 +9,7 @@ use rustix::io::Errno;
 use rustix::net::{SendFlags, send};
 use rustix::termios::isatty;
 
-/// One output and its pending bytes.
+/// An output descriptor and the bytes that are queued for it.
 #[derive(Debug)]
 pub(super) struct Sink {
     mode: WriteMode,
@@ -23,24 +23,24 @@ pub(super) struct Sink {
 /// it.
 #[derive(Debug)]
 enum WriteMode {
-    /// Through a reopened, non-blocking descriptor.
+    /// Writes through a reopened, non-blocking descriptor.
     Reopened(File),
-    /// With `MSG_DONTWAIT` on each call.
+    /// Sends to a socket with `MSG_DONTWAIT` on each call.
     Socket(OwnedFd),
-    /// Directly: a regular file never blocks.
+    /// Writes directly, because a regular file never blocks.
     Plain(File),
 }
 
 impl Sink {
     pub(super) fn new(fd: BorrowedFd<'_>) -> io::Result<Self> {
         let terminal = isatty(fd);
-        let kind = FileType::from_raw_mode(fstat(fd)?.st_mode);
-        let mode = match kind {
+        let file_type = FileType::from_raw_mode(fstat(fd)?.st_mode);
+        let mode = match file_type {
             FileType::Socket => WriteMode::Socket(fd.try_clone_to_owned()?),
-            _ if terminal || kind == FileType::Fifo => {
+            _ if terminal || file_type == FileType::Fifo => {
                 let flags = OFlags::WRONLY | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
                 match open(format!("/proc/self/fd/{}", fd.as_raw_fd()), flags, Mode::empty()) {
-                    Ok(reopened) => WriteMode::Reopened(reopened.into()),
+                    Ok(reopened_fd) => WriteMode::Reopened(reopened_fd.into()),
                     // The reader is gone, which the first write will report.
                     Err(_) => WriteMode::Plain(fd.try_clone_to_owned()?.into()),
                 }
@@ -81,30 +81,30 @@ impl Sink {
     /// The reader is gone, or the disk is full. A terminal hangup is not an error: the process may have other work to
     /// finish.
     pub(super) fn flush(&mut self) -> io::Result<()> {
-        let mut written = 0;
-        let mut outcome = Ok(());
-        while written < self.waiting.len() {
-            let unwritten = &self.waiting[written..];
+        let mut bytes_written = 0;
+        let mut flush_result = Ok(());
+        while bytes_written < self.waiting.len() {
+            let remaining_bytes = &self.waiting[bytes_written..];
             let write_result = match &mut self.mode {
-                WriteMode::Reopened(file) | WriteMode::Plain(file) => file.write(unwritten),
+                WriteMode::Reopened(file) | WriteMode::Plain(file) => file.write(remaining_bytes),
                 WriteMode::Socket(socket) => {
-                    send(socket, unwritten, SendFlags::DONTWAIT | SendFlags::NOSIGNAL).map_err(io::Error::from)
+                    send(socket, remaining_bytes, SendFlags::DONTWAIT | SendFlags::NOSIGNAL).map_err(io::Error::from)
                 }
             };
             match write_result {
-                Ok(count) => written += count,
+                Ok(count) => bytes_written += count,
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
                 Err(error) => {
-                    written = self.waiting.len();
+                    bytes_written = self.waiting.len();
                     self.lost = true;
                     let hung_up = self.terminal && Errno::from_io_error(&error) == Some(Errno::IO);
-                    outcome = if hung_up { Ok(()) } else { Err(error) };
+                    flush_result = if hung_up { Ok(()) } else { Err(error) };
                 }
             }
         }
-        self.waiting.drain(..written);
-        outcome
+        self.waiting.drain(..bytes_written);
+        flush_result
     }
 }
 

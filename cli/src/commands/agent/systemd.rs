@@ -11,12 +11,12 @@ use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-/// A timeout that never expires. It does not depend on how a version of systemd treats 0.
+/// A watchdog timeout that in practice never expires. Using it avoids depending on how each systemd version treats 0.
 const NEVER: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
 const SEND_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) struct Systemd {
-    /// Opened once, so that an agent without free descriptors still feeds the watchdog.
+    /// The systemd notification socket. It is opened once, so that an agent without free file descriptors can still ping the watchdog.
     socket: UnixDatagram,
     address: SocketAddr,
     /// The watchdog's timeout while it is on. The lock keeps a late ping from turning it on again.
@@ -60,10 +60,10 @@ impl Systemd {
 
     /// Waits for up to a minute while systemd's queue is full, as during a reload.
     fn send_reliably(&self, message: &str) {
-        let mut attempts = 1..12;
+        let mut remaining_attempts = 1..12;
         while let Err(error) = self.send(message) {
             let is_temporary = matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted);
-            if !is_temporary || attempts.next().is_none() {
+            if !is_temporary || remaining_attempts.next().is_none() {
                 return tracing::warn!(%error, "cannot notify systemd");
             }
         }

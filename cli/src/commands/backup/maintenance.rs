@@ -13,12 +13,12 @@ use crate::context::{self, Node};
 use crate::format::{human, output};
 
 pub(super) fn check_repository(node: &Node, args: Check) -> Result<i32> {
-    let Maintenance { repository, operation, target } = args.maintenance;
-    if let Some(files) = local_repository(target.as_deref(), &repository, &operation)? {
-        let report = node.engine().check_backups(&files, args.read_data)?;
-        print_report(&report, args.read_data)?;
+    let Maintenance { repository, operation: operation_flags, target } = args.maintenance;
+    if let Some(files) = local_repository(target.as_deref(), &repository, &operation_flags)? {
+        let check_report = node.engine().check_backups(&files, args.read_data)?;
+        print_report(&check_report, args.read_data)?;
         ensure!(
-            is_clean(&report),
+            is_clean(&check_report),
             "the repository is damaged: make a new backup, check again, and remove the snapshots that stay damaged with \
              `skep backup rm`"
         );
@@ -27,13 +27,13 @@ pub(super) fn check_repository(node: &Node, args: Check) -> Result<i32> {
     let request = StartCheckRequest {
         target: target.unwrap_or_default(),
         reads_data: args.read_data,
-        timeout_ns: operation.timeout.unwrap_or_default(),
+        timeout_ns: operation_flags.timeout.unwrap_or_default(),
     };
     context::block_on(async {
         let swarm = node.engine().swarm().await?;
         let id = swarm.start_backup_check(request).await?;
-        let Some(outcome) = Follower::new(&operation).follow(&swarm, &id).await? else { return Ok(0) };
-        outcome.details.check.iter().try_for_each(|report| print_report(report, args.read_data))?;
+        let Some(outcome) = Follower::new(&operation_flags).follow(&swarm, &id).await? else { return Ok(0) };
+        outcome.details.check.iter().try_for_each(|check_report| print_report(check_report, args.read_data))?;
         outcome.check()?;
         Ok(0)
     })
@@ -48,13 +48,13 @@ fn print_report(report: &CheckReport, has_read_data: bool) -> Result<()> {
     for id in &report.damaged_snapshots {
         eprintln!("snapshot {} cannot be restored", short_snapshot_id(id));
     }
-    let verdict = if is_clean(report) { "No damage found" } else { "Damage found" };
+    let summary_text = if is_clean(report) { "No damage found" } else { "Damage found" };
     let read_summary = match has_read_data {
         true => human::size(report.bytes_read as f64, 4),
         false => "none (see --read-data)".to_owned(),
     };
     output::print_line(format!(
-        "{verdict}. Snapshots: {}, packs: {}, data read: {read_summary}",
+        "{summary_text}. Snapshots: {}, packs: {}, data read: {read_summary}",
         report.snapshots, report.packs
     ))
 }

@@ -18,9 +18,9 @@ pub(in crate::commands) fn short_snapshot_id(id: &str) -> &str {
 /// Describes a snapshot in one line: `snapshot 1a2b3c4d of data (2026-03-01T03:00:00Z, origin 0f3c9e71b2aa, node2, db.1, 48MB)`.
 pub(in crate::commands) fn describe_snapshot(entry: &CatalogEntry) -> String {
     let SnapshotSummary { id, time, volume, hostname, bytes, origin, slots, .. } = entry.into();
-    let subject = if volume.is_empty() { "the swarm" } else { &volume };
+    let backed_up_name = if volume.is_empty() { "the swarm" } else { &volume };
     let (source, size) = ([vec![hostname], slots].concat().join(", "), human::size(bytes as f64, 4));
-    format!("snapshot {} of {subject} ({time:.0}, origin {origin}, {source}, {size})", short_snapshot_id(&id))
+    format!("snapshot {} of {backed_up_name} ({time:.0}, origin {origin}, {source}, {size})", short_snapshot_id(&id))
 }
 
 pub(super) fn list_snapshots(node: &Node, args: &ListFlags) -> Result<i32> {
@@ -49,14 +49,14 @@ pub(super) fn list_snapshots(node: &Node, args: &ListFlags) -> Result<i32> {
 
 pub(super) fn remove_snapshots(node: &Node, args: &Remove) -> Result<i32> {
     let build_removal = |ids: &[String]| SnapshotRemoval { ids: ids.to_vec(), force: args.force };
-    let removed = match (repository_files(&args.repository), &args.operands[..]) {
+    let removed_snapshots = match (repository_files(&args.repository), &args.operands[..]) {
         (Some(files), ids) => node.engine().remove_backups(&files, &build_removal(ids))?,
         (None, [target, ids @ ..]) if !ids.is_empty() => context::block_on(async {
             Ok(node.engine().swarm().await?.remove_backups(target, build_removal(ids)).await?)
         })?,
         (None, _) => bail!("name a backup target and then the snapshots, or pass --url and --password-file"),
     };
-    for entry in &removed {
+    for entry in &removed_snapshots {
         eprintln!("Removed {}", describe_snapshot(entry));
         output::print_line(short_snapshot_id(&entry.id))?;
     }
@@ -64,9 +64,9 @@ pub(super) fn remove_snapshots(node: &Node, args: &Remove) -> Result<i32> {
 }
 
 fn snapshot_row(snapshot: &SnapshotSummary) -> Value {
-    let marks =
+    let note_conditions =
         [(snapshot.is_damaged, "damaged"), (snapshot.is_incomplete, "incomplete"), (snapshot.is_drill, "drill")];
-    let notes = Vec::from_iter(marks.into_iter().filter_map(|(applies, note)| applies.then_some(note)));
+    let notes = Vec::from_iter(note_conditions.into_iter().filter_map(|(applies, note)| applies.then_some(note)));
     json!({
         "ID": short_snapshot_id(&snapshot.id),
         "Time": format!("{:.0}", snapshot.time),

@@ -70,7 +70,7 @@ fn verify_on_this_host(node: &Node, args: Verify, files: &RepositoryFiles) -> Re
     Ok(0)
 }
 
-/// The paths by volume, from values of the form `[VOLUME:]PATH`.
+/// Parses values of the form `[VOLUME:]PATH` into mount paths, keyed by volume name.
 fn parse_mounts(values: &[String], default_volume: &str) -> Result<BTreeMap<String, String>> {
     let mut mounts = BTreeMap::new();
     for value in values {

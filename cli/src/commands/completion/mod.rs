@@ -38,9 +38,9 @@ pub(crate) fn generate_completion_script(shell: Shell, name: &str) -> String {
         Shell::Fish => include_str!("skep.fish").replace(NAME_PLACEHOLDER, name),
         Shell::Zsh => include_str!("skep.zsh").replace(NAME_PLACEHOLDER, name),
         // The scripts for other shells complete only commands and flags.
-        other => {
+        other_shell => {
             let mut script = Vec::new();
-            clap_complete::generate(other, &mut usage::full_command_tree(), name, &mut script);
+            clap_complete::generate(other_shell, &mut usage::full_command_tree(), name, &mut script);
             String::from_utf8_lossy(&script).into_owned()
         }
     }
@@ -57,14 +57,16 @@ pub(crate) fn words_to_complete(args: &[OsString]) -> Option<&[OsString]> {
 /// Prints the candidates for the last word.
 pub(crate) fn print_candidates(args: &[OsString]) -> i32 {
     let args: Vec<String> = args.iter().map(|arg| arg.to_string_lossy().into_owned()).collect();
-    let PartialWord { prefix, sources, node: global_flags } = PartialWord::from_command_line(&args);
-    let names = names::list_names(sources.names, &global_flags).into_iter();
-    let names = names.map(|name| Candidate { text: format!("{name}{}", sources.suffix), description: String::new() });
-    let candidates = sources.fixed.into_iter().chain(names);
-    let matching: Vec<Candidate> = candidates.filter(|candidate| candidate.text.starts_with(&prefix)).collect();
-    let no_space = if sources.suffix.is_empty() || matching.is_empty() { 0 } else { NO_SPACE };
-    let no_files = if sources.files { 0 } else { NO_FILES };
-    let lines: String = matching.iter().map(format_candidate).collect();
+    let PartialWord { prefix, sources: candidate_sources, node: global_flags } = PartialWord::from_command_line(&args);
+    let names = names::list_names(candidate_sources.names, &global_flags).into_iter();
+    let names =
+        names.map(|name| Candidate { text: format!("{name}{}", candidate_sources.suffix), description: String::new() });
+    let candidates = candidate_sources.fixed.into_iter().chain(names);
+    let matching_candidates: Vec<Candidate> =
+        candidates.filter(|candidate| candidate.text.starts_with(&prefix)).collect();
+    let no_space = if candidate_sources.suffix.is_empty() || matching_candidates.is_empty() { 0 } else { NO_SPACE };
+    let no_files = if candidate_sources.files { 0 } else { NO_FILES };
+    let lines: String = matching_candidates.iter().map(format_candidate).collect();
     output::print(&format!("{lines}:{}\n", no_space | no_files)).ok();
     0
 }

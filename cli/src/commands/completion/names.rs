@@ -26,8 +26,8 @@ use crate::rootless;
 const LIST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The names of objects of these kinds on the node that `flags` select. Kinds that cannot be listed are skipped.
-pub(super) fn list_names(kinds: &'static [Kind], flags: &[String]) -> Vec<String> {
-    if kinds.is_empty() {
+pub(super) fn list_names(object_kinds: &'static [Kind], flags: &[String]) -> Vec<String> {
+    if object_kinds.is_empty() {
         return Vec::new();
     }
     let Some((node, _presence)) = open_node(flags) else { return Vec::new() };
@@ -35,11 +35,11 @@ pub(super) fn list_names(kinds: &'static [Kind], flags: &[String]) -> Vec<String
     let (sender, receiver) = mpsc::channel();
     // The listing thread is not joined. After a timeout, it ends when the process exits.
     let send_names = move || {
-        for kind in kinds {
+        for kind in object_kinds {
             sender.send(list_names_of_kind(&node, *kind).unwrap_or_default()).ok();
         }
     };
-    // If the thread cannot be started, no names are offered.
+    // If the listing thread cannot be started, completion offers no object names.
     thread::Builder::new().spawn(send_names).ok();
     let receive_names = || receiver.recv_timeout(deadline.saturating_duration_since(Instant::now())).ok();
     std::iter::from_fn(receive_names).flatten().collect()
@@ -49,22 +49,22 @@ pub(super) fn list_names(kinds: &'static [Kind], flags: &[String]) -> Vec<String
 fn open_node(flags: &[String]) -> Option<(Node, Option<Presence>)> {
     let argv = ["skep"].into_iter().chain(flags.iter().map(String::as_str)).chain(["ps"]);
     let cli = usage::parse_command_line(&argv.map(OsString::from).collect::<Vec<_>>()).ok()?;
-    let (command, mut global) = (cli.command?, cli.global);
-    rootless::apply_user_directories(&command, &mut global).ok()?;
-    let node = Node::new(&global, "error".to_owned()).ok()?;
+    let (command, mut global_flags) = (cli.command?, cli.global);
+    rootless::apply_user_directories(&command, &mut global_flags).ok()?;
+    let node = Node::new(&global_flags, "error".to_owned()).ok()?;
     let roots = node.engine().roots();
     // The first skep command on a host creates the state directories and, after a boot, starts containers. Completion must not trigger
     // that.
     if ![&roots.root, &roots.run_root].into_iter().all(|root| root.join("containers").exists()) {
         return None;
     }
-    let presence = rootless::enter_rootless_namespaces(&command, roots).ok()?;
-    Some((node, presence))
+    let namespace_guard = rootless::enter_rootless_namespaces(&command, roots).ok()?;
+    Some((node, namespace_guard))
 }
 
-fn list_names_of_kind(node: &Node, kind: Kind) -> Result<Vec<String>> {
+fn list_names_of_kind(node: &Node, object_kind: Kind) -> Result<Vec<String>> {
     let engine = node.engine();
-    Ok(match kind {
+    Ok(match object_kind {
         Kind::Container(states) => {
             let mut request = ListContainers { all: true, brief: true, ..ListContainers::default() };
             for state in states {
@@ -81,8 +81,8 @@ fn list_names_of_kind(node: &Node, kind: Kind) -> Result<Vec<String>> {
             engine.list_volumes(&Filters::default())?.volumes.into_iter().map(|volume| volume.name).collect()
         }
         Kind::Network => {
-            let listed = network::list::fetch_networks(node, &ListNetworks::default())?;
-            listed.networks.into_iter().map(|network| network.name).collect()
+            let network_list = network::list::fetch_networks(node, &ListNetworks::default())?;
+            network_list.networks.into_iter().map(|network| network.name).collect()
         }
         Kind::Service | Kind::Node | Kind::Secret | Kind::Config | Kind::Route | Kind::AcmeHost
             if !engine.is_in_swarm() =>
@@ -99,7 +99,7 @@ fn list_names_of_kind(node: &Node, kind: Kind) -> Result<Vec<String>> {
         })?,
         Kind::Route | Kind::AcmeHost => context::block_on(async {
             let routes = engine.swarm().await?.list_routes(&Filters::default()).await?.routes.into_iter();
-            let mut names: Vec<String> = match kind {
+            let mut names: Vec<String> = match object_kind {
                 Kind::Route => routes.filter(|route| !route.from_labels).map(|route| route.name).collect(),
                 _ => routes.filter(|route| route.tls == "acme").map(|route| route.host).collect(),
             };

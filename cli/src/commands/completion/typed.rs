@@ -53,16 +53,16 @@ const INSPECTABLE_KINDS: &[Kind] = &[
 /// A completion candidate.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Candidate {
-    /// The word to insert.
+    /// The text that the shell inserts for this completion.
     pub text: String,
     /// The completion's description from the help, if any.
     pub description: String,
 }
 
-/// The sources of candidates for a word; all empty for free-form values.
+/// The sources of completion candidates for a command-line argument; all empty for free-form values.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct CandidateSources {
-    /// Fixed candidates.
+    /// Completion candidates that are known without querying the engine.
     pub fixed: Vec<Candidate>,
     /// Kinds of existing objects whose names are candidates.
     pub names: &'static [Kind],
@@ -87,7 +87,7 @@ impl CandidateSources {
     }
 }
 
-/// The word that is being typed.
+/// The command-line argument that the user is typing and wants completed.
 #[derive(Debug)]
 pub(super) struct PartialWord {
     /// The prefix typed so far; for `--flag=value`, only the value.
@@ -176,11 +176,11 @@ impl LineParser {
             return self.find_flag(arg).filter(|_| !arg.contains('=')).filter(takes_value);
         }
         // Combined short flags end at the first one that takes a value: the rest of the word is that value.
-        let letters = arg.trim_start_matches('-');
-        let mut before_value = letters.char_indices().take_while(|(_, letter)| *letter != '=');
-        let (offset, flag) = before_value
+        let short_flags = arg.trim_start_matches('-');
+        let mut flag_letters = short_flags.char_indices().take_while(|(_, letter)| *letter != '=');
+        let (offset, flag) = flag_letters
             .find_map(|(offset, letter)| Some((offset, self.find_flag(&format!("-{letter}")).filter(takes_value)?)))?;
-        (offset + 1 == letters.len()).then_some(flag)
+        (offset + 1 == short_flags.len()).then_some(flag)
     }
 
     /// The candidate sources for the last word, and the prefix to match them against.
@@ -200,27 +200,31 @@ impl LineParser {
     }
 
     fn flag_candidates(&self) -> Vec<Candidate> {
-        let visible = self.command.get_arguments().filter(|flag| !flag.is_hide_set());
-        let names = visible.flat_map(|flag| {
-            let long = flag.get_long().map(|name| format!("--{name}"));
-            let short = flag.get_short().map(|letter| format!("-{letter}"));
-            long.into_iter().chain(short).map(move |text| Candidate { text, description: argument_help_text(flag) })
+        let visible_flags = self.command.get_arguments().filter(|flag| !flag.is_hide_set());
+        let names = visible_flags.flat_map(|flag| {
+            let long_flag = flag.get_long().map(|name| format!("--{name}"));
+            let short_flag = flag.get_short().map(|letter| format!("-{letter}"));
+            long_flag
+                .into_iter()
+                .chain(short_flag)
+                .map(move |text| Candidate { text, description: argument_help_text(flag) })
         });
         names.collect()
     }
 
     fn next_positional_candidates(&self) -> CandidateSources {
         let positionals: Vec<&Arg> = self.command.get_positionals().collect();
-        let is_repeated =
-            |last: &&&Arg| matches!(last.get_action(), ArgAction::Append) && !last.is_trailing_var_arg_set();
-        let next_positional = positionals.get(self.positionals).or_else(|| positionals.last().filter(is_repeated));
+        let is_repeatable = |last_arg: &&&Arg| {
+            matches!(last_arg.get_action(), ArgAction::Append) && !last_arg.is_trailing_var_arg_set()
+        };
+        let next_positional = positionals.get(self.positionals).or_else(|| positionals.last().filter(is_repeatable));
         let mut sources =
             next_positional.map(|positional| self.argument_value_candidates(positional)).unwrap_or_default();
         if self.positionals == 0 {
-            let subcommands = self.command.get_subcommands().filter(|sub| !sub.is_hide_set());
-            sources.fixed.extend(subcommands.map(|sub| Candidate {
-                text: sub.get_name().to_owned(),
-                description: sub.get_about().map(ToString::to_string).unwrap_or_default(),
+            let subcommands = self.command.get_subcommands().filter(|subcommand| !subcommand.is_hide_set());
+            sources.fixed.extend(subcommands.map(|subcommand| Candidate {
+                text: subcommand.get_name().to_owned(),
+                description: subcommand.get_about().map(ToString::to_string).unwrap_or_default(),
             }));
         }
         sources
@@ -239,12 +243,12 @@ impl LineParser {
         {
             return CandidateSources::words(choices);
         }
-        let verb = self.path.last().map_or("", String::as_str);
-        let noun = self.path.first().map_or("", String::as_str);
+        let subcommand_name = self.path.last().map_or("", String::as_str);
+        let top_level_command = self.path.first().map_or("", String::as_str);
         let value = argument.get_value_names().and_then(|names| names.first()).map_or("", |name| name.as_str());
         match argument.get_long() {
-            Some(name) => sources_for_flag(verb, name, value),
-            None => sources_for_positional(noun, verb, value),
+            Some(name) => sources_for_flag(subcommand_name, name, value),
+            None => sources_for_positional(top_level_command, subcommand_name, value),
         }
     }
 }
@@ -255,22 +259,22 @@ fn argument_help_text(argument: &Arg) -> String {
 
 /// The values that a help text lists: `("active", "pause", "drain")`.
 fn values_in_help(help: &str) -> Option<Vec<&str>> {
-    let mut lists = help.split('(').skip(1).filter_map(|rest| rest.split_once(')'));
-    lists.find_map(|(list, _)| {
+    let mut parenthesized_lists = help.split('(').skip(1).filter_map(|rest| rest.split_once(')'));
+    parenthesized_lists.find_map(|(list, _)| {
         let tokens = list.split([' ', ',']).filter(|token| !token.is_empty() && *token != "or");
         tokens.map(|token| token.strip_prefix('"')?.strip_suffix('"').filter(|token| is_restricted(token))).collect()
     })
 }
 
-fn sources_for_flag(verb: &str, name: &str, value: &str) -> CandidateSources {
-    match name {
+fn sources_for_flag(subcommand: &str, flag_name: &str, value_name: &str) -> CandidateSources {
+    match flag_name {
         "config" | "config-add" | "config-rm" => CandidateSources::names(&[Kind::Config]),
         "image" => CandidateSources::names(&[Kind::Image]),
         // For `build`, these flags do not name skep objects.
-        "config-from" | "network" | "network-add" | "network-rm" if verb != "build" => {
+        "config-from" | "network" | "network-add" | "network-rm" if subcommand != "build" => {
             CandidateSources::names(&[Kind::Network])
         }
-        "secret" | "secret-add" | "secret-rm" if verb != "build" => CandidateSources::names(&[Kind::Secret]),
+        "secret" | "secret-add" | "secret-rm" if subcommand != "build" => CandidateSources::names(&[Kind::Secret]),
         "url-secret" => CandidateSources::names(&[Kind::Secret]),
         "after" | "after-rm" => CandidateSources::names(&[Kind::Service]),
         "route-rm" => CandidateSources::names(&[Kind::Route]),
@@ -283,34 +287,36 @@ fn sources_for_flag(verb: &str, name: &str, value: &str) -> CandidateSources {
             CandidateSources::words(Signal::iterator().filter_map(|signal| signal.as_str().strip_prefix("SIG")))
         }
         "device" | "input" | "output" => CandidateSources::files(),
-        _ if name.ends_with("file") || matches!(value, "directory" | "file" | "pem-file") => CandidateSources::files(),
+        _ if flag_name.ends_with("file") || matches!(value_name, "directory" | "file" | "pem-file") => {
+            CandidateSources::files()
+        }
         _ => CandidateSources::default(),
     }
 }
 
-fn sources_for_positional(noun: &str, verb: &str, value: &str) -> CandidateSources {
-    match value {
-        // OCI containers belong to the engine that created them.
-        "CONTAINER" if noun == "oci" => CandidateSources::default(),
-        "CONTAINER" => CandidateSources::names(containers_for_command(verb)),
-        "SRC_PATH" | "DEST_PATH" if noun == "service" => {
+fn sources_for_positional(top_level_command: &str, subcommand: &str, value_name: &str) -> CandidateSources {
+    match value_name {
+        // The containers of `skep oci` belong to the container engine that created them, so no names are offered.
+        "CONTAINER" if top_level_command == "oci" => CandidateSources::default(),
+        "CONTAINER" => CandidateSources::names(containers_for_command(subcommand)),
+        "SRC_PATH" | "DEST_PATH" if top_level_command == "service" => {
             CandidateSources { names: &[Kind::Service], suffix: ":", ..CandidateSources::files() }
         }
-        "SRC_PATH" | "DEST_PATH" if noun == "compose" => CandidateSources::files(),
+        "SRC_PATH" | "DEST_PATH" if top_level_command == "compose" => CandidateSources::files(),
         "SRC_PATH" | "DEST_PATH" => {
             CandidateSources { names: &[Kind::Container(&[])], suffix: ":", ..CandidateSources::files() }
         }
         "IMAGE" | "NAME" | "REPOSITORY" | "SOURCE_IMAGE" | "TARGET_IMAGE" => CandidateSources::names(&[Kind::Image]),
         // `create` takes a new name, so existing names are not offered.
-        "CONFIG" | "NETWORK" | "SECRET" | "VOLUME" if verb == "create" => CandidateSources::default(),
+        "CONFIG" | "NETWORK" | "SECRET" | "VOLUME" if subcommand == "create" => CandidateSources::default(),
         "CONFIG" => CandidateSources::names(&[Kind::Config]),
         "NETWORK" => CandidateSources::names(&[Kind::Network]),
         "SECRET" => CandidateSources::names(&[Kind::Secret]),
         "VOLUME" => CandidateSources::names(&[Kind::Volume]),
-        "HOST" if noun == "route" => CandidateSources::names(&[Kind::AcmeHost]),
+        "HOST" if top_level_command == "route" => CandidateSources::names(&[Kind::AcmeHost]),
         "NODE" => CandidateSources::names(&[Kind::Node]),
         // Compose services are defined in the project's file, not in the swarm.
-        "SERVICE" if noun == "compose" => CandidateSources::default(),
+        "SERVICE" if top_level_command == "compose" => CandidateSources::default(),
         "SERVICE" | "SERVICE|TASK" => CandidateSources::names(&[Kind::Service]),
         "SERVICE=REPLICAS" => CandidateSources { suffix: "=", ..CandidateSources::names(&[Kind::Service]) },
         "NAME|ID" => CandidateSources::names(INSPECTABLE_KINDS),
@@ -321,8 +327,8 @@ fn sources_for_positional(noun: &str, verb: &str, value: &str) -> CandidateSourc
 }
 
 /// The containers that a command can act on.
-fn containers_for_command(verb: &str) -> &'static [Kind] {
-    match verb {
+fn containers_for_command(subcommand: &str) -> &'static [Kind] {
+    match subcommand {
         "attach" | "exec" | "pause" | "top" => &[Kind::Container(&["running"])],
         "kill" | "port" | "stats" | "stop" | "wait" => &[Kind::Container(ACTIVE_STATES)],
         "start" => &[Kind::Container(&["created", "exited"])],

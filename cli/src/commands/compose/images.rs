@@ -31,13 +31,13 @@ pub(super) struct ImageOptions<'a> {
 
 /// Implements `skep compose build`.
 pub(super) fn build_project_images(node: &Node, project: &Project, args: &Build) -> Result<i32> {
-    let switches = [("--no-cache", args.no_cache), ("--pull", args.pull), ("--quiet", args.quiet)];
+    let boolean_flags = [("--no-cache", args.no_cache), ("--pull", args.pull), ("--quiet", args.quiet)];
     let mut extra_flags: Vec<String> =
-        switches.iter().filter(|(_, is_set)| *is_set).map(|(flag, _)| (*flag).to_owned()).collect();
+        boolean_flags.iter().filter(|(_, is_set)| *is_set).map(|(flag, _)| (*flag).to_owned()).collect();
     extra_flags.extend(args.build_arg.iter().map(|text| format!("--build-arg={text}")));
-    for key in project.select_services(&args.services, false).map_err(|error| anyhow!(error))? {
-        if let Some(build) = project.services.get(key).and_then(|service| service.build.as_ref()) {
-            build_service_image(node, project, key, build, &extra_flags)?;
+    for service_key in project.select_services(&args.services, false).map_err(|error| anyhow!(error))? {
+        if let Some(build_config) = project.services.get(service_key).and_then(|service| service.build.as_ref()) {
+            build_service_image(node, project, service_key, build_config, &extra_flags)?;
         }
     }
     Ok(0)
@@ -81,12 +81,12 @@ pub(super) fn ensure_images(
         let (image, platform) = (service_image_name(project, key), PlatformChoice::read(service.platform.as_deref())?);
         let policy = service_pull_policy(service, image_options)?;
         match &service.build {
-            Some(build) if image_options.builds || policy == ImagePolicy::Build => {
-                build_service_image(node, project, key, build, &[])?
+            Some(build_config) if image_options.builds || policy == ImagePolicy::Build => {
+                build_service_image(node, project, key, build_config, &[])?
             }
-            Some(build) if service.image.is_none() => {
+            Some(build_config) if service.image.is_none() => {
                 if !node.engine().has_image(&image, &platform, PullPolicy::Missing)? {
-                    build_service_image(node, project, key, build, &[])?;
+                    build_service_image(node, project, key, build_config, &[])?;
                 }
             }
             _ => {
@@ -95,7 +95,9 @@ pub(super) fn ensure_images(
                 match &service.build {
                     _ if is_local => {}
                     // Build instead of trying the registry first, as Docker Compose does.
-                    Some(build) if policy != PullPolicy::Always => build_service_image(node, project, key, build, &[])?,
+                    Some(build_config) if policy != PullPolicy::Always => {
+                        build_service_image(node, project, key, build_config, &[])?
+                    }
                     _ => image::pull::pull_image_for_container(node, &image, &platform, image_options.is_quiet)?,
                 }
             }
@@ -105,19 +107,19 @@ pub(super) fn ensure_images(
 }
 
 /// The pull policy of a service; the command-line flag takes precedence.
-fn service_pull_policy(service: &Service, fresh: &ImageOptions<'_>) -> Result<ImagePolicy> {
-    let policy = match fresh.pull {
+fn service_pull_policy(service: &Service, image_options: &ImageOptions<'_>) -> Result<ImagePolicy> {
+    let policy = match image_options.pull {
         Some(name) => ImagePolicy::read(name).map(Some),
         None => ImagePolicy::of(service),
     };
     Ok(policy.map_err(Error::msg)?.unwrap_or(ImagePolicy::Missing))
 }
 
-/// Resolves a policy against the age of the local image.
+/// Converts a Compose pull policy to the engine's, taking the age of the local image into account.
 fn effective_pull_policy(node: &Node, image: &str, policy: ImagePolicy) -> Result<PullPolicy> {
     Ok(match policy {
         ImagePolicy::Always => PullPolicy::Always,
-        ImagePolicy::After(age) if node.engine().is_stale(image, age)? => PullPolicy::Always,
+        ImagePolicy::After(max_age) if node.engine().is_stale(image, max_age)? => PullPolicy::Always,
         ImagePolicy::Missing | ImagePolicy::After(_) => PullPolicy::Missing,
         ImagePolicy::Never | ImagePolicy::Build => PullPolicy::Never,
     })
@@ -160,12 +162,12 @@ fn write_inline_dockerfile(text: &str) -> Result<NamedTempFile> {
 }
 
 /// The platform to build for: the service's, or else the host's if the build lists it, or else the first one listed.
-fn select_build_platform<'a>(project: &'a Project, key: &str, build: &'a model::Build) -> Option<&'a String> {
+fn select_build_platform<'a>(project: &'a Project, service_key: &str, build: &'a model::Build) -> Option<&'a String> {
     let runs_on_host =
         |text: &&String| text.parse::<Platform>().is_ok_and(|platform| Platform::host().can_run_image_for(&platform));
-    let requested = project.services.get(key).and_then(|service| service.platform.as_ref());
+    let requested_platform = project.services.get(service_key).and_then(|service| service.platform.as_ref());
     let pick_listed_platform = || build.platforms.iter().find(runs_on_host).or_else(|| build.platforms.first());
-    requested.filter(|text| !text.is_empty()).or_else(pick_listed_platform)
+    requested_platform.filter(|text| !text.is_empty()).or_else(pick_listed_platform)
 }
 
 /// Warns that only one image is built when the file lists several platforms.

@@ -29,10 +29,10 @@ const NONE: &str = "<none>";
 pub(super) fn list_project_containers(node: &Node, flags: &ProjectFlags, args: &ListFlags) -> Result<i32> {
     let project = project::load_to_inspect(node, flags, &args.named)?;
     let now = Timestamp::now();
-    let mut members = list_service_containers(node, &project, &args.named)?;
-    members.retain(|member| args.all || member.is_running() && !member.is_one_off);
+    let mut containers = list_service_containers(node, &project, &args.named)?;
+    containers.retain(|member| args.all || member.is_running() && !member.is_one_off);
     if args.services && !args.quiet {
-        let services: BTreeSet<&str> = members.iter().map(|member| member.service.as_str()).collect();
+        let services: BTreeSet<&str> = containers.iter().map(|member| member.service.as_str()).collect();
         services.into_iter().try_for_each(output::print_line)?;
         return Ok(0);
     }
@@ -46,7 +46,7 @@ pub(super) fn list_project_containers(node: &Node, flags: &ProjectFlags, args: &
         to_row["Health"] = to_row["HealthStatus"].clone();
         to_row
     };
-    let rows = members.iter().map(to_row).collect();
+    let rows = containers.iter().map(to_row).collect();
     let list = List {
         columns: &[
             ("NAME", "Name"),
@@ -99,17 +99,17 @@ pub(super) fn list_projects(node: &Node, args: &Projects) -> Result<i32> {
 
 /// A project's row, with its container counts by state.
 fn project_row(name: &str, containers: &[&Summary]) -> Value {
-    let mut states: BTreeMap<&str, usize> = BTreeMap::new();
+    let mut state_counts: BTreeMap<&str, usize> = BTreeMap::new();
     for container in containers {
-        *states.entry(&container.state).or_default() += 1;
+        *state_counts.entry(&container.state).or_default() += 1;
     }
-    let states: Vec<String> = states.iter().map(|(state, count)| format!("{state}({count})")).collect();
+    let state_counts: Vec<String> = state_counts.iter().map(|(state, count)| format!("{state}({count})")).collect();
     let files = containers.iter().filter_map(|container| container.labels.get(CONFIG_FILES));
     let mut files: Vec<&str> = files.flat_map(|files| files.split(',')).collect();
     files.sort_unstable();
     files.dedup();
     let files = if files.is_empty() { "N/A".to_owned() } else { files.join(",") };
-    json!({"Name": name, "Status": states.join(", "), "ConfigFiles": files})
+    json!({"Name": name, "Status": state_counts.join(", "), "ConfigFiles": files})
 }
 
 /// Implements `skep compose images`.
@@ -150,12 +150,13 @@ fn image_row(container: &str, image: &Image, now: Option<Timestamp>) -> Value {
     let (repository, tag) = name.unwrap_or(if now.is_some() { (NONE, NONE) } else { ("", "") });
     let platform = [image.os.as_str(), &image.architecture, image.variant.as_deref().unwrap_or_default()];
     let platform: Vec<&str> = platform.into_iter().filter(|part| !part.is_empty()).collect();
-    let (id, size, created) = match now {
+    let (id, size, created_at) = match now {
         None => (json!(image.id), json!(image.size), json!(image.created)),
         Some(now) => {
-            let created = image.created.parse::<Timestamp>().ok().filter(|time| time.as_second() != NEVER_SECONDS);
-            let created = created.map_or_else(|| "N/A".to_owned(), |created| human::format_time_ago(created, now));
-            (json!(human::short_id(&image.id)), json!(human::size(image.size as f64, 3)), json!(created))
+            let created_at = image.created.parse::<Timestamp>().ok().filter(|time| time.as_second() != NEVER_SECONDS);
+            let created_at =
+                created_at.map_or_else(|| "N/A".to_owned(), |created_at| human::format_time_ago(created_at, now));
+            (json!(human::short_id(&image.id)), json!(human::size(image.size as f64, 3)), json!(created_at))
         }
     };
     json!({
@@ -165,15 +166,15 @@ fn image_row(container: &str, image: &Image, now: Option<Timestamp>) -> Value {
         "Tag": tag,
         "Platform": platform.join("/"),
         "Size": size,
-        "Created": created,
+        "Created": created_at,
     })
 }
 
 /// Implements `skep compose port`.
 pub(super) fn print_published_port(node: &Node, flags: &ProjectFlags, args: &Port) -> Result<i32> {
     let project = project::load_to_inspect(node, flags, slice::from_ref(&args.service))?;
-    let members = node.engine().list_project_containers(&project.name)?;
-    let member = find_running_container(&members, &args.service, args.index)?;
+    let containers = node.engine().list_project_containers(&project.name)?;
+    let member = find_running_container(&containers, &args.service, args.index)?;
     let Some(container_port) = args.port else {
         return port::print_published_ports(node, &OfContainer { container: member.container.id.clone(), port: None });
     };
@@ -181,10 +182,10 @@ pub(super) fn print_published_port(node: &Node, flags: &ProjectFlags, args: &Por
     let is_match =
         |port: &&Published| port.private_port == container_port && port.kind.eq_ignore_ascii_case(&args.protocol);
     let Some(address) = ports.iter().filter(is_match).find_map(port::published_address) else {
-        let available: BTreeSet<String> =
+        let available_ports: BTreeSet<String> =
             ports.iter().map(|port| format!("{}/{}", port.private_port, port.kind)).collect();
-        let available = available.into_iter().collect::<Vec<_>>().join(", ");
-        bail!("no port {container_port}/{} for container {}: {available}", args.protocol, member.name());
+        let available_ports = available_ports.into_iter().collect::<Vec<_>>().join(", ");
+        bail!("no port {container_port}/{} for container {}: {available_ports}", args.protocol, member.name());
     };
     output::print_line(address)?;
     Ok(0)
@@ -196,14 +197,14 @@ pub(super) fn print_project_processes(node: &Node, flags: &ProjectFlags, service
     let mut combined_table = Top::default();
     for member in list_service_containers(node, &project, services)?.iter().filter(|member| member.is_running()) {
         let Top { titles, processes } = node.engine().top_container(&member.container.id, &[])?;
-        let prepend = |leading_cells: [&str; 2], cells: Vec<String>| {
+        let prepend_cells = |leading_cells: [&str; 2], cells: Vec<String>| {
             leading_cells.map(str::to_owned).into_iter().chain(cells).collect()
         };
         let number = member.number.to_string();
-        combined_table.titles = prepend(["SERVICE", "#"], titles);
+        combined_table.titles = prepend_cells(["SERVICE", "#"], titles);
         combined_table
             .processes
-            .extend(processes.into_iter().map(|process| prepend([&member.service, &number], process)));
+            .extend(processes.into_iter().map(|process| prepend_cells([&member.service, &number], process)));
     }
     if !combined_table.processes.is_empty() {
         output::print(&processes::format_process_table(combined_table))?;

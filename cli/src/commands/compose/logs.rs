@@ -32,11 +32,11 @@ pub(super) fn print_project_logs(node: &Node, project: &Project, args: &Logs) ->
         tail: parse_tail(&args.tail)?.map(|lines| usize::try_from(lines).unwrap_or(usize::MAX)),
         ..LogOptions::default()
     };
-    let mut members = list_service_containers(node, project, &args.services)?;
-    members.retain(|member| !member.is_one_off);
+    let mut containers = list_service_containers(node, project, &args.services)?;
+    containers.retain(|member| !member.is_one_off);
     context::block_on(async {
-        let names = LogPrinter::new(&members, &args.lines);
-        let mut entries = merge_logs(node.engine(), &members, options).await?;
+        let names = LogPrinter::new(&containers, &args.lines);
+        let mut entries = merge_logs(node.engine(), &containers, options).await?;
         while let Some((index, entry)) = entries.try_next().await? {
             if !names.write_entry(index, &entry)? {
                 break;
@@ -50,9 +50,9 @@ pub(super) fn print_project_logs(node: &Node, project: &Project, args: &Logs) ->
 pub(super) type MergedLogs = SelectAll<BoxStream<'static, Result<(usize, LogEntry)>>>;
 
 /// Merges the containers' logs as lines arrive. Existing lines come one container after the other.
-pub(super) async fn merge_logs(engine: &Engine, members: &[Member], options: LogOptions) -> Result<MergedLogs> {
-    let mut logs = Vec::new();
-    for (index, member) in members.iter().enumerate() {
+pub(super) async fn merge_logs(engine: &Engine, containers: &[Member], options: LogOptions) -> Result<MergedLogs> {
+    let mut log_streams = Vec::new();
+    for (index, member) in containers.iter().enumerate() {
         let log = match engine.logs(&member.container.id, options.clone()).await {
             // The container's log driver does not store logs.
             Err(error) if error.kind() == ErrorKind::NotSupported => {
@@ -61,9 +61,9 @@ pub(super) async fn merge_logs(engine: &Engine, members: &[Member], options: Log
             }
             log => log?,
         };
-        logs.push(log.map(move |entry| -> Result<_> { Ok((index, entry?)) }).boxed());
+        log_streams.push(log.map(move |entry| -> Result<_> { Ok((index, entry?)) }).boxed());
     }
-    Ok(select_all(logs))
+    Ok(select_all(log_streams))
 }
 
 /// Writes log lines with a per-container prefix.
@@ -73,14 +73,15 @@ pub(super) struct LogPrinter {
 }
 
 impl LogPrinter {
-    pub(super) fn new(members: &[Member], flags: &LineFlags) -> Self {
+    pub(super) fn new(containers: &[Member], flags: &LineFlags) -> Self {
         let is_coloured = !flags.no_color && std::io::stdout().is_terminal() && std::env::var_os("NO_COLOR").is_none();
-        let names: Vec<String> = members.iter().map(|member| format!("{}-{}", member.service, member.number)).collect();
-        let width = names.iter().map(String::len).max().unwrap_or_default();
+        let names: Vec<String> =
+            containers.iter().map(|member| format!("{}-{}", member.service, member.number)).collect();
+        let name_width = names.iter().map(String::len).max().unwrap_or_default();
         let format_prefix = |(index, name): (usize, &String)| match (flags.no_log_prefix, is_coloured) {
             (true, _) => String::new(),
-            (false, false) => format!("{name:width$}  | "),
-            (false, true) => format!("\x1b[{}m{name:width$}  |\x1b[0m ", COLOURS[index % COLOURS.len()]),
+            (false, false) => format!("{name:name_width$}  | "),
+            (false, true) => format!("\x1b[{}m{name:name_width$}  |\x1b[0m ", COLOURS[index % COLOURS.len()]),
         };
         Self { prefixes: names.iter().enumerate().map(format_prefix).collect(), timestamps: flags.timestamps }
     }

@@ -37,9 +37,9 @@ pub(crate) fn dispatch(node: &Node, args: Compose) -> Result<i32> {
         }
         Command::Config(args) => print_resolved_config(flags, &args),
         Command::Cp(args) => copy_service_files(node, flags, &args),
-        Command::Create(create) => {
-            let project = project::load_from_flags(flags, &create.services, false)?;
-            up::bring_project_up(node, &project, &Up { create, no_start: true, ..Up::default() })
+        Command::Create(create_args) => {
+            let project = project::load_from_flags(flags, &create_args.services, false)?;
+            up::bring_project_up(node, &project, &Up { create: create_args, no_start: true, ..Up::default() })
         }
         Command::Version(args) => super::version::run_compose_version(&args),
         Command::Down(args) => tear_down_project(node, flags, &args),
@@ -79,18 +79,18 @@ fn print_progress(event: ProgressEvent) {
 /// The containers of these services, or of all services if the list is empty.
 fn list_service_containers(node: &Node, project: &Project, services: &[String]) -> Result<Vec<Member>> {
     project.select_services(services, false).map_err(|error| anyhow!(error))?;
-    let mut members = node.engine().list_project_containers(&project.name)?;
-    members.retain(|member| services.is_empty() || services.contains(&member.service));
-    Ok(members)
+    let mut containers = node.engine().list_project_containers(&project.name)?;
+    containers.retain(|member| services.is_empty() || services.contains(&member.service));
+    Ok(containers)
 }
 
 /// The service's running container with this index, or its first one. Falls back to a one-off container of `compose
 /// run`.
-fn find_running_container<'a>(members: &'a [Member], service: &str, index: Option<u64>) -> Result<&'a Member> {
+fn find_running_container<'a>(containers: &'a [Member], service: &str, index: Option<u64>) -> Result<&'a Member> {
     let is_match = |member: &&Member| {
         member.is_running() && member.service == service && index.is_none_or(|index| member.number == index)
     };
-    let best_match = members.iter().filter(is_match).min_by_key(|member| (member.is_one_off, member.number));
+    let best_match = containers.iter().filter(is_match).min_by_key(|member| (member.is_one_off, member.number));
     best_match.with_context(|| match index {
         Some(index) => format!("service {service:?} is not running container #{index}"),
         None => format!("service {service:?} is not running"),
@@ -150,11 +150,11 @@ fn tear_down_project(node: &Node, flags: &ProjectFlags, args: &DownFlags) -> Res
 fn stop_or_restart_services(node: &Node, flags: &ProjectFlags, args: &Stop, is_restart: bool) -> Result<i32> {
     let project = project::load_to_manage(node, flags, &args.services)?;
     let services = if is_restart { project.with_restarted_dependents(&args.services) } else { args.services.clone() };
-    let members = list_service_containers(node, &project, &services)?;
+    let containers = list_service_containers(node, &project, &services)?;
     // A restart does not revive an orphan, or a service whose profile is not enabled.
-    let is_dormant = |member: &Member| member.has_ended() && !project.services.contains_key(&member.service);
+    let is_stopped_orphan = |member: &Member| member.has_ended() && !project.services.contains_key(&member.service);
     let selected_members: Vec<&Member> =
-        members.iter().filter(|member| !member.is_one_off && !is_dormant(member)).collect();
+        containers.iter().filter(|member| !member.is_one_off && !is_stopped_orphan(member)).collect();
     context::block_on(async {
         node.engine().stop_members(&project, &selected_members, args.timeout, &print_progress).await?;
         if is_restart {
@@ -167,9 +167,9 @@ fn stop_or_restart_services(node: &Node, flags: &ProjectFlags, args: &Stop, is_r
 /// Implements `skep compose start`.
 fn start_services(node: &Node, flags: &ProjectFlags, services: &[String]) -> Result<i32> {
     let project = project::load_to_manage(node, flags, services)?;
-    let members = list_service_containers(node, &project, services)?;
+    let containers = list_service_containers(node, &project, services)?;
     let is_service_container = |member: &&Member| !member.is_one_off && project.services.contains_key(&member.service);
-    let service_containers: Vec<&Member> = members.iter().filter(is_service_container).collect();
+    let service_containers: Vec<&Member> = containers.iter().filter(is_service_container).collect();
     // Only the services named on the command line must have a container. Others may have been scaled to zero or never started.
     if let Some(service) =
         services.iter().find(|service| !service_containers.iter().any(|member| member.service == **service))
@@ -179,17 +179,17 @@ fn start_services(node: &Node, flags: &ProjectFlags, services: &[String]) -> Res
     if project.services.is_empty() {
         bail!("project {:?} has no container to start: see `skep compose up`", project.name);
     }
-    let selected = project.select_services(services, true)?;
-    context::block_on(async { Ok(node.engine().compose_start(&project, &selected, &print_progress).await?) })?;
+    let selected_services = project.select_services(services, true)?;
+    context::block_on(async { Ok(node.engine().compose_start(&project, &selected_services, &print_progress).await?) })?;
     Ok(0)
 }
 
 /// Implements `skep compose kill`.
 fn kill_services(node: &Node, flags: &ProjectFlags, args: &Kill) -> Result<i32> {
     let project = project::load_to_manage(node, flags, &args.services)?;
-    let members = list_service_containers(node, &project, &args.services)?;
+    let containers = list_service_containers(node, &project, &args.services)?;
     let is_selected = |member: &Member| args.remove_orphans || project.services.contains_key(&member.service);
-    let to_kill: Vec<&Member> = members.iter().filter(|member| !member.has_ended() && is_selected(member)).collect();
+    let to_kill: Vec<&Member> = containers.iter().filter(|member| !member.has_ended() && is_selected(member)).collect();
     if to_kill.is_empty() {
         eprintln!("No container to kill");
         return Ok(0);
@@ -201,25 +201,25 @@ fn kill_services(node: &Node, flags: &ProjectFlags, args: &Kill) -> Result<i32> 
 /// Implements `skep compose rm`.
 fn remove_stopped_containers(node: &Node, flags: &ProjectFlags, args: &Remove) -> Result<i32> {
     let project = project::load_to_manage(node, flags, &args.services)?;
-    let list_members = || -> Result<Vec<Member>> {
-        let mut members = list_service_containers(node, &project, &args.services)?;
-        members.retain(|member| !member.is_one_off && project.services.contains_key(&member.service));
-        Ok(members)
+    let list_containers = || -> Result<Vec<Member>> {
+        let mut containers = list_service_containers(node, &project, &args.services)?;
+        containers.retain(|member| !member.is_one_off && project.services.contains_key(&member.service));
+        Ok(containers)
     };
-    let mut members = list_members()?;
+    let mut containers = list_containers()?;
     if args.stop {
-        let to_remove: Vec<&Member> = members.iter().collect();
+        let to_remove: Vec<&Member> = containers.iter().collect();
         context::block_on(async {
             Ok(node.engine().stop_members(&project, &to_remove, None, &print_progress).await?)
         })?;
-        members = list_members()?;
+        containers = list_containers()?;
     }
-    members.retain(Member::has_ended);
-    if members.is_empty() {
+    containers.retain(Member::has_ended);
+    if containers.is_empty() {
         eprintln!("No stopped containers");
         return Ok(0);
     }
-    let message = format!("Going to remove {}", members.iter().map(Member::name).collect::<Vec<_>>().join(", "));
+    let message = format!("Going to remove {}", containers.iter().map(Member::name).collect::<Vec<_>>().join(", "));
     if args.force {
         output::print_line(message)?;
     } else if !prompt_confirmation(&message)? {
@@ -227,7 +227,7 @@ fn remove_stopped_containers(node: &Node, flags: &ProjectFlags, args: &Remove) -
     }
     let options = RemoveContainer { force: args.force, volumes: args.volumes };
     context::block_on(async {
-        for member in &members {
+        for member in &containers {
             node.engine().remove_member(&project, member, options, &print_progress).await?;
         }
         Ok(0)
@@ -239,17 +239,17 @@ fn copy_service_files(node: &Node, flags: &ProjectFlags, args: &Copy) -> Result<
     let direction = copy::parse_copy_direction(&args.source, &args.destination)?;
     let (Direction::Out { from: service, .. } | Direction::In { to: service, .. }) = &direction;
     let project = project::load_to_inspect(node, flags, slice::from_ref(service))?;
-    let mut members = list_service_containers(node, &project, slice::from_ref(service))?;
-    members.retain(|member| !member.is_one_off && args.index.is_none_or(|index| member.number == index));
+    let mut containers = list_service_containers(node, &project, slice::from_ref(service))?;
+    containers.retain(|member| !member.is_one_off && args.index.is_none_or(|index| member.number == index));
     match &direction {
-        _ if members.is_empty() => bail!("no container found for service {service:?}"),
-        Direction::Out { .. } => members.truncate(1),
-        Direction::In { from, .. } if from == "-" && members.len() > 1 => {
+        _ if containers.is_empty() => bail!("no container found for service {service:?}"),
+        Direction::Out { .. } => containers.truncate(1),
+        Direction::In { from, .. } if from == "-" && containers.len() > 1 => {
             bail!("STDIN can be copied to only one container: select it with --index")
         }
         Direction::In { .. } => {}
     }
-    for member in &members {
+    for member in &containers {
         let (source, destination) = match &direction {
             Direction::Out { path, to, .. } => (format!("{}:{path}", member.name()), to.clone()),
             Direction::In { from, path, .. } => (from.clone(), format!("{}:{path}", member.name())),

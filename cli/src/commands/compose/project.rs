@@ -21,16 +21,16 @@ const OVERRIDE_FILE_NAMES: [&str; 4] =
 ///
 /// # Errors
 /// No Compose file is found, or one is invalid.
-pub(super) fn load_from_flags(flags: &ProjectFlags, services: &[String], is_raw: bool) -> Result<Project> {
-    accept(locate_project(flags, services, is_raw)?.load_selected()?)
+pub(super) fn load_from_flags(flags: &ProjectFlags, services: &[String], skip_interpolation: bool) -> Result<Project> {
+    accept(locate_project(flags, services, skip_interpolation)?.load_selected()?)
 }
 
 /// Loads the project for a command that creates no container, and so needs no `env_file`.
 ///
 /// # Errors
 /// Same errors as [`load_from_flags`].
-pub(super) fn load_definitions(flags: &ProjectFlags, services: &[String], is_raw: bool) -> Result<Project> {
-    accept(locate_project(flags, services, is_raw)?.load_without_service_files()?)
+pub(super) fn load_definitions(flags: &ProjectFlags, services: &[String], skip_interpolation: bool) -> Result<Project> {
+    accept(locate_project(flags, services, skip_interpolation)?.load_without_service_files()?)
 }
 
 /// Loads the project for a command that starts, stops or removes existing containers. With a project name and without `--file`, it can be
@@ -54,28 +54,29 @@ pub(super) fn load_to_manage(node: &Node, flags: &ProjectFlags, services: &[Stri
 pub(super) fn load_to_inspect(node: &Node, flags: &ProjectFlags, services: &[String]) -> Result<Project> {
     let mut local_project = LocalProject::default();
     local_project.services = services.to_vec();
-    let loaded = apply_flags(&mut local_project, flags).and_then(|()| Ok(local_project.load_without_service_files()?));
-    let Some(name) = explicit_name(flags, &local_project.environment) else { return accept(loaded?) };
+    let loaded_project =
+        apply_flags(&mut local_project, flags).and_then(|()| Ok(local_project.load_without_service_files()?));
+    let Some(name) = explicit_name(flags, &local_project.environment) else { return accept(loaded_project?) };
     check_project_name(&name)?;
-    let members = node.engine().list_project_containers(&name)?;
+    let containers = node.engine().list_project_containers(&name)?;
     let is_selected_by_name = flags.project_name.is_some() && flags.file.is_empty();
-    match loaded {
+    match loaded_project {
         Ok(Loaded { project, .. })
-            if is_selected_by_name && members.iter().any(|it| is_from_other_files(it, &project)) =>
+            if is_selected_by_name && containers.iter().any(|it| is_from_other_files(it, &project)) =>
         {
-            let mut project_from_labels = project_from_containers(&name, &members)?;
+            let mut project_from_labels = project_from_containers(&name, &containers)?;
             // Keep the file's networks and volumes, so that those declared as external are not removed.
             (project_from_labels.networks, project_from_labels.volumes) = (project.networks, project.volumes);
             Ok(project_from_labels)
         }
-        Ok(loaded) => accept(loaded),
+        Ok(loaded_project) => accept(loaded_project),
         Err(error) => {
             if has_unusable_files(&local_project, &error) {
                 print_warnings(&[format!("{error}; using the labels of the containers of project {name} instead")]);
-            } else if members.is_empty() {
+            } else if containers.is_empty() {
                 print_warnings(&[format!("project {name} has no containers")]);
             }
-            Ok(project_from_containers(&name, &members)?)
+            Ok(project_from_containers(&name, &containers)?)
         }
     }
 }
@@ -113,12 +114,12 @@ fn accept(Loaded { project, warnings }: Loaded) -> Result<Project> {
     Ok(project)
 }
 
-/// The project as one document.
+/// Loads the Compose project as one merged document.
 ///
 /// # Errors
 /// Same errors as [`load_from_flags`].
-pub(super) fn config_from_flags(flags: &ProjectFlags, services: &[String], is_raw: bool) -> Result<Config> {
-    let local_project = locate_project(flags, services, is_raw)?;
+pub(super) fn config_from_flags(flags: &ProjectFlags, services: &[String], skip_interpolation: bool) -> Result<Config> {
+    let local_project = locate_project(flags, services, skip_interpolation)?;
     local_project.name.as_deref().map(check_project_name).transpose()?;
     Ok(local_project.load_config(Config::for_compose).inspect(|config| print_warnings(config.warnings()))?)
 }
@@ -137,9 +138,9 @@ pub(crate) fn load_stack(flags: &FileFlags, name: &str) -> Result<Project> {
 ///
 /// # Errors
 /// Same errors as [`load_stack`].
-pub(crate) fn stack_config(flags: &FileFlags, is_raw: bool) -> Result<Config> {
+pub(crate) fn stack_config(flags: &FileFlags, skip_interpolation: bool) -> Result<Config> {
     let mut local_project = locate_stack(flags, None)?;
-    local_project.is_raw = is_raw;
+    local_project.is_raw = skip_interpolation;
     Ok(local_project.load_config(Config::for_stack).inspect(|config| print_warnings(config.warnings()))?)
 }
 
@@ -147,29 +148,32 @@ fn locate_stack(flags: &FileFlags, name: Option<&str>) -> Result<LocalProject> {
     Ok(LocalProject::for_stack(name, &flags.compose_file, &flags.env_file, &flags.profile, process_environment())?)
 }
 
-fn locate_project(flags: &ProjectFlags, services: &[String], is_raw: bool) -> Result<LocalProject> {
+fn locate_project(flags: &ProjectFlags, services: &[String], skip_interpolation: bool) -> Result<LocalProject> {
     let mut local_project = LocalProject::default();
-    (local_project.services, local_project.is_raw) = (services.to_vec(), is_raw);
+    (local_project.services, local_project.is_raw) = (services.to_vec(), skip_interpolation);
     apply_flags(&mut local_project, flags)?;
     Ok(local_project)
 }
 
-/// Finds the project's Compose files, variables and name, and stores them in `local`. After a failure, `local` keeps what was found so far.
-fn apply_flags(local: &mut LocalProject, flags: &ProjectFlags) -> Result<()> {
-    local.environment = process_environment();
-    local.profiles.clone_from(&flags.profile);
-    local.directory = flags.project_directory.as_ref().map(PathBuf::from);
-    local.env_files = names_to_paths(&flag_or_env_list(&flags.env_file, &local.environment, "COMPOSE_ENV_FILES", ","));
-    local.files = names_to_paths(&flags.file);
+/// Finds the project's Compose files, variables and name, and stores them in `local_project`. After a failure, `local_project` keeps what was found so far.
+fn apply_flags(local_project: &mut LocalProject, flags: &ProjectFlags) -> Result<()> {
+    local_project.environment = process_environment();
+    local_project.profiles.clone_from(&flags.profile);
+    local_project.directory = flags.project_directory.as_ref().map(PathBuf::from);
+    local_project.env_files =
+        names_to_paths(&flag_or_env_list(&flags.env_file, &local_project.environment, "COMPOSE_ENV_FILES", ","));
+    local_project.files = names_to_paths(&flags.file);
     // An env file can name the Compose files, and their directory can hold another env file.
-    local.read_env_files()?;
-    let separator = non_empty_variable(&local.environment, "COMPOSE_PATH_SEPARATOR").unwrap_or_else(|| ":".to_owned());
-    local.files = names_to_paths(&flag_or_env_list(&flags.file, &local.environment, "COMPOSE_FILE", &separator));
-    if local.files.is_empty() {
-        local.files = find_default_files()?;
+    local_project.read_env_files()?;
+    let separator =
+        non_empty_variable(&local_project.environment, "COMPOSE_PATH_SEPARATOR").unwrap_or_else(|| ":".to_owned());
+    local_project.files =
+        names_to_paths(&flag_or_env_list(&flags.file, &local_project.environment, "COMPOSE_FILE", &separator));
+    if local_project.files.is_empty() {
+        local_project.files = find_default_files()?;
     }
-    local.read_env_files()?;
-    local.name = explicit_name(flags, &local.environment);
+    local_project.read_env_files()?;
+    local_project.name = explicit_name(flags, &local_project.environment);
     Ok(())
 }
 

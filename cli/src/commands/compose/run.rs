@@ -35,10 +35,10 @@ fn has_terminal() -> bool {
 pub(super) fn exec_in_service(node: &Node, project: &Project, args: Exec) -> Result<i32> {
     let mut argv = args.words;
     let service = argv.first().cloned().unwrap_or_default();
-    let members = node.engine().list_project_containers(&project.name)?;
-    let member = find_running_container(&members, &service, Some(args.index))?;
-    if let Some(first) = argv.first_mut() {
-        first.clone_from(&member.container.id);
+    let containers = node.engine().list_project_containers(&project.name)?;
+    let member = find_running_container(&containers, &service, Some(args.index))?;
+    if let Some(first_arg) = argv.first_mut() {
+        first_arg.clone_from(&member.container.id);
     }
     let flags = ExecFlags {
         detach: args.detach,
@@ -62,37 +62,37 @@ pub(super) fn run_one_off_container(node: &Node, project: &Project, args: Run) -
     let services =
         project.select_services(std::slice::from_ref(&service), !args.no_deps).map_err(|error| anyhow!(error))?;
     images::ensure_images(node, project, &services, &ImageOptions { builds: args.build, ..ImageOptions::default() })?;
-    let streams = Attach { stdin: !args.detach, stdout: !args.detach, stderr: !args.detach };
-    let created = context::block_on(async {
+    let attached_streams = Attach { stdin: !args.detach, stdout: !args.detach, stderr: !args.detach };
+    let created_container = context::block_on(async {
         let engine = node.engine();
         engine.prepare_one_off(project, &service, args.no_deps, &print_progress).await?;
         let mut request = engine.one_off_container(project, &service, args.service_ports)?;
         apply_run_flags(&mut request, &args, project, &service)?;
         Ok(engine.create_one_off(project, &service, request).await?)
     })?;
-    print_warnings(&created.warnings);
-    let (runtime, leases) = (node.runtime()?, node.engine().container_address_leases(&created.id)?);
+    print_warnings(&created_container.warnings);
+    let (runtime, leases) = (node.runtime()?, node.engine().container_address_leases(&created_container.id)?);
     let engine = node.engine();
     let run_hooks = || {
         context::block_on_current_thread(async {
-            Ok(engine.run_one_off_hooks(project, &service, &created.id, &print_progress).await?)
+            Ok(engine.run_one_off_hooks(project, &service, &created_container.id, &print_progress).await?)
         })
     };
     if args.detach {
-        print_warnings(&runtime.start(&created.id)?);
+        print_warnings(&runtime.start(&created_container.id)?);
         run_hooks()?;
-        output::print_line(&created.id)?;
+        output::print_line(&created_container.id)?;
         return Ok(0);
     }
-    let signals = Signals::block()?;
+    let blocked_signals = Signals::block()?;
     let session = runtime
-        .start_attached(&created.id, streams)
+        .start_attached(&created_container.id, attached_streams)
         .map_err(|error| failure::to_run_command_failure("compose run", &error.into()))?;
     let options = terminal::Options { detach_keys: None, forward: Forward::Always };
     // Run the hooks on another thread. A hook may wait for the command, which may block until its input or output is relayed.
     let (session_end, hooks) = std::thread::scope(|scope| {
         let hooks = scope.spawn(run_hooks);
-        (terminal::relay_session(session, signals, &options), hooks.join())
+        (terminal::relay_session(session, blocked_signals, &options), hooks.join())
     });
     if args.rm && matches!(session_end, Ok(End::Exited(_))) {
         release_swarm_leases(node, &leases)?;
@@ -116,17 +116,17 @@ fn apply_run_flags(request: &mut CreateContainer, args: &Run, project: &Project,
     if let Some(entrypoint) = &args.entrypoint {
         config.entrypoint = Some(shell_words::split(entrypoint).map_err(|error| anyhow!("--entrypoint: {error}"))?);
     }
-    let overrides =
+    let env_overrides =
         env::merge_env_files_and_flags(&args.environment.env_file, &args.environment.env).map_err(Error::msg)?;
     // A variable without a value keeps the service's value.
-    let overrides = overrides.into_iter().filter(|variable| variable.contains('='));
-    config.env = Some(dedup_env(config.env.take().into_iter().flatten().chain(overrides)));
+    let env_overrides = env_overrides.into_iter().filter(|variable| variable.contains('='));
+    config.env = Some(dedup_env(config.env.take().into_iter().flatten().chain(env_overrides)));
     config.user = args.user.clone().unwrap_or_else(|| config.user.clone());
     config.working_dir = args.workdir.clone().unwrap_or_else(|| config.working_dir.clone());
-    let attached = !args.detach;
-    (config.attach_stdin, config.attach_stdout, config.attach_stderr) = (attached, attached, attached);
-    (config.open_stdin, config.stdin_once) = (attached, attached);
-    config.tty = attached && !args.no_tty && has_terminal();
+    let is_attached = !args.detach;
+    (config.attach_stdin, config.attach_stdout, config.attach_stderr) = (is_attached, is_attached, is_attached);
+    (config.open_stdin, config.stdin_once) = (is_attached, is_attached);
+    config.tty = is_attached && !args.no_tty && has_terminal();
     let host = request.body.host_config.get_or_insert_default();
     (host.auto_remove, host.restart_policy) = (args.rm, RestartPolicy::default());
     if !args.publish.is_empty() {
@@ -142,7 +142,9 @@ fn override_mount(host_config: &mut HostConfig, project: &Project, text: &str) -
         new_mount.source.clone_from(&volume.name);
     }
     let binds = host_config.binds.get_or_insert_default().get_or_insert_default();
-    binds.retain(|bind| !mount::parse_volume(bind).is_ok_and(|other| same_place(&other.target, &new_mount.target)));
+    binds.retain(|bind| {
+        !mount::parse_volume(bind).is_ok_and(|existing_mount| same_place(&existing_mount.target, &new_mount.target))
+    });
     let mounts = host_config.mounts.get_or_insert_default();
     mounts.retain(|mount| !same_place(&mount.target, &new_mount.target));
     match format_as_bind_string(&new_mount) {

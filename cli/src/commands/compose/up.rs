@@ -40,28 +40,28 @@ pub(super) fn bring_project_up(node: &Node, project: &Project, args: &Flags) -> 
     let Create { build, pull, quiet_pull, .. } = &args.create;
     let image_options = ImageOptions { builds: *build, pull: pull.as_deref(), is_quiet: *quiet_pull };
     images::ensure_images(node, project, &services, &image_options)?;
-    let since = Timestamp::now();
+    let logs_since = Timestamp::now();
     context::block_on(async {
-        let members = node.engine().compose_up(project, &up_request, &print_progress).await?;
+        let containers = node.engine().compose_up(project, &up_request, &print_progress).await?;
         if is_detached {
             return Ok(0);
         }
-        run_attached(node.engine(), project, members, since, args).await
+        run_attached(node.engine(), project, containers, logs_since, args).await
     })
 }
 
 fn up_options(args: &Flags) -> Up {
-    let create = &args.create;
+    let create_flags = &args.create;
     Up {
-        services: create.services.clone(),
+        services: create_flags.services.clone(),
         is_alone: args.no_deps,
-        recreate: match (create.force_recreate, create.no_recreate) {
+        recreate: match (create_flags.force_recreate, create_flags.no_recreate) {
             (true, _) => Recreate::Always,
             (_, true) => Recreate::Never,
             _ => Recreate::Changed,
         },
-        scale: create.scale.iter().cloned().collect(),
-        remove_orphans: create.remove_orphans,
+        scale: create_flags.scale.iter().cloned().collect(),
+        remove_orphans: create_flags.remove_orphans,
         is_only_made: args.no_start,
         waits: args.wait,
         timeout: args.timeout,
@@ -72,25 +72,25 @@ fn up_options(args: &Flags) -> Up {
 async fn run_attached(
     engine: &Engine,
     project: &Project,
-    members: Vec<Member>,
-    since: Timestamp,
+    containers: Vec<Member>,
+    logs_since: Timestamp,
     args: &Flags,
 ) -> Result<i32> {
-    let options = LogOptions { follow: true, since: Some(since), ..LogOptions::default() };
+    let options = LogOptions { follow: true, since: Some(logs_since), ..LogOptions::default() };
     let is_attached = |member: &&Member| {
         project.services.get(&member.service).is_none_or(|definition| definition.attach != Some(false))
     };
-    let attached: Vec<Member> = members.iter().filter(is_attached).cloned().collect();
-    let names = LogPrinter::new(&attached, &args.lines);
-    let mut entries = merge_logs(engine, &attached, options).await?;
+    let attached_containers: Vec<Member> = containers.iter().filter(is_attached).cloned().collect();
+    let names = LogPrinter::new(&attached_containers, &args.lines);
+    let mut entries = merge_logs(engine, &attached_containers, options).await?;
     let mut pending_exits = FuturesUnordered::new();
-    for member in &members {
-        let exit = engine.wait(&member.container.id, WaitCondition::NotRunning).await?;
-        pending_exits.push(async move { (member, exit.await) });
+    for member in &containers {
+        let exit_future = engine.wait(&member.container.id, WaitCondition::NotRunning).await?;
+        pending_exits.push(async move { (member, exit_future.await) });
     }
     let aborts_on_exit = args.abort_on_container_exit || args.exit_code_from.is_some();
     let is_exit_code_source = |member: &Member| args.exit_code_from.as_ref() == Some(&member.service);
-    let mut interrupt = std::pin::pin!(tokio::signal::ctrl_c());
+    let mut ctrl_c_signal = std::pin::pin!(tokio::signal::ctrl_c());
     let (mut code, mut logs_ended) = (None, false);
     loop {
         if logs_ended && pending_exits.is_empty() {
@@ -107,32 +107,32 @@ async fn run_attached(
                 // Containers whose logs cannot be read may still be running.
                 None => logs_ended = true,
             },
-            Some((member, ended)) = pending_exits.next() => {
-                let ended = ended?;
-                output::print_line(format!("{} exited with code {ended}", member.name()))?;
+            Some((member, exit_status)) = pending_exits.next() => {
+                let exit_status = exit_status?;
+                output::print_line(format!("{} exited with code {exit_status}", member.name()))?;
                 if is_exit_code_source(member) {
-                    code = Some(ended);
+                    code = Some(exit_status);
                 }
                 if aborts_on_exit && (is_exit_code_source(member) || !is_completion_dependency(project, &member.service)) {
                     break;
                 }
             }
-            _ = &mut interrupt => {
+            _ = &mut ctrl_c_signal => {
                 eprintln!("Gracefully stopping... (press Ctrl+C again to force)");
                 code = Some(130);
                 break;
             }
         }
     }
-    stop_or_kill_containers(engine, project, &members, args.timeout).await?;
+    stop_or_kill_containers(engine, project, &containers, args.timeout).await?;
     // Print the remaining log lines.
     while let Some((index, entry)) = entries.try_next().await? {
         names.write_entry(index, &entry)?;
     }
     // Collect the selected service's exit code if another container exited first.
-    while let Some((member, ended)) = pending_exits.next().await {
-        let ended = ended?;
-        code = code.or_else(|| is_exit_code_source(member).then_some(ended));
+    while let Some((member, exit_status)) = pending_exits.next().await {
+        let exit_status = exit_status?;
+        code = code.or_else(|| is_exit_code_source(member).then_some(exit_status));
     }
     Ok(code.unwrap_or_default())
 }
@@ -141,18 +141,18 @@ async fn run_attached(
 async fn stop_or_kill_containers(
     engine: &Engine,
     project: &Project,
-    members: &[Member],
+    containers: &[Member],
     timeout: Option<i64>,
 ) -> Result<()> {
-    let members: Vec<&Member> = members.iter().collect();
+    let containers: Vec<&Member> = containers.iter().collect();
     tokio::select! {
-        stopped = engine.stop_members(project, &members, timeout, &print_progress) => Ok(stopped?),
-        _ = tokio::signal::ctrl_c() => Ok(engine.kill_members(&members, "KILL", &print_progress).await?),
+        stopped = engine.stop_members(project, &containers, timeout, &print_progress) => Ok(stopped?),
+        _ = tokio::signal::ctrl_c() => Ok(engine.kill_members(&containers, "KILL", &print_progress).await?),
     }
 }
 
 /// Whether other services wait for this one to complete, in which case its exit does not abort the project.
 fn is_completion_dependency(project: &Project, service: &str) -> bool {
-    let mut dependencies = project.services.values().filter_map(|other| other.depends_on.get(service));
+    let mut dependencies = project.services.values().filter_map(|other_service| other_service.depends_on.get(service));
     dependencies.any(|dependency| dependency.condition == Condition::Completed)
 }

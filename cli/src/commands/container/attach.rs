@@ -18,10 +18,11 @@ pub(crate) fn attach_to_container(node: &Node, args: &Args) -> Result<i32> {
         Status::Restarting => bail!("You cannot attach to a restarting container, wait until it is running"),
         _ => bail!("You cannot attach to a stopped container, start it first"),
     }
-    let attach = Attach { stdin: record.config.stdin_open && !args.flags.no_stdin, stdout: true, stderr: true };
-    let signals = Signals::block()?;
-    let session = runtime.attach(&args.container, attach)?;
-    Ok(attach_exit_code(terminal::relay_session(session, signals, &terminal_options(&args.flags))?))
+    let attached_streams =
+        Attach { stdin: record.config.stdin_open && !args.flags.no_stdin, stdout: true, stderr: true };
+    let blocked_signals = Signals::block()?;
+    let session = runtime.attach(&args.container, attached_streams)?;
+    Ok(attach_exit_code(terminal::relay_session(session, blocked_signals, &terminal_options(&args.flags))?))
 }
 
 /// Converts the flags to terminal options.

@@ -16,18 +16,18 @@ pub(crate) fn copy_container_files(node: &Node, args: &Copy) -> Result<i32> {
     let runtime = node.runtime()?;
     let (mut reader, mut writer) = archive_pipe()?;
     let direction = parse_copy_direction(&args.source, &args.destination)?;
-    let (container_side, host_result) = match direction.clone() {
+    let (container_thread, host_result) = match direction.clone() {
         Direction::Out { from, path, to } => thread::scope(|scope| {
-            let container_side = thread::Builder::new().spawn_scoped(scope, move || {
+            let container_thread = thread::Builder::new().spawn_scoped(scope, move || {
                 let mut writer = writer;
                 runtime.copy_out(&from, &path, args.flags.follow_link, &mut writer)
             })?;
             let host_result = extract_archive_on_host(&to, &args.flags, reader);
-            io::Result::Ok((container_side.join(), host_result))
+            io::Result::Ok((container_thread.join(), host_result))
         }),
         Direction::In { from, to, path } => thread::scope(|scope| {
             let placement = if from == "-" { Placement::Within } else { Placement::Onto };
-            let container_side = thread::Builder::new().spawn_scoped(scope, move || {
+            let container_thread = thread::Builder::new().spawn_scoped(scope, move || {
                 let copy_result = runtime.copy_in(&to, &path, placement, Owner::OfArchive, &mut reader);
                 if copy_result.is_ok() {
                     // Drain what follows the archive, so that the writer gets no broken pipe.
@@ -37,7 +37,7 @@ pub(crate) fn copy_container_files(node: &Node, args: &Copy) -> Result<i32> {
             })?;
             let host_result = archive_host_path(&from, &args.flags, &mut writer);
             drop(writer);
-            io::Result::Ok((container_side.join(), host_result))
+            io::Result::Ok((container_thread.join(), host_result))
         }),
     }
     .map_err(|error| anyhow!("cannot start a thread for the copy: {error}"))?;
@@ -47,13 +47,13 @@ pub(crate) fn copy_container_files(node: &Node, args: &Copy) -> Result<i32> {
     {
         bail!("cannot copy {from}: {error}");
     }
-    let size = match container_side.map_err(|_| anyhow!("the copy was interrupted"))? {
-        // The host side failed first, and has the real error.
+    let size = match container_thread.map_err(|_| anyhow!("the copy was interrupted"))? {
+        // The host side of the copy failed first, so its error is reported instead of the broken pipe.
         Err(Error::Copy { source, .. }) if source.kind() == io::ErrorKind::BrokenPipe && host_result.is_err() => {
             host_result?
         }
-        container_side => {
-            container_side?;
+        container_thread => {
+            container_thread?;
             host_result?
         }
     };
@@ -100,8 +100,8 @@ pub(crate) fn parse_copy_direction(source: &str, destination: &str) -> Result<Di
 fn split_container_path(arg: &str) -> Option<(String, String)> {
     let (name, path) = arg.split_once(':')?;
     // `./a:b` and `/a:b` are host paths.
-    let is_name = !name.is_empty() && !name.starts_with('.') && !name.contains('/');
-    is_name.then(|| (name.to_owned(), path.to_owned()))
+    let is_container_name = !name.is_empty() && !name.starts_with('.') && !name.contains('/');
+    is_container_name.then(|| (name.to_owned(), path.to_owned()))
 }
 
 /// Extracts an archive on the host, or writes it to stdout. Returns its size in bytes.
@@ -119,7 +119,7 @@ pub(crate) fn extract_archive_on_host(destination: &str, flags: &CopyFlags, arch
         if devices > 0 {
             eprintln!("WARNING: device files were skipped: {devices} (use --archive to create them)");
         }
-        // Drain the padding, so that the writer gets no broken pipe.
+        // Drain the tar archive's trailing padding, so that the writer does not get a broken pipe.
         io::copy(&mut archive, &mut io::sink())?;
     }
     Ok(archive.bytes)
@@ -129,9 +129,9 @@ pub(crate) fn extract_archive_on_host(destination: &str, flags: &CopyFlags, arch
 ///
 /// # Errors
 /// The source cannot be read, or the archive cannot be written.
-pub(crate) fn archive_host_path(from: &str, flags: &CopyFlags, archive: impl Write) -> io::Result<u64> {
+pub(crate) fn archive_host_path(source_path: &str, flags: &CopyFlags, archive: impl Write) -> io::Result<u64> {
     let mut archive = ByteCounter { inner: archive, bytes: 0 };
-    match from {
+    match source_path {
         "-" => _ = io::copy(&mut decompress_archive(io::stdin().lock())?, &mut archive)?,
         path => pack_host_path(path, flags.follow_link, &mut archive)?,
     }

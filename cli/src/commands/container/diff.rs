@@ -13,12 +13,12 @@ use crate::format::printable;
 pub(crate) fn print_filesystem_changes(node: &Node, args: &Diff) -> Result<i32> {
     let mut out = BufWriter::new(io::stdout());
     let result = node.engine().container_changes(&args.container, &mut |change| {
-        let letter = match change.kind {
+        let change_letter = match change.kind {
             0 => 'C',
             1 => 'A',
             _ => 'D',
         };
-        writeln!(out, "{letter} {}", printable::line(&change.path))
+        writeln!(out, "{change_letter} {}", printable::line(&change.path))
     });
     let result = result.and_then(|()| out.flush().map_err(Error::Pipe));
     match result {

@@ -57,10 +57,10 @@ pub(crate) fn to_exec_failure(error: &anyhow::Error, code: Option<i32>) -> anyho
 
 fn exec_attached(node: &Node, container: &str, options: &ExecOptions, detach_keys: Option<Vec<u8>>) -> Result<i32> {
     let runtime = node.runtime()?;
-    let signals = Signals::block()?;
+    let blocked_signals = Signals::block()?;
     let session = runtime.exec(container, options)?;
     let options = terminal::Options { detach_keys, forward: Forward::Always };
-    Ok(exec_exit_code(terminal::relay_session(session, signals, &options)?))
+    Ok(exec_exit_code(terminal::relay_session(session, blocked_signals, &options)?))
 }
 
 /// The client's exit code after an exec process was started.

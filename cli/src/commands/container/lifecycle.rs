@@ -26,12 +26,12 @@ pub(crate) fn start_containers(node: &Node, args: &Start) -> Result<i32> {
         bail!("you cannot start and attach multiple containers at once");
     };
     let (record, _) = runtime.record(name)?;
-    let attach = Attach { stdin: args.interactive && record.config.stdin_open, stdout: true, stderr: true };
-    let signals = Signals::block()?;
-    let session = runtime.start_attached(name, attach)?;
+    let attached_streams = Attach { stdin: args.interactive && record.config.stdin_open, stdout: true, stderr: true };
+    let blocked_signals = Signals::block()?;
+    let session = runtime.start_attached(name, attached_streams)?;
     print_warnings(session.warnings());
     let options = terminal::Options { detach_keys: args.detach_keys.clone(), forward: Forward::UnlessRaw };
-    Ok(match terminal::relay_session(session, signals, &options)? {
+    Ok(match terminal::relay_session(session, blocked_signals, &options)? {
         End::Exited(code) => code,
         End::Left => 0,
         End::Signalled(signal) => 128 + signal,

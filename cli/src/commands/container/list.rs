@@ -29,19 +29,27 @@ const COLUMNS: [Column; 7] = [
 pub(crate) fn list_containers(node: &Node, args: &Flags) -> Result<i32> {
     let limit = match (args.latest, args.last) {
         (true, _) => Some(1),
-        (false, last) => last.and_then(|last| usize::try_from(last).ok()).filter(|last| *last > 0),
+        (false, last_count) => {
+            last_count.and_then(|last_count| usize::try_from(last_count).ok()).filter(|last_count| *last_count > 0)
+        }
     };
     // A template that uses `.Size` implies `--size`.
-    let size = args.size || args.list.format.as_ref().is_some_and(|format| format.contains(".Size"));
-    let brief = args.list.format.is_none();
-    let request = ListContainers { all: args.all, limit, size, brief, filters: filter::to_filters(&args.list.filter) };
+    let include_size = args.size || args.list.format.as_ref().is_some_and(|format| format.contains(".Size"));
+    let omit_network_settings = args.list.format.is_none();
+    let request = ListContainers {
+        all: args.all,
+        limit,
+        size: include_size,
+        brief: omit_network_settings,
+        filters: filter::to_filters(&args.list.filter),
+    };
     let containers = node.engine().list_containers(&request)?;
     let now = Timestamp::now();
     let rows = containers.iter();
-    if brief && args.list.quiet {
+    if omit_network_settings && args.list.quiet {
         output::print(&rows.map(|container| format_container_id(container, args.no_trunc) + "\n").collect::<String>())?;
-    } else if brief && !size {
-        // Fast path: without a template, no field is looked up by name.
+    } else if omit_network_settings && !include_size {
+        // Fast path: without a `--format` template, the table is built without looking up fields by name.
         let header = COLUMNS.map(|(title, _)| title.to_owned());
         let rows =
             std::iter::once(header).chain(rows.map(|container| default_column_cells(container, now, args.no_trunc)));
@@ -82,7 +90,7 @@ fn format_container_id(container: &Summary, no_trunc: bool) -> String {
 /// A container's cells for the default [`COLUMNS`].
 fn default_column_cells(container: &Summary, now: Timestamp, no_trunc: bool) -> [String; COLUMNS.len()] {
     let names = container.names.iter().map(|name| name.trim_start_matches('/'));
-    // The names of links contain a slash.
+    // Names that come from container links contain a slash, and are shown only with `--no-trunc`.
     let names: Vec<&str> = names.filter(|name| no_trunc || !name.contains('/')).collect();
     [
         format_container_id(container, no_trunc),
@@ -158,21 +166,25 @@ fn format_image_name(name: &str, no_trunc: bool) -> String {
         return human::short_id(name).to_owned();
     }
     match name.split_once('@') {
-        Some((tagged, _)) if tagged.rsplit('/').next().is_some_and(|last| last.contains(':')) => tagged.to_owned(),
+        Some((tagged_name, _))
+            if tagged_name.rsplit('/').next().is_some_and(|last_component| last_component.contains(':')) =>
+        {
+            tagged_name.to_owned()
+        }
         _ => name.to_owned(),
     }
 }
 
 /// Formats ports as in `0.0.0.0:8080->80/tcp, 443/tcp`.
 fn format_ports(ports: &[Port]) -> String {
-    let formatted: Vec<String> = ports
+    let formatted_ports: Vec<String> = ports
         .iter()
         .map(|port| match published_address(port) {
             Some(address) => format!("{address}->{}/{}", port.private_port, port.kind),
             None => format!("{}/{}", port.private_port, port.kind),
         })
         .collect();
-    formatted.join(", ")
+    formatted_ports.join(", ")
 }
 
 #[cfg(test)]

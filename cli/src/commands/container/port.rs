@@ -17,21 +17,21 @@ pub(crate) fn published_address(port: &Port) -> Option<String> {
 pub(crate) fn print_published_ports(node: &Node, args: &Flags) -> Result<i32> {
     let ports = node.engine().container_ports(&args.container)?;
     let host_address = |port: &Port| published_address(port).unwrap_or_default();
-    let Some(requested) = &args.port else {
+    let Some(requested_port) = &args.port else {
         for port in &ports {
             output::print_line(format!("{}/{} -> {}", port.private_port, port.kind, host_address(port)))?;
         }
         return Ok(0);
     };
-    let (number, protocol) = requested.split_once('/').unwrap_or((requested, "tcp"));
-    let Ok(number) = number.parse::<u16>() else { bail!("Invalid port: {requested}") };
+    let (number, protocol) = requested_port.split_once('/').unwrap_or((requested_port, "tcp"));
+    let Ok(number) = number.parse::<u16>() else { bail!("Invalid port: {requested_port}") };
     let mut has_match = false;
     for port in ports.iter().filter(|port| port.private_port == number && port.kind == protocol) {
         output::print_line(host_address(port))?;
         has_match = true;
     }
     if !has_match {
-        bail!("No public port '{requested}' published for {}", args.container);
+        bail!("No public port '{requested_port}' published for {}", args.container);
     }
     Ok(0)
 }

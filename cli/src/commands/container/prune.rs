@@ -22,8 +22,8 @@ pub(crate) fn prune_containers(node: &Node, args: &Prune) -> Result<i32> {
     if !args.force && !prompt_confirmation(warning)? {
         return Ok(0);
     }
-    let pruned = node.engine().prune_containers(&request)?;
-    print_prune_report("Deleted Containers:", &pruned.containers_deleted, pruned.space_reclaimed)?;
+    let prune_report = node.engine().prune_containers(&request)?;
+    print_prune_report("Deleted Containers:", &prune_report.containers_deleted, prune_report.space_reclaimed)?;
     Ok(0)
 }
 
@@ -40,16 +40,16 @@ pub(crate) fn prompt_confirmation(warning: &str) -> Result<bool> {
 }
 
 /// Prints the removed objects and the reclaimed space.
-pub(crate) fn print_prune_report(title: &str, removed: &[String], bytes: u64) -> Result<()> {
-    print_removed(title, removed)?;
-    print_reclaimed_space(bytes)
+pub(crate) fn print_prune_report(title: &str, removed_names: &[String], reclaimed_bytes: u64) -> Result<()> {
+    print_removed(title, removed_names)?;
+    print_reclaimed_space(reclaimed_bytes)
 }
 
 /// Prints the removed objects.
-pub(crate) fn print_removed(title: &str, removed: &[String]) -> Result<()> {
-    match removed.is_empty() {
+pub(crate) fn print_removed(title: &str, removed_names: &[String]) -> Result<()> {
+    match removed_names.is_empty() {
         true => Ok(()),
-        false => output::print(&format!("{title}\n{}\n\n", removed.join("\n"))),
+        false => output::print(&format!("{title}\n{}\n\n", removed_names.join("\n"))),
     }
 }
 

@@ -26,12 +26,12 @@ fn into_anyhow<T>(result: Result<T, String>) -> Result<T> {
 pub(crate) fn create_request_from_flags(
     flags: &ContainerFlags,
     positionals: &[String],
-    streams: Attach,
+    attached_streams: Attach,
     terminal: Option<(u16, u16)>,
 ) -> Result<CreateContainer> {
     let (image, cmd) = positionals.split_first().ok_or_else(|| anyhow!("no image given"))?;
-    let restart = into_anyhow(options::parse_restart_policy(flags.restart.as_deref().unwrap_or_default()))?;
-    if flags.rm && restart.name != "no" {
+    let restart_policy = into_anyhow(options::parse_restart_policy(flags.restart.as_deref().unwrap_or_default()))?;
+    if flags.rm && restart_policy.name != "no" {
         bail!("conflicting options: cannot specify both --restart and --rm");
     }
     let name = flags.name.as_deref().filter(|name| !name.is_empty()).map(options::parse_container_name).transpose();
@@ -42,13 +42,13 @@ pub(crate) fn create_request_from_flags(
         hostname: text(&flags.hostname),
         domainname: text(&flags.domainname),
         user: text(&flags.user),
-        attach_stdin: streams.stdin,
-        attach_stdout: streams.stdout,
-        attach_stderr: streams.stderr,
+        attach_stdin: attached_streams.stdin,
+        attach_stdout: attached_streams.stdout,
+        attach_stderr: attached_streams.stderr,
         exposed_ports: Some(parse_exposed_ports(&flags.expose)?),
         tty: flags.tty,
         open_stdin: flags.interactive,
-        stdin_once: flags.interactive && streams.stdin,
+        stdin_once: flags.interactive && attached_streams.stdin,
         env: Some(into_anyhow(env::merge_env_files_and_flags(&flags.environment.env_file, &flags.environment.env))?),
         cmd: Some(cmd.to_vec()),
         healthcheck: into_anyhow(flags.health.to_health_check())?.map(to_docker_health_config),
@@ -67,7 +67,7 @@ pub(crate) fn create_request_from_flags(
     let body = CreateRequest {
         config,
         host_config: Some(HostConfig {
-            restart_policy: restart,
+            restart_policy: restart_policy,
             network_mode,
             binds: Some((!binds.is_empty()).then_some(binds)),
             mounts: Some(mounts),
@@ -211,17 +211,17 @@ fn mounts_from_flags(flags: &ContainerFlags) -> Result<Mounts, String> {
 }
 
 /// The port bindings of `--publish`, keyed by container port.
-pub(crate) fn parse_port_bindings(publish: &[String]) -> Result<Named<Option<Vec<PortBinding>>>> {
+pub(crate) fn parse_port_bindings(publish_specs: &[String]) -> Result<Named<Option<Vec<PortBinding>>>> {
     let mut bindings = Named::<Option<Vec<PortBinding>>>::default();
-    for text in publish {
+    for text in publish_specs {
         for port in into_anyhow(port::parse_published_ports(text))? {
             let key = format!("{}/{}", port.container, port.protocol);
             bindings.entry(&key).get_or_insert_default().push(PortBinding {
                 host_ip: port.host_ip.map(|address| address.to_string()).unwrap_or_default(),
                 host_port: match port.host {
                     None => String::new(),
-                    Some((first, last)) if first == last => first.to_string(),
-                    Some((first, last)) => format!("{first}-{last}"),
+                    Some((first_port, last_port)) if first_port == last_port => first_port.to_string(),
+                    Some((first_port, last_port)) => format!("{first_port}-{last_port}"),
                 },
             });
         }
@@ -229,9 +229,9 @@ pub(crate) fn parse_port_bindings(publish: &[String]) -> Result<Named<Option<Vec
     Ok(bindings)
 }
 
-fn parse_exposed_ports(expose: &[String]) -> Result<Named<Empty>> {
+fn parse_exposed_ports(expose_specs: &[String]) -> Result<Named<Empty>> {
     let mut ports = Named::default();
-    for text in expose {
+    for text in expose_specs {
         for (number, protocol) in into_anyhow(port::parse_exposed_port_range(text))? {
             ports.set(&format!("{number}/{protocol}"), Empty {});
         }
@@ -274,18 +274,18 @@ pub(crate) fn parse_device_mapping(text: &str) -> Result<DeviceMapping> {
     }
     let fields: Vec<&str> = text.split(':').collect();
     let is_access_mode = |text: &str| !text.is_empty() && text.bytes().all(|byte| b"rwm".contains(&byte));
-    let (source, target, access) = match *fields.as_slice() {
+    let (source, target, access_mode) = match *fields.as_slice() {
         [source] => (source, source, "rwm"),
-        [source, access] if is_access_mode(access) => (source, source, access),
+        [source, access_mode] if is_access_mode(access_mode) => (source, source, access_mode),
         [source, target] => (source, target, "rwm"),
-        [source, target, access] if is_access_mode(access) => (source, target, access),
-        [_, _, access] => bail!("invalid device specification: {text}: invalid device mode: {access}"),
+        [source, target, access_mode] if is_access_mode(access_mode) => (source, target, access_mode),
+        [_, _, access_mode] => bail!("invalid device specification: {text}: invalid device mode: {access_mode}"),
         _ => bail!("invalid device specification: {text}"),
     };
     Ok(DeviceMapping {
         path_on_host: source.to_owned(),
         path_in_container: target.to_owned(),
-        cgroup_permissions: access.to_owned(),
+        cgroup_permissions: access_mode.to_owned(),
     })
 }
 

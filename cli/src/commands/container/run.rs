@@ -32,18 +32,19 @@ pub(crate) fn run_container(node: &Node, args: Run) -> Result<i32> {
     {
         return Err(Failure { message: "the input device is not a TTY".to_owned(), code: 1 }.into());
     }
-    let streams = streams_to_attach(&args.create, detach);
-    let result = create_from_flags(node, &args.create, &args.words, streams, true).and_then(|container| match detach {
-        true => run_detached(&container),
-        false => run_attached(&container, &args, streams),
-    });
+    let attached_streams = streams_to_attach(&args.create, detach);
+    let result =
+        create_from_flags(node, &args.create, &args.words, attached_streams, true).and_then(|container| match detach {
+            true => run_detached(&container),
+            false => run_attached(&container, &args, attached_streams),
+        });
     result.map_err(|error| failure::to_run_command_failure("run", &error))
 }
 
 /// Implements `skep create`.
 pub(crate) fn create_container(node: &Node, args: Create) -> Result<i32> {
-    let streams = streams_to_attach(&args.create, false);
-    let container = create_from_flags(node, &args.create, &args.words, streams, false)
+    let attached_streams = streams_to_attach(&args.create, false);
+    let container = create_from_flags(node, &args.create, &args.words, attached_streams, false)
         .map_err(|error| failure::to_run_command_failure("create", &error))?;
     output::print_line(&container.id)?;
     Ok(0)
@@ -63,13 +64,13 @@ fn streams_to_attach(flags: &ContainerFlags, detach: bool) -> Attach {
     }
 }
 
-/// Creates the container, pulling its image if needed. `starts` says whether it is started next.
+/// Creates the container, pulling its image if needed. `will_start` is true if the caller starts the container next.
 fn create_from_flags(
     node: &Node,
     flags: &ContainerFlags,
     positionals: &[String],
-    streams: Attach,
-    starts: bool,
+    attached_streams: Attach,
+    will_start: bool,
 ) -> Result<NewContainer> {
     flags.content_trust.warn_if_flag_set();
     flags.kernel_memory.warn_if_flag_set();
@@ -77,7 +78,10 @@ fn create_from_flags(
     node.runtime()?;
     let engine = node.engine();
     let size = flags.tty.then(terminal::terminal_size).flatten();
-    let request = CreateContainer { starts, ..request::create_request_from_flags(flags, positionals, streams, size)? };
+    let request = CreateContainer {
+        starts: will_start,
+        ..request::create_request_from_flags(flags, positionals, attached_streams, size)?
+    };
     engine.check_container(&request)?;
     if let Some(path) = &flags.cidfile
         && Path::new(path).exists()
@@ -85,14 +89,15 @@ fn create_from_flags(
         bail!("container ID file found, make sure the other container isn't running or delete {path}");
     }
     ensure_image(node, flags, policy, &request)?;
-    let created = engine.create_container_blocking(&request)?;
-    print_warnings(&created.warnings);
+    let create_response = engine.create_container_blocking(&request)?;
+    print_warnings(&create_response.warnings);
     if let Some(path) = &flags.cidfile {
         let mut file = std::fs::File::create_new(path)
             .with_context(|| format!("failed to create the container ID file {path}"))?;
-        file.write_all(created.id.as_bytes()).with_context(|| format!("failed to write the container ID to {path}"))?;
+        file.write_all(create_response.id.as_bytes())
+            .with_context(|| format!("failed to write the container ID to {path}"))?;
     }
-    Ok(created)
+    Ok(create_response)
 }
 
 /// Pulls the image if the pull policy requires it.
@@ -117,13 +122,13 @@ fn run_detached(container: &NewContainer) -> Result<i32> {
     Ok(0)
 }
 
-fn run_attached(container: &NewContainer, args: &Run, streams: Attach) -> Result<i32> {
-    let signals = Signals::block()?;
-    let session = container.start_attached(streams)?;
+fn run_attached(container: &NewContainer, args: &Run, attached_streams: Attach) -> Result<i32> {
+    let blocked_signals = Signals::block()?;
+    let session = container.start_attached(attached_streams)?;
     print_warnings(session.warnings());
     let signal_forwarding = if args.sig_proxy { Forward::Always } else { Forward::Never };
     let options = terminal::Options { detach_keys: args.detach_keys.clone(), forward: signal_forwarding };
-    match terminal::relay_session(session, signals, &options)? {
+    match terminal::relay_session(session, blocked_signals, &options)? {
         End::Exited(code) => {
             container.release_leases_after_exit()?;
             Ok(code)

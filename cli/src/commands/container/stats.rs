@@ -24,8 +24,12 @@ pub(crate) fn show_container_stats(node: &Node, args: &Stats) -> Result<i32> {
     loop {
         std::thread::sleep(SAMPLE_INTERVAL);
         let current_samples = collect_stats_samples(&runtime, args)?;
-        let old = |sample: &StatsSample| previous_samples.iter().find(|old| old.id == sample.id);
-        let rows = current_samples.iter().map(|sample| stats_table_row(sample, old(sample), args.no_trunc)).collect();
+        let previous_sample =
+            |sample: &StatsSample| previous_samples.iter().find(|previous_sample| previous_sample.id == sample.id);
+        let rows = current_samples
+            .iter()
+            .map(|sample| stats_table_row(sample, previous_sample(sample), args.no_trunc))
+            .collect();
         if !args.no_stream {
             output::clear_for_redraw(args.format.as_deref())?;
         }
@@ -68,25 +72,25 @@ fn collect_stats_samples(runtime: &Runtime, args: &Stats) -> Result<Vec<StatsSam
     Ok(samples)
 }
 
-/// The table row for a container's usage since the sample `before`.
-pub(crate) fn stats_table_row(sample: &StatsSample, before: Option<&StatsSample>, no_trunc: bool) -> Value {
+/// The table row for a container's resource usage since `previous_sample`.
+pub(crate) fn stats_table_row(sample: &StatsSample, previous_sample: Option<&StatsSample>, no_trunc: bool) -> Value {
     let (stats, host_memory) = (sample.cgroup.clone().unwrap_or_default(), sample.memory_total);
-    let cpu = before.map_or(0.0, |old| {
+    let cpu_percent = previous_sample.map_or(0.0, |old| {
         let previous_cpu_ns = old.cgroup.as_ref().map_or(0, |old| old.cpu_usage_ns);
         let elapsed_ns = (sample.read.as_nanosecond() - old.read.as_nanosecond()) as f64;
         let cpu_delta_ns = stats.cpu_usage_ns.saturating_sub(previous_cpu_ns) as f64;
         if elapsed_ns > 0.0 { cpu_delta_ns / elapsed_ns * 100.0 } else { 0.0 }
     });
-    let memory = stats.memory_usage.saturating_sub(stats.memory_inactive_file) as f64;
+    let memory_used = stats.memory_usage.saturating_sub(stats.memory_inactive_file) as f64;
     let limit = stats.memory_limit.min(host_memory) as f64;
     let id = if no_trunc { sample.id.as_str() } else { human::short_id(&sample.id) };
     json!({
         "ID": id,
         "Container": id,
         "Name": sample.name,
-        "CPUPerc": format!("{cpu:.2}%"),
-        "MemUsage": format!("{} / {}", human::binary_size(memory), human::binary_size(limit)),
-        "MemPerc": format!("{:.2}%", if limit > 0.0 { memory / limit * 100.0 } else { 0.0 }),
+        "CPUPerc": format!("{cpu_percent:.2}%"),
+        "MemUsage": format!("{} / {}", human::binary_size(memory_used), human::binary_size(limit)),
+        "MemPerc": format!("{:.2}%", if limit > 0.0 { memory_used / limit * 100.0 } else { 0.0 }),
         "NetIO": human::format_io_pair(sample.received_bytes(), sample.sent_bytes()),
         "BlockIO": human::format_io_pair(stats.block_read_bytes(), stats.block_write_bytes()),
         "PIDs": stats.pids.to_string(),

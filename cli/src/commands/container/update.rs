@@ -18,16 +18,16 @@ pub(crate) fn update_containers(node: &Node, args: &Flags) -> Result<i32> {
         pids_limit: args.pids_limit.map(Some),
         ..cpu_and_memory_limits(&args.processors, &args.memory)
     };
-    let restart =
+    let restart_policy =
         args.restart.as_deref().map(options::parse_restart_policy).transpose().map_err(|error| anyhow!(error))?;
-    if resources == Resources::default() && restart.is_none() && args.kernel_memory.kernel_memory.is_none() {
+    if resources == Resources::default() && restart_policy.is_none() && args.kernel_memory.kernel_memory.is_none() {
         bail!("you must provide one or more flags when using this command");
     }
-    let request = UpdateRequest { resources, restart_policy: restart, ..UpdateRequest::default() };
-    let change = UpdateContainer::read(&request)?;
+    let request = UpdateRequest { resources, restart_policy: restart_policy, ..UpdateRequest::default() };
+    let container_update = UpdateContainer::read(&request)?;
     node.runtime()?;
     for_each_name(&args.containers, |name| {
-        node.engine().update_container(name, &change)?;
+        node.engine().update_container(name, &container_update)?;
         Ok(name.to_owned())
     })
 }

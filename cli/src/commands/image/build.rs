@@ -21,8 +21,8 @@ const PROGRESS_VARIABLE: &str = "BUILDKIT_PROGRESS";
 /// Implements `skep build`.
 pub(crate) fn build_image(node: &Node, args: &Build) -> Result<i32> {
     args.content_trust.warn_if_flag_set();
-    let progress = resolve_progress_mode(&args.progress, env::read_process_variable(PROGRESS_VARIABLE))?;
-    let quiet = args.quiet || progress == "quiet";
+    let progress_mode = resolve_progress_mode(&args.progress, env::read_process_variable(PROGRESS_VARIABLE))?;
+    let quiet = args.quiet || progress_mode == "quiet";
     let tags: Vec<Reference> = args.tag.iter().map(|tag| tag.parse()).collect::<Result<_, _>>()?;
     if args.push && tags.is_empty() && args.output.is_none() {
         bail!("tag is needed when pushing to registry");
@@ -38,38 +38,39 @@ pub(crate) fn build_image(node: &Node, args: &Build) -> Result<i32> {
         logins: None,
         runtime: Some(current_binary()?),
     };
-    let built = match buildkit::daemon_from_environment() {
-        Some(server) => buildkit::build_with_buildkit(node, args, &progress, &server, request)?,
-        None => {
-            BuildResult { image: Some(build_with_buildah(node, args, &progress, request)?), ..BuildResult::default() }
-        }
+    let build_result = match buildkit::daemon_from_environment() {
+        Some(server) => buildkit::build_with_buildkit(node, args, &progress_mode, &server, request)?,
+        None => BuildResult {
+            image: Some(build_with_buildah(node, args, &progress_mode, request)?),
+            ..BuildResult::default()
+        },
     };
-    let details = match built.image {
+    let build_metadata = match build_result.image {
         Some(id) => report_and_push(node, args, id, &tags, quiet)?,
         // The result was exported, so it has no local name; use the ID that BuildKit reports.
         None => {
-            if let Some(id) = exported_image_id(&built.details) {
+            if let Some(id) = exported_image_id(&build_result.details) {
                 write_iidfile(args, id)?;
                 // Print the ID only with `--push`, because otherwise an archive may have been written to stdout.
                 if quiet && args.push {
                     output::print_line(id)?;
                 }
             }
-            Value::Object(built.details)
+            Value::Object(build_result.details)
         }
     };
     if let Some(path) = &args.metadata_file {
-        std::fs::write(path, format!("{details:#}")).with_context(|| format!("cannot write {path}"))?;
+        std::fs::write(path, format!("{build_metadata:#}")).with_context(|| format!("cannot write {path}"))?;
     }
     Ok(0)
 }
 
 /// The progress mode: from the flag, or else from the environment variable.
-fn resolve_progress_mode(flag: &str, variable: Option<String>) -> Result<String> {
-    match variable.filter(|mode| flag == "auto" && !mode.is_empty()) {
+fn resolve_progress_mode(flag_value: &str, env_value: Option<String>) -> Result<String> {
+    match env_value.filter(|mode| flag_value == "auto" && !mode.is_empty()) {
         Some(mode) if PROGRESS.contains(&mode.as_str()) => Ok(mode),
         Some(mode) => bail!("invalid {PROGRESS_VARIABLE} {mode:?}: must be one of {}", PROGRESS.join(", ")),
-        None => Ok(flag.to_owned()),
+        None => Ok(flag_value.to_owned()),
     }
 }
 
@@ -80,8 +81,8 @@ fn write_iidfile(args: &Build, id: &str) -> Result<()> {
 }
 
 /// The ID of an exported image; `None` if the result is not an image.
-fn exported_image_id(details: &Map<String, Value>) -> Option<&str> {
-    ["containerimage.config.digest", "containerimage.digest"].iter().find_map(|key| details.get(*key)?.as_str())
+fn exported_image_id(build_metadata: &Map<String, Value>) -> Option<&str> {
+    ["containerimage.config.digest", "containerimage.digest"].iter().find_map(|key| build_metadata.get(*key)?.as_str())
 }
 
 /// Reports a locally stored image and pushes it if requested. Returns the JSON for `--metadata-file`.
@@ -115,11 +116,11 @@ fn report_and_push(node: &Node, args: &Build, id: ImageId, tags: &[Reference], q
     }))
 }
 
-fn build_with_buildah(node: &Node, args: &Build, progress: &str, mut request: BuildImage) -> Result<ImageId> {
+fn build_with_buildah(node: &Node, args: &Build, progress_mode: &str, mut request: BuildImage) -> Result<ImageId> {
     let is_enabled = |text: &Option<String>| text.as_deref().and_then(parse::parse_attestation_flag).is_some();
     for (name, is_set) in [
         ("output", args.output.is_some()),
-        ("progress=rawjson", progress == "rawjson"),
+        ("progress=rawjson", progress_mode == "rawjson"),
         ("provenance", is_enabled(&args.provenance)),
         ("sbom", is_enabled(&args.sbom)),
     ] {
@@ -127,8 +128,8 @@ fn build_with_buildah(node: &Node, args: &Build, progress: &str, mut request: Bu
             bail!("--{name} requires BuildKit: set {} to the address of a BuildKit daemon", buildkit::HOST_VARIABLE);
         }
     }
-    for (name, texts) in [("cache-from", &args.cache_from), ("cache-to", &args.cache_to)] {
-        for text in texts {
+    for (name, cache_specs) in [("cache-from", &args.cache_from), ("cache-to", &args.cache_to)] {
+        for text in cache_specs {
             let repositories = match parse::parse_cache_repositories(text) {
                 Ok(repositories) => repositories,
                 // An invalid `--cache-from` is not fatal, because it only speeds up the build.
@@ -141,7 +142,7 @@ fn build_with_buildah(node: &Node, args: &Build, progress: &str, mut request: Bu
             request.options.extend(repositories.into_iter().map(|repository| (name.to_owned(), repository)));
         }
     }
-    // buildah reads the files and variables itself.
+    // buildah itself reads the files and environment variables that `--secret` and `--ssh` name.
     for (name, values) in [("secret", &args.secret), ("ssh", &args.ssh)] {
         request.options.extend(values.iter().map(|value| (name.to_owned(), value.clone())));
     }
@@ -155,7 +156,7 @@ fn build_with_buildah(node: &Node, args: &Build, progress: &str, mut request: Bu
     Ok(node.engine().build_image(&request, streams)?)
 }
 
-/// The flags that both builders accept under the same names.
+/// The flags that buildah and BuildKit both accept under the same names.
 fn common_builder_options(args: &Build) -> Vec<(String, String)> {
     let arguments = env::resolve_bare_variables(&args.build_arg, env::read_process_variable);
     let repeated_options = [

@@ -25,8 +25,8 @@ pub(crate) fn import_image(node: &Node, args: &Import) -> Result<i32> {
         "-" => engine.import_image(&request, &mut io::stdin().lock())?,
         url if url.starts_with("https://") || url.starts_with("http://") => {
             let settings = RegistrySettings::for_environment(&context::registry_environment());
-            let import = engine.import_image_from(url, &request, &settings, Arc::new(NoProgress));
-            context::block_on(async { Ok(import.await?) })?
+            let import_future = engine.import_image_from(url, &request, &settings, Arc::new(NoProgress));
+            context::block_on(async { Ok(import_future.await?) })?
         }
         path => {
             let mut file = File::open(path).with_context(|| format!("cannot open {path}"))?;

@@ -34,12 +34,12 @@ pub(crate) fn list_images(node: &Node, args: &Flags) -> Result<i32> {
         columns.push(("DIGEST", "Digest"));
     }
     columns.extend([("IMAGE ID", "ID"), ("CREATED", "CreatedSince"), ("SIZE", "Size")]);
-    let list = List { columns: &columns, extra_columns: &[("DIGEST", "Digest"), ("CREATED AT", "CreatedAt")], rows };
-    list.print(args.list.format.as_deref(), args.list.quiet.then_some("ID"))?;
+    let table = List { columns: &columns, extra_columns: &[("DIGEST", "Digest"), ("CREATED AT", "CreatedAt")], rows };
+    table.print(args.list.format.as_deref(), args.list.quiet.then_some("ID"))?;
     Ok(0)
 }
 
-/// Repository, tag and digest of one line.
+/// The repository, tag and digest shown in one row of `skep images`.
 struct ImageDisplayName<'a> {
     repository: &'a str,
     tag: &'a str,
@@ -53,9 +53,10 @@ fn image_display_names(image: &Summary) -> Vec<ImageDisplayName<'_>> {
         image.repo_digests.iter().flatten().filter_map(|name| name.split_once('@')).collect();
     let digest =
         |repository: &str| digests.iter().find(|(name, _)| *name == repository).map_or(NONE, |(_, digest)| digest);
-    let tagged = image.repo_tags.iter().flatten().filter_map(|name| name.rsplit_once(':'));
-    let names: Vec<ImageDisplayName<'_>> =
-        tagged.map(|(repository, tag)| ImageDisplayName { repository, tag, digest: digest(repository) }).collect();
+    let repo_tag_pairs = image.repo_tags.iter().flatten().filter_map(|name| name.rsplit_once(':'));
+    let names: Vec<ImageDisplayName<'_>> = repo_tag_pairs
+        .map(|(repository, tag)| ImageDisplayName { repository, tag, digest: digest(repository) })
+        .collect();
     if !names.is_empty() {
         return names;
     }
@@ -71,11 +72,11 @@ pub(crate) fn row_for_first_name(image: &Summary, no_trunc: bool, now: Timestamp
 
 fn image_table_row(image: &Summary, name: &ImageDisplayName<'_>, no_trunc: bool, now: Timestamp) -> Value {
     let id = if no_trunc { &image.id } else { human::short_id(&image.id) };
-    let created = Some(image.created)
+    let created_at = Some(image.created)
         .filter(|seconds| *seconds != NEVER_SECONDS)
         .and_then(|seconds| Timestamp::from_second(seconds).ok());
     let size = human::size(image.size as f64, 3);
-    // A value that was not requested is -1.
+    // The engine reports -1 for a size or count that was not requested.
     let or_unknown = |number: i64, text: String| if number < 0 { "N/A".to_owned() } else { text };
     let format_if_shared_size_known = |bytes: i64| or_unknown(image.shared_size, human::size(bytes as f64, 4));
     json!({
@@ -83,8 +84,8 @@ fn image_table_row(image: &Summary, name: &ImageDisplayName<'_>, no_trunc: bool,
         "Repository": name.repository,
         "Tag": name.tag,
         "Digest": name.digest,
-        "CreatedSince": created.map_or_else(|| "N/A".to_owned(), |created| human::format_time_ago(created, now)),
-        "CreatedAt": created.map_or_else(|| "N/A".to_owned(), human::format_local_time),
+        "CreatedSince": created_at.map_or_else(|| "N/A".to_owned(), |created_at| human::format_time_ago(created_at, now)),
+        "CreatedAt": created_at.map_or_else(|| "N/A".to_owned(), human::format_local_time),
         "Size": size,
         "Containers": or_unknown(image.containers, image.containers.to_string()),
         "SharedSize": format_if_shared_size_known(image.shared_size),

@@ -37,11 +37,12 @@ pub(crate) fn login(node: &Node, args: &Login) -> Result<i32> {
         return Ok(0);
     }
     let request = read_login_credentials(args, stored_login.map(|stored_login| stored_login.username))?;
-    let outcome = context::block_on(async { Ok(logins::login(&request, &context::registry_environment()).await?) })?;
-    if let Some(file) = &outcome.file {
+    let login_outcome =
+        context::block_on(async { Ok(logins::login(&request, &context::registry_environment()).await?) })?;
+    if let Some(file) = &login_outcome.file {
         eprintln!("\nWARNING! Your credentials are stored unencrypted in '{}'.\n", file.display());
     }
-    renew_swarm_login(node, &request, &outcome.server);
+    renew_swarm_login(node, &request, &login_outcome.server);
     output::print_line("Login Succeeded")?;
     Ok(0)
 }
@@ -51,12 +52,14 @@ fn reads_password_from_stdin(args: &Login) -> bool {
 }
 
 /// Tries the stored credentials, and returns whether the registry still accepts them.
-fn try_stored_login(node: &Node, stored: &Request) -> bool {
-    eprintln!("Authenticating with existing credentials... [Username: {}]\n", stored.username);
+fn try_stored_login(node: &Node, stored_credentials: &Request) -> bool {
+    eprintln!("Authenticating with existing credentials... [Username: {}]\n", stored_credentials.username);
     eprintln!("To login with a different account, run 'skep logout' followed by 'skep login'\n");
-    match context::block_on(async { Ok(logins::check_login(stored, &context::registry_environment()).await?) }) {
+    match context::block_on(async {
+        Ok(logins::check_login(stored_credentials, &context::registry_environment()).await?)
+    }) {
         Ok(server) => {
-            renew_swarm_login(node, stored, &server);
+            renew_swarm_login(node, stored_credentials, &server);
             true
         }
         Err(error) => {
@@ -71,14 +74,14 @@ fn renew_swarm_login(node: &Node, request: &Request, server: &str) {
     if !node.engine().is_in_swarm() {
         return;
     }
-    let renewed = context::block_on(async {
-        let renewal = async { node.engine().swarm().await?.renew_login(request, server).await };
-        match renewal.await {
+    let renewal_result = context::block_on(async {
+        let renewal_future = async { node.engine().swarm().await?.renew_login(request, server).await };
+        match renewal_future.await {
             Err(error) if error.kind() == ErrorKind::NotAManager => Ok(false),
             outcome => Ok(outcome?),
         }
     });
-    match renewed {
+    match renewal_result {
         Ok(true) => eprintln!("The swarm's services pull with the new credentials, too."),
         Ok(false) => {}
         // An unreachable swarm does not fail the login.
@@ -117,10 +120,10 @@ fn read_login_credentials(args: &Login, previous_username: Option<String>) -> Re
 
 /// Implements `skep logout`.
 pub(crate) fn logout(args: &Logout) -> Result<i32> {
-    let outcome = logins::logout(args.server.as_deref(), &context::registry_environment())?;
-    match outcome.removed {
-        true => output::print_line(format!("Removing login credentials for {}", outcome.server))?,
-        false => output::print_line(format!("Not logged in to {}", outcome.server))?,
+    let logout_outcome = logins::logout(args.server.as_deref(), &context::registry_environment())?;
+    match logout_outcome.removed {
+        true => output::print_line(format!("Removing login credentials for {}", logout_outcome.server))?,
+        false => output::print_line(format!("Not logged in to {}", logout_outcome.server))?,
     }
     Ok(0)
 }

@@ -21,7 +21,7 @@ pub(crate) fn run_pull_command(node: &Node, args: &Pull) -> Result<i32> {
     if !args.image.contains('@') && !args.quiet && !has_tag(&args.image) {
         output::print_line("Using default tag: latest")?;
     }
-    let pulled = pull_with_progress(node, &reference, &platform, args.quiet)?;
+    let pulled_image = pull_with_progress(node, &reference, &platform, args.quiet)?;
     // A single-platform manifest is pulled whatever platform was requested.
     if let Some(Err(platform_error)) =
         args.platform.as_ref().map(|_| node.engine().inspect_image(&args.image, &platform))
@@ -29,7 +29,7 @@ pub(crate) fn run_pull_command(node: &Node, args: &Pull) -> Result<i32> {
         eprintln!("WARNING: {platform_error}");
     }
     if !args.quiet {
-        output::print_line(words::pull_finished_message(&reference.familiar_reference(), pulled.up_to_date))?;
+        output::print_line(words::pull_finished_message(&reference.familiar_reference(), pulled_image.up_to_date))?;
     }
     output::print_line(canonical_image_name(&reference))?;
     Ok(0)
@@ -45,7 +45,7 @@ fn pull_all_tags(node: &Node, args: &Pull, platform: &PlatformChoice) -> Result<
     let mut up_to_date = true;
     for reference in &remote_tags {
         match pull_with_progress(node, reference, platform, args.quiet) {
-            Ok(pulled) => up_to_date &= pulled.up_to_date,
+            Ok(pulled_image) => up_to_date &= pulled_image.up_to_date,
             Err(error) if !is_not_an_image(&error) => return Err(error),
             Err(_) if args.quiet => {}
             Err(_) => output::print_line(words::SKIPPED)?,
@@ -70,15 +70,15 @@ fn pull_with_progress(node: &Node, reference: &Reference, platform: &PlatformCho
     }
     let progress = PullProgress::new(std::io::IsTerminal::is_terminal(&std::io::stdout()), false);
     progress.print_heading(&format_pull_heading(reference));
-    let pulled = pull_from_registry(node, reference, platform, &progress)?;
+    let pulled_image = pull_from_registry(node, reference, platform, &progress)?;
     progress.finish();
-    output::print_line(format!("Digest: {}", pulled.digest))?;
-    Ok(pulled)
+    output::print_line(format!("Digest: {}", pulled_image.digest))?;
+    Ok(pulled_image)
 }
 
 /// Whether a tag was given; a colon before a slash is a registry's port.
 fn has_tag(name: &str) -> bool {
-    name.rsplit('/').next().is_some_and(|last| last.contains(':'))
+    name.rsplit('/').next().is_some_and(|last_component| last_component.contains(':'))
 }
 
 fn parse_image_reference(name: &str) -> Result<Reference> {
@@ -104,12 +104,12 @@ pub(crate) fn pull_image_for_container(node: &Node, image: &str, platform: &Plat
     }
     let progress = PullProgress::new(std::io::IsTerminal::is_terminal(&std::io::stderr()), true);
     progress.print_heading(&format_pull_heading(&reference));
-    let pulled = pull_from_registry(node, &reference, platform, &progress)?;
+    let pulled_image = pull_from_registry(node, &reference, platform, &progress)?;
     progress.finish();
     eprintln!(
         "Digest: {}\n{}",
-        pulled.digest,
-        words::pull_finished_message(&reference.familiar_reference(), pulled.up_to_date)
+        pulled_image.digest,
+        words::pull_finished_message(&reference.familiar_reference(), pulled_image.up_to_date)
     );
     Ok(())
 }

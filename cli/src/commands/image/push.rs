@@ -50,7 +50,10 @@ fn receive_from_client(node: &Node, quiet: bool) -> Result<i32> {
         bail!("--to-host needs a manager to send the image to: pass -H ssh://USER@HOST, or set SKEP_HOST");
     }
     for image in remote::images::receive_images(node, remote::open_image_stream()?, quiet)? {
-        image.names.iter().try_for_each(|(pinned, _)| output::print_line(pinned.familiar_reference()))?;
+        image
+            .names
+            .iter()
+            .try_for_each(|(pinned_reference, _)| output::print_line(pinned_reference.familiar_reference()))?;
     }
     Ok(0)
 }
@@ -66,10 +69,10 @@ pub(super) fn push_image_with_progress(
     let progress = PullProgress::new(std::io::stdout().is_terminal(), false);
     let reporter: &dyn Progress = if quiet { &NoProgress } else { &progress };
     let push_future = async { Ok(node.engine().push_image(reference, platform, options, reporter).await?) };
-    let pushed = context::block_on(push_future)?;
+    let pushed_image = context::block_on(push_future)?;
     progress.finish();
     if !quiet {
-        output::print_line(words::push_finished_message(reference.tag().unwrap_or_default(), &pushed))?;
+        output::print_line(words::push_finished_message(reference.tag().unwrap_or_default(), &pushed_image))?;
     }
-    Ok(pushed)
+    Ok(pushed_image)
 }

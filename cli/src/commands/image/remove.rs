@@ -20,12 +20,12 @@ pub(crate) fn remove_images(node: &Node, args: &Remove) -> Result<i32> {
     node.runtime()?;
     let platform = PlatformChoice::read(require_single_platform(&args.platform)?)?;
     for_each_name(&args.images, |name| {
-        let format_removal = |removed: &Deleted| match removed {
+        let format_removal = |removal: &Deleted| match removal {
             Deleted::Untagged(name) => format!("Untagged: {name}"),
             Deleted::Deleted(id) => format!("Deleted: {id}"),
         };
-        let removed = node.engine().remove_image(name, args.force, &platform)?;
-        Ok(removed.iter().map(format_removal).collect::<Vec<_>>().join("\n"))
+        let removal = node.engine().remove_image(name, args.force, &platform)?;
+        Ok(removal.iter().map(format_removal).collect::<Vec<_>>().join("\n"))
     })
 }
 
@@ -52,10 +52,10 @@ pub(crate) fn prune_images(node: &Node, args: &Prune) -> Result<i32> {
 
 /// Prunes without prompting, prints the removed images, and returns the bytes reclaimed.
 pub(crate) fn prune_images_without_prompt(node: &Node, request: &PruneImages) -> Result<u64> {
-    let (pruned, warning) = node.engine().prune_images_with_warning(request)?;
+    let (prune_report, warning) = node.engine().prune_images_with_warning(request)?;
     print_warnings(warning.as_slice());
-    print_removed("Deleted Images:", &format_pruned_images(&pruned.images_deleted))?;
-    Ok(pruned.space_reclaimed)
+    print_removed("Deleted Images:", &format_pruned_images(&prune_report.images_deleted))?;
+    Ok(prune_report.space_reclaimed)
 }
 
 /// The lines of a prune report.

@@ -37,8 +37,8 @@ pub(crate) fn load_images(node: &Node, args: &Load) -> Result<i32> {
     let progress = PullProgress::new(io::stdout().is_terminal(), false);
     let reporter: &dyn Progress = if args.quiet { &NoProgress } else { &progress };
     let request = LoadImages { platform, names: None };
-    let loaded = node.engine().load_images(&request, archive, reporter)?;
+    let loaded_images = node.engine().load_images(&request, archive, reporter)?;
     progress.finish();
-    loaded.iter().flat_map(words::loaded).try_for_each(output::print_line)?;
+    loaded_images.iter().flat_map(words::loaded).try_for_each(output::print_line)?;
     Ok(0)
 }

@@ -31,11 +31,11 @@ pub(crate) fn search_registry(node: &Node, args: &Search) -> Result<i32> {
     };
     let columns =
         [("NAME", "Name"), ("DESCRIPTION", "Description"), ("STARS", "StarCount"), ("OFFICIAL", "IsOfficial")];
-    let list = List {
+    let table = List {
         columns: &columns,
         extra_columns: &[("AUTOMATED", "IsAutomated")],
         rows: results.iter().map(to_row).collect(),
     };
-    list.print(args.format.as_deref(), None)?;
+    table.print(args.format.as_deref(), None)?;
     Ok(0)
 }

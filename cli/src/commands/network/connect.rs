@@ -29,8 +29,8 @@ pub(crate) fn connect_container(node: &Node, args: &Connect) -> Result<i32> {
         ..ConnectRequest::default()
     };
     let engine = node.engine();
-    if let Some(pending) = engine.begin_connection(&args.network, &request)? {
-        context::block_on(async { Ok(engine.finish_connection(pending).await?) })?;
+    if let Some(pending_connection) = engine.begin_connection(&args.network, &request)? {
+        context::block_on(async { Ok(engine.finish_connection(pending_connection).await?) })?;
     }
     Ok(0)
 }

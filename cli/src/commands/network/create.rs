@@ -14,8 +14,8 @@ use crate::parse::env;
 /// Implements `skep network create`.
 pub(crate) fn create_network(node: &Node, args: &Create) -> Result<i32> {
     let (engine, request) = (node.engine(), create_request_from_flags(args)?);
-    let created = if engine.is_in_swarm() { None } else { engine.create_network_blocking(&request)? };
-    let id = match created {
+    let created_network = if engine.is_in_swarm() { None } else { engine.create_network_blocking(&request)? };
+    let id = match created_network {
         Some(id) => id,
         None => context::block_on(async { Ok(engine.create_network(&request).await?) })?,
     };
@@ -60,8 +60,8 @@ fn ipam_pools_from_flags(args: &Create) -> Result<Vec<IpamConfig>> {
         find_pool_containing(&mut pools, "range", range.network())?.ip_range = Some(range.to_string());
     }
     for (name, address) in env::key_values_to_map(&args.aux_address) {
-        let parsed = address.parse().with_context(|| format!("invalid aux-address {address}"))?;
-        find_pool_containing(&mut pools, "aux-address", parsed)?
+        let aux_ip = address.parse().with_context(|| format!("invalid aux-address {address}"))?;
+        find_pool_containing(&mut pools, "aux-address", aux_ip)?
             .auxiliary_addresses
             .get_or_insert_default()
             .insert(name, address);
@@ -71,9 +71,9 @@ fn ipam_pools_from_flags(args: &Create) -> Result<Vec<IpamConfig>> {
 
 fn find_pool_containing<'a>(
     pools: &'a mut [(IpNet, IpamConfig)],
-    kind: &str,
+    address_label: &str,
     address: IpAddr,
 ) -> Result<&'a mut IpamConfig> {
     let matching_pool = pools.iter_mut().find(|(subnet, _)| subnet.contains(&address)).map(|(_, pool)| pool);
-    matching_pool.with_context(|| format!("no matching subnet for {kind} {address}"))
+    matching_pool.with_context(|| format!("no matching subnet for {address_label} {address}"))
 }

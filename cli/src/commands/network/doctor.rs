@@ -21,8 +21,8 @@ pub(crate) fn diagnose_networks(node: &Node, args: &Doctor) -> Result<i32> {
     print_findings(&reports, args.format.as_deref())
 }
 
-fn examine_local_network(node: &Node, repair: bool) -> Result<Examined> {
-    let mut report = node.engine().examine_network(repair)?;
+fn examine_local_network(node: &Node, should_repair: bool) -> Result<Examined> {
+    let mut report = node.engine().examine_network(should_repair)?;
     if report.findings.iter().any(|finding| finding.silent_node.is_some()) {
         context::block_on(async {
             node.engine().ignore_findings_for_down_nodes(&mut report).await;

@@ -17,7 +17,7 @@ pub(crate) fn list_networks(node: &Node, args: &Flags) -> Result<i32> {
     let request = ListNetworks { filters: filter::to_filters(&args.list.filter) };
     let network_list = fetch_networks(node, &request)?;
     let rows = network_list.networks.iter().map(|network| network_table_row(network, args.no_trunc)).collect();
-    let list = List {
+    let table = List {
         columns: &[("NETWORK ID", "ID"), ("NAME", "Name"), ("DRIVER", "Driver"), ("SCOPE", "Scope")],
         extra_columns: &[
             ("IPV4", "IPv4"),
@@ -28,14 +28,14 @@ pub(crate) fn list_networks(node: &Node, args: &Flags) -> Result<i32> {
         ],
         rows,
     };
-    list.print(args.list.format.as_deref(), args.list.quiet.then_some("ID"))?;
+    table.print(args.list.format.as_deref(), args.list.quiet.then_some("ID"))?;
     network_list.missing.map_or(Ok(0), |error| Err(error.into()))
 }
 
 /// Lists the matching networks. Queries the swarm only if this node is in one.
 pub(crate) fn fetch_networks(node: &Node, request: &ListNetworks) -> Result<ListedNetworks> {
     match node.engine().list_networks_blocking(request)? {
-        Some(listed) => Ok(listed),
+        Some(listed_networks) => Ok(listed_networks),
         None => context::block_on(async { Ok(node.engine().list_networks(request).await?) }),
     }
 }

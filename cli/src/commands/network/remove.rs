@@ -48,10 +48,10 @@ pub(crate) fn prune_networks(node: &Node, args: &Prune) -> Result<i32> {
 
 /// Prunes without prompting, and prints the removed networks.
 pub(crate) fn prune_networks_without_prompt(node: &Node, request: &PruneNetworks) -> Result<()> {
-    let pruned = match node.engine().prune_networks_blocking(request)? {
-        Some(pruned) => pruned,
+    let pruned_networks = match node.engine().prune_networks_blocking(request)? {
+        Some(pruned_networks) => pruned_networks,
         None => context::block_on(async { Ok(node.engine().prune_networks(request).await?) })?,
     };
-    print_removed("Deleted Networks:", &pruned.networks_deleted)?;
-    pruned.missing.map_or(Ok(()), |error| Err(error.into()))
+    print_removed("Deleted Networks:", &pruned_networks.networks_deleted)?;
+    pruned_networks.missing.map_or(Ok(()), |error| Err(error.into()))
 }

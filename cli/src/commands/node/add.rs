@@ -149,7 +149,7 @@ fn has_joined(node: &Node, args: &Add) -> bool {
     list_members(node).is_ok_and(|members| members.iter().any(|member| member.id == host.node_id))
 }
 
-/// Fails unless both the host and the managers say that this member works.
+/// Fails unless both the added host and the managers report that the node is a working swarm member.
 fn check_member(node: &Node, args: &Add, id: &str, role: Role, key: Option<&ReleaseKey>) -> Result<()> {
     let failure = format!("{} is in the swarm, but does not work properly", args.destination.host);
     let timeout = args.check.check_timeout.map_or("10s".to_owned(), |timeout| format!("{timeout}ns"));
@@ -173,7 +173,7 @@ fn check_member(node: &Node, args: &Add, id: &str, role: Role, key: Option<&Rele
     Ok(())
 }
 
-/// The binary to install; `None` if the host has a package.
+/// The skep binary to install on the remote host; `None` if skep is installed there from a package.
 fn choose_binary(name: &str, host: &ProbedHost, release: Option<&Release>) -> Result<Option<Binary>> {
     if host.is_packaged {
         eprintln!("A package of skep is installed on {name}: using that.");
@@ -260,8 +260,8 @@ fn run_with_input(mut ssh: Command, lines: &str, content: &[u8]) -> Result<ExitS
 
 async fn revoke_join_token(node: &Node, token: &str) -> Result<()> {
     let swarm = node.engine().swarm().await?;
-    for unused in swarm.limited_tokens().await?.iter().filter(|known| known.token == token) {
-        swarm.remove_limited_token(&unused.id).await?;
+    for unused_token in swarm.limited_tokens().await?.iter().filter(|limited_token| limited_token.token == token) {
+        swarm.remove_limited_token(&unused_token.id).await?;
     }
     Ok(())
 }
@@ -277,8 +277,8 @@ fn build_ssh_command(args: &Add, script: &[&str], arguments: &[&str]) -> Command
     command.args(args.destination.port.iter().flat_map(|port| ["-p".to_owned(), port.to_string()]));
     let script = script.join("; ");
     let shell_args = ["sh", "-c", AS_ROOT, "sh", "sh", "-c", script.as_str(), "sh"];
-    let quoted: Vec<String> =
+    let quoted_args: Vec<String> =
         shell_args.iter().chain(arguments).map(|arg| format!("'{}'", arg.replace('\'', r"'\''"))).collect();
-    command.arg("--").arg(&args.destination.host).arg(quoted.join(" "));
+    command.arg("--").arg(&args.destination.host).arg(quoted_args.join(" "));
     command
 }

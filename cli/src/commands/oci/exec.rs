@@ -14,12 +14,12 @@ pub(super) fn exec_in_container(containers: &Containers, args: &Exec) -> Result<
         Some((id, arguments)) if arguments.is_empty() == args.process.is_some() => (id, arguments),
         _ => bail!("either a command or --process is needed"),
     };
-    let executed = containers.exec(id, &build_exec_options(args, arguments))?;
-    log_warnings(&executed.warnings);
+    let exec_process = containers.exec(id, &build_exec_options(args, arguments))?;
+    log_warnings(&exec_process.warnings);
     if args.detach {
         return Ok(0);
     }
-    supervise_child(executed.pid, executed.terminal, &Signals::block_with_sigchld()?)
+    supervise_child(exec_process.pid, exec_process.terminal, &Signals::block_with_sigchld()?)
 }
 
 fn build_exec_options(args: &Exec, arguments: &[String]) -> ExecOptions {

@@ -44,8 +44,8 @@ pub(crate) fn detect_invocation(argv: &[OsString]) -> Option<(&'static str, &[Os
 
 /// Runs a command line; the result is the exit code.
 pub(crate) fn main(name: &'static str, argv: &[OsString]) -> i32 {
-    let oci = match usage::parse_oci(name, argv) {
-        Ok(oci) => oci,
+    let oci_args = match usage::parse_oci(name, argv) {
+        Ok(oci_args) => oci_args,
         Err(usage_error) if usage_error.is_requested => {
             output::print(&usage_error.message).ok();
             return usage_error.code;
@@ -56,26 +56,26 @@ pub(crate) fn main(name: &'static str, argv: &[OsString]) -> i32 {
         }
     };
     let inherited_fds = oci::open_descriptors();
-    if let Err(error) = log::install_logger(&oci) {
+    if let Err(error) = log::install_logger(&oci_args) {
         eprintln!("{}", failure::format_error_chain(&error));
         return 1;
     }
-    match dispatch(name, &oci, inherited_fds) {
+    match dispatch(name, &oci_args, inherited_fds) {
         Ok(code) => code,
         Err(error) => {
             let text = failure::format_error_chain(&error);
-            // Engines look for the reason in the log.
+            // Container engines that call this OCI runtime read the reason for a failure from its log.
             tracing::error!("{text}");
-            if oci.log.is_some() {
+            if oci_args.log.is_some() {
                 eprintln!("{text}");
             }
             // As in runc, `exec` fails with 255: lower exit codes are the executed process's.
-            if matches!(oci.command, Some(Command::Exec(_))) { 255 } else { 1 }
+            if matches!(oci_args.command, Some(Command::Exec(_))) { 255 } else { 1 }
         }
     }
 }
 
-fn dispatch(name: &'static str, oci: &Oci, inherited: Vec<RawFd>) -> Result<i32> {
+fn dispatch(name: &'static str, oci: &Oci, inherited_fds: Vec<RawFd>) -> Result<i32> {
     if oci.version {
         output::print(&format!("{name} version {}\nspec: {}\n", skep_engine::VERSION, oci::SPECIFICATION))?;
         return Ok(0);
@@ -85,7 +85,7 @@ fn dispatch(name: &'static str, oci: &Oci, inherited: Vec<RawFd>) -> Result<i32>
         return Ok(0);
     };
     let root = std::path::absolute(&oci.root).context("cannot find the root directory")?;
-    let containers = Containers::new(root).with_inherited(inherited);
+    let containers = Containers::new(root).with_inherited(inherited_fds);
     match command {
         Command::Create(args) => run::create_container(&containers, args, oci.systemd_cgroup).context("create failed"),
         Command::Run(args) => run::run_container(&containers, args, oci.systemd_cgroup).context("run failed"),
@@ -129,7 +129,7 @@ fn print_json_pretty(document: &Value) -> Result<i32> {
     Ok(0)
 }
 
-/// Prints JSON on one line, as engines expect.
+/// Prints JSON on one line, as container engines expect from runc.
 fn print_json_line(document: &Value) -> Result<i32> {
     output::print_line(document)?;
     Ok(0)

@@ -16,7 +16,7 @@ pub(super) fn resources_from_flags(args: &Update) -> Result<Value> {
         }
         None => json!({}),
     };
-    for (group, name, value) in [
+    for (resource_group, name, value) in [
         ("blockIO", "weight", json!(args.blkio_weight)),
         ("cpu", "period", json!(args.cpu_period)),
         ("cpu", "quota", json!(args.cpu_quota)),
@@ -34,7 +34,7 @@ pub(super) fn resources_from_flags(args: &Update) -> Result<Value> {
         ("pids", "limit", json!(args.pids_limit.map(|limit| if limit == 0 { 1 } else { limit }))),
     ] {
         if !value.is_null() {
-            resources[group][name] = value;
+            resources[resource_group][name] = value;
         }
     }
     Ok(resources)

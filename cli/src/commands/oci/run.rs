@@ -11,18 +11,20 @@ use crate::context::listen_fds_count;
 use crate::terminal::{Signals, supervise_child};
 
 /// Implements `skep oci create`.
-pub(super) fn create_container(containers: &Containers, args: &Create, systemd: bool) -> Result<i32> {
+pub(super) fn create_container(containers: &Containers, args: &Create, use_systemd_cgroup: bool) -> Result<i32> {
     log_warnings(
-        &containers.create(&args.id, &CreateOptions { systemd, ..build_create_options(args, false) })?.warnings,
+        &containers
+            .create(&args.id, &CreateOptions { systemd: use_systemd_cgroup, ..build_create_options(args, false) })?
+            .warnings,
     );
     Ok(0)
 }
 
-fn build_create_options(args: &Create, attended: bool) -> CreateOptions {
+fn build_create_options(args: &Create, is_foreground: bool) -> CreateOptions {
     CreateOptions {
         bundle: args.bundle.clone().unwrap_or_else(|| PathBuf::from(".")),
         console_socket: args.handles.console_socket.clone(),
-        attended,
+        attended: is_foreground,
         pid_file: args.handles.pid_file.clone(),
         listening: listen_fds_count(),
         more_files: args.handles.preserve_fds,
@@ -33,11 +35,13 @@ fn build_create_options(args: &Create, attended: bool) -> CreateOptions {
 }
 
 /// Implements `skep oci run`.
-pub(super) fn run_container(containers: &Containers, args: &Run, systemd: bool) -> Result<i32> {
+pub(super) fn run_container(containers: &Containers, args: &Run, use_systemd_cgroup: bool) -> Result<i32> {
     let id = &args.create.id;
-    let created =
-        containers.create(id, &CreateOptions { systemd, ..build_create_options(&args.create, !args.detach) })?;
-    log_warnings(&created.warnings);
+    let created_container = containers.create(
+        id,
+        &CreateOptions { systemd: use_systemd_cgroup, ..build_create_options(&args.create, !args.detach) },
+    )?;
+    log_warnings(&created_container.warnings);
     if !args.detach && !args.no_subreaper {
         nix::sys::prctl::set_child_subreaper(true)?;
     }
@@ -45,7 +49,7 @@ pub(super) fn run_container(containers: &Containers, args: &Run, systemd: bool) 
     let signals = if args.detach { None } else { Some(Signals::block_with_sigchld()?) };
     let exit_result = match (containers.start(id), signals) {
         (Ok(()), None) => return Ok(0),
-        (Ok(()), Some(signals)) => supervise_child(created.pid, created.terminal, &signals),
+        (Ok(()), Some(signals)) => supervise_child(created_container.pid, created_container.terminal, &signals),
         (Err(error), _) => Err(error.into()),
     };
     if !args.keep {

@@ -10,7 +10,7 @@ use crate::remote;
 pub(super) fn run(node: &Node, path: &str) -> Result<i32> {
     let file = remote::read_file(path, ACME_JSON_BYTES_MAX + 1).with_context(|| format!("cannot read {path}"))?;
     let (mut has_usable, mut has_failed) = (false, false);
-    let report = |host: &str, outcome| {
+    let print_outcome = |host: &str, outcome| {
         let text = match outcome {
             CertificateOutcome::Imported => "imported",
             CertificateOutcome::Unchanged => "the swarm already has this certificate or a better one",
@@ -25,7 +25,7 @@ pub(super) fn run(node: &Node, path: &str) -> Result<i32> {
     };
     context::block_on(async {
         let swarm = node.engine().swarm().await?;
-        swarm.import_certificates(&file, report).await.with_context(|| format!("cannot import {path}"))
+        swarm.import_certificates(&file, print_outcome).await.with_context(|| format!("cannot import {path}"))
     })?;
     ensure!(has_usable, "no certificate of {path} was imported");
     Ok(has_failed.into())

@@ -27,20 +27,20 @@ const STATE_WIDTH: usize = 9;
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct WaitOptions {
     pub quiet: bool,
-    /// An update that is rolled back is an error.
+    /// Whether the wait fails if the service update is rolled back.
     pub strict: bool,
     /// A route that refuses connections is only a warning, since the command deploys nothing.
     pub tolerates_refusal: bool,
     pub timeout: Option<Duration>,
-    /// The limit on time without progress.
+    /// How long the wait may go without progress before it fails.
     pub progress_timeout: Option<Duration>,
 }
 
 impl WaitOptions {
-    /// A strict wait has a default limit on time without progress.
+    /// Creates the options for waiting on a service. With `strict`, the progress timeout has a default value.
     pub(crate) fn new(quiet: bool, strict: bool, limits: &WaitLimits) -> Self {
-        let default = strict.then_some(PROGRESS_TIMEOUT_DEFAULT);
-        let progress_timeout = limits.progress_timeout.map_or(default, positive_duration);
+        let default_timeout = strict.then_some(PROGRESS_TIMEOUT_DEFAULT);
+        let progress_timeout = limits.progress_timeout.map_or(default_timeout, positive_duration);
         Self {
             quiet,
             strict,
@@ -79,7 +79,7 @@ pub(crate) async fn expiry(limit: Option<Duration>) {
     }
 }
 
-/// Waits for the services with these IDs, unless the command is detached. A limit overrides `detach`.
+/// Waits for the services with these IDs to converge, unless the command is detached. An explicit timeout overrides `detach`.
 pub(crate) async fn wait_unless_detached(
     swarm: &Swarm,
     ids: &[String],
@@ -93,21 +93,21 @@ pub(crate) async fn wait_unless_detached(
 }
 
 /// Waits for each service in turn, until its tasks have run for the monitor period or its job is complete. A strict wait
-/// fails if one of `updated` was rolled back.
+/// fails if one of `updated_ids` was rolled back.
 pub(crate) async fn wait_with_options(
     swarm: &Swarm,
     ids: &[String],
-    updated: &[String],
+    updated_ids: &[String],
     options: WaitOptions,
 ) -> Result<()> {
     let mut deadline = std::pin::pin!(expiry(options.timeout));
-    let mut interrupt = std::pin::pin!(tokio::signal::ctrl_c());
+    let mut interrupt_signal = std::pin::pin!(tokio::signal::ctrl_c());
     for id in ids {
         let mut watchdog = Watchdog::new(swarm, id, options);
         tokio::select! {
             result = follow_service(swarm, id, &mut watchdog, options.quiet) => result?,
             () = &mut deadline => return Err(watchdog.timeout_error().await),
-            _ = &mut interrupt => {
+            _ = &mut interrupt_signal => {
                 output::print_line(format!(
                     "Operation continuing in background.\nUse `skep service ps {id}` to check progress."
                 ))?;
@@ -116,7 +116,7 @@ pub(crate) async fn wait_with_options(
             }
         }
     }
-    if options.strict { fail_if_rolled_back(swarm, updated).await } else { Ok(()) }
+    if options.strict { fail_if_rolled_back(swarm, updated_ids).await } else { Ok(()) }
 }
 
 async fn fail_if_rolled_back(swarm: &Swarm, ids: &[String]) -> Result<()> {
@@ -139,7 +139,7 @@ async fn fail_if_rolled_back(swarm: &Swarm, ids: &[String]) -> Result<()> {
 async fn follow_service(swarm: &Swarm, id: &str, watchdog: &mut Watchdog<'_>, quiet: bool) -> Result<()> {
     let view = RefCell::new(ConvergenceView::new(StatusLines::new(quiet)));
     let show_cause = |cause: &str| view.borrow_mut().show_cause(cause);
-    let follow = async {
+    let follow_future = async {
         let (mut events, mut final_events) = (swarm.follow_service(id).await?, Vec::new());
         while let Some(event) = events.next().await {
             match event? {
@@ -150,7 +150,7 @@ async fn follow_service(swarm: &Swarm, id: &str, watchdog: &mut Watchdog<'_>, qu
         anyhow::Ok(final_events)
     };
     let final_events = tokio::select! {
-        result = follow => match result {
+        result = follow_future => match result {
             Ok(final_events) => final_events,
             Err(error) => return Err(watchdog.explain(error).await),
         },
@@ -179,8 +179,8 @@ struct ConvergenceView {
 }
 
 impl ConvergenceView {
-    fn new(screen: StatusLines) -> Self {
-        Self { screen, line_numbers: BTreeMap::new() }
+    fn new(status_lines: StatusLines) -> Self {
+        Self { screen: status_lines, line_numbers: BTreeMap::new() }
     }
 
     fn show_event(&mut self, event: Event) {
@@ -190,16 +190,17 @@ impl ConvergenceView {
             Event::NoTasks => self.screen.set_line("overall progress", "waiting for new tasks"),
             Event::Tasks(tasks) if tasks.expected <= BARS_MAX => self.show_task_progress(&tasks),
             Event::Tasks(_) => {}
-            Event::Overall { running, expected, rolling_back } => {
+            Event::Overall { running: running_tasks, expected: expected_tasks, rolling_back } => {
                 let prefix = if rolling_back { "rolling back update: " } else { "" };
-                self.screen.set_line("overall progress", &format!("{prefix}{running} out of {expected} tasks"));
+                self.screen
+                    .set_line("overall progress", &format!("{prefix}{running_tasks} out of {expected_tasks} tasks"));
             }
             Event::Verifying(seconds) => {
                 self.screen
                     .set_line("verify", &format!("Waiting {seconds} seconds to verify that tasks are stable..."));
             }
             Event::Job(job) => self.show_job_progress(&job),
-            Event::Scheduled(next) => self.screen.print_final_message(&format!("next run at {next}")),
+            Event::Scheduled(next_run) => self.screen.print_final_message(&format!("next run at {next_run}")),
             Event::JobComplete => self.screen.print_final_message("job complete"),
             Event::Unstable => self.screen.set_line("verify", "Detected task failure"),
             Event::Canary(message) => self.screen.set_line("canary", &message),
@@ -215,35 +216,37 @@ impl ConvergenceView {
     }
 
     fn show_job_progress(&mut self, job: &JobProgress) {
-        let JobProgress { completed, expected, active } = job;
+        let JobProgress { completed: completed_tasks, expected: expected_tasks, active: active_tasks } = job;
         let count_digits = |number: usize| number.to_string().len();
-        let width = count_digits(*expected);
-        match active {
-            None if *expected == 0 => self.screen.set_line("job progress", "waiting for tasks"),
-            _ => self.screen.set_line("job progress", &format!("{completed:width$} out of {expected} complete")),
+        let width = count_digits(*expected_tasks);
+        match active_tasks {
+            None if *expected_tasks == 0 => self.screen.set_line("job progress", "waiting for tasks"),
+            _ => self
+                .screen
+                .set_line("job progress", &format!("{completed_tasks:width$} out of {expected_tasks} complete")),
         }
-        if let Some((active, max_active)) = active {
+        if let Some((active_tasks, max_active)) = active_tasks {
             let width = count_digits(*max_active);
-            self.screen.set_line("active tasks", &format!("{active:width$} out of {max_active:width$} tasks"));
+            self.screen.set_line("active tasks", &format!("{active_tasks:width$} out of {max_active:width$} tasks"));
         }
     }
 
     fn show_task_progress(&mut self, progress: &Tasks) {
-        let expected = progress.expected;
+        let expected_tasks = progress.expected;
         if !progress.on_nodes {
-            for number in 1..=expected {
-                self.screen.reserve_line(&format!("{number}/{expected}"));
+            for number in 1..=expected_tasks {
+                self.screen.reserve_line(&format!("{number}/{expected_tasks}"));
             }
         }
         for task in &progress.tasks {
             let next_line_number = self.line_numbers.len() + 1;
             let number = *self.line_numbers.entry(task.place.clone()).or_insert(next_line_number);
-            if number > expected {
+            if number > expected_tasks {
                 // A slot was removed (scaled down): restart the numbering.
                 self.line_numbers.clear();
                 return;
             }
-            let name = task.node.clone().unwrap_or_else(|| format!("{number}/{expected}"));
+            let name = task.node.clone().unwrap_or_else(|| format!("{number}/{expected_tasks}"));
             if !task.error.is_empty() {
                 self.screen.set_line(&name, &human::ellipsis(&task.error.replace('\n', " "), 75));
             } else if let Some(state) = &task.state {
@@ -272,7 +275,7 @@ impl StatusLines {
     }
 
     pub(crate) fn has_line(&self, name: &str) -> bool {
-        self.lines.iter().any(|(other, _)| other == name)
+        self.lines.iter().any(|(line_name, _)| line_name == name)
     }
 
     /// Whether lines can be redrawn.
@@ -286,11 +289,11 @@ impl StatusLines {
         }
     }
 
-    fn set_progress_line(&mut self, name: &str, state: &str, (step, steps): (usize, usize)) {
+    fn set_progress_line(&mut self, name: &str, state: &str, (current_step, total_steps): (usize, usize)) {
         if !self.terminal {
             return self.set_line(name, state);
         }
-        self.set_line(name, &format!("{state:STATE_WIDTH$} {}", format_progress_bar(step, steps)));
+        self.set_line(name, &format!("{state:STATE_WIDTH$} {}", format_progress_bar(current_step, total_steps)));
     }
 
     /// Prints a final message that belongs to no named line.
@@ -306,30 +309,30 @@ impl StatusLines {
         if self.quiet {
             return;
         }
-        let position = self.lines.iter().position(|(other, _)| other == name);
+        let position = self.lines.iter().position(|(line_name, _)| line_name == name);
         match position.and_then(|position| self.lines.get_mut(position)) {
-            Some((_, old)) if old == text => return,
-            Some((_, old)) => text.clone_into(old),
+            Some((_, old_text)) if old_text == text => return,
+            Some((_, old_text)) => text.clone_into(old_text),
             None => self.lines.push((name.to_owned(), text.to_owned())),
         }
         let line = printable::line(&format!("{name}: {text}"));
-        let mut out = std::io::stdout().lock();
+        let mut stdout_lock = std::io::stdout().lock();
         let write_result = match (self.terminal, position) {
             (true, Some(position)) => {
                 let lines_up = self.lines.len() - position;
-                write!(out, "\x1b[{lines_up}A\r\x1b[2K{line}\x1b[{lines_up}B\r")
+                write!(stdout_lock, "\x1b[{lines_up}A\r\x1b[2K{line}\x1b[{lines_up}B\r")
             }
-            _ => writeln!(out, "{line}"),
+            _ => writeln!(stdout_lock, "{line}"),
         };
         // The reader may have closed the pipe; the service converges anyway.
-        write_result.and_then(|()| out.flush()).ok();
+        write_result.and_then(|()| stdout_lock.flush()).ok();
     }
 }
 
 /// `[=====>     ]`, as docker draws it.
-pub(crate) fn format_progress_bar(done: usize, total: usize) -> String {
-    let filled = 50 * done / total.max(1);
-    format!("[{}>{}]", "=".repeat(filled), " ".repeat(50 - filled))
+pub(crate) fn format_progress_bar(completed_steps: usize, total_steps: usize) -> String {
+    let filled_width = 50 * completed_steps / total_steps.max(1);
+    format!("[{}>{}]", "=".repeat(filled_width), " ".repeat(50 - filled_width))
 }
 
 #[cfg(test)]
@@ -344,7 +347,7 @@ mod tests {
     }
 
     #[test]
-    fn progress_timeout_defaults_only_for_strict_wait_and_zero_disables() {
+    fn progress_timeout_has_a_default_only_in_strict_mode_and_zero_disables_it() {
         let limit = |strict, progress_timeout| {
             WaitOptions::new(false, strict, &WaitLimits { timeout: None, progress_timeout }).progress_timeout_ns()
         };
@@ -353,7 +356,7 @@ mod tests {
     }
 
     #[test]
-    fn service_progress_numbers_slots_by_arrival_and_resets_on_scale_down() {
+    fn service_progress_numbers_task_lines_in_arrival_order_and_resets_on_scale_down() {
         let mut view = ConvergenceView::new(StatusLines { terminal: false, quiet: true, lines: Vec::new() });
         let tasks = |expected, slots: &[&str]| {
             let tasks = slots.iter().map(|slot| task(slot)).collect();

@@ -13,14 +13,15 @@ pub(crate) fn create_service(node: &Node, args: Create) -> Result<i32> {
     let request = services::ValidatedSpec::new(&spec::service_spec_from_flags(&args)?)?;
     context::block_on(async {
         let swarm = node.engine().swarm().await?;
-        let registries = context::pull_options()?;
-        let created = swarm.create_validated_service(request, &registries, image_pinning_options(&args.common)).await?;
-        for warning in created.warnings.iter().flatten() {
+        let registry_options = context::pull_options()?;
+        let created_service =
+            swarm.create_validated_service(request, &registry_options, image_pinning_options(&args.common)).await?;
+        for warning in created_service.warnings.iter().flatten() {
             eprintln!("{warning}");
         }
-        output::print_line(&created.id)?;
+        output::print_line(&created_service.id)?;
         let options = converge::WaitOptions::new(args.common.quiet, false, &args.common.limits);
-        converge::wait_unless_detached(&swarm, &[created.id], args.common.detach, options).await?;
+        converge::wait_unless_detached(&swarm, &[created_service.id], args.common.detach, options).await?;
         Ok(0)
     })
 }

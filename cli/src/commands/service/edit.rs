@@ -79,12 +79,12 @@ pub(crate) fn service_edit_from_flags(args: &Update) -> Result<Edit> {
     })
 }
 
-fn build_list_change(removed: &[String], added: &[String]) -> Change<String, String> {
-    Change { removed: removed.to_vec(), added: added.to_vec() }
+fn build_list_change(removed_values: &[String], added_values: &[String]) -> Change<String, String> {
+    Change { removed: removed_values.to_vec(), added: added_values.to_vec() }
 }
 
-fn build_key_value_change(removed: &[String], added: &[String]) -> Change<String, (String, String)> {
-    Change { removed: removed.to_vec(), added: env::key_values_to_map(added).into_iter().collect() }
+fn build_key_value_change(removed_keys: &[String], added_pairs: &[String]) -> Change<String, (String, String)> {
+    Change { removed: removed_keys.to_vec(), added: env::key_values_to_map(added_pairs).into_iter().collect() }
 }
 
 /// The names in a list of `NAME` or `NAME=VALUE`; Docker accepts both.
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn service_update_flags_convert_to_edit() {
+    fn service_update_converts_add_and_rm_flags_to_spec_changes() {
         let edit = read(
             "skep service update --env-add A=3 --env-add C=4 --env-rm B --mount-rm /a --publish-add 9090:80 --publish-rm 80 \
              --host-rm db:10.0.0.1 --host-rm old --label-add x=y --constraint-add node.role==worker --network-rm app \

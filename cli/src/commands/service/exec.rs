@@ -10,10 +10,10 @@ use crate::terminal::{Forward, Options};
 
 /// Implements `skep service exec`.
 pub(crate) fn exec_in_task(node: &Node, args: Exec) -> Result<i32> {
-    let mut positional = args.words.into_iter();
-    let task = positional.next().unwrap_or_default();
-    let options = exec::build_exec_options(&args.flags, positional.collect())?;
-    let outcome = match args.flags.detach {
+    let mut positional_args = args.words.into_iter();
+    let task = positional_args.next().unwrap_or_default();
+    let options = exec::build_exec_options(&args.flags, positional_args.collect())?;
+    let exec_result = match args.flags.detach {
         true => context::block_on(async {
             node.engine().swarm().await?.exec_in_task_detached(&task, options).await?;
             Ok(0)
@@ -30,7 +30,7 @@ pub(crate) fn exec_in_task(node: &Node, args: Exec) -> Result<i32> {
             .map(exec::exec_exit_code)
         }
     };
-    outcome.map_err(|error| {
+    exec_result.map_err(|error| {
         let code = error.downcast_ref::<skep_engine::Error>().map(skep_engine::Error::exit_code);
         exec::to_exec_failure(&error, code)
     })

@@ -3,7 +3,11 @@
 /// An image as lists show it: without its digest, when it has a tag.
 pub(crate) fn display_name(image: &str) -> String {
     match image.split_once('@') {
-        Some((tagged, _)) if tagged.rsplit('/').next().is_some_and(|last| last.contains(':')) => tagged.to_owned(),
+        Some((name_and_tag, _))
+            if name_and_tag.rsplit('/').next().is_some_and(|last_component| last_component.contains(':')) =>
+        {
+            name_and_tag.to_owned()
+        }
         _ => image.to_owned(),
     }
 }

@@ -30,8 +30,9 @@ pub(crate) fn inspect_services(node: &Node, args: &Inspect) -> Result<i32> {
         Ok((found_services, networks))
     })?;
     if args.pretty {
-        let pages: Vec<String> = services.iter().map(|service| pretty::format_service(service, &networks)).collect();
-        output::print(&pages.join("\n"))?;
+        let formatted_services: Vec<String> =
+            services.iter().map(|service| pretty::format_service(service, &networks)).collect();
+        output::print(&formatted_services.join("\n"))?;
     } else {
         output::print_inspect_output(
             &services.into_iter().map(to_json_with_defaults).collect::<Result<Vec<_>>>()?,

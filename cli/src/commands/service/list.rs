@@ -28,7 +28,7 @@ pub(crate) fn list_services(node: &Node, args: &Flags) -> Result<i32> {
 /// Prints the table of services.
 pub(crate) fn print_service_table(services: &[Service], flags: &ListFlags) -> Result<i32> {
     let rows = services.iter().map(service_table_row).collect();
-    let list = List {
+    let table = List {
         columns: &[
             ("ID", "ID"),
             ("NAME", "Name"),
@@ -40,7 +40,7 @@ pub(crate) fn print_service_table(services: &[Service], flags: &ListFlags) -> Re
         extra_columns: &[],
         rows,
     };
-    list.print(flags.format.as_deref(), flags.quiet.then_some("ID"))?;
+    table.print(flags.format.as_deref(), flags.quiet.then_some("ID"))?;
     Ok(0)
 }
 
@@ -60,21 +60,28 @@ fn service_table_row(service: &Service) -> Value {
 
 /// Formats replica counts as `2/3 (max 1 per node) (autoscale 2-10)`, or as `1/2 (3/5 completed)` for a job.
 fn format_replica_counts(service: &Service) -> String {
-    let counts = service.service_status.clone().unwrap_or_default();
+    let task_counts = service.service_status.clone().unwrap_or_default();
     let (mode, placement) = (&service.spec.mode, service.spec.task_template.placement.as_ref());
-    let per_node = placement.and_then(|placement| placement.max_replicas).unwrap_or_default();
-    let completed = counts.completed_tasks;
+    let max_per_node = placement.and_then(|placement| placement.max_replicas).unwrap_or_default();
+    let completed_count = task_counts.completed_tasks;
     let suffix = match &mode.replicated_job {
-        Some(job) => format!(" ({completed}/{} completed)", job.total_completions.unwrap_or_default()),
+        Some(job) => format!(" ({completed_count}/{} completed)", job.total_completions.unwrap_or_default()),
         // Completed tasks no longer count as desired.
-        None if mode.is_job() => format!(" ({completed}/{} completed)", completed + counts.desired_tasks),
-        None if per_node > 0 => format!(" (max {per_node} per node)"),
+        None if mode.is_job() => {
+            format!(" ({completed_count}/{} completed)", completed_count + task_counts.desired_tasks)
+        }
+        None if max_per_node > 0 => format!(" (max {max_per_node} per node)"),
         None => String::new(),
     };
     let autoscale_suffix = service.spec.autoscale.as_ref().map(|limits| {
         format!(" (autoscale {}-{})", limits.min_replicas.unwrap_or_default(), limits.max_replicas.unwrap_or_default())
     });
-    format!("{}/{}{suffix}{}", counts.running_tasks, counts.desired_tasks, autoscale_suffix.unwrap_or_default())
+    format!(
+        "{}/{}{suffix}{}",
+        task_counts.running_tasks,
+        task_counts.desired_tasks,
+        autoscale_suffix.unwrap_or_default()
+    )
 }
 
 fn format_ingress_ports(service: &Service) -> String {
@@ -96,10 +103,10 @@ pub(crate) fn format_port_ranges<'a>(ports: impl IntoIterator<Item = &'a PortCon
     let mut ranges: Vec<(&PortConfig, u32)> = Vec::new();
     for port in ports {
         match ranges.last_mut() {
-            Some((first, extra_ports))
-                if protocol_of(first) == protocol_of(port) && first.host_ip == port.host_ip && {
-                    let (published, target) = port_numbers(first);
-                    port_numbers(port) == (published + *extra_ports + 1, target + *extra_ports + 1)
+            Some((first_port, extra_ports))
+                if protocol_of(first_port) == protocol_of(port) && first_port.host_ip == port.host_ip && {
+                    let (published_port, target_port) = port_numbers(first_port);
+                    port_numbers(port) == (published_port + *extra_ports + 1, target_port + *extra_ports + 1)
                 } =>
             {
                 *extra_ports += 1;
@@ -107,17 +114,17 @@ pub(crate) fn format_port_ranges<'a>(ports: impl IntoIterator<Item = &'a PortCon
             _ => ranges.push((port, 0)),
         }
     }
-    let formatted = ranges.iter().map(|(first, extra_ports)| {
+    let range_texts = ranges.iter().map(|(first_port, extra_ports)| {
         let format_range =
             |port: u32| if *extra_ports == 0 { port.to_string() } else { format!("{port}-{}", port + extra_ports) };
-        let (published, target) = port_numbers(first);
-        let address = match first.host_ip.as_deref() {
+        let (published_port, target_port) = port_numbers(first_port);
+        let address = match first_port.host_ip.as_deref() {
             Some(address) if address.contains(':') => format!("[{address}]"),
             address => address.unwrap_or("*").to_owned(),
         };
-        format!("{address}:{}->{}/{}", format_range(published), format_range(target), protocol_of(first))
+        format!("{address}:{}->{}/{}", format_range(published_port), format_range(target_port), protocol_of(first_port))
     });
-    formatted.collect::<Vec<_>>().join(", ")
+    range_texts.collect::<Vec<_>>().join(", ")
 }
 
 #[cfg(test)]

@@ -73,7 +73,7 @@ impl<'a> PrefixResolver<'a> {
     /// The log details prefix; empty without `--details`.
     async fn resolve_details_prefix(&mut self, line: &ServiceLogLine) -> String {
         if self.args.details && !self.details.contains_key(&line.task_id) {
-            // A removed task has no details.
+            // A removed task has no log attributes to show with `--details`.
             let task_details = self.swarm.log_details(&line.task_id).await.unwrap_or_default();
             self.details.insert(line.task_id.clone(), log_details::prefix(&task_details));
         }

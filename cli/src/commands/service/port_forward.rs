@@ -59,9 +59,9 @@ pub(crate) fn forward_task_ports(node: &Node, args: &PortForward) -> Result<i32>
 async fn forward_local_connections(listener: TcpListener, target: Target) -> Result<()> {
     let mut connections = JoinSet::new();
     loop {
-        let accepted = listener.accept().await;
+        let accept_result = listener.accept().await;
         while connections.try_join_next().is_some() {}
-        match accepted {
+        match accept_result {
             Ok((stream, _)) => {
                 stream.set_nodelay(true)?;
                 connections.spawn(forward_connection(stream, target.clone()));
@@ -80,8 +80,8 @@ async fn forward_client_connections(address: SocketAddr, target: Target) -> Resu
         if connections.len() >= CLIENT_CONNECTIONS_MAX {
             connections.join_next().await;
         }
-        let accepted = run_blocking(move || remote::accept(address)).await?;
-        let stream = accepted.context("cannot accept connections")?;
+        let accept_result = run_blocking(move || remote::accept(address)).await?;
+        let stream = accept_result.context("cannot accept connections")?;
         stream.set_nonblocking(true)?;
         connections.spawn(forward_connection(UnixStream::from_std(stream)?, target.clone()));
     }
@@ -89,12 +89,12 @@ async fn forward_client_connections(address: SocketAddr, target: Target) -> Resu
 
 /// Forwards one connection to the task. Its failure does not affect other connections.
 async fn forward_connection(stream: impl AsyncRead + AsyncWrite + Unpin + Send, target: Target) {
-    let forward = async {
+    let forward_future = async {
         // A separate connection to the agent, so that a client that stops reading does not block others.
         let tunnel = target.node.engine().swarm().await?.connect_to_task(&target.task, target.port).await?;
         anyhow::Ok(tunnel.forward(stream).await.map_err(skep_engine::Error::from)?)
     };
-    if let Err(error) = forward.await {
+    if let Err(error) = forward_future.await {
         eprintln!("{}", failure::to_printable_failure(&error).message);
     }
 }

@@ -35,19 +35,20 @@ fn or_empty(field: &Option<String>) -> &str {
 
 /// One line for each setting that is not empty.
 fn format_settings(indent: &str, settings: &[(&str, Value)]) -> String {
-    let formatted = settings.iter().map(|(title, value)| (title, format_setting(value)));
-    let non_empty = formatted.filter(|(_, text)| !text.is_empty());
+    let formatted_settings = settings.iter().map(|(title, value)| (title, format_setting(value)));
+    let non_empty = formatted_settings.filter(|(_, text)| !text.is_empty());
     non_empty.map(|(title, text)| format!("{indent}{title}:\t{text}\n")).collect::<Vec<_>>().concat()
 }
 
 /// Formats a setting and its nested values; empty if it is missing, empty or false.
 fn format_setting(value: &Value) -> String {
-    let format_field = |(name, inner): (&String, &Value)| match (name.as_str(), inner, format_setting(inner)) {
-        ("Mode", Value::Number(mode), _) => Some(format!("Mode={:04o}", mode.as_u64()?)),
-        (_, _, formatted) if formatted.is_empty() && !inner.is_string() => None,
-        (_, Value::Array(_) | Value::Object(_), formatted) => Some(format!("{name}=[{formatted}]")),
-        (_, _, formatted) => Some(format!("{name}={formatted}")),
-    };
+    let format_field =
+        |(name, field_value): (&String, &Value)| match (name.as_str(), field_value, format_setting(field_value)) {
+            ("Mode", Value::Number(mode), _) => Some(format!("Mode={:04o}", mode.as_u64()?)),
+            (_, _, formatted_value) if formatted_value.is_empty() && !field_value.is_string() => None,
+            (_, Value::Array(_) | Value::Object(_), formatted_value) => Some(format!("{name}=[{formatted_value}]")),
+            (_, _, formatted_value) => Some(format!("{name}={formatted_value}")),
+        };
     match value {
         Value::Null | Value::Bool(false) => String::new(),
         Value::Bool(true) | Value::Number(_) => value.to_string(),
@@ -57,9 +58,9 @@ fn format_setting(value: &Value) -> String {
     }
 }
 
-/// A time in nanoseconds, unless it is the `default`.
-fn non_default_duration(time: Option<i64>, default: Option<i64>) -> Value {
-    json!(time.filter(|time| Some(*time) != default).map(duration::display))
+/// Formats a duration given in nanoseconds; null if it is unset or equals `default_ns`.
+fn non_default_duration(duration_ns: Option<i64>, default_ns: Option<i64>) -> Value {
+    json!(duration_ns.filter(|duration_ns| Some(*duration_ns) != default).map(duration::display))
 }
 
 fn write_service_details(text: &mut String, service: &Service, networks: &[Network]) -> std::fmt::Result {
@@ -82,8 +83,8 @@ fn write_service_details(text: &mut String, service: &Service, networks: &[Netwo
     if task.single == Some(true) {
         writeln!(text, " Single:\ttrue")?;
     }
-    if let Some(is_on) = spec.volume_affinity {
-        writeln!(text, " Volume Affinity:\t{is_on}")?;
+    if let Some(affinity_enabled) = spec.volume_affinity {
+        writeln!(text, " Volume Affinity:\t{affinity_enabled}")?;
     }
     if let Some(action) = &spec.volume_on_drain {
         writeln!(text, " Volume On Drain:\t{action}")?;
@@ -109,15 +110,15 @@ fn write_service_details(text: &mut String, service: &Service, networks: &[Netwo
     write_networks(text, task, networks)?;
     let mode = spec.endpoint_spec.as_ref().map_or("", |endpoint| or_empty(&endpoint.mode));
     writeln!(text, "Endpoint Mode:\t{mode}")?;
-    if let Some(balance) = spec.endpoint_spec.as_ref().and_then(|endpoint| endpoint.balance.as_ref()) {
-        writeln!(text, " Balance:\t{balance}")?;
+    if let Some(balancing_method) = spec.endpoint_spec.as_ref().and_then(|endpoint| endpoint.balance.as_ref()) {
+        writeln!(text, " Balance:\t{balancing_method}")?;
     }
     if let Some(time) = spec.endpoint_spec.as_ref().and_then(|endpoint| endpoint.idle_timeout) {
         writeln!(text, " Idle Timeout:\t{}", duration::display(time))?;
     }
     write_ports(text, service.endpoint.ports.as_deref().unwrap_or_default())?;
-    for conflict in service.endpoint.kept_ports.iter().flatten() {
-        let ConflictingPort { hostname, protocol, published_port: port, .. } = conflict;
+    for port_conflict in service.endpoint.kept_ports.iter().flatten() {
+        let ConflictingPort { hostname, protocol, published_port: port, .. } = port_conflict;
         writeln!(text, " Not on node {hostname}: a program of its own listens on {port}/{protocol}")?;
     }
     if let Some(routes) = &spec.routes {
@@ -150,15 +151,15 @@ fn write_service_mode(text: &mut String, mode: &Mode) -> std::fmt::Result {
 fn write_job_status(text: &mut String, service: &Service) -> std::fmt::Result {
     let Some(status) = &service.job_status else { return Ok(()) };
     writeln!(text, "JobStatus:\n Iteration:\t{}", status.job_iteration.index)?;
-    if let Some(last) = docker::parse_json_time(or_empty(&status.last_execution)) {
-        writeln!(text, " Last Execution:\t{}", human::format_time_ago(last, jiff::Timestamp::now()))?;
+    if let Some(last_run_time) = docker::parse_json_time(or_empty(&status.last_execution)) {
+        writeln!(text, " Last Execution:\t{}", human::format_time_ago(last_run_time, jiff::Timestamp::now()))?;
     }
-    if let Some(next) = &status.next_execution {
-        writeln!(text, " Next Execution:\t{next}")?;
+    if let Some(next_run_time) = &status.next_execution {
+        writeln!(text, " Next Execution:\t{next_run_time}")?;
     }
-    let Some(runs) = &status.runs else { return Ok(()) };
+    let Some(job_runs) = &status.runs else { return Ok(()) };
     writeln!(text, " Runs:")?;
-    for run in runs {
+    for run in job_runs {
         let reason = run.err.as_ref().map_or_else(String::new, |err| format!("\t{err}"));
         writeln!(text, "  {}\t{}{reason}", run.started_at, run.state)?;
     }
@@ -170,7 +171,7 @@ fn write_schedule(text: &mut String, schedule: Option<&Schedule>) -> std::fmt::R
     let zone = schedule.time_zone.as_deref().unwrap_or("UTC");
     writeln!(text, "Schedule:\t{} ({zone})\n Overlap:\t{}", or_empty(&schedule.cron), or_empty(&schedule.overlap))?;
     match schedule.history {
-        Some(runs) => writeln!(text, " History:\t{runs}"),
+        Some(history_limit) => writeln!(text, " History:\t{history_limit}"),
         None => Ok(()),
     }
 }
@@ -180,11 +181,11 @@ fn write_autoscale(text: &mut String, service: &Service) -> std::fmt::Result {
     let (min, max) = (limits.min_replicas.unwrap_or_default(), limits.max_replicas.unwrap_or_default());
     writeln!(text, "Autoscale:\n Replicas:\t{min}-{max}")?;
     let status = service.autoscale_status.clone().unwrap_or_default();
-    for (name, target, load) in
+    for (name, target_percent, current_percent) in
         [("CPU", limits.cpu_percent, status.cpu_percent), ("Memory", limits.memory_percent, status.memory_percent)]
     {
-        if let Some(target) = target {
-            writeln!(text, " {name}:\t\t{load}% (target {target}%)")?;
+        if let Some(target_percent) = target_percent {
+            writeln!(text, " {name}:\t\t{current_percent}% (target {target_percent}%)")?;
         }
     }
     match service.autoscale_status {
@@ -197,11 +198,11 @@ fn write_update_status(text: &mut String, service: &Service) -> std::fmt::Result
     let Some(status) = &service.update_status else { return Ok(()) };
     writeln!(text, "UpdateStatus:\n State:\t\t{}", or_empty(&status.state))?;
     let now = jiff::Timestamp::now();
-    if let Some(started) = docker::parse_json_time(or_empty(&status.started_at)) {
-        writeln!(text, " Started:\t{}", human::format_time_ago(started, now))?;
+    if let Some(start_time) = docker::parse_json_time(or_empty(&status.started_at)) {
+        writeln!(text, " Started:\t{}", human::format_time_ago(start_time, now))?;
     }
-    if let Some(completed) = docker::parse_json_time(or_empty(&status.completed_at)) {
-        writeln!(text, " Completed:\t{}", human::format_time_ago(completed, now))?;
+    if let Some(completion_time) = docker::parse_json_time(or_empty(&status.completed_at)) {
+        writeln!(text, " Completed:\t{}", human::format_time_ago(completion_time, now))?;
     }
     writeln!(text, " Message:\t{}", or_empty(&status.message))
 }
@@ -240,14 +241,14 @@ fn write_restart_policy(text: &mut String, policy: Option<&RestartPolicy>) -> st
         ("Max attempts", json!(policy.max_attempts.filter(|attempts| *attempts > 0))),
         ("Window", non_default_duration(policy.window, Some(0))),
     ];
-    let formatted = format_settings(" ", &settings);
-    if formatted.is_empty() { Ok(()) } else { write!(text, "RestartPolicy:\n{formatted}") }
+    let formatted_settings = format_settings(" ", &settings);
+    if formatted_settings.is_empty() { Ok(()) } else { write!(text, "RestartPolicy:\n{formatted_settings}") }
 }
 
 fn write_update_config(text: &mut String, title: &str, config: Option<&UpdateConfig>, kind: &str) -> std::fmt::Result {
     let or_default = |value: Option<&str>, default: &str| value.unwrap_or(default).to_owned();
     let action = or_default(config.and_then(|config| config.failure_action.as_deref()), "pause");
-    let order = or_default(config.and_then(|config| config.order.as_deref()), "stop-first");
+    let update_order = or_default(config.and_then(|config| config.order.as_deref()), "stop-first");
     let parallelism = config.and_then(|config| config.parallelism).unwrap_or(1);
     writeln!(text, "{title}:\n Parallelism:\t{parallelism}")?;
     if let Some(delay) = config.and_then(|config| config.delay).filter(|delay| *delay > 0) {
@@ -262,12 +263,12 @@ fn write_update_config(text: &mut String, title: &str, config: Option<&UpdateCon
     if let Some(deadline) = config.and_then(|config| config.progress_deadline).filter(|deadline| *deadline > 0) {
         writeln!(text, " Progress deadline: {}", duration::display(deadline))?;
     }
-    let monitor = config.and_then(|config| config.monitor).unwrap_or(MONITOR_NS);
-    let ratio = config.and_then(|config| config.max_failure_ratio.as_ref()).map_or(0.0, Ratio::value);
+    let monitor_ns = config.and_then(|config| config.monitor).unwrap_or(MONITOR_NS);
+    let failure_ratio = config.and_then(|config| config.max_failure_ratio.as_ref()).map_or(0.0, Ratio::value);
     writeln!(
         text,
-        " On failure:\t{action}\n Monitoring Period: {}\n Max failure ratio: {ratio}\n {kind} order:      {order}",
-        duration::display(monitor),
+        " On failure:\t{action}\n Monitoring Period: {}\n Max failure ratio: {failure_ratio}\n {kind} order:      {update_order}",
+        duration::display(monitor_ns),
     )
 }
 
@@ -301,7 +302,7 @@ fn write_container_spec(text: &mut String, spec: &ContainerSpec) -> std::fmt::Re
 fn format_extra_settings(spec: &ContainerSpec, task: &TaskSpec) -> String {
     let mut privileges = spec.privileges.clone().unwrap_or_default();
     if let Some(seccomp) = &mut privileges.seccomp {
-        // The profile is too long to print.
+        // The seccomp profile is too long to print.
         seccomp.profile = None;
     }
     let settings = [
@@ -328,8 +329,9 @@ fn write_privileges(text: &mut String, spec: &ContainerSpec) -> std::fmt::Result
     if spec.privileged == Some(true) {
         writeln!(text, " Privileged:\ttrue")?;
     }
-    let modes = [("PID mode", &spec.pid_mode), ("IPC mode", &spec.ipc_mode), ("User mode", &spec.userns_mode)];
-    for (title, mode) in modes {
+    let namespace_modes =
+        [("PID mode", &spec.pid_mode), ("IPC mode", &spec.ipc_mode), ("User mode", &spec.userns_mode)];
+    for (title, mode) in namespace_modes {
         if let Some(mode) = mode {
             writeln!(text, " {title}:\t{mode}")?;
         }
@@ -383,23 +385,23 @@ fn write_log_driver(text: &mut String, driver: Option<&Driver>) -> std::fmt::Res
     Ok(())
 }
 
-fn write_health_check(text: &mut String, check: Option<&HealthConfig>) -> std::fmt::Result {
-    let Some(check) = check else { return Ok(()) };
+fn write_health_check(text: &mut String, health_check: Option<&HealthConfig>) -> std::fmt::Result {
+    let Some(health_check) = health_check else { return Ok(()) };
     let time = |time: Option<i64>| duration::display(time.unwrap_or_default());
     writeln!(
         text,
         " Healthcheck:\n  Interval = {}\n  Retries = {}\n  StartPeriod =\t{}\n  Timeout =\t{}",
-        time(check.interval),
-        check.retries.unwrap_or_default(),
-        time(check.start_period),
-        time(check.timeout),
+        time(health_check.interval),
+        health_check.retries.unwrap_or_default(),
+        time(health_check.start_period),
+        time(health_check.timeout),
     )?;
-    if check.start_interval.is_some() {
-        writeln!(text, "  StartInterval =\t{}", time(check.start_interval))?;
+    if health_check.start_interval.is_some() {
+        writeln!(text, "  StartInterval =\t{}", time(health_check.start_interval))?;
     }
-    let Some(test) = &check.test else { return Ok(()) };
+    let Some(test_command) = &health_check.test else { return Ok(()) };
     writeln!(text, "  Tests:")?;
-    test.iter().try_for_each(|arg| writeln!(text, "\t Test = {arg}"))
+    test_command.iter().try_for_each(|arg| writeln!(text, "\t Test = {arg}"))
 }
 
 fn write_file_references(text: &mut String, title: &str, files: &[FileReference]) -> std::fmt::Result {
@@ -470,12 +472,12 @@ fn write_volume_backups(text: &mut String, backups: &[VolumeBackup]) -> std::fmt
 fn write_resources(text: &mut String, requirements: &ResourceRequirements) -> std::fmt::Result {
     writeln!(text, "Resources:")?;
     let part = |text: &mut String, title: &str, part: Option<&Amounts>| {
-        let positive = |amount: Option<i64>| amount.filter(|amount| *amount > 0);
-        let cpus = positive(part.and_then(|part| part.nano_cpus));
-        let memory = positive(part.and_then(|part| part.memory_bytes));
-        let pids = positive(part.and_then(|part| part.pids));
-        let generic = part.and_then(|part| part.generic_resources.as_deref());
-        if cpus.is_some() || memory.is_some() || pids.is_some() || generic.is_some() {
+        let keep_positive = |amount: Option<i64>| amount.filter(|amount| *amount > 0);
+        let cpus = keep_positive(part.and_then(|part| part.nano_cpus));
+        let memory = keep_positive(part.and_then(|part| part.memory_bytes));
+        let pids = keep_positive(part.and_then(|part| part.pids));
+        let generic_resources = part.and_then(|part| part.generic_resources.as_deref());
+        if cpus.is_some() || memory.is_some() || pids.is_some() || generic_resources.is_some() {
             writeln!(text, " {title}:")?;
         }
         if let Some(cpus) = cpus {
@@ -487,32 +489,32 @@ fn write_resources(text: &mut String, requirements: &ResourceRequirements) -> st
         if let Some(pids) = pids {
             writeln!(text, "  PIDs:\t\t{pids}")?;
         }
-        if let Some(generic) = generic {
-            writeln!(text, "  Generic:\t{}", format_generic_resources(generic))?;
+        if let Some(generic_resources) = generic_resources {
+            writeln!(text, "  Generic:\t{}", format_generic_resources(generic_resources))?;
         }
         Ok(())
     };
     part(text, "Reservations", requirements.reservations.as_ref())?;
     part(text, "Limits", requirements.limits.as_ref())?;
     let format_size = |bytes: i64| if bytes < 0 { "unlimited".to_owned() } else { human::binary_size(bytes as f64) };
-    let swap = [
+    let swap_settings = [
         ("Memory swap", json!(requirements.swap_bytes.map(format_size))),
         ("Swappiness", json!(requirements.memory_swappiness)),
     ];
-    text.write_str(&format_settings(" ", &swap))
+    text.write_str(&format_settings(" ", &swap_settings))
 }
 
 fn write_networks(text: &mut String, task: &TaskSpec, networks: &[Network]) -> std::fmt::Result {
     let Some(attachments) = &task.networks else { return Ok(()) };
-    let name = |target: &str| {
+    let network_name_for = |target: &str| {
         let network = networks.iter().find(|network| network.id == target);
         network.map_or_else(|| target.to_owned(), |network| network.name.clone())
     };
-    let names: Vec<String> = attachments.iter().map(|network| name(or_empty(&network.target))).collect();
+    let names: Vec<String> = attachments.iter().map(|network| network_name_for(or_empty(&network.target))).collect();
     writeln!(text, "Networks: {}", names.join(" "))?;
-    for (name, it) in names.iter().zip(attachments) {
+    for (network_name_for, it) in names.iter().zip(attachments) {
         let options = json!({"Aliases": it.aliases, "DriverOpts": it.driver_opts, "Address": it.virtual_address});
-        text.push_str(&format_settings(" ", &[(name.as_str(), options)]));
+        text.push_str(&format_settings(" ", &[(network_name_for.as_str(), options)]));
     }
     Ok(())
 }

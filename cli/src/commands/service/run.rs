@@ -24,9 +24,9 @@ const OWN_FAILURE: i32 = 125;
 pub(crate) fn run_one_off_task(node: &Node, args: &Run) -> Result<i32> {
     let mut job_id = None;
     // The task must not outlive the client, so there is no detaching, and a signal ends both.
-    let terminal = Options { detach_keys: Some(Vec::new()), forward: Forward::Never };
-    let outcome = build_options(args).and_then(|options| {
-        session::relay_task_session(node, terminal, async |swarm| {
+    let terminal_options = Options { detach_keys: Some(Vec::new()), forward: Forward::Never };
+    let session_result = build_options(args).and_then(|options| {
+        session::relay_task_session(node, terminal_options, async |swarm| {
             let job = swarm.create_one_off_job(&options).await?;
             job_id = Some(job.id.clone());
             if args.volumes.is_none() && !job.read_only_targets.is_empty() {
@@ -38,7 +38,7 @@ pub(crate) fn run_one_off_task(node: &Node, args: &Run) -> Result<i32> {
     if let Some(Err(error)) = job_id.map(|id| remove_job(node, &id)) {
         eprintln!("WARNING: the swarm will remove the task later: {}", failure::format_error_chain(&error));
     }
-    outcome.map(exec::exec_exit_code).map_err(|error| {
+    session_result.map(exec::exec_exit_code).map_err(|error| {
         let code = match error.downcast_ref() {
             Some(skep_engine::Error::InTask { exit_code: code @ (126 | 127), .. }) => *code,
             _ => OWN_FAILURE,
@@ -72,8 +72,8 @@ fn build_options(args: &Run) -> Result<OneOffOptions> {
 
 fn remove_job(node: &Node, id: &str) -> Result<()> {
     context::block_on_current_thread(async {
-        let removal = async { node.engine().swarm().await?.remove_one_off_job(id).await };
-        Ok(tokio::time::timeout(REMOVAL_TIMEOUT, removal)
+        let remove_future = async { node.engine().swarm().await?.remove_one_off_job(id).await };
+        Ok(tokio::time::timeout(REMOVAL_TIMEOUT, remove_future)
             .await
             .map_err(|_| anyhow!("the managers do not answer"))??)
     })

@@ -12,14 +12,14 @@ use crate::format::output;
 
 /// Implements `skep service scale`.
 pub(crate) fn scale_services(node: &Node, args: &Scale) -> Result<i32> {
-    let mut targets = Vec::new();
+    let mut scale_targets = Vec::new();
     for text in &args.services {
         let Some((name, count)) = text.split_once('=') else {
             let message = format!("invalid scale specifier '{text}'.\nSee 'skep service scale --help'.");
             return Err(Failure { message, code: 1 }.into());
         };
         match count.parse::<u64>() {
-            Ok(count) => targets.push((name, count)),
+            Ok(count) => scale_targets.push((name, count)),
             Err(error) => {
                 let reason = match error.kind() {
                     IntErrorKind::PosOverflow => "value out of range",
@@ -31,14 +31,14 @@ pub(crate) fn scale_services(node: &Node, args: &Scale) -> Result<i32> {
     }
     context::block_on(async {
         let swarm = node.engine().swarm().await?;
-        let mut scaled = Vec::new();
+        let mut scaled_services = Vec::new();
         let mut code = 0;
-        for (name, replicas) in targets {
+        for (name, replicas) in scale_targets {
             match swarm.scale_service(name, replicas).await {
-                Ok(changed) => {
+                Ok(changed_service) => {
                     output::print_line(format!("{name} scaled to {replicas}"))?;
-                    changed.warnings.iter().for_each(|warning| eprintln!("WARNING: {warning}"));
-                    scaled.push(changed.id);
+                    changed_service.warnings.iter().for_each(|warning| eprintln!("WARNING: {warning}"));
+                    scaled_services.push(changed_service.id);
                 }
                 Err(error) => {
                     eprintln!("{}", failure::to_printable_failure(&error.into()).message);
@@ -47,7 +47,7 @@ pub(crate) fn scale_services(node: &Node, args: &Scale) -> Result<i32> {
             }
         }
         let options = converge::WaitOptions::without_deploy(false, &args.limits);
-        converge::wait_unless_detached(&swarm, &scaled, args.detach, options).await?;
+        converge::wait_unless_detached(&swarm, &scaled_services, args.detach, options).await?;
         Ok(code)
     })
 }

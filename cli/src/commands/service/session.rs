@@ -20,39 +20,39 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 pub(super) fn relay_task_session(
     node: &Node,
     options: Options,
-    open: impl AsyncFnOnce(&Swarm) -> Result<TaskSession>,
+    open_session: impl AsyncFnOnce(&Swarm) -> Result<TaskSession>,
 ) -> Result<End> {
     // Block signals before the async runtime starts its threads, which would otherwise receive them.
     let signals = Signals::block()?;
     context::block_on(async {
-        let open_future = async { open(&node.engine().swarm().await?).await };
+        let open_future = async { open_session(&node.engine().swarm().await?).await };
         // Cancel safe: a session that is still opening is abandoned.
-        let opened = tokio::select! {
-            opened = open_future => opened?,
+        let task_session = tokio::select! {
+            task_session = open_future => task_session?,
             signal = signals.wait_for_termination() => return Ok(End::Signalled(signal)),
         };
-        for warning in &opened.warnings {
+        for warning in &task_session.warnings {
             eprintln!("WARNING: {warning}");
         }
-        let TaskSession { session, carrying, .. } = opened;
+        let TaskSession { session, carrying: tunnel_relay, .. } = task_session;
         let (done_tx, done_rx) = tokio::sync::oneshot::channel::<()>();
-        let relay = async {
-            let end = run_blocking(move || terminal::relay_session(session, signals, &options)).await;
+        let terminal_relay = async {
+            let relay_result = run_blocking(move || terminal::relay_session(session, signals, &options)).await;
             drop(done_tx);
-            end
+            relay_result
         };
         let close_timeout = async {
             done_rx.await.ok();
             tokio::time::sleep(CLOSE_TIMEOUT).await;
         };
         // Cancel safe: only the tunnel is dropped.
-        let carrying = async {
+        let tunnel_relay = async {
             tokio::select! {
-                () = carrying => {}
+                () = tunnel_relay => {}
                 () = close_timeout => {}
             }
         };
-        let (end, ()) = tokio::join!(relay, carrying);
-        end.context("the terminal relay failed")?
+        let (relay_result, ()) = tokio::join!(terminal_relay, tunnel_relay);
+        relay_result.context("the terminal relay failed")?
     })
 }

@@ -22,7 +22,7 @@ fn into_anyhow<T>(result: Result<T, String>) -> Result<T> {
     result.map_err(|error| anyhow!(error))
 }
 
-/// Builds the whole spec. Networks keep the names that the user gave.
+/// Builds the service spec from the `service create` flags. Network names stay as the user gave them.
 pub(crate) fn service_spec_from_flags(args: &Create) -> Result<ServiceSpec> {
     let (image, command_args) = args.words.split_first().ok_or_else(|| anyhow!("no image given"))?;
     let common_flags = &args.common;
@@ -76,8 +76,8 @@ pub(crate) fn service_spec_from_flags(args: &Create) -> Result<ServiceSpec> {
     };
     apply_common_flags(&mut spec, common_flags)?;
     if !args.generic_resource.is_empty() {
-        let reserved = spec.task_template.resources.get_or_insert_default().reservations.get_or_insert_default();
-        reserved.generic_resources = Some(args.generic_resource.iter().map(to_generic_resource).collect());
+        let reservations = spec.task_template.resources.get_or_insert_default().reservations.get_or_insert_default();
+        reservations.generic_resources = Some(args.generic_resource.iter().map(to_generic_resource).collect());
     }
     match (args.mode.as_str(), &spec.schedule) {
         ("cron", Some(Schedule { cron: Some(_), .. })) => {}
@@ -109,8 +109,8 @@ fn parse_service_mode(name: &str, replicas: Option<u64>, max_concurrent: Option<
 
 /// The log driver from `--log-driver` and `--log-opt`; `None` if neither is given.
 pub(crate) fn log_driver_from_flags(name: Option<&String>, options: &[String]) -> Option<Driver> {
-    let is_set = name.is_some() || !options.is_empty();
-    is_set.then(|| Driver { name: name.cloned(), options: Some(env::key_values_to_map(options)) })
+    let has_log_flags = name.is_some() || !options.is_empty();
+    has_log_flags.then(|| Driver { name: name.cloned(), options: Some(env::key_values_to_map(options)) })
 }
 
 /// Applies the flags shared by `create` and `update`. Fields without a flag stay unset.
@@ -200,14 +200,14 @@ fn apply_container_flags(container: &mut ContainerSpec, flags: &Common) -> Resul
     container.shm_size = flags.shm_size;
     container.oom_score_adj = flags.oom_score_adj;
     container.stop_grace_period = flags.stop_grace_period;
-    let health = &flags.health;
-    container.healthcheck = into_anyhow(health.to_health_check())?.map(|check| create::HealthConfig {
-        test: (health.no_healthcheck || health.health_cmd.is_some()).then_some(check.test),
-        interval: health.health_interval,
-        timeout: health.health_timeout,
-        start_period: health.health_start_period,
-        start_interval: health.health_start_interval,
-        retries: health.health_retries,
+    let health_flags = &flags.health;
+    container.healthcheck = into_anyhow(health_flags.to_health_check())?.map(|check| create::HealthConfig {
+        test: (health_flags.no_healthcheck || health_flags.health_cmd.is_some()).then_some(check.test),
+        interval: health_flags.health_interval,
+        timeout: health_flags.health_timeout,
+        start_period: health_flags.health_start_period,
+        start_interval: health_flags.health_start_interval,
+        retries: health_flags.health_retries,
     });
     Ok(())
 }
@@ -256,9 +256,9 @@ pub(crate) fn to_network_attachment(spec: &NetworkSpec) -> Result<NetworkAttachm
     })
 }
 
-fn to_generic_resource((kind, count): &(String, i64)) -> GenericResource {
-    let units = DiscreteResource { kind: Some(kind.clone()), value: Some(*count) };
-    GenericResource { discrete_resource_spec: Some(units), ..GenericResource::default() }
+fn to_generic_resource((resource_kind, count): &(String, i64)) -> GenericResource {
+    let discrete_resource = DiscreteResource { kind: Some(resource_kind.clone()), value: Some(*count) };
+    GenericResource { discrete_resource_spec: Some(discrete_resource), ..GenericResource::default() }
 }
 
 /// Converts a ulimit to Docker's request format.

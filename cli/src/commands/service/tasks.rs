@@ -54,9 +54,9 @@ pub(crate) fn list_service_tasks(node: &Node, args: &Tasks) -> Result<i32> {
 pub(crate) fn print_task_table(mut tasks: Vec<ListedTask>, options: &TaskListFlags) -> Result<()> {
     let flags = &options.list;
     if options.no_resolve {
-        for listed in &mut tasks {
-            listed.service = listed.task.service_id.clone().unwrap_or_default();
-            listed.node = listed.task.node_id.clone().unwrap_or_default();
+        for listed_task in &mut tasks {
+            listed_task.service = listed_task.task.service_id.clone().unwrap_or_default();
+            listed_task.node = listed_task.task.node_id.clone().unwrap_or_default();
         }
     }
     // Timestamps with the same format and zone sort correctly as strings.
@@ -73,14 +73,14 @@ pub(crate) fn print_task_table(mut tasks: Vec<ListedTask>, options: &TaskListFla
     let is_table = output::non_empty_format(flags.format.as_deref()).is_none_or(|format| format.starts_with("table"));
     let mut previous_name = String::new();
     let mut rows = Vec::new();
-    for listed in &tasks {
-        let name = listed.task.name_in(&listed.service);
-        let is_repeat = name == previous_name && is_table && !flags.quiet;
-        let label = if is_repeat { format!(" \\_ {name}") } else { name.clone() };
-        rows.push(task_table_row(listed, &label, now, options.no_trunc));
+    for listed_task in &tasks {
+        let name = listed_task.task.name_in(&listed_task.service);
+        let repeats_previous_name = name == previous_name && is_table && !flags.quiet;
+        let label = if repeats_previous_name { format!(" \\_ {name}") } else { name.clone() };
+        rows.push(task_table_row(listed_task, &label, now, options.no_trunc));
         previous_name = name;
     }
-    let list = List {
+    let task_table = List {
         columns: &[
             ("ID", "ID"),
             ("NAME", "Name"),
@@ -94,7 +94,7 @@ pub(crate) fn print_task_table(mut tasks: Vec<ListedTask>, options: &TaskListFla
         extra_columns: &[("REASON", "Reason")],
         rows,
     };
-    list.print(flags.format.as_deref(), flags.quiet.then_some("ID"))
+    task_table.print(flags.format.as_deref(), flags.quiet.then_some("ID"))
 }
 
 fn task_slot_number(task: &Task) -> u64 {
@@ -106,15 +106,16 @@ fn global_slot_node(task: &Task) -> &str {
     if task_slot_number(task) == 0 { task.node_id.as_deref().unwrap_or_default() } else { "" }
 }
 
-fn task_table_row(listed: &ListedTask, name: &str, now: Timestamp, no_trunc: bool) -> Value {
-    let (task, status) = (&listed.task, &listed.task.status);
+fn task_table_row(listed_task: &ListedTask, name: &str, now: Timestamp, no_trunc: bool) -> Value {
+    let (task, status) = (&listed_task.task, &listed_task.task.status);
     let container = task.spec.container_spec.as_ref();
     let full_image = container.and_then(|container| container.image.clone()).unwrap_or_default();
     let since = docker::parse_json_time(&status.timestamp)
         .map(|time| human::format_time_ago(time, now).to_lowercase())
         .unwrap_or_else(|| "less than a second ago".to_owned());
-    let reasons = [format_crash_loop_message(status, now), status.err.clone().or_else(|| status.waits_for.clone())];
-    let error = reasons.into_iter().flatten().collect::<Vec<_>>().join(": ");
+    let error_messages =
+        [format_crash_loop_message(status, now), status.err.clone().or_else(|| status.waits_for.clone())];
+    let error = error_messages.into_iter().flatten().collect::<Vec<_>>().join(": ");
     let error = match &status.volume_warning {
         Some(warning) if error.is_empty() => warning.clone(),
         Some(warning) => format!("{error}; {warning}"),
@@ -132,7 +133,7 @@ fn task_table_row(listed: &ListedTask, name: &str, now: Timestamp, no_trunc: boo
         "ID": if no_trunc { &task.id } else { human::short_id(&task.id) },
         "Name": name,
         "Image": if no_trunc { full_image } else { image::display_name(&full_image) },
-        "Node": listed.node,
+        "Node": listed_task.node,
         "DesiredState": capitalize(task.desired_state.as_deref().unwrap_or_default()),
         "CurrentState": format!("{state} {since}"),
         "Error": error,
@@ -143,12 +144,12 @@ fn task_table_row(listed: &ListedTask, name: &str, now: Timestamp, no_trunc: boo
 
 /// The message for a task whose start is delayed by restart backoff.
 fn format_crash_loop_message(status: &TaskStatus, now: Timestamp) -> Option<String> {
-    let remaining = docker::parse_json_time(status.next_start.as_deref()?)?.duration_since(now).as_secs();
-    (remaining > 0)
-        .then(|| format!("crash loop: next start in {}", duration::display(remaining.saturating_mul(SECOND_NS))))
+    let remaining_secs = docker::parse_json_time(status.next_start.as_deref()?)?.duration_since(now).as_secs();
+    (remaining_secs > 0)
+        .then(|| format!("crash loop: next start in {}", duration::display(remaining_secs.saturating_mul(SECOND_NS))))
 }
 
-/// Capitalizes the first letter, as tables show JSON values.
+/// Capitalizes the first letter: tables show the API's lowercase values, such as `running`, as `Running`.
 pub(crate) fn capitalize(word: &str) -> String {
     let mut characters = word.chars();
     characters.next().map(|first| first.to_uppercase().chain(characters).collect()).unwrap_or_default()
@@ -156,8 +157,8 @@ pub(crate) fn capitalize(word: &str) -> String {
 
 /// Moves the specific cause of an error before Docker's generic text, because the column is narrow.
 fn move_error_cause_first(error: &str) -> String {
-    let exit = error.strip_prefix("task: non-zero exit (").and_then(|rest| rest.split_once("): "));
-    match (exit, error.strip_prefix("task: unhealthy container: ")) {
+    let code_and_cause = error.strip_prefix("task: non-zero exit (").and_then(|rest| rest.split_once("): "));
+    match (code_and_cause, error.strip_prefix("task: unhealthy container: ")) {
         (Some((code, cause)), _) => format!("{cause} (exit {code})"),
         (None, Some(output)) => format!("unhealthy: {output}"),
         (None, None) => error.to_owned(),

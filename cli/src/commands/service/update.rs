@@ -15,43 +15,43 @@ use crate::format::output;
 pub(crate) fn update_service(node: &Node, args: &Update) -> Result<i32> {
     context::block_on(async {
         let swarm = node.engine().swarm().await?;
-        let registries = context::pull_options;
+        let load_pull_options = context::pull_options;
         let with_previous_auth = args.registry_auth_from == "previous-spec";
-        let pinning = Pinning { with_previous_auth, ..image_pinning_options(&args.common) };
-        let edit = edit::service_edit_from_flags(args)?;
+        let digest_pinning = Pinning { with_previous_auth, ..image_pinning_options(&args.common) };
+        let service_edit = edit::service_edit_from_flags(args)?;
         if !args.dry_run && args.format != plan::PRETTY {
             bail!("--format requires --dry-run");
         }
         if args.dry_run {
-            let plan = match args.roll_back {
+            let update_plan = match args.roll_back {
                 true => swarm.plan_roll_back(&args.service).await?,
-                false => swarm.plan_edit(&args.service, &edit, registries, pinning).await?,
+                false => swarm.plan_edit(&args.service, &service_edit, load_pull_options, digest_pinning).await?,
             };
-            return plan::print_plan(&plan, &args.format);
+            return plan::print_plan(&update_plan, &args.format);
         }
-        let changed = match args.roll_back {
+        let changed_service = match args.roll_back {
             true => swarm.step_service(&args.service, Step::RollBack).await?,
-            false => swarm.edit_service(&args.service, &edit, registries, pinning).await?,
+            false => swarm.edit_service(&args.service, &service_edit, load_pull_options, digest_pinning).await?,
         };
-        for warning in &changed.warnings {
+        for warning in &changed_service.warnings {
             eprintln!("{warning}");
         }
         output::print_line(&args.service)?;
         let options = converge::WaitOptions::new(args.common.quiet, args.fail_on_rollback, &args.common.limits);
-        converge::wait_unless_detached(&swarm, &[changed.id], args.common.detach, options).await?;
+        converge::wait_unless_detached(&swarm, &[changed_service.id], args.common.detach, options).await?;
         Ok(0)
     })
 }
 
 /// Implements `skep service rollback`, `skep service promote` and `skep service abort`.
-pub(crate) fn apply_rollout_step(node: &Node, args: &Rollback, step: Step) -> Result<i32> {
+pub(crate) fn apply_rollout_step(node: &Node, args: &Rollback, rollout_step: Step) -> Result<i32> {
     context::block_on(async {
         let swarm = node.engine().swarm().await?;
-        let changed = swarm.step_service(&args.service, step).await?;
-        changed.warnings.iter().for_each(|warning| eprintln!("WARNING: {warning}"));
+        let changed_service = swarm.step_service(&args.service, rollout_step).await?;
+        changed_service.warnings.iter().for_each(|warning| eprintln!("WARNING: {warning}"));
         output::print_line(&args.service)?;
         let options = converge::WaitOptions::new(args.quiet, false, &args.limits);
-        converge::wait_unless_detached(&swarm, &[changed.id], args.detach, options).await?;
+        converge::wait_unless_detached(&swarm, &[changed_service.id], args.detach, options).await?;
         Ok(0)
     })
 }

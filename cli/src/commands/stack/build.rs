@@ -27,18 +27,19 @@ pub(super) fn build_images(node: &Node, project: &Project, quiet: bool) -> Resul
         eprintln!("WARNING: --build has no effect: no service has a build section");
         return Ok(BuiltImages::default());
     }
-    let received = match remote::is_active() {
+    let received_images = match remote::is_active() {
         true => receive_images(node, remote::open_image_stream()?, quiet)?,
         false => build_on_this_node(node, project, quiet)?,
     };
     let mut images = BTreeMap::new();
-    for image in &received {
-        for (pinned, keys) in &image.names {
-            let built = || BuiltImage::new(pinned.familiar_reference(), vec![image.platform.clone()]);
-            images.extend(keys.iter().map(|key| (key.clone(), built())));
+    for image in &received_images {
+        for (pinned_reference, service_keys) in &image.names {
+            let new_built_image =
+                || BuiltImage::new(pinned_reference.familiar_reference(), vec![image.platform.clone()]);
+            images.extend(service_keys.iter().map(|key| (key.clone(), new_built_image())));
         }
     }
-    Ok(BuiltImages { images, _received: received })
+    Ok(BuiltImages { images, _received: received_images })
 }
 
 /// Builds the images on this node, and runs both the sender and the receiver of the image transfer. Only images that Docker builds are
@@ -47,9 +48,9 @@ fn build_on_this_node(node: &Node, project: &Project, quiet: bool) -> Result<Vec
     let skep_command = [vec![context::current_binary()?.into()], node.child_process_flags()].concat();
     let (client, manager) = UnixStream::pair().context("cannot create a socket pair")?;
     thread::scope(|scope| {
-        // The stream breaks only if the receiver fails, which reports the cause.
-        let send = || images::serve(client, Source::Project(project), Some(&skep_command)).ok();
-        thread::Builder::new().spawn_scoped(scope, send).context("cannot start a thread")?;
+        // Ignore send errors: the image stream breaks only if the receiving side fails, and that side reports the cause.
+        let send_images = || images::serve(client, Source::Project(project), Some(&skep_command)).ok();
+        thread::Builder::new().spawn_scoped(scope, send_images).context("cannot start a thread")?;
         receive_images(node, manager, quiet)
     })
 }

@@ -31,7 +31,7 @@ pub(super) fn deploy_options(flags: &DeployFlags, with_registry_auth: bool) -> R
 /// What to deploy: Compose files or a saved plan.
 enum DeploySource {
     Files(Box<Project>),
-    /// A saved plan and its check index.
+    /// A saved deployment plan, and the hash that detects whether the stack has changed since planning.
     Plan(Box<Prepared>, String),
 }
 
@@ -47,38 +47,38 @@ pub(super) fn deploy_stack(node: &Node, args: &Deploy) -> Result<i32> {
         bail!("--format requires --plan");
     }
     let settings = deploy_options(&args.deploy, args.with_registry_auth)?;
-    let source = match &args.apply {
+    let deploy_source = match &args.apply {
         Some(file) => load_saved_plan(file, args)?,
         None => DeploySource::Files(Box::new(load_stack_project(&args.deploy.files, &args.stack)?)),
     };
-    // Holding `built` protects the images from pruning until the release protects them.
-    let built = match &source {
+    // Holding `built_images` protects the images from pruning until the release protects them.
+    let built_images = match &deploy_source {
         DeploySource::Files(project) if args.build => Some(build::build_images(node, project, args.quiet)?),
         _ => None,
     };
-    let images = built.as_ref().map(|built| built.images.clone()).unwrap_or_default();
+    let images = built_images.as_ref().map(|built_images| built_images.images.clone()).unwrap_or_default();
     let wait_options = WaitOptions::new(args.quiet, args.atomic || args.fail_on_rollback, &args.limits);
     let options = ReleaseOptions { atomic: args.atomic, ..release_options(args.message.as_deref(), wait_options) };
-    let registries = context::registry_options()?;
+    let pull_options = context::registry_options()?;
     context::block_on(async {
         let swarm = node.engine().swarm().await?;
-        let (prepared, index) = match source {
+        let (prepared_stack, plan_hash) = match deploy_source {
             DeploySource::Files(project) => (
-                swarm.prepare_stack_with_images(&project, settings, &registries, &images).await?,
+                swarm.prepare_stack_with_images(&project, settings, &pull_options, &images).await?,
                 args.check_index.clone(),
             ),
-            DeploySource::Plan(prepared, index) => (*prepared, Some(index)),
+            DeploySource::Plan(prepared_stack, plan_hash) => (*prepared_stack, Some(plan_hash)),
         };
-        let make_plan = async || check_index(swarm.plan_stack(&prepared).await?, index.as_deref());
+        let make_plan = async || check_index(swarm.plan_stack(&prepared_stack).await?, plan_hash.as_deref());
         let first_plan = make_plan().await?;
         if args.plan {
             return plan::print_plan(&first_plan, &args.format);
         }
-        let started = start_release(&swarm, first_plan, make_plan, settings, &options, &registries).await?;
-        let detaches = args.detach.unwrap_or(!args.atomic && !args.limits.is_set());
-        // Without a release, only this process can enforce a time limit.
-        if !detaches || args.fail_on_rollback || (started.release.is_none() && args.limits.is_set()) {
-            wait_for_deploy(&swarm, &started, wait_options).await?;
+        let started_release = start_release(&swarm, first_plan, make_plan, settings, &options, &pull_options).await?;
+        let should_detach = args.detach.unwrap_or(!args.atomic && !args.limits.is_set());
+        // If the deploy did not start a release on the leader, only this CLI process can enforce a time limit.
+        if !should_detach || args.fail_on_rollback || (started_release.release.is_none() && args.limits.is_set()) {
+            wait_for_deploy(&swarm, &started_release, wait_options).await?;
         }
         Ok(0)
     })
@@ -95,14 +95,14 @@ fn check_index(plan: Plan, index: Option<&str>) -> Result<Plan> {
     Ok(plan)
 }
 
-pub(super) fn release_options(message: Option<&str>, waiting: WaitOptions) -> ReleaseOptions {
+pub(super) fn release_options(message: Option<&str>, wait_options: WaitOptions) -> ReleaseOptions {
     let sudo_user = std::env::var("SUDO_USER").ok().filter(|name| !name.is_empty());
     let current_user = if getuid().is_root() { "root".to_owned() } else { getuid().to_string() };
     ReleaseOptions {
         message: message.unwrap_or_default().to_owned(),
         account: sudo_user.unwrap_or(current_user),
-        timeout_ns: waiting.timeout_ns(),
-        progress_timeout_ns: waiting.progress_timeout_ns(),
+        timeout_ns: wait_options.timeout_ns(),
+        progress_timeout_ns: wait_options.progress_timeout_ns(),
         ..ReleaseOptions::default()
     }
 }
@@ -115,30 +115,39 @@ pub(super) async fn start_release(
     replan: impl AsyncFn() -> Result<Plan>,
     settings: DeployStack,
     options: &ReleaseOptions,
-    registries: &PullOptions,
+    pull_options: &PullOptions,
 ) -> Result<StartedRelease> {
-    let (mut attempt, mut printed) = (0, Vec::new());
+    let (mut attempt, mut printed_warnings) = (0, Vec::new());
     loop {
         attempt += 1;
-        plan.warnings.retain(|warning| !printed.contains(warning));
+        plan.warnings.retain(|warning| !printed_warnings.contains(warning));
         print_warnings(&plan.warnings);
-        printed.append(&mut plan.warnings);
-        match swarm.release_stack(plan, settings, options, registries, &mut print_progress).await {
+        printed_warnings.append(&mut plan.warnings);
+        match swarm.release_stack(plan, settings, options, pull_options, &mut print_progress).await {
             Err(error) if error.kind() == ErrorKind::OutOfSequence && attempt < PLAN_ATTEMPTS_MAX => {
                 plan = replan().await?
             }
-            started => return Ok(started.inspect(|started| print_warnings(&started.deployed.warnings))?),
+            started_release => {
+                return Ok(
+                    started_release.inspect(|started_release| print_warnings(&started_release.deployed.warnings))?
+                );
+            }
         }
     }
 }
 
-pub(super) async fn wait_for_deploy(swarm: &Swarm, started: &StartedRelease, options: WaitOptions) -> Result<()> {
-    if let Some(release) = &started.release {
+pub(super) async fn wait_for_deploy(
+    swarm: &Swarm,
+    started_release: &StartedRelease,
+    options: WaitOptions,
+) -> Result<()> {
+    if let Some(release) = &started_release.release {
         return wait::wait_for_release(swarm, release, options).await;
     }
-    let deployed = &started.deployed;
-    let awaited_services = [deployed.services.clone(), swarm.unsettled_services(&deployed.unchanged).await?].concat();
-    converge::wait_with_options(swarm, &awaited_services, &deployed.services, options).await
+    let deployed_stack = &started_release.deployed;
+    let awaited_services =
+        [deployed_stack.services.clone(), swarm.unsettled_services(&deployed_stack.unchanged).await?].concat();
+    converge::wait_with_options(swarm, &awaited_services, &deployed_stack.services, options).await
 }
 
 /// Loads a plan saved by `stack plan --out`.
@@ -151,10 +160,10 @@ fn load_saved_plan(file: &Path, args: &Deploy) -> Result<DeploySource> {
                instead"
         );
     }
-    let read = || -> Result<_> { Ok(Prepared::read(&remote::read_to_string(file)?)?) };
-    let (prepared, index) = read().with_context(|| format!("cannot apply {}", file.display()))?;
-    if prepared.stack() != args.stack {
-        bail!("{} is a plan for the stack {}, not for {}", file.display(), prepared.stack(), args.stack);
+    let read_plan_file = || -> Result<_> { Ok(Prepared::read(&remote::read_to_string(file)?)?) };
+    let (prepared_stack, plan_hash) = read_plan_file().with_context(|| format!("cannot apply {}", file.display()))?;
+    if prepared_stack.stack() != args.stack {
+        bail!("{} is a plan for the stack {}, not for {}", file.display(), prepared_stack.stack(), args.stack);
     }
-    Ok(DeploySource::Plan(Box::new(prepared), index))
+    Ok(DeploySource::Plan(Box::new(prepared_stack), plan_hash))
 }

@@ -27,16 +27,17 @@ pub(super) fn print_history(node: &Node, args: &History) -> Result<i32> {
         let swarm = node.engine().swarm().await?;
         let releases = swarm.stack_history(&args.stack).await?;
         let modified_services = match releases.last() {
-            Some(latest) => swarm.services_changed_since(latest).await?,
+            Some(latest_release) => swarm.services_changed_since(latest_release).await?,
             None => Vec::new(),
         };
         Ok((releases, modified_services.join(",")))
     })?;
     let is_table = matches!(output::non_empty_format(args.format.as_deref()), None | Some("table")) && !args.quiet;
-    let note = (is_table && !modified_services.is_empty())
+    let modified_note = (is_table && !modified_services.is_empty())
         .then(|| format!("Changed by hand since the last release: {modified_services}"));
-    let release_row = |release| to_row(release, &std::mem::take(&mut modified_services), is_table && !args.no_trunc);
-    let list = List {
+    let build_release_row =
+        |release| to_row(release, &std::mem::take(&mut modified_services), is_table && !args.no_trunc);
+    let release_table = List {
         columns: &[
             ("RELEASE", "Number"),
             ("CREATED", "CreatedSince"),
@@ -54,18 +55,18 @@ pub(super) fn print_history(node: &Node, args: &History) -> Result<i32> {
             ("ROLLBACK TO", "RollbackTo"),
             ("MODIFIED", "Modified"),
         ],
-        rows: releases.iter().rev().map(release_row).collect(),
+        rows: releases.iter().rev().map(build_release_row).collect(),
     };
-    list.print(args.format.as_deref(), args.quiet.then_some("Number"))?;
-    if let Some(note) = note {
-        eprintln!("{note}");
+    release_table.print(args.format.as_deref(), args.quiet.then_some("Number"))?;
+    if let Some(modified_note) = modified_note {
+        eprintln!("{modified_note}");
     }
     Ok(0)
 }
 
-fn to_row(release: &Release, modified: &str, truncates: bool) -> Value {
+fn to_row(release: &Release, modified_services: &str, should_truncate: bool) -> Value {
     let ReleaseOptions { message, account, rollback_to, .. } = release.options.clone().unwrap_or_default();
-    let fit_column = |text: String| if truncates { human::ellipsis(&text, COLUMN_WIDTH_MAX) } else { text };
+    let fit_column = |text: String| if should_truncate { human::ellipsis(&text, COLUMN_WIDTH_MAX) } else { text };
     let time = |nanoseconds| timestamp(nanoseconds).map(|time| human::rfc3339(Some(time))).unwrap_or_default();
     let (rollback_to, error) =
         ((rollback_to != 0).then(|| rollback_to.to_string()), describe_release_failures(release));
@@ -81,26 +82,26 @@ fn to_row(release: &Release, modified: &str, truncates: bool) -> Value {
         "EndedAt": time(release.ended_at_ns),
         "Result": release_state_name(release.state()),
         "Account": account,
-        "Images": fit_column(list_images(release, truncates).join(",")),
+        "Images": fit_column(list_images(release, should_truncate).join(",")),
         "Description": fit_column(description.join("; ")),
         "Message": message,
         "Error": error,
         "RollbackTo": rollback_to.unwrap_or_default(),
-        "Modified": modified,
+        "Modified": modified_services,
     })
 }
 
-/// The distinct images, those of the changed services first.
-fn list_images(release: &Release, omits_digests: bool) -> Vec<&str> {
+/// The distinct images of a stack release, starting with the images of the changed services.
+fn list_images(release: &Release, omit_digests: bool) -> Vec<&str> {
     let mut services = Vec::from_iter(&release.services);
     services.retain(|service| !service.is_external && service.action() != ReleaseAction::Remove);
     services.sort_by_key(|service| service.action() == ReleaseAction::Keep);
     let names = services.into_iter().map(|service| match service.image.split_once('@') {
-        Some((name, _)) if omits_digests => name,
+        Some((name, _)) if omit_digests => name,
         _ => service.image.as_str(),
     });
-    let mut seen = BTreeSet::new();
-    names.filter(|name| seen.insert(*name)).collect()
+    let mut seen_images = BTreeSet::new();
+    names.filter(|name| seen_images.insert(*name)).collect()
 }
 
 /// Implements `skep stack diff`.
@@ -119,26 +120,32 @@ pub(super) fn roll_back_stack(node: &Node, args: &Rollback) -> Result<i32> {
     if !args.plan && args.format != plan::PRETTY {
         bail!("--format requires --plan");
     }
-    let mut rollback = RollBackStack::default();
-    (rollback.to, rollback.run_jobs, rollback.with_secrets) = (args.to, args.run_jobs, args.with_secrets);
+    let mut rollback_options = RollBackStack::default();
+    (rollback_options.to, rollback_options.run_jobs, rollback_options.with_secrets) =
+        (args.to, args.run_jobs, args.with_secrets);
     let settings = DeployStack { with_registry_auth: args.with_registry_auth, ..DeployStack::default() };
     let wait_options = WaitOptions::new(args.quiet, true, &args.limits);
-    let (options, registries) = (release_options(args.message.as_deref(), wait_options), context::registry_options()?);
+    let (options, pull_options) =
+        (release_options(args.message.as_deref(), wait_options), context::registry_options()?);
     context::block_on(async {
         let swarm = node.engine().swarm().await?;
-        let initial_plan = swarm.plan_stack_rollback(&args.stack, rollback, &registries).await?;
-        rollback.to = initial_plan.rollback_target();
+        let initial_plan = swarm.plan_stack_rollback(&args.stack, rollback_options, &pull_options).await?;
+        rollback_options.to = initial_plan.rollback_target();
         if args.format == plan::PRETTY {
             let verb = if args.plan { "This would roll back" } else { "Rolling back" };
-            output::print_line(format!("{verb} {} to release {}", args.stack, rollback.to.unwrap_or_default()))?;
+            output::print_line(format!(
+                "{verb} {} to release {}",
+                args.stack,
+                rollback_options.to.unwrap_or_default()
+            ))?;
         }
         if args.plan {
             return plan::print_plan(&initial_plan, &args.format);
         }
-        let replan = async || Ok(swarm.plan_stack_rollback(&args.stack, rollback, &registries).await?);
-        let started = start_release(&swarm, initial_plan, replan, settings, &options, &registries).await?;
+        let replan = async || Ok(swarm.plan_stack_rollback(&args.stack, rollback_options, &pull_options).await?);
+        let started_release = start_release(&swarm, initial_plan, replan, settings, &options, &pull_options).await?;
         if !args.detach {
-            wait_for_deploy(&swarm, &started, wait_options).await?;
+            wait_for_deploy(&swarm, &started_release, wait_options).await?;
         }
         Ok(0)
     })

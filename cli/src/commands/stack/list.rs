@@ -20,8 +20,8 @@ pub(super) fn list_stacks(node: &Node, args: &Flags) -> Result<i32> {
     all_stacks.sort_by(|a, b| natural_order(&a.name, &b.name));
     let to_row = |stack: &stacks::Stack| json!({ "Name": stack.name, "Services": stack.services.to_string() });
     let rows = all_stacks.iter().map(to_row).collect();
-    let list = List { columns: &[("NAME", "Name"), ("SERVICES", "Services")], extra_columns: &[], rows };
-    list.print(args.format.as_deref(), None)?;
+    let stack_table = List { columns: &[("NAME", "Name"), ("SERVICES", "Services")], extra_columns: &[], rows };
+    stack_table.print(args.format.as_deref(), None)?;
     Ok(0)
 }
 

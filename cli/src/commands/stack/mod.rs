@@ -46,7 +46,7 @@ fn print_stack_config(args: &Config) -> Result<i32> {
     Ok(0)
 }
 
-/// The stack that the files describe.
+/// Loads the stack's project from the Compose files that the flags name.
 pub(super) fn load_stack_project(flags: &FileFlags, name: &str) -> Result<Project> {
     if remote::is_active() { remote::load_stack_project(flags, name) } else { project::load_stack(flags, name) }
 }

@@ -24,20 +24,20 @@ const PLAN_FILE_MODE: u32 = 0o600;
 /// Implements `skep stack plan`.
 pub(super) fn plan_stack_deployment(node: &Node, args: &Flags) -> Result<i32> {
     let settings = deploy::deploy_options(&args.deploy, false)?;
-    let out = match &args.out {
+    let output_path = match &args.out {
         Some(file) if !remote::is_active() => Some(archive::resolve_output_path(file)?),
-        out => out.clone(),
+        output_path => output_path.clone(),
     };
     let project = load_stack_project(&args.deploy.files, &args.stack)?;
-    let (prepared, plan) = context::block_on(async {
+    let (prepared_stack, plan) = context::block_on(async {
         let swarm = node.engine().swarm().await?;
-        let registries = context::registry_options()?;
-        let prepared = swarm.prepare_stack(&project, settings, &registries).await?;
-        let plan = swarm.plan_stack(&prepared).await?;
-        Ok((prepared, plan))
+        let pull_options = context::registry_options()?;
+        let prepared_stack = swarm.prepare_stack(&project, settings, &pull_options).await?;
+        let plan = swarm.plan_stack(&prepared_stack).await?;
+        Ok((prepared_stack, plan))
     })?;
-    if let Some(file) = &out {
-        let text = prepared.to_plan_file(&plan)?;
+    if let Some(file) = &output_path {
+        let text = prepared_stack.to_plan_file(&plan)?;
         match remote::is_active() {
             true => remote::write_private_file(file, text.as_bytes())?,
             false => replace(file, text.as_bytes(), PLAN_FILE_MODE, Durability::Whole)?,
@@ -49,13 +49,13 @@ pub(super) fn plan_stack_deployment(node: &Node, args: &Flags) -> Result<i32> {
 
 /// Prints a plan as JSON or as human-readable text. Returns the exit code: 1 if the swarm will reject a step.
 pub(crate) fn print_plan(plan: &Plan, format: &str) -> Result<i32> {
-    let code = i32::from(plan.refusals() > 0);
+    let exit_code = i32::from(plan.refusals() > 0);
     if format != PRETTY {
-        return output::print_json(output::to_indented_json(&serde_json::to_value(plan)?)?).map(|()| code);
+        return output::print_json(output::to_indented_json(&serde_json::to_value(plan)?)?).map(|()| exit_code);
     }
     print_warnings(&plan.warnings);
     let is_coloured = std::io::stdout().is_terminal() && std::env::var_os("NO_COLOR").is_none();
-    output::print_verbatim(&format_plan(plan, is_coloured)).map(|()| code)
+    output::print_verbatim(&format_plan(plan, is_coloured)).map(|()| exit_code)
 }
 
 /// The symbol, colour and description of an action.
@@ -76,8 +76,8 @@ fn format_plan(plan: &Plan, is_coloured: bool) -> String {
     };
     let mut text = String::new();
     for step in &plan.steps {
-        let (sign, colour, description) = action_style(step.action);
-        let line = format!("{sign} {} {}", step.kind.word(), step.name);
+        let (action_symbol, colour, description) = action_style(step.action);
+        let line = format!("{action_symbol} {} {}", step.kind.word(), step.name);
         // Writing to a string cannot fail.
         writeln!(text, "{} {description}", colorize(colour, &line)).ok();
         if let Some(rejection) = &step.refused {
@@ -87,8 +87,8 @@ fn format_plan(plan: &Plan, is_coloured: bool) -> String {
             let colour = if line.starts_with('+') { 32 } else { 31 };
             writeln!(text, "    {}", colorize(colour, &line)).ok();
         }
-        for grant in &step.grants {
-            writeln!(text, "    {}", colorize(33, &format!("grants {grant}"))).ok();
+        for privilege in &step.grants {
+            writeln!(text, "    {}", colorize(33, &format!("grants {privilege}"))).ok();
         }
         if !step.tasks.is_empty() {
             writeln!(
@@ -109,15 +109,15 @@ fn format_plan(plan: &Plan, is_coloured: bool) -> String {
 
 /// Describes the parallelism and order of task replacement.
 fn describe_rollout(parallelism: Option<u64>, order: Option<&str>) -> String {
-    let count = match parallelism {
+    let parallelism_text = match parallelism {
         None => return String::new(),
         Some(0) => "all at once".to_owned(),
         Some(1) => "one after the other".to_owned(),
-        Some(count) => format!("{count} at a time"),
+        Some(parallelism_text) => format!("{parallelism_text} at a time"),
     };
     match order {
-        Some("start-first") => format!(" ({count}, each stops when the new one runs)"),
-        _ => format!(" ({count}, each stops before the new one starts)"),
+        Some("start-first") => format!(" ({parallelism_text}, each stops when the new one runs)"),
+        _ => format!(" ({parallelism_text}, each stops before the new one starts)"),
     }
 }
 
@@ -128,13 +128,16 @@ fn format_diff_lines(change: &Change) -> Vec<String> {
         Value::Array(items) => items.clone(),
         value => vec![value.clone()],
     };
-    let (before, after) = (items(&change.before), items(&change.after));
+    let (old_values, new_values) = (items(&change.before), items(&change.after));
     let format_line = |sign: char, value: &Value| match value {
         Value::String(text) => format!("{sign} {}: {text}", change.field),
         value => format!("{sign} {}: {value}", change.field),
     };
-    let removed = before.iter().filter(|value| !after.contains(value)).map(|value| format_line('-', value));
-    removed.chain(after.iter().filter(|value| !before.contains(value)).map(|value| format_line('+', value))).collect()
+    let removed_lines =
+        old_values.iter().filter(|value| !new_values.contains(value)).map(|value| format_line('-', value));
+    removed_lines
+        .chain(new_values.iter().filter(|value| !old_values.contains(value)).map(|value| format_line('+', value)))
+        .collect()
 }
 
 fn format_plan_summary(plan: &Plan) -> String {

@@ -20,23 +20,23 @@ pub(super) fn remove_stacks(node: &Node, args: &Remove) -> Result<i32> {
     let volumes = if args.volumes { confirm_volumes(node, args)? } else { StackVolumes::default() };
     context::block_on(async {
         let (swarm, mut code) = (node.engine().swarm().await?, 0);
-        let mut ending = Vec::new();
+        let mut stopping_services = Vec::new();
         for stack in &args.stacks {
             stacks::check_name(stack)?;
-            let removed = swarm.remove_stack(stack, &mut print_progress).await?;
-            if removed.count == 0 && volumes.removable.is_empty() {
+            let removed_stack = swarm.remove_stack(stack, &mut print_progress).await?;
+            if removed_stack.count == 0 && volumes.removable.is_empty() {
                 eprintln!("Nothing found in stack: {stack}");
             }
-            code |= print_failures(removed.failures);
-            ending.extend(removed.services);
+            code |= print_failures(removed_stack.failures);
+            stopping_services.extend(removed_stack.services);
             // With `--timeout`, do not wait here: a timeout must not prevent the remaining stacks from being removed.
             if !args.detach && args.timeout.is_none() {
-                swarm.wait_for_tasks_to_stop(&ending).await?;
+                swarm.wait_for_tasks_to_stop(&stopping_services).await?;
             }
         }
         if args.volumes || args.timeout.is_some() {
             tokio::select! {
-                result = swarm.wait_for_tasks_to_stop(&ending) => result?,
+                result = swarm.wait_for_tasks_to_stop(&stopping_services) => result?,
                 () = expiry(args.timeout.and_then(positive_duration)) => {
                     let volumes = if args.volumes { ", so no volume was removed" } else { "" };
                     bail!("timed out: tasks are still stopping{volumes}: see `skep stack ps`")
@@ -78,12 +78,12 @@ fn confirm_volumes(node: &Node, args: &Remove) -> Result<StackVolumes> {
 /// Removes the stacks' volumes and returns the exit code.
 async fn remove_volumes(swarm: &Swarm, args: &Remove, mut volumes: StackVolumes) -> Result<i32> {
     // A task that was starting may have created a volume since the first list.
-    let StackVolumes { removable: mut added, mut failures, .. } = swarm.list_stack_volumes(&args.stacks).await?;
-    added.retain(|volume| !volumes.has_listed(volume));
+    let StackVolumes { removable: mut new_volumes, mut failures, .. } = swarm.list_stack_volumes(&args.stacks).await?;
+    new_volumes.retain(|volume| !volumes.has_listed(volume));
     if args.force {
-        volumes.removable.append(&mut added);
+        volumes.removable.append(&mut new_volumes);
     }
-    for volume in &added {
+    for volume in &new_volumes {
         eprintln!("Volume {} was not listed, and is kept: run the command again", describe(volume));
     }
     for (volume, result) in volumes.removable.iter().zip(swarm.remove_stack_volumes(&volumes.removable).await?) {
@@ -92,7 +92,7 @@ async fn remove_volumes(swarm: &Swarm, args: &Remove, mut volumes: StackVolumes)
             Err(error) => failures.push(error),
         }
     }
-    Ok(print_failures(failures) | i32::from(!added.is_empty()))
+    Ok(print_failures(failures) | i32::from(!new_volumes.is_empty()))
 }
 
 fn describe(volume: &StackVolume) -> String {
@@ -101,9 +101,9 @@ fn describe(volume: &StackVolume) -> String {
 
 /// Prints the failures and returns the exit code.
 fn print_failures(failures: Vec<skep_engine::Error>) -> i32 {
-    let code = i32::from(!failures.is_empty());
+    let exit_code = i32::from(!failures.is_empty());
     for error in failures {
         eprintln!("{}", failure::to_printable_failure(&error.into()).message);
     }
-    code
+    exit_code
 }

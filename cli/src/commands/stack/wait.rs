@@ -24,7 +24,7 @@ const TIMEOUT_MARGIN: Duration = Duration::from_secs(10);
 
 /// Waits until the release has ended, or until all that remains is the promotion of a canary.
 pub(super) async fn wait_for_release(swarm: &Swarm, release: &Release, options: WaitOptions) -> Result<()> {
-    let mut follower = Follower {
+    let mut release_follower = Follower {
         swarm,
         release: release.clone(),
         screen: StatusLines::scrolling(options.quiet),
@@ -33,18 +33,18 @@ pub(super) async fn wait_for_release(swarm: &Swarm, release: &Release, options: 
         log: None,
     };
     tokio::select! {
-        result = follower.follow(options) => result?,
+        result = release_follower.follow(options) => result?,
         _ = tokio::signal::ctrl_c() => {
             let hint = format!("Use `skep stack history {}` to check progress.", release.stack);
-            if follower.release.failure.is_none() {
+            if release_follower.release.failure.is_none() {
                 ensure!(!options.requires_outcome(), "interrupted before the update was complete. {hint}");
                 output::print_line(format!("Operation continuing in background.\n{hint}"))?;
                 return Ok(());
             }
         }
     }
-    follower.report(options)?;
-    let converged_ids = follower.settled_services();
+    release_follower.report(options)?;
+    let converged_ids = release_follower.settled_services();
     // A rollback skips jobs, so "job complete" would be wrong.
     let is_rollback = release.options.as_ref().is_some_and(|options| options.rollback_to != 0);
     if options.quiet || is_rollback || converged_ids.is_empty() {
@@ -108,16 +108,16 @@ impl Follower<'_> {
     }
 
     async fn refresh_checks(&mut self) {
-        let converging = self.release.services.iter().filter(|service| is_converging(service));
-        let ids: Vec<String> = converging.map(|service| service.service_id.clone()).collect();
+        let converging_services = self.release.services.iter().filter(|service| is_converging(service));
+        let ids: Vec<String> = converging_services.map(|service| service.service_id.clone()).collect();
         if ids.is_empty() || self.checked_at.elapsed() < CHECK_INTERVAL {
             return;
         }
         // Errors are ignored because the checks only explain the progress. Service failures are reported by the release, and unreachable
         // managers by the request for the release.
         let request = self.swarm.check_services(&ids, Some(Duration::MAX));
-        if let Ok(Ok(checks)) = tokio::time::timeout(CHECK_TIMEOUT, request).await {
-            self.checks = checks;
+        if let Ok(Ok(service_checks)) = tokio::time::timeout(CHECK_TIMEOUT, request).await {
+            self.checks = service_checks;
         }
         self.checked_at = Instant::now();
     }
@@ -188,10 +188,10 @@ fn find_check<'a>(checks: &'a [ServiceCheck], service: &ReleaseService) -> Optio
 }
 
 /// Whether a running release has nothing left to wait for: only canaries remain or, after a failure, stalled services.
-fn is_at_rest(release: &Release, checks: &[ServiceCheck], options: WaitOptions) -> bool {
+fn is_at_rest(release: &Release, service_checks: &[ServiceCheck], options: WaitOptions) -> bool {
     let services_in_stage = |stage| release.services.iter().filter(move |service| service.stage() == stage);
     let is_stalled =
-        |service| find_check(checks, service).is_some_and(|check| check.outcome() == ServiceOutcome::Stalled);
+        |service| find_check(service_checks, service).is_some_and(|check| check.outcome() == ServiceOutcome::Stalled);
     release.state() == ReleaseState::Running
         && match services_in_stage(ReleaseStage::Applied).next() {
             None => services_in_stage(ReleaseStage::Canary).next().is_some(),
@@ -203,7 +203,8 @@ fn is_at_rest(release: &Release, checks: &[ServiceCheck], options: WaitOptions) 
         }
 }
 
-/// Whether the failure exits with 0, as in Docker: updates were rolled back by their failure action, and nothing was withheld.
+/// Whether a failed release still exits with 0, as in Docker: the failed updates were rolled back by their failure action, and no service's
+/// change was withheld.
 fn is_tolerated(release: &Release, options: WaitOptions) -> bool {
     let Some(failure) = release.failure.as_ref().filter(|it| it.kind() == ReleaseFailureKind::RolledBack) else {
         return false;
@@ -247,11 +248,11 @@ fn describe_aftermath(release: &Release) -> String {
         (ReleaseStage::Done, _) => Some("Changed"),
         (ReleaseStage::Applied | ReleaseStage::Canary | ReleaseStage::Reverting, _) => Some("Not finished"),
     };
-    let mut groups = std::collections::BTreeMap::<_, Vec<&str>>::new();
+    let mut services_by_outcome = std::collections::BTreeMap::<_, Vec<&str>>::new();
     for (outcome_label, service) in
         release.services.iter().filter_map(|service| Some((outcome_label(service)?, service)))
     {
-        groups.entry(outcome_label).or_default().push(&service.name);
+        services_by_outcome.entry(outcome_label).or_default().push(&service.name);
     }
     let stack = &release.stack;
     let conclusion = match (release.state(), release.previous_good) {
@@ -272,7 +273,8 @@ fn describe_aftermath(release: &Release) -> String {
             )
         }
     };
-    let lines = groups.iter().map(|(outcome_label, names)| format!("{outcome_label}: {}", names.join(", ")));
+    let lines =
+        services_by_outcome.iter().map(|(outcome_label, names)| format!("{outcome_label}: {}", names.join(", ")));
     lines.chain([conclusion]).collect::<Vec<_>>().join("\n")
 }
 
@@ -300,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn stack_wait_exits_0_after_rollback_only_if_no_service_was_withheld() {
+    fn stack_wait_exits_0_after_a_rollback_only_if_not_strict_and_all_services_are_done() {
         use ReleaseFailureKind::{Paused, RolledBack};
         for (kind, stage, strict, expected) in [
             (RolledBack, ReleaseStage::Done, false, true),

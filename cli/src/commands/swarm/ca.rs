@@ -59,8 +59,8 @@ fn validate_ca_flags(args: &Ca) -> Result<()> {
 }
 
 /// The external CAs to set; `None` if no flag was given.
-fn external_cas_if_any(authorities: &[ExternalCa]) -> Option<Vec<ExternalCa>> {
-    (!authorities.is_empty()).then(|| authorities.to_vec())
+fn external_cas_if_any(external_cas: &[ExternalCa]) -> Option<Vec<ExternalCa>> {
+    (!external_cas.is_empty()).then(|| external_cas.to_vec())
 }
 
 fn read_pem_file(path: &Path) -> Result<String> {
@@ -69,18 +69,18 @@ fn read_pem_file(path: &Path) -> Result<String> {
 
 /// Shows the rotation's progress until it completes. Returns false if the user interrupts.
 async fn wait_for_ca_rotation(swarm: &Swarm, quiet: bool) -> Result<bool> {
-    let mut rotation = swarm.follow_root_rotation();
-    let mut screen = StatusLines::new(quiet);
-    let mut interrupt = std::pin::pin!(tokio::signal::ctrl_c());
+    let mut rotation_progress = swarm.follow_root_rotation();
+    let mut status_lines = StatusLines::new(quiet);
+    let mut ctrl_c_future = std::pin::pin!(tokio::signal::ctrl_c());
     loop {
         tokio::select! {
             // Cancel-safe: an update is either taken or still in the stream.
-            progress = rotation.next() => match progress {
-                Some(progress) => show_rotation_progress(&mut screen, &progress?),
+            progress = rotation_progress.next() => match progress {
+                Some(progress) => show_rotation_progress(&mut status_lines, &progress?),
                 None => return Ok(true),
             },
             // Cancel-safe: the future is pinned and resumes.
-            _ = &mut interrupt => {
+            _ = &mut ctrl_c_future => {
                 output::print_line(
                     "Operation continuing in background.\n\
                      Use `skep node ls --format '{{.Hostname}} {{.TLSStatus}}'` to check progress."
@@ -91,23 +91,23 @@ async fn wait_for_ca_rotation(swarm: &Swarm, quiet: bool) -> Result<bool> {
     }
 }
 
-fn show_rotation_progress(screen: &mut StatusLines, rotation: &Rotation) {
-    screen.set_line("desired root digest", &rotation.digest);
-    // `gap` aligns the bars: the second name is one letter shorter.
+fn show_rotation_progress(status_lines: &mut StatusLines, rotation: &Rotation) {
+    status_lines.set_line("desired root digest", &rotation.digest);
+    // `gap` is padding that aligns the two progress bars, because the second bar's label is one letter shorter.
     for (name, gap, count) in
         [("  rotated TLS certificates", "", rotation.certificates), ("  rotated CA certificates", " ", rotation.roots)]
     {
-        let counts = format!("{count}/{} nodes", rotation.nodes);
-        let line = if screen.is_terminal() {
-            format!("{gap}{} {counts}", format_progress_bar(count, rotation.nodes))
+        let progress_text = format!("{count}/{} nodes", rotation.nodes);
+        let line = if status_lines.is_terminal() {
+            format!("{gap}{} {progress_text}", format_progress_bar(count, rotation.nodes))
         } else {
-            counts
+            progress_text
         };
-        screen.set_line(name, &line);
+        status_lines.set_line(name, &line);
     }
     if !rotation.missing.is_empty() {
         let names = rotation.missing.join(", ");
-        screen.set_line(
+        status_lines.set_line(
             "waiting for",
             &format!("{names} (start them again, or remove those that are lost for good with \"skep node rm\")"),
         );

@@ -35,7 +35,7 @@ pub(super) fn join_swarm(node: &Node, args: Join) -> Result<i32> {
     let timeout = args.check.check_timeout.and_then(positive_duration).unwrap_or(JOIN_CHECK_TIMEOUT);
     let timeout = (!args.check.no_check).then_some(timeout);
     let (engine, agent_settings) = (node.engine(), agent_launch_settings(node)?);
-    let report = context::block_on(async {
+    let connectivity_report = context::block_on(async {
         let mut join_future = std::pin::pin!(engine.swarm_join_with_check(&request, &agent_settings, timeout));
         let result = match tokio::time::timeout(NOTICE_DELAY, &mut join_future).await {
             Ok(result) => result,
@@ -46,15 +46,16 @@ pub(super) fn join_swarm(node: &Node, args: Join) -> Result<i32> {
         };
         match result {
             Err(error) if error.kind() == ErrorKind::Conflict && timeout.is_some() && engine.is_in_swarm() => {
-                let state = check_membership(node, Duration::ZERO).await.unwrap_or_else(|error| format!("{error:#}"));
-                bail!("{error}\n{state}")
+                let membership_status =
+                    check_membership(node, Duration::ZERO).await.unwrap_or_else(|error| format!("{error:#}"));
+                bail!("{error}\n{membership_status}")
             }
             result => Ok(result?),
         }
     })?;
-    print_warnings(&report.warnings);
+    print_warnings(&connectivity_report.warnings);
     print_warnings(&engine.diagnose_firewall());
-    output::print_line(format!("This node joined a swarm as a {}.", report.role.word()))?;
+    output::print_line(format!("This node joined a swarm as a {}.", connectivity_report.role.word()))?;
     Ok(0)
 }
 

@@ -155,7 +155,7 @@ fn leave_swarm(node: &Node, args: &Leave) -> Result<i32> {
 }
 
 fn update_swarm(node: &Node, args: &Update) -> Result<i32> {
-    let change = SwarmChange {
+    let swarm_change = SwarmChange {
         node_cert_expiry_ns: args.settings.cert_expiry,
         dispatcher_heartbeat_ns: args.settings.dispatcher_heartbeat,
         task_history_limit: args.settings.task_history_limit,
@@ -168,10 +168,10 @@ fn update_swarm(node: &Node, args: &Update) -> Result<i32> {
         log_driver: default_task_log_driver(&args.settings),
         proxy: proxy::proxy_config_from_flags(&args.settings.proxy)?,
     };
-    change.check()?;
+    swarm_change.check()?;
     let options = proxy::proxy_options_from_flags(&args.settings.proxy);
     let new_key = context::block_on(async {
-        Ok(node.engine().swarm().await?.change_with_proxy_options(change, options).await?)
+        Ok(node.engine().swarm().await?.change_with_proxy_options(swarm_change, options).await?)
     })?;
     output::print_line("Swarm updated.")?;
     if let Some(key) = new_key {

@@ -46,7 +46,7 @@ pub(super) fn proxy_options_from_flags(flags: &ProxyFlags) -> Option<ProxyOption
         let items = values.iter().flat_map(|value| value.split([',', '\u{feff}'])).flat_map(str::split_whitespace);
         (!values.is_empty()).then(|| ProxyOptionList { values: items.map(str::to_owned).collect() })
     };
-    let change = ProxyOptionsChange {
+    let options_change = ProxyOptionsChange {
         trusted_from: list(&flags.proxy_trusted_from),
         client_ip_header: flags.proxy_client_ip_header.clone(),
         health_path: flags.proxy_health_path.clone(),
@@ -54,31 +54,33 @@ pub(super) fn proxy_options_from_flags(flags: &ProxyFlags) -> Option<ProxyOption
         dns_solvers: list(&flags.acme_dns),
         eab_secret: flags.acme_eab.clone(),
     };
-    if change.trusted_from.iter().flat_map(|list| &list.values).any(|network| network.ends_with("/0")) {
+    if options_change.trusted_from.iter().flat_map(|list| &list.values).any(|network| network.ends_with("/0")) {
         eprintln!(
             "WARNING: with a /0 in --proxy-trusted-from, every client can choose its address, and so pass allow lists \
              and rate limits. Name only the networks of your CDN or load balancer."
         );
     }
-    (change != ProxyOptionsChange::default()).then_some(change)
+    (options_change != ProxyOptionsChange::default()).then_some(options_change)
 }
 
 /// Converts the proxy flags of `swarm init`, and validates them before the swarm exists.
 pub(super) fn initial_proxy_options(flags: &ProxyFlags) -> Result<Option<ProxyOptionsChange>> {
-    let Some(change) = proxy_options_from_flags(flags) else { return Ok(None) };
-    let options = change.apply_to(&ProxyOptions::default()).map_err(anyhow::Error::msg)?;
+    let Some(options_change) = proxy_options_from_flags(flags) else { return Ok(None) };
+    let options = options_change.apply_to(&ProxyOptions::default()).map_err(anyhow::Error::msg)?;
     ensure!(
         options.fallback_cert_secret.is_empty() && options.dns_solvers.is_empty() && options.eab_secret.is_empty(),
         "--proxy-fallback-cert, --acme-dns and --acme-eab name secrets, which need a running swarm: create the swarm and \
          the secret, then pass the flag to `skep swarm update`"
     );
-    Ok(Some(change))
+    Ok(Some(options_change))
 }
 
 /// Whether a constraint tests something that a node reports about itself.
 fn is_reported_by_node(constraint: &str) -> bool {
-    let key = constraint.trim_start().to_ascii_lowercase();
-    ["node.hostname", "node.ip", "node.platform.", "engine.labels."].iter().any(|prefix| key.starts_with(prefix))
+    let normalized_constraint = constraint.trim_start().to_ascii_lowercase();
+    ["node.hostname", "node.ip", "node.platform.", "engine.labels."]
+        .iter()
+        .any(|prefix| normalized_constraint.starts_with(prefix))
 }
 
 fn read_acme_ca(path: &str) -> Result<String> {
@@ -99,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn proxy_constraints_on_self_reported_node_attributes_are_detected() {
+    fn proxy_constraint_check_detects_attributes_that_nodes_report_about_themselves() {
         for constraint in [" Node.Hostname == edge", "engine.labels.edge==1", "node.ip!=10.0.0.0/8"] {
             assert!(is_reported_by_node(constraint), "{constraint}");
         }

@@ -59,8 +59,8 @@ pub(super) fn recover_from_quorum_loss(node: &Node, args: Recover) -> Result<i32
 }
 
 pub(super) fn print_backup_advice(node: &Node) {
-    let targets = context::block_on(async { Ok(node.engine().swarm().await?.list_backup_targets().await?) });
-    if targets.is_ok_and(|targets| !targets.is_empty()) {
+    let backup_targets = context::block_on(async { Ok(node.engine().swarm().await?.list_backup_targets().await?) });
+    if backup_targets.is_ok_and(|backup_targets| !backup_targets.is_empty()) {
         eprintln!(
             "The backups from before this recovery do not expire until you run `skep backup resume --replace-original`. \
              If this is a copy of a swarm that still runs, run `skep backup resume --drill` instead."
@@ -85,9 +85,10 @@ fn format_managers(quorum: &Quorum, now: Timestamp) -> String {
     };
     let header = ["HOSTNAME", "ADDRESS", "MANAGER STATUS", "NEWEST ENTRY", "ERROR"].map(str::to_owned).to_vec();
     let rows: Vec<_> = std::iter::once(header).chain(quorum.managers().map(to_row)).collect();
-    let (responding, count, majority) = (quorum.responding_count(), quorum.count(), quorum.majority_size());
+    let (responding_count, manager_count, majority) =
+        (quorum.responding_count(), quorum.count(), quorum.majority_size());
     format!(
-        "{}\nManagers that answer: {responding} of {count} ({majority} needed)\n\n",
+        "{}\nManagers that answer: {responding_count} of {manager_count} ({majority} needed)\n\n",
         table::format_aligned_rows(&rows)
     )
 }
@@ -107,23 +108,23 @@ fn format_recovery_warning(quorum: &Quorum) -> String {
          that return would form a separate swarm\nIf the other managers are healthy and only {local_name} cannot reach \
          them, repair the network instead. A manager that is locked, or whose agent is stopped, is unreachable too."
     );
-    if let Some(newer) = quorum.more_up_to_date_manager() {
-        let index = newer.newest.as_ref().map_or(0, |entry| entry.index);
+    if let Some(newer_manager) = quorum.more_up_to_date_manager() {
+        let raft_index = newer_manager.newest.as_ref().map_or(0, |entry| entry.index);
         text.push_str(&format!(
-            "\n{} has a newer state (entry {index}): run \"skep swarm recover\" there instead.",
-            newer.name
+            "\n{} has a newer state (entry {raft_index}): run \"skep swarm recover\" there instead.",
+            newer_manager.name
         ));
     }
     text
 }
 
 /// Instructions for adding managers again.
-fn format_rejoin_instructions(quorum: &Quorum, join: &str) -> String {
-    let manager_ids = |responds: bool| {
-        let others = quorum.others.iter().filter(|manager| manager.silence.is_none() == responds);
-        others.map(|manager| manager.node_id.as_str()).collect::<Vec<_>>().join(" ")
+fn format_rejoin_instructions(quorum: &Quorum, join_command: &str) -> String {
+    let manager_ids = |is_responding: bool| {
+        let other_managers = quorum.others.iter().filter(|manager| manager.silence.is_none() == is_responding);
+        other_managers.map(|manager| manager.node_id.as_str()).collect::<Vec<_>>().join(" ")
     };
-    let mut text = format!("{} is now the only manager of the swarm.\n\n{join}\n", quorum.own.name);
+    let mut text = format!("{} is now the only manager of the swarm.\n\n{join_command}\n", quorum.own.name);
     let (reachable_ids, unreachable_ids) = (manager_ids(true), manager_ids(false));
     if !unreachable_ids.is_empty() {
         text.push_str(&format!(

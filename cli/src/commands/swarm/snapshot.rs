@@ -47,7 +47,7 @@ fn inspect_snapshot(args: &SnapshotInspect) -> Result<i32> {
 }
 
 fn restore_snapshot(node: &Node, args: SnapshotRestore) -> Result<i32> {
-    let restore = Restore {
+    let restore_request = Restore {
         key: args.key.unwrap_or_else(|| snapshot::key_path(&args.file)),
         file: args.file,
         force: args.force,
@@ -56,14 +56,17 @@ fn restore_snapshot(node: &Node, args: SnapshotRestore) -> Result<i32> {
         data_path_addr: args.data_path_addr.unwrap_or_default(),
     };
     let agent_settings = agent_launch_settings(node)?;
-    let unlock_key = unlock_key_for(&restore.key)?;
+    let unlock_key = unlock_key_for(&restore_request.key)?;
     let init_result = context::block_on(async {
-        Ok(node.engine().swarm_restore_with_unlock_key(&restore, unlock_key.as_deref(), &agent_settings).await?)
+        Ok(node
+            .engine()
+            .swarm_restore_with_unlock_key(&restore_request, unlock_key.as_deref(), &agent_settings)
+            .await?)
     })?;
     output::print_line("Restored the swarm. Run `skep swarm leave --force` on the other nodes, and join them again.")?;
     let code = print_init_result(&init_result)?;
-    let targets = context::block_on(async { Ok(node.engine().swarm().await?.list_backup_targets().await?) });
-    if !targets.is_ok_and(|targets| targets.is_empty()) {
+    let backup_targets = context::block_on(async { Ok(node.engine().swarm().await?.list_backup_targets().await?) });
+    if !backup_targets.is_ok_and(|backup_targets| backup_targets.is_empty()) {
         eprintln!(
             "This swarm writes no backups yet. Run `skep backup resume --replace-original` if the original swarm is gone, \
              or `skep backup resume --drill` if it still runs. In a drill, leave the original's nodes as they are."
@@ -88,10 +91,11 @@ fn save_snapshot(node: &Node, args: SnapshotSave) -> Result<i32> {
 
 fn fetch_snapshot(node: &Node, args: &SnapshotFetch) -> Result<i32> {
     let files = repository_files(&args.repository).context("name the repository with --url and --password-file")?;
-    let (origin, key) = (args.snapshot.origin.as_deref().unwrap_or_default(), snapshot::key_path(&args.file));
-    let fetched = node.engine().fetch_swarm_snapshot_from(&files, &args.snapshot.at, origin, &args.file, &key)?;
-    fetched.entries.iter().for_each(|entry| eprintln!("Fetched {}", describe_snapshot(entry)));
-    print_notes(&fetched.notes);
+    let (origin, key_file) = (args.snapshot.origin.as_deref().unwrap_or_default(), snapshot::key_path(&args.file));
+    let fetched_snapshot =
+        node.engine().fetch_swarm_snapshot_from(&files, &args.snapshot.at, origin, &args.file, &key_file)?;
+    fetched_snapshot.entries.iter().for_each(|entry| eprintln!("Fetched {}", describe_snapshot(entry)));
+    print_notes(&fetched_snapshot.notes);
     output::print_line(args.file.display())?;
     Ok(0)
 }

@@ -25,8 +25,8 @@ fn print_join_token(node: &Node, args: &JoinToken) -> Result<i32> {
     let role_name = args.role.as_deref().unwrap_or_default();
     let role = Role::of_word(role_name)?;
     let limits = TokenLimits { expires_ns: args.expires, uses: args.uses };
-    let is_limited = limits != TokenLimits::default();
-    if is_limited && args.rotate {
+    let has_token_limits = limits != TokenLimits::default();
+    if has_token_limits && args.rotate {
         bail!("conflicting options: --rotate cannot be combined with --expires or --uses");
     }
     let JoinInfo { token, address } = context::block_on(async {
@@ -34,7 +34,7 @@ fn print_join_token(node: &Node, args: &JoinToken) -> Result<i32> {
         if args.rotate && swarm.limited_tokens().await?.iter().any(|token| token.role == role) {
             eprintln!("The {role_name} tokens with limits stay valid: `skep swarm join-token ls` lists them.");
         }
-        Ok(if is_limited {
+        Ok(if has_token_limits {
             swarm.create_limited_token(role, limits).await?
         } else {
             swarm.join_info(role, args.rotate).await?
@@ -53,21 +53,21 @@ fn print_join_token(node: &Node, args: &JoinToken) -> Result<i32> {
 
 fn list_limited_tokens(node: &Node, args: &ListTokens) -> Result<i32> {
     let tokens = context::block_on_current_thread(async { Ok(node.engine().swarm().await?.limited_tokens().await?) })?;
-    let list = List {
+    let token_table = List {
         columns: &[("ID", "ID"), ("ROLE", "Role"), ("EXPIRES", "Expires"), ("USES LEFT", "UsesLeft")],
         extra_columns: &[("TOKEN", "Token")],
         rows: tokens.iter().map(token_table_row).collect(),
     };
-    list.print(args.format.as_deref(), args.quiet.then_some("ID"))?;
+    token_table.print(args.format.as_deref(), args.quiet.then_some("ID"))?;
     Ok(0)
 }
 
 fn token_table_row(token: &Token) -> serde_json::Value {
-    let expires = token.expires_at.as_deref().and_then(docker::parse_json_time).map(human::format_local_time);
+    let expiry_text = token.expires_at.as_deref().and_then(docker::parse_json_time).map(human::format_local_time);
     json!({
         "ID": token.id,
         "Role": token.role.word(),
-        "Expires": expires.unwrap_or_else(|| "never".to_owned()),
+        "Expires": expiry_text.unwrap_or_else(|| "never".to_owned()),
         "UsesLeft": token.uses_left.map_or_else(|| "unlimited".to_owned(), |remaining| remaining.to_string()),
         "Token": token.token,
     })

@@ -21,28 +21,30 @@ pub(super) fn upgrade_swarm(node: &Node, args: &Upgrade) -> Result<i32> {
         let swarm = node.engine().swarm().await?;
         let lock = FileLock::try_exclusive(&node.engine().roots().run_root.join("upgrade.lock"))?;
         let _lock = lock.context("another `skep swarm upgrade` is running on this node")?;
-        let Plan { steps: plan, warnings, .. } = swarm.plan_upgrade_with_warnings(&release).await?;
-        print_plan(&plan, version)?;
+        let Plan { steps: upgrade_steps, warnings, .. } = swarm.plan_upgrade_with_warnings(&release).await?;
+        print_plan(&upgrade_steps, version)?;
         warnings.iter().for_each(|warning| eprintln!("WARNING: {warning}"));
-        let pending_steps: Vec<&Step> =
-            plan.iter().filter(|step| matches!(step.action, Action::Install(_) | Action::Restart(_))).collect();
+        let pending_steps: Vec<&Step> = upgrade_steps
+            .iter()
+            .filter(|step| matches!(step.action, Action::Install(_) | Action::Restart(_)))
+            .collect();
         if !args.dry_run && !pending_steps.is_empty() {
             save_snapshot(node, &swarm).await?;
             upgrade_nodes_in_batches(&swarm, &pending_steps, args, version).await?;
         }
-        let skipped = plan.iter().filter(|step| matches!(step.action, Action::Skip(_)));
-        let skipped: Vec<&str> = skipped.map(|step| step.hostname.as_str()).collect();
-        if !skipped.is_empty() {
-            bail!("cannot upgrade {}: the plan above gives the reason and the remedy", skipped.join(", "));
+        let skipped_nodes = upgrade_steps.iter().filter(|step| matches!(step.action, Action::Skip(_)));
+        let skipped_nodes: Vec<&str> = skipped_nodes.map(|step| step.hostname.as_str()).collect();
+        if !skipped_nodes.is_empty() {
+            bail!("cannot upgrade {}: the plan above gives the reason and the remedy", skipped_nodes.join(", "));
         }
         if !args.dry_run {
-            output::print_line(format!("All {} nodes run skep {version}.", plan.len()))?;
+            output::print_line(format!("All {} nodes run skep {version}.", upgrade_steps.len()))?;
         }
         Ok(0)
     })
 }
 
-fn print_plan(plan: &[Step], version: &str) -> Result<()> {
+fn print_plan(upgrade_steps: &[Step], version: &str) -> Result<()> {
     let to_row = |step: &Step| {
         let role = match step.rank {
             Rank::Worker => "worker",
@@ -59,7 +61,7 @@ fn print_plan(plan: &[Step], version: &str) -> Result<()> {
     };
     let header = ["HOSTNAME", "ROLE", "VERSION", "ACTION"].map(str::to_owned).to_vec();
     output::print(&table::format_aligned_rows(
-        &std::iter::once(header).chain(plan.iter().map(to_row)).collect::<Vec<_>>(),
+        &std::iter::once(header).chain(upgrade_steps.iter().map(to_row)).collect::<Vec<_>>(),
     ))
 }
 
@@ -73,10 +75,10 @@ async fn upgrade_nodes_in_batches(swarm: &Swarm, pending_steps: &[&Step], args: 
     let limit = Duration::from_nanos(args.timeout.unsigned_abs());
     let (workers, managers) = pending_steps.split_at(pending_steps.partition_point(|step| step.rank == Rank::Worker));
     for batch in workers.chunks(args.parallelism.get()).chain(managers.chunks(1)) {
-        let outcomes = join_all(batch.iter().map(|step| swarm.upgrade_node(step, limit))).await;
+        let upgrade_results = join_all(batch.iter().map(|step| swarm.upgrade_node(step, limit))).await;
         let mut failures = Vec::new();
-        for (step, outcome) in batch.iter().zip(outcomes) {
-            match outcome {
+        for (step, upgrade_result) in batch.iter().zip(upgrade_results) {
+            match upgrade_result {
                 Ok(()) => output::print_line(format!("{}: runs {version}", step.hostname))?,
                 Err(error) => {
                     failures.push(format!("{}: {}", step.hostname, crate::failure::format_error_chain(&error.into())))

@@ -95,17 +95,18 @@ impl Change {
             (_, Operation::RollBack) => return Ok(swarm.step_service(id, Step::RollBack).await?.warnings),
             (_, Operation::Restart) => {
                 let force_update = Edit { force: true, ..Edit::default() };
-                let registries = || PullOptions::for_environment(&context::registry_environment());
-                swarm.edit_service(id, &force_update, registries, Pinning::default()).await?;
+                let build_pull_options = || PullOptions::for_environment(&context::registry_environment());
+                swarm.edit_service(id, &force_update, build_pull_options, Pinning::default()).await?;
             }
             (_, Operation::Drain | Operation::Activate) => {
                 let new_availability = if self.operation == Operation::Drain { "drain" } else { "active" };
-                let change = NodeChange { availability: Some(new_availability.to_owned()), ..NodeChange::default() };
-                swarm.change_node(id, &change).await?;
+                let node_change =
+                    NodeChange { availability: Some(new_availability.to_owned()), ..NodeChange::default() };
+                swarm.change_node(id, &node_change).await?;
             }
             (View::Stacks, _) => {
-                let removed = swarm.remove_stack(id, &mut |_| {}).await?;
-                if let Some(failure) = removed.failures.into_iter().next() {
+                let removed_stack = swarm.remove_stack(id, &mut |_| {}).await?;
+                if let Some(failure) = removed_stack.failures.into_iter().next() {
                     return Err(failure.into());
                 }
             }
@@ -120,7 +121,7 @@ impl Change {
             return Ok(engine.remove_container(&id, RemoveContainer { force: true, volumes: false }).await?);
         }
         let (view, operation) = (self.object.view, self.operation);
-        let work = move || -> Result<()> {
+        let run_operation = move || -> Result<()> {
             match (view, operation) {
                 (View::Images, _) => drop(engine.remove_image(&id, false, &PlatformChoice::default())?),
                 (View::Volumes, _) => engine.remove_volume(&id, false)?,
@@ -129,6 +130,6 @@ impl Change {
             }
             Ok(())
         };
-        run_blocking(work).await?
+        run_blocking(run_operation).await?
     }
 }

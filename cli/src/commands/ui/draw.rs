@@ -114,16 +114,19 @@ fn format_page_title(page: &Page, count: usize, remark: &str) -> String {
     title
 }
 
-fn draw_table(canvas: &mut Canvas<'_>, view: View, rows: &[&Row], selected: usize) {
+fn draw_table(canvas: &mut Canvas<'_>, view: View, rows: &[&Row], selected_index: usize) {
     let height = canvas.height().saturating_sub(LIST_CHROME_LINES);
     let widths = fit_column_widths(view.column_headers(), rows, canvas.width());
     let headers = format_columns(view.column_headers().iter().copied(), &widths);
     canvas.draw_full_line(2, &headers, Style::new().add_modifier(Modifier::UNDERLINED));
     // Keep the selected row centred, except near the ends of the list.
-    let first_row = selected.saturating_sub(height / 2).min(rows.len().saturating_sub(height));
+    let first_row = selected_index.saturating_sub(height / 2).min(rows.len().saturating_sub(height));
     for (index, row) in rows.iter().enumerate().skip(first_row).take(height) {
-        let style =
-            if index == selected { tone_style(row.tone).patch(reverse_video_style()) } else { tone_style(row.tone) };
+        let style = if index == selected_index {
+            tone_style(row.tone).patch(reverse_video_style())
+        } else {
+            tone_style(row.tone)
+        };
         let cells = format_columns(row.cells.iter().map(String::as_str), &widths);
         canvas.draw_full_line(3 + index - first_row, &cells, style);
     }
@@ -143,26 +146,28 @@ fn fit_column_widths(headers: &[&str], rows: &[&Row], max_width: usize) -> Vec<u
             *width = cell.chars().take(max_width).count().max(*width);
         }
     }
-    let gaps = GAP * widths.len().saturating_sub(1);
-    let excess = (widths.iter().sum::<usize>() + gaps).saturating_sub(max_width);
-    for _ in 0..excess {
-        let shrinkable = widths.iter_mut().zip(headers).filter(|(width, header)| **width > header.chars().count());
-        let Some((widest, _)) = shrinkable.max_by_key(|(width, _)| **width) else { break };
-        *widest -= 1;
+    let total_gap_width = GAP * widths.len().saturating_sub(1);
+    let excess_width = (widths.iter().sum::<usize>() + total_gap_width).saturating_sub(max_width);
+    for _ in 0..excess_width {
+        let shrinkable_columns =
+            widths.iter_mut().zip(headers).filter(|(width, header)| **width > header.chars().count());
+        let Some((largest_width, _)) = shrinkable_columns.max_by_key(|(width, _)| **width) else { break };
+        *largest_width -= 1;
     }
     widths
 }
 
 fn draw_text(canvas: &mut Canvas<'_>, text: &Text) {
-    let visible = text.visible_lines();
+    let visible_lines = text.visible_lines();
     let height = canvas.height().saturating_sub(2);
-    let first_line = text.first_visible_line(visible.len(), height);
+    let first_line = text.first_visible_line(visible_lines.len(), height);
     let heading = if text.topic == TextViewKind::Logs { "Logs" } else { "All" };
     let filter = if text.filter.is_empty() { String::new() } else { format!(" with \"{}\"", text.filter) };
     let (kind, name) = (text.object.view.object_type_name(), &text.object.name);
-    let position = format!("{}-{}/{}", first_line + 1, visible.len().min(first_line + height), visible.len());
+    let position =
+        format!("{}-{}/{}", first_line + 1, visible_lines.len().min(first_line + height), visible_lines.len());
     canvas.draw_full_line(0, &format!("{heading} of {kind} {name}{filter} {position}"), reverse_video_style());
-    for (index, line) in visible.iter().skip(first_line).take(height).enumerate() {
+    for (index, line) in visible_lines.iter().skip(first_line).take(height).enumerate() {
         let scrolled_line: String = line.chars().skip(text.scroll_x).collect();
         canvas.draw_text_at(0, index + 1, &scrolled_line, usize::MAX, Style::new());
     }
@@ -170,15 +175,16 @@ fn draw_text(canvas: &mut Canvas<'_>, text: &Text) {
 
 fn draw_help_page(canvas: &mut Canvas<'_>, model: &Model) {
     canvas.draw_full_line(0, "Keys", reverse_video_style());
-    let changes = change::operation_key_bindings(model.page.view)
+    let operation_keys = change::operation_key_bindings(model.page.view)
         .iter()
         .map(|(key, operation)| (key.to_string(), operation.verb().to_owned()));
-    let view_keys =
-        changes.filter(|_| model.allows_changes).map(|(key, action)| (key, format!("{action}, after a question")));
-    let global_keys = GLOBAL_KEY_HELP.iter().map(|(key, meaning)| ((*key).to_owned(), (*meaning).to_owned()));
-    for (index, (key, meaning)) in global_keys.chain(view_keys).enumerate() {
+    let view_keys = operation_keys
+        .filter(|_| model.allows_changes)
+        .map(|(key, action)| (key, format!("{action}, after a question")));
+    let global_keys = GLOBAL_KEY_HELP.iter().map(|(key, description)| ((*key).to_owned(), (*description).to_owned()));
+    for (index, (key, description)) in global_keys.chain(view_keys).enumerate() {
         let x = canvas.draw_text_at(1, index + 2, &format!("{key:15}"), usize::MAX, bold_style());
-        canvas.draw_text_at(x, index + 2, &meaning, usize::MAX, Style::new());
+        canvas.draw_text_at(x, index + 2, &description, usize::MAX, Style::new());
     }
 }
 
@@ -226,9 +232,9 @@ fn format_key_hints(model: &Model) -> String {
         hints.push("l logs");
         hints.extend(model.allows_changes.then_some("s shell"));
     }
-    let changes = change::operation_key_bindings(model.page.view).iter().filter(|_| model.allows_changes);
-    let changes = changes.map(|(key, operation)| format!("{key} {}", operation.verb()));
-    hints.into_iter().map(str::to_owned).chain(changes).collect::<Vec<_>>().join("  ")
+    let operation_hints = change::operation_key_bindings(model.page.view).iter().filter(|_| model.allows_changes);
+    let operation_hints = operation_hints.map(|(key, operation)| format!("{key} {}", operation.verb()));
+    hints.into_iter().map(str::to_owned).chain(operation_hints).collect::<Vec<_>>().join("  ")
 }
 
 #[cfg(test)]

@@ -76,7 +76,7 @@ impl Feed {
     /// Fetches what the UI subscribes to. Never returns.
     pub(super) async fn fetch_subscribed_data(&self) {
         let event_cursor = Cell::new(Timestamp::now() - EVENT_HISTORY);
-        let objects = async {
+        let objects_future = async {
             match self.scope {
                 Scope::Swarm => {
                     tokio::join!(
@@ -88,40 +88,45 @@ impl Feed {
                 Scope::Machine => self.retry_forever(|| self.watch_local_objects(&event_cursor)).await,
             }
         };
-        let usages = self.restart_on_change(|subscription| subscription.view, |view| self.stream_resource_usage(view));
-        let texts = self.restart_on_change(
+        let usage_future =
+            self.restart_on_change(|subscription| subscription.view, |view| self.stream_resource_usage(view));
+        let text_view_future = self.restart_on_change(
             |subscription| (subscription.opened, subscription.text.clone()),
-            |(opened, text)| self.load_logs_or_inspect(opened, text),
+            |(view_number, text)| self.load_logs_or_inspect(view_number, text),
         );
-        tokio::join!(objects, usages, texts);
+        tokio::join!(objects_future, usage_future, text_view_future);
     }
 
-    /// Retries `read` whenever it ends. A single failure is not reported, as the leader may just have changed.
-    async fn retry_forever(&self, read: impl AsyncFn() -> Result<()>) {
+    /// Calls `fetch_data` again whenever it ends. A single failure is not reported, as the leader may just have changed.
+    async fn retry_forever(&self, fetch_data: impl AsyncFn() -> Result<()>) {
         let mut has_failed = false;
         loop {
-            let outcome = read().await;
-            if let Some(error) = outcome.as_ref().err().filter(|_| has_failed) {
+            let fetch_result = fetch_data().await;
+            if let Some(error) = fetch_result.as_ref().err().filter(|_| has_failed) {
                 self.sender.send_update(FeedUpdate::Missing(failure::format_error_chain(error))).await;
             }
-            has_failed = outcome.is_err();
+            has_failed = fetch_result.is_err();
             tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 
-    /// Runs `read` for one part of the subscription, and restarts it when that part changes.
-    async fn restart_on_change<T: Clone + PartialEq>(&self, part: impl Fn(&Subscription) -> T, read: impl AsyncFn(T)) {
+    /// Runs `fetch_data` with the selected field of the UI's subscription, and restarts it when that field changes.
+    async fn restart_on_change<T: Clone + PartialEq>(
+        &self,
+        select_field: impl Fn(&Subscription) -> T,
+        fetch_data: impl AsyncFn(T),
+    ) {
         let mut subscription = self.subscription.clone();
         loop {
-            let current = part(&subscription.borrow_and_update());
+            let current_value = select_field(&subscription.borrow_and_update());
             let read_future = async {
-                read(current.clone()).await;
+                fetch_data(current_value.clone()).await;
                 std::future::pending::<()>().await;
             };
             // Cancel safe: the data being read is no longer needed.
             tokio::select! {
                 () = read_future => {}
-                other = subscription.wait_for(|subscription| part(subscription) != current) => if other.is_err() { return },
+                other = subscription.wait_for(|subscription| select_field(subscription) != current_value) => if other.is_err() { return },
             }
         }
     }
@@ -152,11 +157,11 @@ impl Feed {
 
     /// Polls the swarm's problems, because they can begin and end without a change in the managers' store.
     async fn poll_problems(&self) {
-        let mut previous = None;
+        let mut previous_problems = None;
         loop {
             let status = self.node.engine().swarm_status(true).await;
             let problems = Problems::new(status.map_err(|error| error.to_string()));
-            if previous.replace(problems.clone()).as_ref() != Some(&problems) {
+            if previous_problems.replace(problems.clone()).as_ref() != Some(&problems) {
                 self.sender.send_update(FeedUpdate::Problems(problems)).await;
             }
             tokio::time::sleep(PROBLEMS_INTERVAL).await;
@@ -183,12 +188,12 @@ impl Feed {
     /// Forwards events to the UI, and returns their object types.
     async fn forward_events(
         &self,
-        received: Vec<skep_engine::Result<events::EventItem>>,
+        event_results: Vec<skep_engine::Result<events::EventItem>>,
         event_cursor: &Cell<Timestamp>,
     ) -> Result<Vec<String>> {
         let mut messages = Vec::new();
-        for received in received {
-            match received? {
+        for event_results in event_results {
+            match event_results? {
                 events::EventItem::Event(event) => messages.push(event),
                 events::EventItem::Notice(notice) => self.sender.send_update(FeedUpdate::Missing(notice)).await,
             }
@@ -196,12 +201,12 @@ impl Feed {
         if let Some(last_event) = messages.last() {
             event_cursor.set(Timestamp::from_nanosecond(i128::from(last_event.time_nano) + 1)?);
         }
-        let kinds = messages.iter().map(|event| event.kind.clone()).collect();
+        let object_types = messages.iter().map(|event| event.kind.clone()).collect();
         self.sender.send_update(FeedUpdate::Events(messages)).await;
-        Ok(kinds)
+        Ok(object_types)
     }
 
-    /// Loads the current local list, and reloads it on events of its object type.
+    /// Loads the local objects that the current view lists, and reloads them on each event for that object type.
     async fn watch_local_objects(&self, event_cursor: &Cell<Timestamp>) -> Result<()> {
         let mut filters = Filters::default();
         filters.add("scope", "local");
@@ -219,8 +224,8 @@ impl Feed {
                         break;
                     }
                     batch = events.next() => {
-                        let kinds = self.forward_events(batch.context("the event stream has ended")?, event_cursor).await?;
-                        if kinds.iter().any(|kind| kind == view.object_type_name()) {
+                        let object_types = self.forward_events(batch.context("the event stream has ended")?, event_cursor).await?;
+                        if object_types.iter().any(|kind| kind == view.object_type_name()) {
                             tokio::time::sleep(RELOAD_DEBOUNCE).await;
                             break;
                         }
@@ -266,11 +271,13 @@ impl Feed {
 
     async fn watch_swarm_usage(&self, grouping: UsageOf) -> Result<()> {
         let mut samples = self.node.engine().swarm().await?.watch_usage(grouping, &[]).await?;
-        let mut previous = Usages::new();
-        while let Some(sums) = samples.next().await {
-            let current =
-                sums?.iter().map(|sum| (sum.id.clone(), Usage::from_row(&top::usage_table_row(sum)))).collect();
-            self.send_usages_if_changed(&mut previous, current).await;
+        let mut previous_usages = Usages::new();
+        while let Some(usage_totals) = samples.next().await {
+            let current_usages = usage_totals?
+                .iter()
+                .map(|usage_total| (usage_total.id.clone(), Usage::from_row(&top::usage_table_row(usage_total))))
+                .collect();
+            self.send_usages_if_changed(&mut previous_usages, current_usages).await;
         }
         Ok(())
     }
@@ -281,37 +288,42 @@ impl Feed {
         let mut previous_usages = Usages::new();
         loop {
             let runtime = runtime.clone();
-            let sampling = run_blocking(move || {
-                let running = runtime.list(false)?;
-                anyhow::Ok(running.iter().filter_map(|container| runtime.stats(&container.id).ok()).collect::<Vec<_>>())
+            let sample_future = run_blocking(move || {
+                let running_containers = runtime.list(false)?;
+                anyhow::Ok(
+                    running_containers
+                        .iter()
+                        .filter_map(|container| runtime.stats(&container.id).ok())
+                        .collect::<Vec<_>>(),
+                )
             });
-            let previous = std::mem::replace(&mut samples, sampling.await??);
-            let usage = |sample: &StatsSample| {
+            let previous = std::mem::replace(&mut samples, sample_future.await??);
+            let compute_usage = |sample: &StatsSample| {
                 let previous = previous.iter().find(|previous| previous.id == sample.id)?;
                 Some((sample.id.clone(), Usage::from_row(&stats::stats_table_row(sample, Some(previous), false))))
             };
-            self.send_usages_if_changed(&mut previous_usages, samples.iter().filter_map(usage).collect()).await;
+            self.send_usages_if_changed(&mut previous_usages, samples.iter().filter_map(compute_usage).collect()).await;
             tokio::time::sleep(USAGE_INTERVAL).await;
         }
     }
 
-    async fn send_usages_if_changed(&self, before: &mut Usages, now: Usages) {
-        if *before != now {
-            before.clone_from(&now);
-            self.sender.send_update(FeedUpdate::Usages(now)).await;
+    async fn send_usages_if_changed(&self, previous_usages: &mut Usages, current_usages: Usages) {
+        if *previous_usages != current_usages {
+            previous_usages.clone_from(&current_usages);
+            self.sender.send_update(FeedUpdate::Usages(current_usages)).await;
         }
     }
 
     async fn load_logs_or_inspect(&self, view_number: u64, text: Option<(TextViewKind, Object)>) {
-        let Some((topic, object)) = text else { return };
-        let outcome = match (topic, self.scope) {
+        let Some((view_kind, object)) = text else { return };
+        let load_result = match (view_kind, self.scope) {
             (TextViewKind::Inspect, _) => self.load_inspect_json(view_number, &object).await,
             (TextViewKind::Logs, Scope::Swarm) => self.stream_task_logs(view_number, &object).await,
             (TextViewKind::Logs, Scope::Machine) => self.stream_container_logs(view_number, &object).await,
         };
-        let final_line = match outcome {
+        let final_line = match load_result {
             Err(error) => format!("-- {}", failure::format_error_chain(&error)),
-            Ok(()) if topic == TextViewKind::Logs => "-- there is no more to come".to_owned(),
+            Ok(()) if view_kind == TextViewKind::Logs => "-- there is no more to come".to_owned(),
             Ok(()) => return,
         };
         self.sender.send_update(FeedUpdate::Lines(view_number, vec![final_line])).await;
@@ -325,13 +337,13 @@ impl Feed {
         Ok(())
     }
 
-    async fn stream_container_logs(&self, opened: u64, object: &Object) -> Result<()> {
+    async fn stream_container_logs(&self, view_number: u64, object: &Object) -> Result<()> {
         let options = LogOptions { follow: true, tail: Some(usize::from(LOG_TAIL_LINES)), ..LogOptions::default() };
         let mut entries = pin!(self.node.engine().logs(&object.id, options).await?.ready_chunks(BATCH_MAX));
         while let Some(entries) = entries.next().await {
             let lines =
                 entries.into_iter().map(|entry| Ok(strip_control_sequences(&entry?.line))).collect::<Result<_>>()?;
-            self.sender.send_update(FeedUpdate::Lines(opened, lines)).await;
+            self.sender.send_update(FeedUpdate::Lines(view_number, lines)).await;
         }
         Ok(())
     }

@@ -50,7 +50,7 @@ pub(super) fn run_terminal_ui(node: &Node, args: &Ui) -> Result<i32> {
     // Block signals before the async runtime starts its threads, which would otherwise receive them.
     let signals = Arc::new(Signals::block_with_sigchld()?);
     context::block_on(async {
-        // Cancel safe: it only reads.
+        // Cancel safe: `choose_swarm_or_host` only reads state.
         let (scope, notice) = tokio::select! {
             found = choose_swarm_or_host(node, args.local) => found?,
             signal = signals.wait_for_termination() => return Ok(128 + signal),
@@ -59,25 +59,25 @@ pub(super) fn run_terminal_ui(node: &Node, args: &Ui) -> Result<i32> {
         model.notice = notice.map(|notice| (Tone::Busy, notice));
         let (subscription_tx, subscription_rx) = watch::channel(model.subscription());
         let (change_tx, change_rx) = mpsc::channel(CHANGES_MAX);
-        let (updates, update_rx) = mpsc::channel(UPDATES_MAX);
+        let (update_tx, update_rx) = mpsc::channel(UPDATES_MAX);
         let (wakeup_tx, wakeup_rx) = UnixStream::pair().context("socketpair failed")?;
         wakeup_tx.set_nonblocking(true)?;
         wakeup_rx.set_nonblocking(true)?;
-        let feed = Feed {
+        let data_feed = Feed {
             node: node.clone(),
             scope,
             subscription: subscription_rx,
-            sender: UpdateSender { updates, bell: wakeup_tx },
+            sender: UpdateSender { updates: update_tx, bell: wakeup_tx },
         };
         let ui_thread =
             UiThread { node: node.clone(), model, want: subscription_tx, order: change_tx, update_rx, rung: wakeup_rx };
         let ui_signals = Arc::clone(&signals);
         let ui_task = skep_common::blocking::spawn_blocking(move || ui_thread.run_event_loop(ui_signals));
-        let ui_closed = || feed.sender.updates.closed();
+        let ui_closed = || data_feed.sender.updates.closed();
         // Cancel safe: the UI has closed.
         let fetch_task = async {
             tokio::select! {
-                () = feed.fetch_subscribed_data() => {}
+                () = data_feed.fetch_subscribed_data() => {}
                 () = ui_closed() => {}
             }
         };
@@ -85,7 +85,7 @@ pub(super) fn run_terminal_ui(node: &Node, args: &Ui) -> Result<i32> {
         // arrives after the UI has closed.
         let apply_task = async {
             tokio::select! {
-                apply_result = feed.apply_changes(change_rx) => apply_result.map(|()| None),
+                apply_result = data_feed.apply_changes(change_rx) => apply_result.map(|()| None),
                 signal = async { ui_closed().await; signals.wait_for_termination().await } => Ok(Some(128 + signal)),
             }
         };
@@ -118,7 +118,7 @@ struct UiThread {
     want: watch::Sender<Subscription>,
     order: mpsc::Sender<Change>,
     update_rx: mpsc::Receiver<FeedUpdate>,
-    /// Readable when updates are pending.
+    /// The wakeup socket, which becomes readable when updates for the UI thread are pending.
     rung: UnixStream,
 }
 
@@ -136,17 +136,17 @@ impl UiThread {
                     .context("cannot draw on the terminal")?;
                 needs_redraw = false;
             }
-            let inputs = screen.wait_for_input(self.rung.as_fd()).context("cannot read from the terminal")?;
-            needs_redraw |= self.drain_updates() || !inputs.is_empty();
-            for input in inputs {
+            let input_events = screen.wait_for_input(self.rung.as_fd()).context("cannot read from the terminal")?;
+            needs_redraw |= self.drain_updates() || !input_events.is_empty();
+            for input in input_events {
                 if let Some(code) = self.handle_input(input, &mut screen) {
                     return Ok(code);
                 }
             }
-            self.want.send_if_modified(|current| {
-                let latest = self.model.subscription();
-                let has_changed = *current != latest;
-                *current = latest;
+            self.want.send_if_modified(|current_subscription| {
+                let new_subscription = self.model.subscription();
+                let has_changed = *current_subscription != new_subscription;
+                *current_subscription = new_subscription;
                 has_changed
             });
         }

@@ -18,7 +18,7 @@ pub(super) const LIST_CHROME_LINES: usize = 4;
 /// Horizontal scroll step, in characters.
 const SCROLL_STEP: usize = 20;
 
-/// An update from the feed.
+/// A message from the background data fetcher to the terminal UI.
 #[derive(Debug)]
 pub(super) enum FeedUpdate {
     Swarm(Overview),
@@ -32,16 +32,16 @@ pub(super) enum FeedUpdate {
     Events(Vec<Message>),
     /// More lines for the text view with this sequence number.
     Lines(u64, Vec<String>),
-    /// A change succeeded.
+    /// An operation that the user requested has succeeded.
     Done(String),
-    /// A change succeeded with warnings.
+    /// An operation that the user requested has succeeded with warnings.
     Warned(String),
     Failed(String),
     /// Why data is currently unavailable.
     Missing(String),
 }
 
-/// The data that the feed must fetch for the current screen.
+/// The data that the background fetcher must load for the current screen.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Subscription {
     pub view: View,
@@ -50,7 +50,7 @@ pub(super) struct Subscription {
     pub opened: u64,
 }
 
-/// A side effect that a key requests.
+/// A side effect that a key press requests.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Action {
     Quit,
@@ -124,9 +124,9 @@ impl Page {
     fn preserve_selection(&mut self, change: impl FnOnce(&mut Self)) {
         let selected_id = self.selected_object().map(|object| object.id);
         change(self);
-        let visible = self.visible_rows();
-        let new_index = visible.iter().position(|row| Some(&row.id) == selected_id.as_ref());
-        self.chosen = new_index.unwrap_or(self.chosen.min(visible.len().saturating_sub(1)));
+        let visible_rows = self.visible_rows();
+        let new_index = visible_rows.iter().position(|row| Some(&row.id) == selected_id.as_ref());
+        self.chosen = new_index.unwrap_or(self.chosen.min(visible_rows.len().saturating_sub(1)));
     }
 }
 
@@ -193,8 +193,8 @@ impl Model {
                 self.snapshot.problems = problems;
                 return true;
             }
-            FeedUpdate::Lines(opened, lines) => {
-                if let Some(text) = self.text.as_mut().filter(|_| opened == self.opened) {
+            FeedUpdate::Lines(view_number, lines) => {
+                if let Some(text) = self.text.as_mut().filter(|_| view_number == self.opened) {
                     text.append_lines(lines);
                 }
                 return false;
@@ -246,10 +246,10 @@ impl Model {
 
     fn handle_list_key(&mut self, key: Key) -> Option<Action> {
         let count = self.page.visible_rows().len();
-        if let Some(chosen) =
+        if let Some(selected_index) =
             line_for_navigation_key(key, self.page.chosen, self.height.saturating_sub(LIST_CHROME_LINES), count)
         {
-            self.page.chosen = chosen;
+            self.page.chosen = selected_index;
             return None;
         }
         match key {
@@ -297,10 +297,10 @@ impl Model {
     }
 
     fn open_selected_row(&mut self) {
-        let (child, object) = (self.page.view.child_view(), self.page.selected_object());
+        let (child_view, object) = (self.page.view.child_view(), self.page.selected_object());
         // Only swarm networks have services to list.
         let is_swarm_network = self.page.view == View::Networks && self.scope == Scope::Swarm;
-        match (child.or(is_swarm_network.then_some(View::Services)), object) {
+        match (child_view.or(is_swarm_network.then_some(View::Services)), object) {
             (Some(view), Some(object)) => {
                 let parent_page = std::mem::replace(&mut self.page, Page::new(view, Some(object)));
                 self.parent_pages.push(parent_page);
@@ -313,13 +313,13 @@ impl Model {
         }
     }
 
-    fn open_text_view(&mut self, topic: TextViewKind) {
-        let is_supported = match topic {
+    fn open_text_view(&mut self, view_kind: TextViewKind) {
+        let is_supported = match view_kind {
             TextViewKind::Logs => self.page.view.has_processes(),
             // Stacks, events and problems have no inspect output.
             TextViewKind::Inspect => !matches!(self.page.view, View::Stacks | View::Events | View::Problems),
         };
-        self.text = self.page.selected_object().filter(|_| is_supported).map(|object| Text::new(topic, object));
+        self.text = self.page.selected_object().filter(|_| is_supported).map(|object| Text::new(view_kind, object));
         self.opened += 1;
     }
 
@@ -331,8 +331,8 @@ impl Model {
     }
 
     fn request_change(&mut self, letter: char) {
-        let binding = change::operation_key_bindings(self.page.view).iter().find(|(key, _)| *key == letter);
-        let (Some((_, operation)), Some(object)) = (binding, self.page.selected_object()) else { return };
+        let key_binding = change::operation_key_bindings(self.page.view).iter().find(|(key, _)| *key == letter);
+        let (Some((_, operation)), Some(object)) = (key_binding, self.page.selected_object()) else { return };
         self.prompt = match operation {
             _ if !self.allows_changes => {
                 self.show_read_only_notice();
@@ -401,12 +401,12 @@ impl Model {
 }
 
 /// The line that a navigation key moves to, among `count` lines of which `height` are visible.
-fn line_for_navigation_key(key: Key, from: usize, height: usize, count: usize) -> Option<usize> {
+fn line_for_navigation_key(key: Key, current_line: usize, height: usize, count: usize) -> Option<usize> {
     let target_line = match key {
-        Key::Up | Key::Char('k') => from.saturating_sub(1),
-        Key::Down | Key::Char('j') => from.saturating_add(1),
-        Key::PageUp | Key::Ctrl('b') => from.saturating_sub(height),
-        Key::PageDown | Key::Ctrl('f') | Key::Char(' ') => from.saturating_add(height),
+        Key::Up | Key::Char('k') => current_line.saturating_sub(1),
+        Key::Down | Key::Char('j') => current_line.saturating_add(1),
+        Key::PageUp | Key::Ctrl('b') => current_line.saturating_sub(height),
+        Key::PageDown | Key::Ctrl('f') | Key::Char(' ') => current_line.saturating_add(height),
         Key::Home | Key::Char('g') => 0,
         Key::End | Key::Char('G') => count,
         _ => return None,

@@ -19,13 +19,21 @@ pub(super) struct Problems {
 
 impl Problems {
     pub(super) fn new(status: Result<GetStatusResponse, String>) -> Self {
-        let GetStatusResponse { problems: list, unchecked, services, .. } =
+        let GetStatusResponse { problems: problems, unchecked, services, .. } =
             status.unwrap_or_else(|error| GetStatusResponse { unchecked: vec![error], ..GetStatusResponse::default() });
-        let owner_id = |it: &Problem| if it.object_type == "node" { it.node_id.clone() } else { it.service_id.clone() };
+        let owner_id_of =
+            |it: &Problem| if it.object_type == "node" { it.node_id.clone() } else { it.service_id.clone() };
         let first_index_by_owner =
-            list.iter().enumerate().rev().map(|(index, problem)| (owner_id(problem), index)).collect();
-        let stacks = list.iter().map(|problem| problem.stack.clone()).collect();
-        Self { is_loaded: true, list, unchecked, services, first: first_index_by_owner, stacks }
+            problems.iter().enumerate().rev().map(|(index, problem)| (owner_id_of(problem), index)).collect();
+        let affected_stacks = problems.iter().map(|problem| problem.stack.clone()).collect();
+        Self {
+            is_loaded: true,
+            list: problems,
+            unchecked,
+            services,
+            first: first_index_by_owner,
+            stacks: affected_stacks,
+        }
     }
 
     /// The first problem of a service or a node.
@@ -71,23 +79,23 @@ impl Problems {
     }
 
     pub(super) fn rows(&self) -> Vec<Row> {
-        let problems = self.list.iter().map(|problem| {
+        let problem_rows = self.list.iter().map(|problem| {
             let cause = format!("{}{}", if problem.is_silenced { "(silenced) " } else { "" }, problem.cause);
             let cells = vec![problem.kind.clone(), problem.object.clone(), cause];
             Row { id: row_id(problem), name: problem.object.clone(), tone: Tone::Bad, cells }
         });
-        let unchecked = self.unchecked.iter().map(|sentence| {
-            let cells = vec!["not checked".to_owned(), String::new(), sentence.clone()];
-            Row { id: sentence.clone(), name: String::new(), tone: Tone::Busy, cells }
+        let unchecked_rows = self.unchecked.iter().map(|message| {
+            let cells = vec!["not checked".to_owned(), String::new(), message.clone()];
+            Row { id: message.clone(), name: String::new(), tone: Tone::Busy, cells }
         });
-        problems.chain(unchecked).collect()
+        problem_rows.chain(unchecked_rows).collect()
     }
 
     /// The full text of a row in the problems view, including the problem's cause and remedy.
     pub(super) fn explain(&self, id: &str) -> Option<String> {
         let problem = self.list.iter().find(|problem| row_id(problem) == id);
         let text = problem.map(|it| format!("{}: {}. What to do: {}", it.object, it.cause, it.remedy));
-        text.or_else(|| self.unchecked.iter().find(|sentence| *sentence == id).cloned())
+        text.or_else(|| self.unchecked.iter().find(|message| *message == id).cloned())
     }
 }
 

@@ -68,14 +68,14 @@ impl Usage {
 impl Snapshot {
     /// Applies a full or incremental overview of the swarm.
     pub(super) fn apply_overview(&mut self, overview: Overview) {
-        let Overview { changes, nodes, services, tasks, networks, gone: removed } = overview;
+        let Overview { changes, nodes, services, tasks, networks, gone: removed_ids } = overview;
         if !changes {
             self.nodes.clear();
             self.services.clear();
             self.tasks.clear();
             self.networks.clear();
         }
-        for id in &removed {
+        for id in &removed_ids {
             self.nodes.remove(id);
             self.services.remove(id);
             self.tasks.remove(id);
@@ -147,9 +147,9 @@ impl Snapshot {
         let mut counts: BTreeMap<&str, TaskCounts> = BTreeMap::new();
         for task in self.tasks.values() {
             let count = counts.entry(&task.service).or_default();
-            let is_desired = task.desired == "running" && task.state != "complete";
-            count.desired += u64::from(is_desired);
-            count.running += u64::from(is_desired && task.state == "running");
+            let should_be_running = task.desired == "running" && task.state != "complete";
+            count.desired += u64::from(should_be_running);
+            count.running += u64::from(should_be_running && task.state == "running");
         }
         counts
     }
@@ -175,14 +175,14 @@ impl Snapshot {
         let count = counts.get(service.id.as_str()).copied().unwrap_or_default();
         let is_job = service.mode.contains("job") || service.mode == "cron";
         let tasks = format!("{}/{}", count.running, service.replicas.filter(|_| !is_job).unwrap_or(count.desired));
-        let (tone, state) = self.problems.service_state(&service.id);
+        let (row_tone, state) = self.problems.service_state(&service.id);
         let (cpu, memory) = self.cpu_and_memory_cells(&service.id);
-        // Drop the limit, which is only the nodes' total memory.
+        // Omit the memory limit from the cell, because it is only the nodes' total memory.
         let memory = format!("{:>8}", memory.split(" /").next().unwrap_or_default());
         let ports = service.ports.iter().map(|port| format!("{}->{}/{}", port.published, port.target, port.protocol));
         let ports = ports.collect::<Vec<_>>().join(", ");
         let cells = vec![service.name.clone(), tasks, state.to_owned(), cpu, memory, service.image.clone(), ports];
-        Row { id: service.id.clone(), name: service.name.clone(), tone, cells }
+        Row { id: service.id.clone(), name: service.name.clone(), tone: row_tone, cells }
     }
 
     fn node_name<'a>(&'a self, id: &'a str) -> &'a str {
@@ -225,7 +225,7 @@ impl Snapshot {
     }
 
     fn build_task_row(&self, task: &TaskLine) -> Row {
-        let tone = match task.state {
+        let row_tone = match task.state {
             "running" if task.health == "unhealthy" => Tone::Bad,
             "running" => Tone::Usual,
             "failed" | "rejected" | "orphaned" => Tone::Bad,
@@ -236,10 +236,10 @@ impl Snapshot {
             "" => task.state.to_owned(),
             health => format!("{} ({health})", task.state),
         };
-        let since = Timestamp::from_millisecond(task.since).map(format_time).unwrap_or_default();
+        let since_text = Timestamp::from_millisecond(task.since).map(format_time).unwrap_or_default();
         let (name, node) = (self.task_name(task), self.node_name(&task.node).to_owned());
-        let cells = vec![name.clone(), node, state, task.desired.to_owned(), since, task.trouble.clone()];
-        Row { id: task.id.clone(), name, tone, cells }
+        let cells = vec![name.clone(), node, state, task.desired.to_owned(), since_text, task.trouble.clone()];
+        Row { id: task.id.clone(), name, tone: row_tone, cells }
     }
 
     fn node_rows(&self) -> Vec<Row> {
@@ -248,19 +248,19 @@ impl Snapshot {
             *running_counts.entry(&task.node).or_default() += 1;
         }
         let to_row = |node: &NodeLine| {
-            let cause = self.problems.first_of(&node.id).map_or("", |problem| &problem.cause);
-            let tone = match (node.state, node.availability) {
-                _ if !cause.is_empty() => Tone::Bad,
+            let problem_cause = self.problems.first_of(&node.id).map_or("", |problem| &problem.cause);
+            let row_tone = match (node.state, node.availability) {
+                _ if !problem_cause.is_empty() => Tone::Bad,
                 ("ready", "active") => Tone::Usual,
                 _ => Tone::Busy,
             };
-            let error = if cause.is_empty() { &node.trouble } else { cause };
+            let error = if problem_cause.is_empty() { &node.trouble } else { problem_cause };
             let role = if node.leads { "leader" } else { node.role };
             let tasks = running_counts.get(node.id.as_str()).copied().unwrap_or_default().to_string();
             let (cpu, memory) = self.cpu_and_memory_cells(&node.id);
             let columns = [node.state, node.availability, role, &tasks, &cpu, memory, error];
             let cells = std::iter::once(node.name.as_str()).chain(columns).map(str::to_owned).collect();
-            Row { id: node.id.clone(), name: node.name.clone(), tone, cells }
+            Row { id: node.id.clone(), name: node.name.clone(), tone: row_tone, cells }
         };
         let mut rows: Vec<Row> = self.nodes.values().map(to_row).collect();
         rows.sort_by(|a, b| a.name.cmp(&b.name));
@@ -272,26 +272,26 @@ impl Snapshot {
         let mut stacks: BTreeMap<&str, (u64, TaskCounts)> = BTreeMap::new();
         for service in self.services.values().filter(|service| !service.stack.is_empty()) {
             let count = counts.get(service.id.as_str()).copied().unwrap_or_default();
-            let (services, totals) = stacks.entry(&service.stack).or_default();
-            *services += 1;
-            totals.running += count.running;
-            totals.desired += count.desired;
+            let (service_count, task_totals) = stacks.entry(&service.stack).or_default();
+            *service_count += 1;
+            task_totals.running += count.running;
+            task_totals.desired += count.desired;
         }
-        let to_row = |(name, (services, count)): (&str, (u64, TaskCounts))| {
-            let tone = if self.problems.affects_stack(name) { Tone::Bad } else { Tone::Usual };
+        let to_row = |(name, (service_count, count)): (&str, (u64, TaskCounts))| {
+            let row_tone = if self.problems.affects_stack(name) { Tone::Bad } else { Tone::Usual };
             let tasks = format!("{}/{}", count.running, count.desired);
-            let cells = vec![name.to_owned(), services.to_string(), tasks];
-            Row { id: name.to_owned(), name: name.to_owned(), tone, cells }
+            let cells = vec![name.to_owned(), service_count.to_string(), tasks];
+            Row { id: name.to_owned(), name: name.to_owned(), tone: row_tone, cells }
         };
         stacks.into_iter().map(to_row).collect()
     }
 
     fn network_rows(&self) -> Vec<Row> {
         let to_row = |network: &NetworkLine| {
-            let tone = if network.trouble.is_empty() { Tone::Usual } else { Tone::Bad };
+            let row_tone = if network.trouble.is_empty() { Tone::Usual } else { Tone::Bad };
             let subnets = network.subnets.join(", ");
             let cells = vec![network.name.clone(), network.driver.clone(), subnets, network.trouble.clone()];
-            Row { id: network.id.clone(), name: network.name.clone(), tone, cells }
+            Row { id: network.id.clone(), name: network.name.clone(), tone: row_tone, cells }
         };
         let mut rows: Vec<Row> = self.networks.values().map(to_row).collect();
         rows.sort_by(|a, b| a.name.cmp(&b.name));
@@ -302,11 +302,12 @@ impl Snapshot {
         let table_row = containers::container_table_row(container, Timestamp::UNIX_EPOCH, false);
         let field_text = |field: &str| table_row.get(field).and_then(Value::as_str).unwrap_or_default().to_owned();
         // The exit code or health, without the age, which would go stale.
-        let detail = container.status.split_once('(').and_then(|(_, rest)| rest.split(')').next());
-        let detail = detail.filter(|detail| !detail.eq_ignore_ascii_case(&container.state));
-        let state = detail.map_or(container.state.clone(), |detail| format!("{} ({detail})", container.state));
-        let tone = match container.state.as_str() {
-            "running" if detail == Some("unhealthy") => Tone::Bad,
+        let status_detail = container.status.split_once('(').and_then(|(_, rest)| rest.split(')').next());
+        let status_detail = status_detail.filter(|status_detail| !status_detail.eq_ignore_ascii_case(&container.state));
+        let state = status_detail
+            .map_or(container.state.clone(), |status_detail| format!("{} ({status_detail})", container.state));
+        let row_tone = match container.state.as_str() {
+            "running" if status_detail == Some("unhealthy") => Tone::Bad,
             "running" => Tone::Usual,
             "exited" => Tone::Over,
             "dead" => Tone::Bad,
@@ -314,7 +315,7 @@ impl Snapshot {
         };
         let (cpu, memory) = self.cpu_and_memory_cells(&container.id);
         let cells = vec![field_text("Names"), state, cpu, memory.to_owned(), field_text("Image"), field_text("Ports")];
-        Row { id: container.id.clone(), name: field_text("Names"), tone, cells }
+        Row { id: container.id.clone(), name: field_text("Names"), tone: row_tone, cells }
     }
 }
 
@@ -322,8 +323,8 @@ fn build_image_row(image: &Image) -> Option<Row> {
     let table_row = images::row_for_first_name(image, false, Timestamp::UNIX_EPOCH)?;
     let field_text = |field: &str| table_row.get(field).and_then(Value::as_str).unwrap_or_default().to_owned();
     let name = format!("{}:{}", field_text("Repository"), field_text("Tag"));
-    let created = Timestamp::from_second(image.created).map(format_time).unwrap_or_default();
-    let cells = vec![name.clone(), field_text("ID"), field_text("Size"), created];
+    let creation_time = Timestamp::from_second(image.created).map(format_time).unwrap_or_default();
+    let cells = vec![name.clone(), field_text("ID"), field_text("Size"), creation_time];
     Some(Row { id: image.id.clone(), name, tone: Tone::Usual, cells })
 }
 
@@ -340,8 +341,8 @@ fn event_row(number: u64, event: &Message) -> Row {
     let details: Vec<String> = details.map(|(key, value)| format!("{key}={value}")).collect();
     let time = Timestamp::from_nanosecond(event.time_nano.into()).map(format_time).unwrap_or_default();
     let cells = vec![time, event.kind.clone(), event.action.clone(), name.clone(), details.join(" ")];
-    let is_bad = matches!(event.action.as_str(), "failed" | "rejected" | "oom" | "health_status: unhealthy");
-    Row { id: number.to_string(), name, tone: if is_bad { Tone::Bad } else { Tone::Usual }, cells }
+    let is_failure_event = matches!(event.action.as_str(), "failed" | "rejected" | "oom" | "health_status: unhealthy");
+    Row { id: number.to_string(), name, tone: if is_failure_event { Tone::Bad } else { Tone::Usual }, cells }
 }
 
 /// Formats an absolute time, as in `ls -l`, because a relative age would need constant redrawing.
@@ -391,7 +392,7 @@ mod tests {
     }
 
     #[test]
-    fn ui_incremental_overview_keeps_unchanged_objects() {
+    fn terminal_ui_keeps_unchanged_objects_when_applying_an_incremental_update() {
         let mut snapshot = swarm();
         assert_eq!(cells(&snapshot.rows_for_view(View::Services, None), 2), ["web 1/2", "zoo 0/0"]);
         let tasks = snapshot.rows_for_view(View::Tasks, None);

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 /// Maximum number of log lines retained.
 const LINES_MAX: usize = 10_000;
-/// Maximum bytes retained, as a line can be arbitrarily long.
+/// The maximum number of log bytes retained, since a single line can be arbitrarily long.
 const BYTES_MAX: usize = 16 << 20;
 
 /// The kind of object that a list shows.
@@ -87,7 +87,7 @@ impl View {
         }
     }
 
-    /// The view of an object's children.
+    /// The list view that shows the children of an object in this view, if it has any.
     pub(super) fn child_view(self) -> Option<Self> {
         match self {
             Self::Services | Self::Nodes => Some(Self::Tasks),
@@ -106,7 +106,7 @@ impl View {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Tone {
     Usual,
-    /// In progress.
+    /// The row's object is in a transitional state.
     Busy,
     Bad,
     /// The row's object has ended.
@@ -122,7 +122,7 @@ pub(super) struct Row {
     pub cells: Vec<String>,
 }
 
-/// An object in a list.
+/// An engine or swarm object shown in a list of the terminal UI.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Object {
     pub view: View,
@@ -144,7 +144,7 @@ pub(super) struct Text {
     pub object: Object,
     /// Only lines that contain this text are shown.
     pub filter: String,
-    /// The first line shown; `None` follows the end.
+    /// The index of the first line shown; with `None`, the view keeps scrolling to the newest line.
     top: Option<usize>,
     /// The horizontal scroll offset, in characters.
     pub scroll_x: usize,
@@ -153,9 +153,17 @@ pub(super) struct Text {
 }
 
 impl Text {
-    pub(super) fn new(topic: TextViewKind, object: Object) -> Self {
-        let top = (topic == TextViewKind::Inspect).then_some(0);
-        Self { topic, object, filter: String::new(), top, scroll_x: 0, lines: VecDeque::new(), bytes: 0 }
+    pub(super) fn new(view_kind: TextViewKind, object: Object) -> Self {
+        let top_line = (view_kind == TextViewKind::Inspect).then_some(0);
+        Self {
+            topic: view_kind,
+            object,
+            filter: String::new(),
+            top: top_line,
+            scroll_x: 0,
+            lines: VecDeque::new(),
+            bytes: 0,
+        }
     }
 
     /// Appends lines, dropping the oldest beyond the limits.
@@ -163,10 +171,10 @@ impl Text {
         self.bytes += lines.iter().map(String::len).sum::<usize>();
         self.lines.extend(lines);
         while self.lines.len() > LINES_MAX || self.bytes > BYTES_MAX {
-            let Some(dropped) = self.lines.pop_front() else { break };
-            self.bytes -= dropped.len();
-            let was_shown = usize::from(contains_ignoring_case(&dropped, &self.filter));
-            self.top = self.top.map(|top| top.saturating_sub(was_shown));
+            let Some(dropped_line) = self.lines.pop_front() else { break };
+            self.bytes -= dropped_line.len();
+            let was_shown = usize::from(contains_ignoring_case(&dropped_line, &self.filter));
+            self.top = self.top.map(|top_line| top_line.saturating_sub(was_shown));
         }
     }
 
@@ -175,41 +183,41 @@ impl Text {
         self.lines.iter().map(String::as_str).filter(|line| contains_ignoring_case(line, &self.filter)).collect()
     }
 
-    /// The first visible line, for `count` lines on a screen of this height.
-    pub(super) fn first_visible_line(&self, count: usize, height: usize) -> usize {
-        let max_top = count.saturating_sub(height);
-        self.top.map_or(max_top, |top| top.min(max_top))
+    /// The first visible line, for `line_count` lines on a screen of this height.
+    pub(super) fn first_visible_line(&self, line_count: usize, height: usize) -> usize {
+        let max_top = line_count.saturating_sub(height);
+        self.top.map_or(max_top, |top_line| top_line.min(max_top))
     }
 
-    /// Scrolls to a line. Scrolling to the end of a log follows it.
-    pub(super) fn scroll_to(&mut self, to: usize, count: usize, height: usize) {
-        let is_end = to >= count.saturating_sub(height) && self.topic == TextViewKind::Logs;
-        self.top = (!is_end).then_some(to);
+    /// Scrolls to a line. After scrolling to the end of a log, the view follows new lines.
+    pub(super) fn scroll_to(&mut self, target_line: usize, line_count: usize, height: usize) {
+        let is_at_log_end = target_line >= line_count.saturating_sub(height) && self.topic == TextViewKind::Logs;
+        self.top = (!is_at_log_end).then_some(target_line);
     }
 }
 
 /// Case-insensitive substring match.
-pub(super) fn contains_ignoring_case(text: &str, part: &str) -> bool {
-    part.is_empty() || text.to_lowercase().contains(&part.to_lowercase())
+pub(super) fn contains_ignoring_case(text: &str, needle: &str) -> bool {
+    needle.is_empty() || text.to_lowercase().contains(&needle.to_lowercase())
 }
 
 /// Strips escape sequences and control characters from process output.
 pub(super) fn strip_control_sequences(output: &[u8]) -> String {
     let text = String::from_utf8_lossy(output);
-    let mut stripped = String::with_capacity(text.len());
+    let mut plain_text = String::with_capacity(text.len());
     let mut characters = text.chars().peekable();
     while let Some(character) = characters.next() {
         match character {
             // Skip a CSI sequence, such as a colour, up to its final byte.
             '\u{1b}' if characters.next_if_eq(&'[').is_some() => {
-                characters.by_ref().find(|last| ('@'..='~').contains(last));
+                characters.by_ref().find(|final_byte| ('@'..='~').contains(final_byte));
             }
-            '\t' => stripped.push_str("    "),
+            '\t' => plain_text.push_str("    "),
             character if character.is_control() => {}
-            character => stripped.push(character),
+            character => plain_text.push(character),
         }
     }
-    stripped
+    plain_text
 }
 
 #[cfg(test)]

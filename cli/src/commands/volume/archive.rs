@@ -19,14 +19,14 @@ pub(super) fn export_volume(node: &Node, args: &Export) -> Result<i32> {
 }
 
 pub(super) fn import_volume(node: &Node, args: &Import) -> Result<i32> {
-    let note = if args.file == Path::new("-") {
+    let import_note = if args.file == Path::new("-") {
         node.engine().import_volume(&args.volume, std::io::stdin().lock(), args.replace)?
     } else {
         let file = File::open(&args.file).with_context(|| format!("cannot open {}", args.file.display()))?;
         node.engine().import_volume(&args.volume, file, args.replace)?
     };
-    if !note.is_empty() {
-        eprintln!("{note}");
+    if !import_note.is_empty() {
+        eprintln!("{import_note}");
     }
     output::print_line(&args.volume)?;
     Ok(0)

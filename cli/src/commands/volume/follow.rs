@@ -39,9 +39,11 @@ impl<'a> Follower<'a> {
             let swarm = node.engine().swarm().await?;
             let mut errors = Vec::new();
             for id in swarm.start_volume_operation(request).await? {
-                let Some(outcome) = self.follow(&swarm, &id).await.transpose() else { continue };
-                match outcome.and_then(|outcome| Ok(outcome.check().map(|()| outcome)?)) {
-                    Ok(outcome) => print_result(&outcome)?,
+                let Some(operation_outcome) = self.follow(&swarm, &id).await.transpose() else { continue };
+                match operation_outcome
+                    .and_then(|operation_outcome| Ok(operation_outcome.check().map(|()| operation_outcome)?))
+                {
+                    Ok(operation_outcome) => print_result(&operation_outcome)?,
                     Err(error) => errors.push(format!("{error:#}")),
                 }
                 self.printed.clear();
@@ -51,7 +53,7 @@ impl<'a> Follower<'a> {
         })
     }
 
-    /// Waits for the operation to complete or fail. With `--detach`, prints its ID and returns `None`.
+    /// Waits for the volume operation to complete or fail. With `--detach`, prints its ID and returns `None`.
     pub(in crate::commands) async fn follow(&mut self, swarm: &Swarm, id: &str) -> Result<Option<Outcome>> {
         if self.flags.detach {
             output::print_line(id)?;
@@ -64,7 +66,7 @@ impl<'a> Follower<'a> {
         Ok(Some(outcome))
     }
 
-    /// Prints the parts of a message that are new.
+    /// Prints the semicolon-separated parts of `message` that have not been printed yet.
     pub(super) fn print_note(&mut self, message: &str) {
         let text = self.take_new_parts(message);
         if !text.is_empty() {
@@ -80,12 +82,12 @@ impl<'a> Follower<'a> {
         if self.flags.quiet {
             return;
         }
-        let subject = match volume.is_empty() {
+        let operation_label = match volume.is_empty() {
             true => format!("{kind} of {destination}"),
             false => format!("{volume}, {node} to {destination}"),
         };
         let size = if *bytes == 0 { String::new() } else { format!(" ({})", human::size(*bytes as f64, 4)) };
         let message = self.take_new_parts(message);
-        eprintln!("{subject}: {state}{size}{}{message}", if message.is_empty() { "" } else { ": " });
+        eprintln!("{operation_label}: {state}{size}{}{message}", if message.is_empty() { "" } else { ": " });
     }
 }

@@ -31,7 +31,7 @@ pub(super) fn move_volume(node: &Node, args: Move) -> Result<i32> {
 }
 
 pub(super) fn back_up_volume(node: &Node, args: Backup) -> Result<i32> {
-    let local = local_repository(args.target.as_deref(), &args.repository, &args.operation)?;
+    let local_repo = local_repository(args.target.as_deref(), &args.repository, &args.operation)?;
     let inherit_consistency = args.consistency.is_none();
     let to_shell_command =
         |hook: Option<String>| hook.map(|hook| vec!["/bin/sh".to_owned(), "-c".to_owned(), hook]).unwrap_or_default();
@@ -48,10 +48,10 @@ pub(super) fn back_up_volume(node: &Node, args: Backup) -> Result<i32> {
         post_hook: to_shell_command(args.post_hook),
         ..BackupPolicy::default()
     };
-    if let Some(files) = local {
-        let saved = node.engine().back_up_volumes(&args.volumes, &files, &policy)?;
-        print_notes(&saved.notes);
-        saved.entries.iter().try_for_each(|entry| output::print_line(short_snapshot_id(&entry.id)))?;
+    if let Some(files) = local_repo {
+        let backup_result = node.engine().back_up_volumes(&args.volumes, &files, &policy)?;
+        print_notes(&backup_result.notes);
+        backup_result.entries.iter().try_for_each(|entry| output::print_line(short_snapshot_id(&entry.id)))?;
         return Ok(0);
     }
     let [volume] = args.volumes.as_slice() else {
@@ -73,17 +73,17 @@ pub(super) fn back_up_volume(node: &Node, args: Backup) -> Result<i32> {
 /// Prints the snapshots that a backup saved. Only the snapshot ID of `volume` goes to standard output, so that scripts can pass it to
 /// `--at`.
 fn print_saved(outcome: &Outcome, volume: &str, is_quiet: bool) -> Result<()> {
-    let saved = &outcome.details.saved;
+    let saved_snapshots = &outcome.details.saved;
     if !is_quiet {
-        saved.iter().for_each(|entry| eprintln!("Saved {}", describe_snapshot(entry)));
+        saved_snapshots.iter().for_each(|entry| eprintln!("Saved {}", describe_snapshot(entry)));
     }
     let named_snapshot =
-        saved.iter().find(|entry| SnapshotSummary::from(*entry).volume == volume).map(|entry| &entry.id);
+        saved_snapshots.iter().find(|entry| SnapshotSummary::from(*entry).volume == volume).map(|entry| &entry.id);
     let single_snapshot = (outcome.operation.volume == volume).then_some(&outcome.operation.snapshot);
     named_snapshot.or(single_snapshot).map_or(Ok(()), |id| output::print_line(short_snapshot_id(id)))
 }
 
-/// `swarm snapshot save --target`.
+/// Runs `swarm snapshot save --target`, which backs up the swarm's state to a backup target.
 pub(in crate::commands) fn back_up_swarm(node: &Node, target: String) -> Result<i32> {
     print_warning(context::block_on(async { Ok(node.engine().swarm().await?.swarm_backup_warning(&target).await?) })?);
     let request = StartOperationRequest {
@@ -107,7 +107,7 @@ pub(super) fn list_operations(node: &Node, args: &Output) -> Result<i32> {
     let operations = context::block_on(async { Ok(node.engine().swarm().await?.list_volume_operations().await?) })?;
     let now = Timestamp::now();
     let to_row = |operation: &Operation| {
-        let time = match operation.time.as_second() - now.as_second() {
+        let relative_time = match operation.time.as_second() - now.as_second() {
             seconds @ 1.. => format!("in {}", skep_common::human::duration(seconds).to_lowercase()),
             _ => human::format_time_ago(operation.time, now),
         };
@@ -118,13 +118,13 @@ pub(super) fn list_operations(node: &Node, args: &Output) -> Result<i32> {
             "Node": operation.node,
             "Destination": operation.destination,
             "State": operation.state,
-            "Time": time,
+            "Time": relative_time,
             "Size": human::size(operation.bytes as f64, 4),
             "Snapshot": operation.snapshot,
             "Message": operation.message,
         })
     };
-    let list = List {
+    let operation_table = List {
         columns: &[
             ("ID", "ID"),
             ("KIND", "Kind"),
@@ -139,6 +139,6 @@ pub(super) fn list_operations(node: &Node, args: &Output) -> Result<i32> {
         extra_columns: &[("SNAPSHOT", "Snapshot")],
         rows: operations.iter().map(to_row).collect(),
     };
-    list.print(args.format.as_deref(), args.quiet.then_some("ID"))?;
+    operation_table.print(args.format.as_deref(), args.quiet.then_some("ID"))?;
     Ok(0)
 }

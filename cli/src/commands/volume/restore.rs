@@ -36,34 +36,34 @@ fn restore_on_this_host(node: &Node, args: &Restore, name: &str, files: &Reposit
     options.from_host = args.from.clone().unwrap_or_default();
     options.is_single_volume = args.only;
     options.is_dry_run = args.dry_run;
-    let plan = node.engine().restore_volumes(&options, files)?;
+    let restore_plan = node.engine().restore_volumes(&options, files)?;
     if args.dry_run {
-        return print_dry_run(&plan);
+        return print_dry_run(&restore_plan);
     }
-    describe_items(&plan).for_each(|item| eprintln!("Restored {item}"));
-    print_notes(&plan.notes);
+    describe_items(&restore_plan).for_each(|description| eprintln!("Restored {description}"));
+    print_notes(&restore_plan.notes);
     output::print_line(name)
 }
 
 async fn restore_in_swarm(node: &Node, args: &Restore, name: &str) -> Result<()> {
     let swarm = node.engine().swarm().await?;
-    let plan = swarm.start_restore(build_request(args, name)).await?;
+    let restore_plan = swarm.start_restore(build_request(args, name)).await?;
     if args.dry_run {
-        return print_dry_run(&plan);
+        return print_dry_run(&restore_plan);
     }
-    describe_items(&plan).for_each(|item| eprintln!("Restoring {item}"));
-    let mut follower = Follower::new(&args.operation);
-    plan.notes.iter().for_each(|note| follower.print_note(note));
-    let Some(outcome) = follower.follow(&swarm, &plan.id).await? else { return Ok(()) };
+    describe_items(&restore_plan).for_each(|description| eprintln!("Restoring {description}"));
+    let mut operation_follower = Follower::new(&args.operation);
+    restore_plan.notes.iter().for_each(|note| operation_follower.print_note(note));
+    let Some(outcome) = operation_follower.follow(&swarm, &restore_plan.id).await? else { return Ok(()) };
     outcome.check()?;
-    if plan.items.is_empty() {
+    if restore_plan.items.is_empty() {
         eprintln!("Restored snapshot {}", short_snapshot_id(&outcome.operation.snapshot));
     }
     output::print_line(name)
 }
 
 fn build_request(args: &Restore, name: &str) -> StartRestoreRequest {
-    let restore = StartOperationRequest {
+    let restore_request = StartOperationRequest {
         kind: VolumeOperationKind::Restore.into(),
         volume: args.volume.clone(),
         from: args.from.clone().unwrap_or_default(),
@@ -76,32 +76,34 @@ fn build_request(args: &Restore, name: &str) -> StartRestoreRequest {
         ..StartOperationRequest::default()
     };
     StartRestoreRequest {
-        restore: Some(restore),
+        restore: Some(restore_request),
         origin: args.snapshot.origin.clone().unwrap_or_default(),
         is_single_volume: args.only,
         is_dry_run: args.dry_run,
     }
 }
 
-fn describe_items(plan: &StartRestoreResponse) -> impl Iterator<Item = String> {
-    plan.items.iter().filter_map(|item| {
-        Some(format!("{} on {} from {}", item.volume, plan.node, describe_snapshot(item.snapshot.as_ref()?)))
+fn describe_items(restore_plan: &StartRestoreResponse) -> impl Iterator<Item = String> {
+    restore_plan.items.iter().filter_map(|item| {
+        Some(format!("{} on {} from {}", item.volume, restore_plan.node, describe_snapshot(item.snapshot.as_ref()?)))
     })
 }
 
-fn print_dry_run(plan: &StartRestoreResponse) -> Result<()> {
-    describe_items(plan).try_for_each(|item| output::print_line(format!("Would restore {item}")))?;
-    if !plan.slots.is_empty() {
-        output::print_line(format!("Would restart {}", plan.slots.join(", ")))?;
+fn print_dry_run(restore_plan: &StartRestoreResponse) -> Result<()> {
+    describe_items(restore_plan)
+        .try_for_each(|description| output::print_line(format!("Would restore {description}")))?;
+    if !restore_plan.slots.is_empty() {
+        output::print_line(format!("Would restart {}", restore_plan.slots.join(", ")))?;
     }
-    print_notes(&plan.notes);
+    print_notes(&restore_plan.notes);
     Ok(())
 }
 
 pub(super) fn accept_loss(node: &Node, args: &AcceptLoss) -> Result<i32> {
-    let from = args.from.as_deref().unwrap_or_default();
-    let notes =
-        context::block_on(async { Ok(node.engine().swarm().await?.accept_volume_loss(&args.volume, from).await?) })?;
+    let source_node = args.from.as_deref().unwrap_or_default();
+    let notes = context::block_on(async {
+        Ok(node.engine().swarm().await?.accept_volume_loss(&args.volume, source_node).await?)
+    })?;
     print_notes(&notes);
     output::print_line(&args.volume)?;
     Ok(0)

@@ -28,7 +28,7 @@ enum Renderer {
     Screen(Screen),
     /// Raw JSON, one line per update.
     Raw,
-    /// Errors only.
+    /// Prints only build errors, and no progress.
     Quiet,
 }
 
@@ -48,7 +48,7 @@ impl BuildDisplay {
         Ok(Self(Mutex::new(ProgressState { steps: Steps::default(), renderer })))
     }
 
-    /// Records an update, to be shown at the next refresh.
+    /// Records a build progress update, to be shown at the next refresh.
     pub(crate) fn record_update(&self, update: BuildProgress) {
         let mut state = self.lock_state();
         if !matches!(state.renderer, Renderer::Raw) {
@@ -58,7 +58,7 @@ impl BuildDisplay {
         }
     }
 
-    /// Shows the current state; call it periodically.
+    /// Shows the current build progress; call it periodically.
     pub(crate) fn refresh(&self) {
         self.lock_state().render_progress();
     }
@@ -82,7 +82,9 @@ impl BuildDisplay {
 impl ProgressState {
     fn render_progress(&mut self) {
         match &mut self.renderer {
-            Renderer::Plain(plain) => std::eprint!("{}", plain.render_new_lines(&self.steps, Timestamp::now())),
+            Renderer::Plain(plain_renderer) => {
+                std::eprint!("{}", plain_renderer.render_new_lines(&self.steps, Timestamp::now()))
+            }
             Renderer::Screen(screen) => screen.draw_steps(&self.steps),
             Renderer::Quiet | Renderer::Raw => {}
         }

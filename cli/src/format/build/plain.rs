@@ -8,14 +8,14 @@ use super::steps::{Step, StepOutcome, Steps, format_byte_progress, seconds};
 
 /// Seconds that the current step may be silent before other running steps are printed.
 const SILENCE_SECONDS_MAX: f64 = 5.0;
-/// A counter gets another line after advancing by this fraction of its total, or after this many seconds.
+/// A build step's progress counter is printed again after it advances by this fraction of its total, or after this many seconds.
 const COUNTER_STEP_FRACTION: f64 = 0.05;
 const COUNTER_INTERVAL_SECONDS: f64 = 5.0;
 
-/// Tracks what has been printed so far.
+/// Renders build progress as plain lines, and tracks what has been printed so far.
 #[derive(Debug, Default)]
 pub(super) struct PlainRenderer {
-    /// One entry per step.
+    /// The output already printed for each build step.
     printed: Vec<PrintedStep>,
     /// The last step number assigned.
     number: usize,
@@ -34,8 +34,9 @@ struct PrintedStep {
 
 impl PrintedStep {
     fn counters_to_print<'a>(&self, step: &'a Step) -> Vec<&'a StepCount> {
-        let find_last_printed = |count: &StepCount| self.counts.iter().find(|printed| printed.name == count.name);
-        step.counts.iter().filter(|count| should_print_counter(count, find_last_printed(count))).collect()
+        let find_last_printed =
+            |counter: &StepCount| self.counts.iter().find(|printed_counter| printed_counter.name == counter.name);
+        step.counts.iter().filter(|counter| should_print_counter(counter, find_last_printed(counter))).collect()
     }
 
     fn has_unprinted_output(&self, step: &Step) -> bool {
@@ -47,18 +48,18 @@ impl PrintedStep {
     }
 }
 
-fn should_print_counter(count: &StepCount, last_printed: Option<&StepCount>) -> bool {
+fn should_print_counter(counter: &StepCount, last_printed: Option<&StepCount>) -> bool {
     let Some(last_printed) = last_printed else { return true };
-    let increase = count.current.saturating_sub(last_printed.current) as f64;
+    let increase = counter.current.saturating_sub(last_printed.current) as f64;
     let elapsed_seconds =
-        last_printed.at.zip(count.at).map(|(last_printed, now)| seconds(last_printed, now)).unwrap_or_default();
+        last_printed.at.zip(counter.at).map(|(last_printed, now)| seconds(last_printed, now)).unwrap_or_default();
     let exceeds_threshold =
-        increase >= COUNTER_STEP_FRACTION * count.total as f64 || elapsed_seconds >= COUNTER_INTERVAL_SECONDS;
-    last_printed.completed.is_none() && (count.completed.is_some() || (increase > 0.0 && exceeds_threshold))
+        increase >= COUNTER_STEP_FRACTION * counter.total as f64 || elapsed_seconds >= COUNTER_INTERVAL_SECONDS;
+    last_printed.completed.is_none() && (counter.completed.is_some() || (increase > 0.0 && exceeds_threshold))
 }
 
 impl PlainRenderer {
-    /// The new lines to print.
+    /// Returns the build progress lines that have not been printed yet.
     pub(super) fn render_new_lines(&mut self, steps: &Steps, now: Timestamp) -> String {
         self.printed.resize_with(steps.all.len(), PrintedStep::default);
         let mut text = String::new();
@@ -71,19 +72,21 @@ impl PlainRenderer {
     /// The next step to print: the current one, then finished ones, and others only if the current one is silent.
     fn next_step_to_print(&self, steps: &Steps, now: Timestamp) -> Option<usize> {
         let has_new_output = |index: &usize| self.printed[*index].has_unprinted_output(&steps.all[*index]);
-        let current = self.current.map(|(index, _)| index).filter(has_new_output);
+        let current_index = self.current.map(|(index, _)| index).filter(has_new_output);
         let finished_step =
             (0..steps.all.len()).filter(|index| steps.all[*index].outcome().is_some() && has_new_output(index));
         let finished_step = finished_step.min_by_key(|index| steps.all[*index].status.completed);
         let can_switch_step =
             self.current.is_none_or(|(_, last_printed_at)| seconds(last_printed_at, now) > SILENCE_SECONDS_MAX);
-        current.or(finished_step).or_else(|| (0..steps.all.len()).find(has_new_output).filter(|_| can_switch_step))
+        current_index
+            .or(finished_step)
+            .or_else(|| (0..steps.all.len()).find(has_new_output).filter(|_| can_switch_step))
     }
 
     fn write_step(&mut self, index: usize, step: &Step, now: Timestamp, text: &mut String) {
-        if self.current.is_none_or(|(current, _)| current != index) {
-            if let Some((previous, _)) = self.current {
-                text.push_str(&format!("#{} ...\n", self.printed[previous].number));
+        if self.current.is_none_or(|(current_index, _)| current_index != index) {
+            if let Some((previous_index, _)) = self.current {
+                text.push_str(&format!("#{} ...\n", self.printed[previous_index].number));
             }
             if self.number > 0 {
                 text.push('\n');
@@ -95,18 +98,18 @@ impl PlainRenderer {
             text.push_str(&format!("#{} {}\n", self.printed[index].number, step.status.name));
         }
         self.current = Some((index, now));
-        let printed = &mut self.printed[index];
-        let number = printed.number;
-        let counts: Vec<StepCount> = printed.counters_to_print(step).into_iter().cloned().collect();
-        for count in counts {
+        let printed_step = &mut self.printed[index];
+        let number = printed_step.number;
+        let counters: Vec<StepCount> = printed_step.counters_to_print(step).into_iter().cloned().collect();
+        for count in counters {
             text.push_str(&format!("#{number} {}\n", format_counter(&count)));
-            printed.counts.retain(|existing| existing.name != count.name);
-            printed.counts.push(count);
+            printed_step.counts.retain(|printed_counter| printed_counter.name != count.name);
+            printed_step.counts.push(count);
         }
-        step.complete_output_lines()[printed.lines..]
+        step.complete_output_lines()[printed_step.lines..]
             .iter()
             .for_each(|line| text.push_str(&format!("#{number} {line}\n")));
-        printed.lines = step.complete_output_lines().len();
+        printed_step.lines = step.complete_output_lines().len();
         if let Some(outcome) = step.outcome() {
             let status = match outcome {
                 StepOutcome::Done => format!("DONE {:.1}s", step.seconds(now)),
@@ -115,17 +118,20 @@ impl PlainRenderer {
                 StepOutcome::Failed => format!("ERROR: {}", step.status.error),
             };
             text.push_str(&format!("#{number} {status}\n"));
-            printed.is_over = true;
+            printed_step.is_over = true;
             self.current = None;
         }
     }
 }
 
-fn format_counter(count: &StepCount) -> String {
-    let time = count.started.zip(count.completed.or(count.at)).map(|(start, end)| seconds(start, end));
-    let time = time.filter(|time| *time > 0.01).map(|time| format!(" {time:.1}s")).unwrap_or_default();
-    let done_suffix = if count.completed.is_some() { " done" } else { "" };
-    format!("{}{}{time}{done_suffix}", count.name, format_byte_progress(count))
+fn format_counter(counter: &StepCount) -> String {
+    let elapsed_seconds = counter.started.zip(counter.completed.or(counter.at)).map(|(start, end)| seconds(start, end));
+    let elapsed_seconds = elapsed_seconds
+        .filter(|elapsed_seconds| *elapsed_seconds > 0.01)
+        .map(|elapsed_seconds| format!(" {elapsed_seconds:.1}s"))
+        .unwrap_or_default();
+    let done_suffix = if counter.completed.is_some() { " done" } else { "" };
+    format!("{}{}{elapsed_seconds}{done_suffix}", counter.name, format_byte_progress(counter))
 }
 
 #[cfg(test)]

@@ -34,7 +34,7 @@ impl Screen {
         self.0.set_message(lines.join("\n"));
     }
 
-    /// Prints the complete final state.
+    /// Prints the final state of all build steps.
     pub(super) fn print_final_state(&self, steps: &Steps) {
         self.0.finish_and_clear();
         eprintln!(
@@ -51,13 +51,15 @@ fn usable_terminal_size() -> (usize, usize) {
 }
 
 fn render_progress_lines(steps: &Steps, now: Timestamp, columns: usize) -> Vec<String> {
-    let start = steps.all.iter().filter_map(|step| step.status.started).min().unwrap_or(now);
+    let build_start = steps.all.iter().filter_map(|step| step.status.started).min().unwrap_or(now);
     let finished_count = steps.all.iter().filter(|step| step.outcome().is_some()).count();
-    let total = steps.all.len();
-    let is_finished = finished_count == total && total > 0;
+    let step_count = steps.all.len();
+    let is_finished = finished_count == step_count && step_count > 0;
     let finished_suffix = if is_finished { " FINISHED" } else { "" };
-    let mut lines =
-        vec![format!("[+] Building {:.1}s ({finished_count}/{total}){finished_suffix}", seconds(start, now).max(0.0))];
+    let mut lines = vec![format!(
+        "[+] Building {:.1}s ({finished_count}/{step_count}){finished_suffix}",
+        seconds(build_start, now).max(0.0)
+    )];
     let mut started_steps: Vec<&Step> = steps.all.iter().filter(|step| step.has_started()).collect();
     started_steps.sort_by_key(|step| step.status.started);
     started_steps.into_iter().for_each(|step| push_step_lines(step, now, columns, &mut lines));
@@ -65,18 +67,18 @@ fn render_progress_lines(steps: &Steps, now: Timestamp, columns: usize) -> Vec<S
 }
 
 fn push_step_lines(step: &Step, now: Timestamp, columns: usize, lines: &mut Vec<String>) {
-    let state = match step.outcome() {
+    let status_prefix = match step.outcome() {
         Some(StepOutcome::Cached) => "CACHED ",
         Some(StepOutcome::Canceled) => "CANCELED ",
         Some(StepOutcome::Failed) => "ERROR ",
         Some(StepOutcome::Done) | None => "",
     };
-    lines.push(format_row_with_time(&format!(" => {state}{}", step.status.name), step.seconds(now), columns));
+    lines.push(format_row_with_time(&format!(" => {status_prefix}{}", step.status.name), step.seconds(now), columns));
     for count in &step.counts {
-        let time = count.started.map(|start| seconds(start, count.completed.unwrap_or(now)).max(0.0));
+        let elapsed_seconds = count.started.map(|start| seconds(start, count.completed.unwrap_or(now)).max(0.0));
         lines.push(format_row_with_time(
             &format!(" => => {}{}", count.name, format_byte_progress(count)),
-            time.unwrap_or_default(),
+            elapsed_seconds.unwrap_or_default(),
             columns,
         ));
     }

@@ -13,7 +13,7 @@ const DIGITS: usize = 3;
 /// The error suffix of a step that was canceled because another failed; BuildKit gives no other indication.
 const CANCELED: &str = "context canceled";
 
-/// All steps, in order of first appearance.
+/// All build steps, in order of first appearance.
 #[derive(Debug, Default)]
 pub(super) struct Steps {
     pub all: Vec<Step>,
@@ -36,7 +36,7 @@ pub(super) struct Step {
     is_open: bool,
 }
 
-/// How a step has ended.
+/// How a build step has ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum StepOutcome {
     Done,
@@ -46,11 +46,11 @@ pub(super) enum StepOutcome {
 }
 
 impl Steps {
-    /// Applies an update; `now` is local time.
+    /// Applies a BuildKit progress update; `now` is the time by the local clock.
     pub(super) fn apply_update(&mut self, update: BuildProgress, now: Timestamp) {
         for status in update.steps {
-            if let Some(started) = status.started {
-                self.clock_skew.get_or_insert_with(|| seconds(started, now));
+            if let Some(started_at) = status.started {
+                self.clock_skew.get_or_insert_with(|| seconds(started_at, now));
             }
             match self.find_step_mut(&status.id) {
                 Some(step) => step.apply_step_status(status),
@@ -64,8 +64,8 @@ impl Steps {
         }
         for count in update.counts {
             if let Some(step) = self.find_step_mut(&count.step) {
-                match step.counts.iter_mut().find(|existing| existing.name == count.name) {
-                    Some(existing) => *existing = count,
+                match step.counts.iter_mut().find(|existing_counter| existing_counter.name == count.name) {
+                    Some(existing_counter) => *existing_counter = count,
                     None => step.counts.push(count),
                 }
             }
@@ -109,8 +109,8 @@ impl Steps {
 
 impl Step {
     fn apply_step_status(&mut self, status: BuildStep) {
-        if let Some(started) = status.started {
-            self.spans.insert(started, status.completed);
+        if let Some(started_at) = status.started {
+            self.spans.insert(started_at, status.completed);
         }
         // Ignore an update without a start time for a step that has already started.
         if self.status.started.is_none() || status.started.is_some() {
@@ -125,13 +125,13 @@ impl Step {
             match self.output_lines.last_mut().filter(|_| self.is_open) {
                 Some(last_line) => last_line.push_str(content),
                 None => {
-                    let start = self.spans.keys().next_back().copied();
-                    let elapsed_seconds = start
+                    let run_start = self.spans.keys().next_back().copied();
+                    let elapsed_seconds = run_start
                         .zip(output.at)
-                        .map(|(start, output_time)| seconds(start, output_time).max(0.0))
+                        .map(|(run_start, output_time)| seconds(run_start, output_time).max(0.0))
                         .unwrap_or_default();
-                    let digits = if elapsed_seconds < 10.0 { 3 } else { 2 };
-                    self.output_lines.push(format!("{elapsed_seconds:.digits$} {content}"));
+                    let decimal_places = if elapsed_seconds < 10.0 { 3 } else { 2 };
+                    self.output_lines.push(format!("{elapsed_seconds:.decimal_places$} {content}"));
                 }
             }
             self.is_open = !line.ends_with('\n');
@@ -159,7 +159,7 @@ impl Step {
 
     /// The step's running time, in seconds.
     pub(super) fn seconds(&self, now: Timestamp) -> f64 {
-        self.spans.iter().map(|(start, ended)| seconds(*start, ended.unwrap_or(now)).max(0.0)).sum()
+        self.spans.iter().map(|(started_at, ended_at)| seconds(*started_at, ended_at.unwrap_or(now)).max(0.0)).sum()
     }
 }
 
@@ -169,12 +169,12 @@ pub(super) fn seconds(from: Timestamp, to: Timestamp) -> f64 {
 }
 
 /// Formats byte progress such as ` 1.2MB / 3MB`, omitting unknown parts.
-pub(super) fn format_byte_progress(count: &StepCount) -> String {
+pub(super) fn format_byte_progress(counter: &StepCount) -> String {
     let format_size = |bytes: u64| human::size(bytes as f64, DIGITS);
-    match (count.current, count.total) {
+    match (counter.current, counter.total) {
         (0, 0) => String::new(),
-        (current, 0) => format!(" {}", format_size(current)),
-        (current, total) => format!(" {} / {}", format_size(current), format_size(total)),
+        (current_bytes, 0) => format!(" {}", format_size(current_bytes)),
+        (current_bytes, total_bytes) => format!(" {} / {}", format_size(current_bytes), format_size(total_bytes)),
     }
 }
 

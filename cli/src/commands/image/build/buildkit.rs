@@ -36,11 +36,11 @@ pub(crate) fn daemon_from_environment() -> Option<BuildKit> {
     })
 }
 
-/// Runs the build and displays it in the given `progress` mode.
+/// Runs the build and displays it in the given `progress_mode` mode.
 pub(super) fn build_with_buildkit(
     node: &Node,
     args: &Build,
-    progress: &str,
+    progress_mode: &str,
     server: &BuildKit,
     mut request: BuildImage,
 ) -> Result<BuildResult> {
@@ -53,10 +53,10 @@ pub(super) fn build_with_buildkit(
         request.options.push((name.to_owned(), attributes));
     }
     let run_build = |output, target| {
-        run_with_progress(node, progress, server, request, create_build_session(args, output, target)?)
+        run_with_progress(node, progress_mode, server, request, create_build_session(args, output, target)?)
     };
-    let kind = output.kind.clone();
-    match (kind.as_str(), destination) {
+    let exporter_type = output.kind.clone();
+    match (exporter_type.as_str(), destination) {
         ("docker", None) => run_build(output, BuildTarget::Images),
         ("local", Some(path)) => {
             // The files arrive as one tar archive, which is extracted locally.
@@ -65,12 +65,12 @@ pub(super) fn build_with_buildkit(
         }
         (_, Some(path)) => {
             let path = Some(path.as_str()).filter(|path| *path != "-");
-            let mut built = BuildResult::default();
+            let mut build_result = BuildResult::default();
             archive::write_to_file_or_stdout(path, "save what was built", |file: &File| {
-                built = run_build(output, BuildTarget::Archive(file.try_clone()?))?;
+                build_result = run_build(output, BuildTarget::Archive(file.try_clone()?))?;
                 Ok(())
             })?;
-            Ok(built)
+            Ok(build_result)
         }
         (_, None) => run_build(output, BuildTarget::Elsewhere),
     }
@@ -81,10 +81,10 @@ fn resolve_exporter(args: &Build) -> Result<(BuildPlace, Option<String>)> {
     let default_output = if args.push && !args.load { "type=registry" } else { "type=docker" };
     let (mut output, destination) =
         parse::parse_output_flag(args.output.as_deref().unwrap_or(default_output)).map_err(|error| anyhow!(error))?;
-    let is_loaded = output.kind == "docker" && destination.is_none();
+    let loads_into_store = output.kind == "docker" && destination.is_none();
     let goes_to_registry = output.kind == "image";
     for (flag, is_satisfied) in
-        [("load", !args.load || is_loaded), ("push", !args.push || is_loaded || goes_to_registry)]
+        [("load", !args.load || loads_into_store), ("push", !args.push || loads_into_store || goes_to_registry)]
     {
         if !is_satisfied {
             bail!("--{flag} needs an image, but --output exports something else: leave out one of them");
@@ -99,9 +99,9 @@ fn resolve_exporter(args: &Build) -> Result<(BuildPlace, Option<String>)> {
 fn create_build_session(args: &Build, output: BuildPlace, target: BuildTarget) -> Result<BuildSession> {
     let to_error = |error: String| anyhow!(error);
     let secrets = args.secret.iter().map(|text| parse::parse_build_secret(text, env::read_process_variable));
-    let agents = args.ssh.iter().map(|text| parse::parse_ssh_agent(text, env::read_process_variable));
-    let agents: Vec<(String, PathBuf)> = agents.collect::<Result<_, _>>().map_err(to_error)?;
-    for (_, socket) in &agents {
+    let ssh_agents = args.ssh.iter().map(|text| parse::parse_ssh_agent(text, env::read_process_variable));
+    let ssh_agents: Vec<(String, PathBuf)> = ssh_agents.collect::<Result<_, _>>().map_err(to_error)?;
+    for (_, socket) in &ssh_agents {
         if !socket.metadata().is_ok_and(|metadata| metadata.file_type().is_socket()) {
             bail!("{} is not an ssh-agent socket: add the key to an agent with ssh-add", socket.display());
         }
@@ -117,7 +117,7 @@ fn create_build_session(args: &Build, output: BuildPlace, target: BuildTarget) -
     Ok(BuildSession {
         input: Box::new(std::io::stdin()),
         secrets: secrets.collect::<Result<_, _>>().map_err(to_error)?,
-        agents: agents.into_iter().collect(),
+        agents: ssh_agents.into_iter().collect(),
         credentials: context::registry_options()?.credential_files,
         cache_from: parse_caches(&args.cache_from)?,
         cache_to: parse_caches(&args.cache_to)?,
@@ -135,15 +135,15 @@ fn run_with_progress(
     session: BuildSession,
 ) -> Result<BuildResult> {
     let progress = BuildDisplay::new(if request.quiet { "quiet" } else { progress })?;
-    let built = context::block_on(async {
+    let build_result = context::block_on(async {
         let on_update = |update| progress.record_update(update);
         let mut build_future = pin!(node.engine().build_with_buildkit(server, request, session, &on_update));
-        let mut interrupt = pin!(tokio::signal::ctrl_c());
+        let mut interrupt_signal = pin!(tokio::signal::ctrl_c());
         loop {
             // Cancel safe: the first two futures are pinned and resume, and dropping the build cancels it.
             tokio::select! {
-                built = &mut build_future => return Ok(built?),
-                _ = &mut interrupt => {
+                build_result = &mut build_future => return Ok(build_result?),
+                _ = &mut interrupt_signal => {
                     let message = "the build was canceled".to_owned();
                     return Err(Failure { message, code: INTERRUPTED_EXIT_CODE }.into());
                 }
@@ -152,7 +152,7 @@ fn run_with_progress(
         }
     });
     progress.finish();
-    built
+    build_result
 }
 
 #[cfg(test)]

@@ -34,25 +34,33 @@ pub(super) struct Watchdog<'a> {
 impl<'a> Watchdog<'a> {
     pub(super) fn new(swarm: &'a Swarm, service_id: &'a str, options: WaitOptions) -> Self {
         let cause = "it has not converged: see `skep service ps`".to_owned();
-        let detail = ReleaseFailure { service: service_id.to_owned(), cause, ..ReleaseFailure::default() };
-        let (started, timer) = (Instant::now(), StallTimer::default());
-        Self { swarm, service_id, options, started, timer, detail, is_supported: true }
+        let failure_detail = ReleaseFailure { service: service_id.to_owned(), cause, ..ReleaseFailure::default() };
+        let (started_at, stall_timer) = (Instant::now(), StallTimer::default());
+        Self {
+            swarm,
+            service_id,
+            options,
+            started: started_at,
+            timer: stall_timer,
+            detail: failure_detail,
+            is_supported: true,
+        }
     }
 
-    /// Returns only when the service has failed, or has been stalled for too long. `show` gets the cause of a stall.
-    pub(super) async fn watch(&mut self, show: impl Fn(&str)) -> Error {
+    /// Returns only when the service has failed, or has been stalled for too long. `show_cause` gets the cause of a stall.
+    pub(super) async fn watch(&mut self, show_cause: impl Fn(&str)) -> Error {
         loop {
             sleep(CHECK_INTERVAL).await;
-            if let Err(error) = self.check(None, &show).await {
+            if let Err(error) = self.check(None, &show_cause).await {
                 return error;
             }
         }
     }
 
     /// Waits until the leader agrees that the service has converged, and its routes accept connections.
-    pub(super) async fn confirm(&mut self, show: impl Fn(&str)) -> Result<()> {
-        let grace = self.options.progress_timeout.unwrap_or(PROGRESS_TIMEOUT_DEFAULT);
-        while let Some(outcome) = self.check(Some(grace), &show).await? {
+    pub(super) async fn confirm(&mut self, show_cause: impl Fn(&str)) -> Result<()> {
+        let route_grace = self.options.progress_timeout.unwrap_or(PROGRESS_TIMEOUT_DEFAULT);
+        while let Some(outcome) = self.check(Some(route_grace), &show_cause).await? {
             let can_end = self.options.requires_outcome() || self.detail.kind() == ReleaseFailureKind::RouteRefused;
             match outcome {
                 ServiceOutcome::Canary => break,
@@ -70,29 +78,33 @@ impl<'a> Watchdog<'a> {
     }
 
     /// Checks the service once. Returns `None` if the managers cannot perform the check.
-    async fn check(&mut self, route_grace: Option<Duration>, show: impl Fn(&str)) -> Result<Option<ServiceOutcome>> {
-        let Some(check) = self.request_check(route_grace).await? else { return Ok(None) };
+    async fn check(
+        &mut self,
+        route_grace: Option<Duration>,
+        show_cause: impl Fn(&str),
+    ) -> Result<Option<ServiceOutcome>> {
+        let Some(service_check) = self.request_check(route_grace).await? else { return Ok(None) };
         if self.options.tolerates_refusal && self.detail.kind() == ReleaseFailureKind::RouteRefused {
             return Ok(Some(ServiceOutcome::Converged));
         }
-        let stalled_ns = self.timer.observe(&check, nanoseconds(self.started.elapsed()));
+        let stalled_ns = self.timer.observe(&service_check, nanoseconds(self.started.elapsed()));
         let limit_ns = self.options.progress_timeout_ns();
-        match check.outcome() {
+        match service_check.outcome() {
             ServiceOutcome::Failed => return Err(self.error("").await),
             ServiceOutcome::Stalled if (1..=stalled_ns).contains(&limit_ns) => {
                 return Err(self.error(&format!("no progress for {}: ", duration::display(limit_ns))).await);
             }
-            ServiceOutcome::Stalled => show(&self.detail.cause),
+            ServiceOutcome::Stalled => show_cause(&self.detail.cause),
             _ => {}
         }
-        Ok(Some(check.outcome()))
+        Ok(Some(service_check.outcome()))
     }
 
     async fn request_check(&mut self, route_grace: Option<Duration>) -> Result<Option<ServiceCheck>> {
         if !self.is_supported {
             return Ok(None);
         }
-        let check = match self.swarm.check_services(&[self.service_id.to_owned()], route_grace).await {
+        let service_check = match self.swarm.check_services(&[self.service_id.to_owned()], route_grace).await {
             Ok(mut checks) => checks.pop().ok_or_else(|| anyhow!("the manager sent no state for the service"))?,
             Err(error) if error.kind() == ErrorKind::NotSupported => {
                 self.is_supported = false;
@@ -105,14 +117,14 @@ impl<'a> Watchdog<'a> {
             }
             Err(error) => return Err(error.into()),
         };
-        self.detail = check.detail.clone().unwrap_or_default();
-        Ok(Some(check))
+        self.detail = service_check.detail.clone().unwrap_or_default();
+        Ok(Some(service_check))
     }
 
     /// Replaces an error of the progress stream by one with the service's name and log, if the leader sees a failure too.
     pub(super) async fn explain(&mut self, error: Error) -> Error {
         match timeout(LAST_CHECK_TIMEOUT, self.request_check(None)).await {
-            Ok(Ok(Some(check))) if check.outcome() == ServiceOutcome::Failed => self.error("").await,
+            Ok(Ok(Some(service_check))) if service_check.outcome() == ServiceOutcome::Failed => self.error("").await,
             _ => error,
         }
     }
@@ -140,10 +152,11 @@ impl<'a> Watchdog<'a> {
 /// Formats the name of the failed service and the cause of its failure on one line.
 pub(crate) fn describe_failure(ReleaseFailure { service, cause, .. }: &ReleaseFailure) -> String {
     // Scripts match the start of Docker's messages.
-    let is_from_docker = ["service update paused", "service rollback paused"].iter().any(|it| cause.starts_with(it));
+    let is_docker_message =
+        ["service update paused", "service rollback paused"].iter().any(|prefix| cause.starts_with(prefix));
     printable::line(&match service.as_str() {
         "" => cause.clone(),
-        _ if is_from_docker => format!("{cause} (service {service})"),
+        _ if is_docker_message => format!("{cause} (service {service})"),
         _ => format!("service {service}: {cause}"),
     })
 }
