@@ -343,7 +343,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bound_process_is_killed_when_spawning_thread_exits() {
+    fn test_child_process_is_killed_when_its_spawning_thread_exits() {
         let starter = thread::spawn(|| {
             let child = bound_to_us("sleep").arg("1000").spawn().unwrap();
             let name = format!("/proc/{}/comm", child.id());

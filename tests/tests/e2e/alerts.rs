@@ -50,7 +50,7 @@ fn wait_for_heartbeats(receiver: &Receiver, path: &str, count: usize) {
 }
 
 #[test]
-fn a_failed_job_is_alerted_once_in_each_format_although_receivers_fail() {
+fn failed_job_alert_is_sent_once_per_webhook_format_despite_receiver_errors() {
     let (lab, receiver) = start(1);
     let node = lab.node(1);
     for format in ["json", "slack", "discord", "ntfy"] {

@@ -46,7 +46,7 @@ fn back_up_keeping_one(manager: &Node, node: &Node) -> String {
 }
 
 #[test]
-fn a_drill_and_a_rebuilt_swarm_leave_the_original_backups_alone() {
+fn restored_or_rebuilt_swarm_does_not_remove_the_backups_of_the_original_swarm() {
     let lab = Lab::new(3).unwrap().patient();
     let [production, drill, rebuilt] = [1, 2, 3].map(|number| lab.node(number));
     let deploy = |node: &Node| {
@@ -110,7 +110,7 @@ fn start_swarm_with_data(lab: &Lab) -> (&Node, Repository) {
 }
 
 #[test]
-fn a_recovered_swarm_removes_no_earlier_snapshot_until_it_replaces_the_original() {
+fn recovered_swarm_keeps_earlier_backups_until_declared_the_replacement_of_the_original() {
     let lab = Lab::new(1).unwrap().patient();
     let (node, _) = start_swarm_with_data(&lab);
     let state_origin = || field(node, &skep(node, "swarm snapshot save --target offsite").ok(), "Origin");
@@ -184,7 +184,7 @@ fn services_and_renamed_replicas_with_one_volume_name_keep_separate_backups() {
 }
 
 #[test]
-fn volume_set_is_restored_in_single_stop_and_backup_damage_is_repaired() {
+fn volumes_backed_up_together_are_restored_with_one_task_restart_and_damage_is_repaired() {
     let lab = Lab::new(2).unwrap().patient();
     let (one, two) = (lab.node(1), lab.node(2));
     swarm::init(one);
@@ -279,7 +279,7 @@ mod extended {
     }
 
     #[test]
-    fn postgres_backups_survive_rename_drill_lost_object_and_lost_disks() {
+    fn postgres_backups_survive_a_service_rename_a_test_restore_and_storage_loss() {
         let lab = Lab::without_images(4).unwrap().patient();
         let [one, two, drill, replacement] = [1, 2, 3, 4].map(|number| lab.node(number));
         let (server, database) = (S3Server::start(&lab).unwrap(), Database::postgres(&lab).unwrap());

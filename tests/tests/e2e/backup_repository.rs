@@ -188,7 +188,7 @@ mod upgrade {
         use super::super::*;
 
         #[test]
-        fn third_release_shares_a_repository_that_was_repaired_and_pruned() {
+        fn older_skep_release_can_use_a_backup_repository_after_repair_and_prune() {
             let host = Host::new();
             let node = host.lab.node(1).clone().with_binary(THIRD.binary().unwrap());
             let earlier = |command: &str| {

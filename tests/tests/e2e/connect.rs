@@ -553,7 +553,7 @@ fn container_network_mode_rejoins_current_netns_on_restart() {
 }
 
 #[test]
-fn container_network_mode_restart_waits_while_target_may_return() {
+fn container_keeps_restarting_while_the_container_whose_network_it_shares_is_stopped() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     sleeper(node, "vpn", &[]);

@@ -8,7 +8,7 @@ use skep_tests::{Lab, swarm, wait_until};
 const TEXT: &str = "marker\x1b[2J\u{9b}\u{202e}";
 
 #[test]
-fn control_characters_reach_only_data_and_container_output() {
+fn cli_prints_raw_control_characters_only_in_data_and_container_output() {
     let lab = Lab::new(1).unwrap().patient();
     let node = lab.node(1);
     let run = |line: &str| node.skep(&Vec::from_iter(line.replace("TEXT", TEXT).split(' ')));

@@ -120,7 +120,7 @@ fn service_run_task_ends_with_its_client() {
 }
 
 #[test]
-fn service_run_uses_admitted_spec_and_survives_secret_update() {
+fn service_run_survives_a_secret_update_and_ignores_a_blocked_service_update() {
     let lab = lab_with_stack();
     let manager = lab.node(1);
     let script = "until test -e /data/go; do sleep 0.1; done";
@@ -172,7 +172,7 @@ fn stack_build_applies_to_all_spellings_of_image_name_and_no_other_stack() {
 }
 
 #[test]
-fn stack_rollback_reports_job_skipped_by_run_jobs() {
+fn stack_rollback_with_run_jobs_explains_how_to_rerun_an_unchanged_job() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     swarm::init(node);

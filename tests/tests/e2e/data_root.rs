@@ -29,7 +29,7 @@ fn root_commands_read_data_root_from_settings_file_unless_overridden() {
 }
 
 #[test]
-fn run_directory_rejects_other_data_root_until_released() {
+fn commands_fail_while_the_run_directory_belongs_to_another_data_root() {
     let lab = Lab::new(1).unwrap();
     let host = Host::new(&lab, 1).unwrap();
     let (node, mut other) = (&host.node, host.node.clone());

@@ -278,7 +278,7 @@ exec start-stop-daemon -S -c someone -p /nonexistent -x /bin/sh -- -ec '
 
     /// `stack_build` cuts the earlier phases: the build and the transfer.
     #[test]
-    fn release_ends_cleanly_after_disconnect_in_migration_update_or_rollback() {
+    fn stack_deploy_and_rollback_finish_cleanly_after_the_client_disconnects() {
         let it = deploy_with_postgres();
         it.sh("mkdir ~/tmp").ok();
         without_failed_requests(&it, || {

@@ -71,7 +71,7 @@ fn stack_deploy_frees_port_before_reuse_and_rejected_plan_fails() {
 }
 
 #[test]
-fn deploy_rollback_fails_command_on_request_and_reports_cause() {
+fn fail_on_rollback_flag_makes_a_rolled_back_deploy_fail_with_its_cause() {
     let lab = one_node();
     let file = |command: &str| {
         let update = "{failure_action: rollback, monitor: 2s}";

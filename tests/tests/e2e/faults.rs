@@ -144,7 +144,7 @@ fn partitioned_sole_manager_reschedules_no_tasks() {
 }
 
 #[test]
-fn single_task_stops_by_lease_expiry_after_agent_dies() {
+fn singleton_task_stops_when_its_lease_expires_after_the_agent_dies() {
     let lab = Lab::new(2).unwrap();
     let (one, two) = (lab.node(1), lab.node(2));
     swarm::form(&lab, 1);

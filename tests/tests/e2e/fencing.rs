@@ -112,7 +112,7 @@ fn start_task(lab: &Lab, service: &str, flags: &[&str]) -> Container {
 }
 
 #[test]
-fn single_task_dies_without_its_agent_whatever_happens_to_its_shim() {
+fn singleton_task_stops_without_its_agent_even_if_its_shim_is_killed_or_stopped() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     form_swarm(&lab);
@@ -158,7 +158,7 @@ fn single_task_is_pid_1_and_keeps_its_terminal_signals_and_exit_code() {
 }
 
 #[test]
-fn hung_disk_stops_a_single_task_only_when_its_node_is_cut_off() {
+fn singleton_task_on_a_hung_disk_stops_only_when_its_node_is_partitioned() {
     let lab = Lab::new(2).unwrap();
     let node = lab.node(2);
     volumes::format_root(node, "ext4").unwrap();

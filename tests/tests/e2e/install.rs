@@ -170,7 +170,7 @@ fn replace_binary(host: &Host) {
 }
 
 #[test]
-fn running_from_replaced_binary_hides_no_host_path_from_containers() {
+fn bind_mounts_work_when_skep_runs_from_a_deleted_binary() {
     let lab = Lab::new(1).unwrap();
     let host = Host::new(&lab, 1).unwrap();
     replace_binary(&host);

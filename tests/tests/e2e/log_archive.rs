@@ -217,7 +217,7 @@ fn corrupt_log_archive_file_affects_only_its_service() {
 }
 
 #[test]
-fn service_logs_warns_when_name_matches_as_id_prefix() {
+fn service_logs_warns_when_its_argument_matches_only_a_service_id_prefix() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     swarm::init(node);

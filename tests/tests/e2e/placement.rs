@@ -175,7 +175,7 @@ fn tasks_wait_for_dependency_and_stay_on_their_volume_node() {
 }
 
 #[test]
-fn after_a_failed_migration_a_killed_task_returns_with_the_old_spec() {
+fn killed_task_restarts_with_the_old_spec_if_the_job_that_its_update_awaits_has_failed() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     swarm::form(&lab, 1);

@@ -171,7 +171,7 @@ fn container_commands_fsync_only_state_that_must_survive_power_loss() {
 }
 
 #[test]
-fn worker_tables_are_fsynced_before_their_directory() {
+fn worker_fsyncs_its_network_tables_file_before_the_parent_directory() {
     let lab = Lab::without_images(1).unwrap();
     let node = lab.node(1);
     let (log, address) = (lab.directory().join("sync.strace"), node.address.to_string());

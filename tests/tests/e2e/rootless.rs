@@ -185,7 +185,7 @@ fn rootless_bind_mounted_host_cgroups_stay_visible_after_restart() {
 }
 
 #[test]
-fn rootless_second_data_root_is_rejected_with_an_unprivileged_remedy() {
+fn rootless_error_for_a_second_data_root_suggests_another_run_root() {
     let lab = Lab::shared(1);
     let me = User::on(&lab, 9);
     let [root, run_root] = ["home/other", "run/other"].map(|path| me.directory.join(path).display().to_string());
@@ -221,7 +221,7 @@ fn rootless_containers_survive_killed_namespace_keeper() {
 }
 
 #[test]
-fn rootless_container_process_without_shim_or_keeper_is_killed() {
+fn rootless_container_process_is_killed_once_its_shim_and_namespace_keeper_are_gone() {
     let lab = Lab::shared(1);
     let me = User::on(&lab, 6);
     let run = ["run", "-d", "--name", "box", "--net", "none", "--restart", "always", "--user", "1000"];

@@ -133,7 +133,7 @@ secrets:
 ";
 
 #[test]
-fn a_stack_plans_moves_and_removes_routes() {
+fn stack_plan_and_deploy_add_move_and_remove_http_routes() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     swarm::init(node);

@@ -93,7 +93,7 @@ mod extended {
     }
 
     #[test]
-    fn package_takes_over_added_manager_and_needrestart_leaves_agent_running() {
+    fn package_install_and_needrestart_keep_the_agent_running_on_a_manager_from_node_add() {
         let lab = Lab::new(2).unwrap();
         let (first, second) = (Server::boot(&lab, 1, &[]).unwrap(), boot_with_packages(&lab, 2, &[]));
         let sh = |script: &str| second.sh(script).ok();

@@ -99,7 +99,7 @@ fn stack_rollback_restores_services_and_configs_but_not_jobs_or_secrets() {
 }
 
 #[test]
-fn image_prune_keeps_local_images_for_stack_rollback_before_first_release() {
+fn system_prune_keeps_the_local_images_that_stack_rollback_needs() {
     let lab = new_swarm(2);
     let node = lab.node(1);
     let build = |version: u8| {

@@ -647,7 +647,7 @@ fn stack_deploy_converges_to_its_file_from_any_previous_state() {
 }
 
 #[test]
-fn compose_anonymous_volumes_survive_recreate_and_are_removed_with_v() {
+fn compose_anonymous_volumes_survive_recreate_until_removed_with_the_volumes_flag() {
     let lab = Lab::new(1).unwrap();
     let text = "services:\n  db: {image: busybox, command: sleep 100000, stop_grace_period: 0s, volumes: [/data]}\n";
     let project = Project::written(&lab, "kept", text);

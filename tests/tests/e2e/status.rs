@@ -131,7 +131,7 @@ fn status_lists_service_that_stops_serving_without_failure() {
 }
 
 #[test]
-fn status_reports_cron_job_as_failed_when_all_runs_are_replaced() {
+fn status_reports_a_cron_job_as_failed_if_each_run_is_replaced_before_it_finishes() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     let _agent = start_manager(node);

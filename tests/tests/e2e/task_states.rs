@@ -9,7 +9,7 @@ use crate::volume_moves::{skep, wait_output};
 const LIMIT: Duration = Duration::from_secs(60);
 
 #[test]
-fn service_ps_shows_health_output_and_template_join() {
+fn service_ps_shows_the_output_of_a_failed_health_check() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     swarm::init(node);
@@ -90,7 +90,7 @@ fn rejoining_node_keeps_its_labels_and_volumes() {
 }
 
 #[test]
-fn task_reason_matches_actual_cause() {
+fn service_ps_shows_the_reason_why_each_task_failed_or_is_pending() {
     let lab = Lab::new(1).unwrap().patient();
     let node = lab.node(1);
     swarm::init(node);

@@ -285,7 +285,7 @@ fn mount_inside_volume_is_backed_up_and_never_deleted() {
 }
 
 #[test]
-fn future_dated_snapshot_displaces_no_backup_in_retention() {
+fn backup_retention_keeps_the_newest_backup_despite_a_future_dated_snapshot() {
     let lab = Lab::without_images(1).unwrap();
     let (node, repository) = (lab.node(1), Repository::directory(&lab));
     skep(node, "volume create data").ok();

@@ -134,7 +134,7 @@ fn task_waits_if_its_volume_was_emptied_after_its_shim_was_killed() {
 }
 
 #[test]
-fn service_update_stops_volume_writer_first_and_task_may_empty_its_volume() {
+fn start_first_update_stops_the_old_task_first_if_it_writes_to_a_volume() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     swarm::init(node);
@@ -198,7 +198,7 @@ fn prune_keeps_volume_left_behind_by_task() {
 }
 
 #[test]
-fn job_volumes_survive_prune_and_leaving_them_behind_warns() {
+fn volume_prune_keeps_the_volumes_of_a_job_that_moved_to_another_node() {
     let lab = Lab::new(2).unwrap();
     let node = lab.node(1);
     swarm::form(&lab, 1);

@@ -168,7 +168,7 @@ mod backups {
     }
 
     #[test]
-    fn backup_of_new_reverted_or_foreign_volume_copy_keeps_original_snapshots() {
+    fn backup_of_a_recreated_reverted_or_restored_volume_keeps_the_original_snapshots() {
         let lab = Lab::without_images(2).unwrap();
         let (node, spare, repository) = (lab.node(1), lab.node(2), Repository::directory(&lab));
         let run = |node, line: &str| skep(node, &repository.local(line));
@@ -269,7 +269,7 @@ mod backups {
     }
 
     #[test]
-    fn volume_on_full_disk_is_backed_up_and_keeps_its_origin() {
+    fn volume_backup_and_its_retention_work_when_the_volume_disk_is_full() {
         let lab = Lab::without_images(1).unwrap();
         let (node, repository) = (lab.node(1), Repository::directory(&lab));
         let disk = SmallDisk::under(node);

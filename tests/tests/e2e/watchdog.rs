@@ -186,7 +186,7 @@ fn agent_starts_when_log_file_is_pipe_without_reader() {
 }
 
 #[test]
-fn agent_checks_fail_on_removed_manager() {
+fn agent_health_checks_fail_on_a_manager_that_was_removed_from_the_swarm() {
     let lab = Lab::without_images(3).unwrap();
     swarm::form(&lab, 3);
     let (manager, removed) = (lab.node(1), lab.node(3));
@@ -205,7 +205,7 @@ fn agent_checks_fail_on_removed_manager() {
 }
 
 #[test]
-fn agent_dump_lists_loops_and_omits_secrets() {
+fn agent_state_dump_lists_background_loops_and_omits_secrets() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     let mut init = node.command(&["swarm", "init", "--autolock", "--advertise-addr", &node.address.to_string()]);
@@ -263,7 +263,7 @@ mod extended {
     use super::*;
 
     #[test]
-    fn systemd_restarts_hung_agent_without_core_dump_but_not_locked_agent() {
+    fn systemd_restarts_a_hung_agent_without_a_core_dump_but_not_one_awaiting_its_unlock_key() {
         let lab = Lab::new(1).unwrap();
         let server = Server::boot(&lab, 1, &[]).unwrap();
         let sh = |script: &str| server.sh(script).ok();

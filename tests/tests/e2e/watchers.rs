@@ -83,7 +83,7 @@ mod extended {
     use super::*;
 
     #[test]
-    fn traefik_works_as_a_service_with_the_plain_socket_mount() {
+    fn traefik_works_as_a_service_that_mounts_the_standard_docker_socket_path() {
         let lab = Lab::new(1).unwrap();
         let (node, file) = (lab.node(1), lab.directory().join("traefik.yaml"));
         swarm::init(node);

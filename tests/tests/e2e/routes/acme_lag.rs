@@ -12,7 +12,7 @@ const HOST: &str = "shop.example.com";
 const URL: &str = "https://shop.example.com/";
 
 #[test]
-fn lagging_acme_server_issues_once_to_bound_account_and_staging_keeps_cert() {
+fn acme_with_external_account_binding_issues_one_certificate_despite_server_lag() {
     let lab = Lab::new(1).unwrap().patient();
     let (site, one, directory) = (Site::new(&lab, 1), lab.node(1), lab.directory().join("pebble"));
     let pebble = Pebble::start(&lab, DAY).unwrap();

@@ -32,7 +32,7 @@ fn wait_txt_names(knot: &Knot, expected: &[&str]) {
 }
 
 #[test]
-fn dns01_waits_for_secondary_for_wildcard_apex_and_delegated_names() {
+fn dns01_validation_waits_until_the_secondary_dns_server_has_the_txt_records() {
     let lab = Lab::new(1).unwrap().patient();
     let site = Site::new(&lab, 1);
     let records = "_acme-challenge TXT foreign\n_acme-challenge.shop.eu CNAME delegated\n*.us CNAME ns1";

@@ -42,7 +42,7 @@ mod extended {
     }
 
     #[test]
-    fn imported_traefik_certificates_are_served_without_order_and_renewable() {
+    fn certificates_imported_from_traefik_need_no_acme_order_and_can_be_renewed() {
         let lab = Lab::new(1).unwrap().patient();
         let site = Site::without_proxy(&lab, 1);
         let pebble = site.start_acme(DAY);

@@ -126,7 +126,7 @@ mod extended {
     }
 
     #[test]
-    fn swarm_upgrade_activates_and_rolls_back_package_replacing_local_install() {
+    fn swarm_upgrade_switches_to_a_packaged_binary_and_rolls_back_a_broken_one() {
         let (server, _host, lab) = form_with_server();
         // What a package does on a manager.
         server.sh("/srv/skep system install --destdir / --prefix /usr; touch /usr/share/skep/packaged").ok();
