@@ -15,8 +15,8 @@ use crate::store::{AllocationLock, Store};
 use crate::timing::Timing;
 use crate::volumes::VolumeReconciler;
 
-/// Runs the reconcilers until `cancel_token` is cancelled or one of them ends, and returns when all have stopped. The allocation lock `allocation_lock` is
-/// shared with the control API. `hints` is shared with the services that receive the nodes' reports.
+/// Runs the reconcilers until `cancel_token` is cancelled or one of them ends, and returns when all have stopped. The allocation lock
+/// `allocation_lock` is shared with the control API. `hints` is shared with the services that receive the nodes' reports.
 pub(crate) async fn run_leader(
     store: Arc<dyn Store>,
     allocation_lock: AllocationLock,

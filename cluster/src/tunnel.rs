@@ -109,8 +109,8 @@ pub(crate) fn tunnel_message(part: Part) -> TunnelPart {
     TunnelPart { part: Some(part) }
 }
 
-/// Relays bytes until both directions have ended. Outgoing messages go to `sender`, `on_signal` receives signals, and `reader_closed` is notified
-/// when `io` accepts no more. After the other side is gone, its buffered data is written until `drain_timeout` completes.
+/// Relays bytes until both directions have ended. Outgoing messages go to `sender`, `on_signal` receives signals, and `reader_closed` is
+/// notified when `io` accepts no more. After the other side is gone, its buffered data is written until `drain_timeout` completes.
 ///
 /// # Errors
 /// The other side disconnected before both directions had ended.

@@ -213,7 +213,7 @@ pub(crate) fn wrap_single_backups(project: &mut Node) {
     }
 }
 
-/// Handles the legacy form of `external_node`, a mapping that holds the name.
+/// Handles the legacy form of `external`, a mapping that holds the name.
 fn normalize_resource(node: Node) -> Result<Node> {
     let mut node = normalize_fields(node, RESOURCE_NORMALIZERS)?;
     if let Some(map) = node.as_map_mut()

@@ -105,7 +105,8 @@ fn replace_variables(node: &mut Node, key: &str) {
     }
 }
 
-/// Converts `node` to JSON. `typed_json` is the corresponding part of the typed model, which distinguishes numbers and booleans from strings.
+/// Converts `node` to JSON. `typed_json` is the corresponding part of the typed model, which distinguishes numbers and booleans from
+/// strings.
 fn to_json(node: &Node, typed_json: &Json) -> Result<Json> {
     if let Some(text) = short_syntax(node) {
         return Ok(json!(text));

@@ -18,8 +18,8 @@ fn content<'a>(file: &str, text: &'a str) -> Result<&'a str> {
     Ok(text.strip_prefix('\u{feff}').unwrap_or(text))
 }
 
-/// Adds the variables of a file to `file_variables`, which holds those of earlier files. Values may refer to `environment`, or else to `file_variables`.
-/// A name alone has the value that it has in `environment`.
+/// Adds the variables of a file to `file_variables`, which holds those of earlier files. Values may refer to `environment`, or else to
+/// `file_variables`. A name alone has the value that it has in `environment`.
 ///
 /// # Errors
 /// A line is not a variable definition.

@@ -23,7 +23,7 @@ pub(crate) struct Includes {
 }
 
 impl Loader<'_> {
-    /// Removes `include_node` from `document`, and returns the resources of all included projects.
+    /// Removes `include` from `document`, and returns the resources of all included projects.
     pub(crate) fn extract_and_load_includes(
         &mut self,
         document: &mut Node,
@@ -148,7 +148,8 @@ pub(crate) fn merge_over_included(mut included_resources: Node, document: Node) 
     merge::merge_with_override(included_resources, document, &[])
 }
 
-/// The resources that both `included_project` and `other_project` define. Each item has the section name and the entries from `included_project` and `other_project`.
+/// The resources that both `included_project` and `other_project` define. Each item has the section name and the entries from
+/// `included_project` and `other_project`.
 fn resources_defined_in_both<'a>(
     included_project: &'a Node,
     other_project: &'a Node,

@@ -29,7 +29,7 @@ pub(crate) fn expand_ports(position: &Place, text: &str) -> Result<Vec<Node>> {
     Ok(pair_host_and_container_ports(published_port, target_port, invalid_error)?.into_iter().map(build_port).collect())
 }
 
-/// Expands a long-syntax port whose `target_port` is a range to one entry per port.
+/// Expands a long-syntax port whose `target` is a range to one entry per port.
 ///
 /// # Errors
 /// The range is invalid.

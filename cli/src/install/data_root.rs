@@ -1,4 +1,5 @@
-//! What a data root outside /var/lib/skep needs on the host: checks before its use, units that wait for its mount, and a record for `apt purge`.
+//! What a data root outside /var/lib/skep needs on the host: checks before its use, units that wait for its mount, and a record for `apt
+//! purge`.
 
 use std::collections::BTreeSet;
 use std::fs;

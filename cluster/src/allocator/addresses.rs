@@ -127,8 +127,8 @@ impl AddressSpaces {
         self.allocate_for_unscheduled_task(network, |_| usize::from(node_lacks_address))
     }
 
-    /// Whether some nodes have no load balancer address on the network, and too few addresses are free to place `task_count` more tasks on those
-    /// nodes.
+    /// Whether some nodes have no load balancer address on the network, and too few addresses are free to place `task_count` more tasks on
+    /// those nodes.
     pub(crate) fn is_low_on_addresses(&mut self, network: &str, task_count: usize) -> bool {
         let Some(address_space) = self.load_address_space(network) else { return false };
         address_space.bare_nodes > 0

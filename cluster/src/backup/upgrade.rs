@@ -59,7 +59,8 @@ impl UpgradeSnapshots {
         Ok(self.path(time))
     }
 
-    /// Re-encrypts with `new_key` the snapshot keys that are unencrypted or encrypted with `old_key`. Without `new_key`, they are stored unencrypted.
+    /// Re-encrypts with `new_key` the snapshot keys that are unencrypted or encrypted with `old_key`. Without `new_key`, they are stored
+    /// unencrypted.
     ///
     /// # Errors
     /// If an unlock key is invalid, or a file cannot be read or written.
@@ -67,8 +68,8 @@ impl UpgradeSnapshots {
         self.encrypt_keys(parse_unlock_key(old_key)?.as_slice(), parse_unlock_key(new_key)?.as_slice())
     }
 
-    /// Re-encrypts the key files for exactly the unlock keys in `new_keys`. A file that neither `old_keys` nor `new_keys` decrypts is left unchanged. If
-    /// one file fails, the others are still processed.
+    /// Re-encrypts the key files for exactly the unlock keys in `new_keys`. A file that neither `old_keys` nor `new_keys` decrypts is left
+    /// unchanged. If one file fails, the others are still processed.
     pub(crate) fn encrypt_keys(&self, old_keys: &[UnlockKey], new_keys: &[UnlockKey]) -> Result<(), Error> {
         let all_keys = [old_keys, new_keys].concat();
         self.for_each(|time| {

@@ -82,7 +82,8 @@ impl KeyRotation {
         }
     }
 
-    /// Replaces `old_account` with a new account and stores it as a [`RetiredAccount`], so that orders keep working if the rotation is interrupted.
+    /// Replaces `old_account` with a new account and stores it as a [`RetiredAccount`], so that orders keep working if the rotation is
+    /// interrupted.
     async fn replace_account(&self, view: &View, old_account: &AcmeAccount) -> Result<(), Error> {
         let registration_error = |reason: String| {
             Error::conflict(format!("it stays in use, because a new one cannot be registered: {reason}"))

@@ -37,7 +37,8 @@ pub(super) fn detached(record: &RouteCertificate) -> RouteCertificate {
     certificate
 }
 
-/// At most two actions, which store `served_certificate` and drop the expired spares. `new_spare` becomes a spare if it is from another directory.
+/// At most two actions, which store `served_certificate` and drop the expired spares. `new_spare` becomes a spare if it is from another
+/// directory.
 pub(super) fn replace(
     view: &View,
     new_spare: &RouteCertificate,

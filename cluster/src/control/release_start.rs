@@ -139,8 +139,8 @@ impl ControlService {
         Ok(Some(view))
     }
 
-    /// Drafts the commit that starts a release. If its secrets and configs are already committed, `previous_view` is the state from before those
-    /// commits.
+    /// Drafts the commit that starts a release. If its secrets and configs are already committed, `previous_view` is the state from before
+    /// those commits.
     fn draft_release(
         &self,
         view: &View,

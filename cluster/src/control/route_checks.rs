@@ -24,8 +24,8 @@ impl ControlService {
         self.routes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Validates the routes of a service that is created, updated or rolled back, and returns its route ports. Conflicts with `peer_services`, the
-    /// services of the same stack release, are allowed because their final routes are validated together.
+    /// Validates the routes of a service that is created, updated or rolled back, and returns its route ports. Conflicts with
+    /// `peer_services`, the services of the same stack release, are allowed because their final routes are validated together.
     pub(super) fn check_routes(
         &self,
         view: &View,

@@ -89,7 +89,8 @@ impl ControlService {
         self.decide_and_commit(|view| self.decide_blob_rollback(view, &request, &[])).await.map(VersionResult::into)
     }
 
-    /// Computes the rollback of a secret or config to the requested version. The services in `excluded_services` keep the versions that they use.
+    /// Computes the rollback of a secret or config to the requested version. The services in `excluded_services` keep the versions that
+    /// they use.
     pub(super) fn decide_blob_rollback(
         &self,
         view: &View,

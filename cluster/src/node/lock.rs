@@ -17,8 +17,8 @@ use crate::raft::RaftNode;
 use crate::store::{Store, View};
 use crate::timing::STORE_POLL_MIN_INTERVAL;
 
-/// Applies the swarm's autolock setting to this manager's files until `stop_token`. Only a voting Raft member does so, because the state of one
-/// that is still catching up may be long out of date.
+/// Applies the swarm's autolock setting to this manager's files until `stop_token`. Only a voting Raft member does so, because the state of
+/// one that is still catching up may be long out of date.
 pub(super) async fn run_autolock_sync(
     raft: Arc<RaftNode>,
     deps: ManagerDeps,

@@ -156,8 +156,8 @@ fn protections_fingerprint(spec: &ServiceSpec) -> Vec<u8> {
     fingerprint
 }
 
-/// Copies the routes, backup policies and protective flags that were added outside any release from `current_spec` to `target_spec`, so that a rollback
-/// keeps them.
+/// Copies the routes, backup policies and protective flags that were added outside any release from `current_spec` to `target_spec`, so
+/// that a rollback keeps them.
 fn keep_added_protections(
     baseline_entry: &ReleaseBaselineService,
     current_spec: &ServiceSpec,

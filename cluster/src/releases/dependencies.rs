@@ -11,8 +11,8 @@ use crate::store::View;
 
 type Step = (ReleaseService, ReleaseStep);
 
-/// Adds the implied conditions of cron jobs to a release's steps, and sorts the steps so that dependencies come first. `resulting_view` is the
-/// state after all steps.
+/// Adds the implied conditions of cron jobs to a release's steps, and sorts the steps so that dependencies come first. `resulting_view` is
+/// the state after all steps.
 pub(super) fn order_steps(mut steps: Vec<Step>, resulting_view: &View) -> Vec<Step> {
     add_cron_conditions(&mut steps, resulting_view);
     let index_by_name: BTreeMap<String, usize> = steps.iter().map(|(entry, _)| entry.name.clone()).zip(0..).collect();

@@ -39,7 +39,8 @@ pub(crate) trait Validator {
     /// The service `id` as created or updated with `spec`. Its routes may conflict with those of the services in `peers`.
     fn with_spec(&self, view: &View, id: &str, spec: ServiceSpec, peers: &BTreeSet<String>) -> Result<Service, Error>;
 
-    /// Makes a stored version of a secret or config current, and applies it to the services that use it, except those in `excluded_services`.
+    /// Makes a stored version of a secret or config current, and applies it to the services that use it, except those in
+    /// `excluded_services`.
     fn restore_blob(
         &self,
         view: &View,

@@ -306,8 +306,8 @@ impl<'a> SchedulingPass<'a> {
         }
     }
 
-    /// Assigns the tasks to nodes. `dependent_services` are the services that were co-located with the tasks being replaced, so their tasks are no
-    /// reason to prefer an emptier node.
+    /// Assigns the tasks to nodes. `dependent_services` are the services that were co-located with the tasks being replaced, so their tasks
+    /// are no reason to prefer an emptier node.
     fn place_tasks(&mut self, mut tasks: Vec<&Task>, filter: &Filter, dependent_services: Vec<ServiceId>) {
         let Some(first_task) = tasks.first() else { return };
         let hints = self.hint_source.map(|hints_for| hints_for(&first_task.spec.container.image)).unwrap_or_default();

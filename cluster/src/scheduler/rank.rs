@@ -13,8 +13,8 @@ use super::nodes::NodeInfo;
 use crate::model::constraints::node_spread_attribute;
 use crate::model::{FreeResources, NodeId, Resources, ServiceId, Task};
 
-/// A node's score; lower is better. In order: repeated failures or no support for routes, affinity-adjusted task count, utilization (fullest
-/// first) or being avoided, tasks of the service, total tasks.
+/// A node's score; lower is better. In order: repeated failures or no support for routes, affinity-adjusted task count, utilization
+/// (fullest first) or being avoided, tasks of the service, total tasks.
 type Score = (bool, i64, Reverse<i64>, usize, usize);
 /// Breaks ties between equal scores; lower is better: whether the image is missing, then node load. **Never causes a
 /// task to move.**

@@ -33,8 +33,8 @@ impl RequestBody {
         RequestBody { content: Content::Memory(bytes.into()), sent: Arc::default() }
     }
 
-    /// A body that sends `length` bytes of a file from offset `start_offset`. The `bytes_sent` counter begins at `start_offset`, so it tracks how much of the
-    /// whole file has been sent.
+    /// A body that sends `length` bytes of a file from offset `start_offset`. The `bytes_sent` counter begins at `start_offset`, so it
+    /// tracks how much of the whole file has been sent.
     pub(super) fn from_file_range(
         path: PathBuf,
         start_offset: u64,

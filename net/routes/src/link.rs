@@ -67,8 +67,8 @@ impl<'a, T: PartialEq> Names<'a, T> {
 }
 
 impl<T: PartialEq> Names<'_, Result<T>> {
-    /// Returns a valid definition and its service, preferring the definitions of `referring_service`. A reference to a label's definition never resolves
-    /// to a file's, or the reverse.
+    /// Returns a valid definition and its service, preferring the definitions of `referring_service`. A reference to a label's definition
+    /// never resolves to a file's, or the reverse.
     fn require<'s>(
         &'s self,
         referring_service: &'s Declaration,

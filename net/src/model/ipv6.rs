@@ -132,8 +132,8 @@ pub fn unique_local_subnet() -> Ipv6Net {
     Ipv6Net::new_assert(Ipv6Addr::from_bits(site_bits | subnet_id << 64), SUBNET_PREFIX_LEN)
 }
 
-/// The first free subnet of `site_prefix` with this prefix length. A subnet smaller than a /64 is placed at the start of a free /64, which bounds
-/// the search.
+/// The first free subnet of `site_prefix` with this prefix length. A subnet smaller than a /64 is placed at the start of a free /64, which
+/// bounds the search.
 fn first_free_subnet(site_prefix: Ipv6Net, prefix_len: u8, used_subnets: &[Ipv6Net]) -> Option<Ipv6Net> {
     let mut blocks = site_prefix.subnets(prefix_len.min(SUBNET_PREFIX_LEN)).ok()?;
     let free_block =

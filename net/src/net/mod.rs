@@ -502,8 +502,8 @@ impl Net {
             .find(|other| other != id && names::sandbox_netns_name(other) == name))
     }
 
-    /// The shared nftables rules that the kernel is expected to have, given the container's previous configuration `previous_record`. `state` does
-    /// not include the container.
+    /// The shared nftables rules that the kernel is expected to have, given the container's previous configuration `previous_record`.
+    /// `state` does not include the container.
     fn expected_shared_rules(
         &self,
         state: &State,

@@ -63,7 +63,8 @@ impl Net {
         self.chosen_balancer.or(current_backend).unwrap_or_else(detect_backend)
     }
 
-    /// Builds the `NodeRecord` for a desired network state, keeping the local choices (marks, addresses, balancer) made in `previous_record`.
+    /// Builds the `NodeRecord` for a desired network state, keeping the local choices (marks, addresses, balancer) made in
+    /// `previous_record`.
     pub(super) fn build_node_record(
         &self,
         state: &State,

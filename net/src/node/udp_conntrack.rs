@@ -30,7 +30,8 @@ fn has_serving_task(intent: &NodeIntent, service: &ServiceIntent) -> bool {
         && intent.endpoints.for_service(&service.network, Some(&service.id)).any(|task| task.serving)
 }
 
-/// The namespaces in which a change may leave UDP flows misrouted. `old_intent` and `new_intent` need to contain only the affected services.
+/// The namespaces in which a change may leave UDP flows misrouted. `old_intent` and `new_intent` need to contain only the affected
+/// services.
 pub(super) fn misrouted_namespaces(old_intent: &NodeIntent, new_intent: &NodeIntent) -> BTreeSet<NetnsId> {
     let udp_ports_of = |intent: &NodeIntent, service: &ServiceIntent| -> BTreeSet<UdpPort> {
         intent

@@ -130,8 +130,8 @@ fn task_overlay_subnets(local_service: &LocalService<'_>, family: Family) -> BTr
         .collect()
 }
 
-/// The host's DNAT chains for these services' ports, and the maps that select a chain and a target; `mesh_address` is the balancer. Ports in
-/// `container_ports` are skipped.
+/// The host's DNAT chains for these services' ports, and the maps that select a chain and a target; `mesh_address` is the balancer. Ports
+/// in `container_ports` are skipped.
 pub(super) fn build_local_dnat_chains(
     local: &[LocalService<'_>],
     family: Family,

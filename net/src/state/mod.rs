@@ -168,8 +168,8 @@ pub(crate) fn mark_key(service: &ServiceIntent) -> String {
     format!("{}/{}", service.id, service.network)
 }
 
-/// Assigns firewall marks to an intent's services. Services that were already in `previous_record` keep their marks, and new ones get the lowest
-/// free mark.
+/// Assigns firewall marks to an intent's services. Services that were already in `previous_record` keep their marks, and new ones get the
+/// lowest free mark.
 pub(crate) fn assign_service_marks(previous_record: Option<&NodeRecord>, services: &KeyedSet<ServiceIntent>) -> Marks {
     let (mut firewall_marks, previous_services) =
         previous_record.map(|it| (it.marks.clone(), it.intent.services.clone())).unwrap_or_default();

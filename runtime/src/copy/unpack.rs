@@ -357,7 +357,8 @@ impl Unpacker {
     }
 }
 
-/// Creates a file and fills it with `write_contents`. The file replaces `existing_stat` only once it is complete, and is removed after a failure.
+/// Creates a file and fills it with `write_contents`. The file replaces `existing_stat` only once it is complete, and is removed after a
+/// failure.
 fn create_regular_file(
     parent: &OwnedFd,
     name: &CString,

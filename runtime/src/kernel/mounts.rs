@@ -573,8 +573,8 @@ pub(super) fn resolve_mount_target(
     }
 }
 
-/// Whether a mount on `resolved_path` leaves container setup intact. Setup reopens descriptors through `/proc`, and finds staged mounts by a
-/// path through the root and `/dev`. `/dev` can be replaced only if the target names it directly, because that mount is then done last.
+/// Whether a mount on `resolved_path` leaves container setup intact. Setup reopens descriptors through `/proc`, and finds staged mounts by
+/// a path through the root and `/dev`. `/dev` can be replaced only if the target names it directly, because that mount is then done last.
 fn is_safe_target(resolved_path: &Path, target: &str) -> bool {
     let is_redirected_to_dev = resolved_path == Path::new("/dev") && resolved_path != Path::new(target);
     !is_redirected_to_dev

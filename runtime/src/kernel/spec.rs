@@ -39,8 +39,8 @@ fn check_sysctl(config: &KernelConfig, name: &str) -> Result<()> {
     validate_sysctl_namespace(name, [is_isolated(ipc), is_isolated(network), is_isolated(uts)])
 }
 
-/// Checks that a sysctl belongs to one of the container's own namespaces. `is_ipc_isolated`, `is_network_isolated` and `is_uts_isolated` say which of those namespaces are its
-/// own.
+/// Checks that a sysctl belongs to one of the container's own namespaces. `is_ipc_isolated`, `is_network_isolated` and `is_uts_isolated`
+/// say which of those namespaces are its own.
 pub(crate) fn validate_sysctl_namespace(
     name: &str,
     [is_ipc_isolated, is_network_isolated, is_uts_isolated]: [bool; 3],

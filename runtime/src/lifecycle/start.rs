@@ -632,8 +632,8 @@ fn validate_secret_variable(name: &str, value: &[u8]) -> Result<()> {
     )))
 }
 
-/// Reads a shim's start report, giving up once `has_shim_died` says that the shim has died. EOF cannot be relied on, because the container's
-/// first process holds a copy of the socket until it execs, and may wait for the shim forever.
+/// Reads a shim's start report, giving up once `has_shim_died` says that the shim has died. EOF cannot be relied on, because the
+/// container's first process holds a copy of the socket until it execs, and may wait for the shim forever.
 fn read_shim_start_report(socket: &UnixStream, has_shim_died: impl Fn() -> bool) -> io::Result<Vec<u8>> {
     socket.set_read_timeout(Some(SHIM_POLL_INTERVAL))?;
     let (mut reader, mut line) = (BufReader::new(socket), Vec::new());

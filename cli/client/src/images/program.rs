@@ -43,8 +43,8 @@ fn terminate(pids: &[Pid]) {
     }
 }
 
-/// The descendant processes of `root_pids`; empty if `ps` cannot be run. A separate process group is not used instead, because it would cut a
-/// builder off from the terminal.
+/// The descendant processes of `root_pids`; empty if `ps` cannot be run. A separate process group is not used instead, because it would cut
+/// a builder off from the terminal.
 fn descendants(root_pids: &[Pid]) -> Vec<Pid> {
     if root_pids.is_empty() {
         return Vec::new();

@@ -259,8 +259,8 @@ async fn wait_for_overlay(
     wait_for_network(net, network, is_lease_recorded).await
 }
 
-/// Waits until `network` has been created from this host's config-only network `config_network`. Such a network stays on the host even without
-/// containers.
+/// Waits until `network` has been created from this host's config-only network `config_network`. Such a network stays on the host even
+/// without containers.
 async fn wait_for_node_local_network(net: &Net, network: &str, config_network: &str) -> Result<()> {
     let format_remedy =
         || format!("it needs a config-only network on this host (network create --config-only {config_network})");

@@ -8,8 +8,8 @@ use crate::time::rfc3339;
 #[allow(deprecated)]
 pub use crate::compat::shown;
 
-/// Converts a sample to Docker's stats; `previous_stats` holds those of the preceding sample. For a container that is not running, only the name
-/// and ID are set.
+/// Converts a sample to Docker's stats; `previous_stats` holds those of the preceding sample. For a container that is not running, only the
+/// name and ID are set.
 pub fn to_docker_stats(sample: StatsSample, previous_stats: Option<&Stats>) -> Stats {
     let (name, id) = (format!("/{}", sample.name), sample.id);
     let Some(cgroup_usage) = sample.cgroup else { return Stats { name, id, ..Stats::default() } };

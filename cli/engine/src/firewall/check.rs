@@ -142,8 +142,8 @@ fn narrow_flow(zone_or_interface: &str, flow: &Flow, entry: &Entry) -> Vec<Flow>
     }
 }
 
-/// Reports a rule that opens the VXLAN port to everyone on `uplink_interface`, the interface of the default route. A rule that applies only to a
-/// private interface is not reported.
+/// Reports a rule that opens the VXLAN port to everyone on `uplink_interface`, the interface of the default route. A rule that applies only
+/// to a private interface is not reported.
 pub(super) fn find_exposed_vxlan(
     ruleset: &Ruleset,
     member: &Member,

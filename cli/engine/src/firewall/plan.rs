@@ -14,8 +14,8 @@ pub(super) struct Plan {
     pub exceeds_limit: bool,
 }
 
-/// Plans the rule changes for `flows`. `recorded_rules` holds the rules that skep has added. If `allowed_rules` is set, a rule is added only if a rule
-/// in `allowed_rules` covers it.
+/// Plans the rule changes for `flows`. `recorded_rules` holds the rules that skep has added. If `allowed_rules` is set, a rule is added
+/// only if a rule in `allowed_rules` covers it.
 pub(super) fn plan(ruleset: &Ruleset, flows: &[Flow], recorded_rules: &[Rule], allowed_rules: Option<&[Rule]>) -> Plan {
     let recorded_rules: Vec<Rule> =
         recorded_rules.iter().filter(|rule| rule.firewall == ruleset.firewall).cloned().collect();

@@ -254,7 +254,7 @@ impl ServiceLogReader {
     }
 
     fn queue_response_lines(&mut self, response: ServiceLogsResponse) {
-        // Apply `cutoff_ns` here as well, because a leader of an older release ignores it.
+        // Apply `--until` here as well, because a leader of an older release ignores it.
         let cutoff_ns = self.request.search.as_ref().and_then(|search| search.until_ns).unwrap_or(i64::MAX);
         for message in response.messages.into_iter().filter(|message| message.timestamp_ns <= cutoff_ns) {
             if self.request.last_ns.is_empty() {

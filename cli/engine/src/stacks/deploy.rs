@@ -86,8 +86,8 @@ impl Swarm {
             .deployed)
     }
 
-    /// Submits a deployment plan to the leader as a stack release, and calls `report_step` for each step. The leader updates each service once
-    /// its dependencies are met. The plan, not `options`, determines whether the release is a rollback.
+    /// Submits a deployment plan to the leader as a stack release, and calls `report_step` for each step. The leader updates each service
+    /// once its dependencies are met. The plan, not `options`, determines whether the release is a rollback.
     ///
     /// # Errors
     /// [`ErrorKind::BadArgument`] if the swarm rejects a step, [`ErrorKind::OutOfSequence`] if the stack has changed

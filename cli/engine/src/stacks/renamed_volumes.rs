@@ -152,7 +152,8 @@ fn compare_copies(project: &Project, volume_copies: &[VolumeCopy], new_mounts: &
     Ok(())
 }
 
-/// Fails if the names differ only in a project name, and the file does not declare `old_volume`. `expand_template` gives a name the form of `old_volume`.
+/// Fails if the names differ only in a project name, and the file does not declare `old_volume`. `expand_template` gives a name the form of
+/// `old_volume`.
 fn refuse_rename(
     project: &Project,
     old_volume: &str,

@@ -149,7 +149,7 @@ pub(super) fn image_name(project: &Project, key: &str, service: &Service) -> Str
     shared::image_name_for_service(&project.usual_name, key, service)
 }
 
-/// Warns about keys that `deploy_section` overrides.
+/// Warns about keys that `deploy` overrides.
 fn warn_keys_overridden_by_deploy(
     project: &Project,
     service_key: &str,

@@ -160,7 +160,8 @@ impl VolumeUsage {
         external_user.filter(|_| !is_declared).map(|name| format!("service {name} mounts it as an external volume"))
     }
 
-    /// The reason to keep a volume that no service mounts any more. `external_volumes` is `None` if the managers keep no list of external volumes.
+    /// The reason to keep a volume that no service mounts any more. `external_volumes` is `None` if the managers keep no list of external
+    /// volumes.
     fn former_external_use(&self, volume: &StackVolume, external_volumes: Option<&[String]>) -> Option<String> {
         let reason = match external_volumes {
             Some(names) if names.contains(&volume.name) => "it was last mounted as an external volume",

@@ -147,8 +147,8 @@ impl Swarm {
         Ok(upgrade_plan)
     }
 
-    /// Upgrades the node that `upgrade_step` names, and waits until it is Ready with the new binary. `time_limit` bounds the transfer and the restart. A
-    /// rollback gets 90 seconds more.
+    /// Upgrades the node that `upgrade_step` names, and waits until it is Ready with the new binary. `time_limit` bounds the transfer and
+    /// the restart. A rollback gets 90 seconds more.
     ///
     /// # Errors
     /// The node refuses the binary, a manager's restart would cost the quorum, or the node returns to its old binary or does

@@ -155,7 +155,8 @@ fn locate_project(flags: &ProjectFlags, services: &[String], skip_interpolation:
     Ok(local_project)
 }
 
-/// Finds the project's Compose files, variables and name, and stores them in `local_project`. After a failure, `local_project` keeps what was found so far.
+/// Finds the project's Compose files, variables and name, and stores them in `local_project`. After a failure, `local_project` keeps what
+/// was found so far.
 fn apply_flags(local_project: &mut LocalProject, flags: &ProjectFlags) -> Result<()> {
     local_project.environment = process_environment();
     local_project.profiles.clone_from(&flags.profile);

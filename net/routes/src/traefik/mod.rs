@@ -64,7 +64,7 @@ pub(crate) fn read_labels(service: &ServiceInput<'_>, config: &TraefikConfig, de
         .and(exclusion_reason)
         .map(drop);
     if routers.is_empty() && http_labels.values.keys().any(|key| key == "port" || key.starts_with("frontend.")) {
-        // These labels are a Traefik 1 segment that happens to be named `http_labels`.
+        // These labels are a Traefik 1 segment that happens to be named `http`.
         labels.values.extend(http_labels.values.into_iter().map(|(key, value)| (format!("http.{key}"), value)));
     } else {
         validation_result = validation_result.and(http_labels.finish());

@@ -24,8 +24,8 @@ pub(super) struct Placement<'a> {
 
 /// The listeners on which one alternative of the router's rule is served, and the reason for each entrypoint that is skipped.
 ///
-/// `has_matching_tls_router` means that another router of the same service has the same matcher and sets `tls`. A router without `tls` is then the
-/// HTTP half of that pair.
+/// `has_matching_tls_router` means that another router of the same service has the same matcher and sets `tls`. A router without `tls` is
+/// then the HTTP half of that pair.
 pub(super) fn placements<'a>(
     router: &'a Router,
     matcher: &Matcher,

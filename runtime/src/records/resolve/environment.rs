@@ -9,8 +9,8 @@ fn variable_name(variable: &str) -> &str {
     variable.split('=').next().unwrap_or(variable)
 }
 
-/// Returns the `user_env` variables, followed by the `image_env` variables that they do not override. A user variable without a value removes the
-/// image variable of that name.
+/// Returns the `user_env` variables, followed by the `image_env` variables that they do not override. A user variable without a value
+/// removes the image variable of that name.
 pub(crate) fn merge_env_variables(user_env: &[String], image_env: &[String]) -> Vec<String> {
     let mut merged_env: Vec<String> = Vec::with_capacity(user_env.len() + image_env.len());
     for (index, variable) in user_env.iter().enumerate() {

@@ -147,8 +147,8 @@ impl StagingVolume<'_> {
     /// Fails if [`Self::install`] would refuse the existing volume even after its tasks have stopped.
     ///
     /// # Errors
-    /// [`Error::VolumeConflict`] if the existing volume has files and `replace_existing` is false, is a mount, or has a running container that is
-    /// not a task; [`Error::VolumeBusy`] if another operation holds it.
+    /// [`Error::VolumeConflict`] if the existing volume has files and `replace_existing` is false, is a mount, or has a running container
+    /// that is not a task; [`Error::VolumeBusy`] if another operation holds it.
     pub fn check_installable(&self, replace_existing: bool) -> Result<()> {
         self.volumes.repair_users(self.name)?;
         self.check_target(replace_existing)

@@ -49,8 +49,8 @@ impl Blob {
         self.uncompressed_length.map_or(self.length.saturating_sub(OVERHEAD_BYTES), NonZeroU32::get).into()
     }
 
-    /// Returns the blob's bytes within `pack_slice`, a slice of its pack that begins at offset `slice_offset`. The result is empty if `pack_slice` is too
-    /// short.
+    /// Returns the blob's bytes within `pack_slice`, a slice of its pack that begins at offset `slice_offset`. The result is empty if
+    /// `pack_slice` is too short.
     pub(super) fn stored_in<'a>(&self, pack_slice: &'a [u8], slice_offset: u64) -> &'a [u8] {
         let range = self.range_in_pack();
         pack_slice.get((range.start - slice_offset) as usize..(range.end - slice_offset) as usize).unwrap_or_default()

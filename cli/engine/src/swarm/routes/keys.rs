@@ -66,8 +66,8 @@ impl std::fmt::Display for KeyOutcome {
 type Report<'a> = &'a mut (dyn FnMut(&str, KeyOutcome) + Send);
 
 impl Swarm {
-    /// Gives route hosts new TLS keys, and waits until the connected proxies have them. `report_outcome` is called with each host name, or the ACME
-    /// account's URL, and its outcomes. A failure for one host is reported as an outcome and does not stop the others.
+    /// Gives route hosts new TLS keys, and waits until the connected proxies have them. `report_outcome` is called with each host name, or
+    /// the ACME account's URL, and its outcomes. A failure for one host is reported as an outcome and does not stop the others.
     ///
     /// # Errors
     /// [`crate::ErrorKind::NotFound`] for an unknown host, [`crate::ErrorKind::NotAManager`] if this node is not a manager. Also fails if
