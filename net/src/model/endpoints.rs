@@ -37,7 +37,7 @@ impl Endpoints {
 
     /// Removes the endpoint with this network and address.
     pub fn remove(&mut self, key: &EndpointKey) -> Option<Arc<OverlayEndpoint>> {
-        self.all.remove(key).inspect(|removed_endpoint| _ = self.members.remove(&service_key(old)))
+        self.all.remove(key).inspect(|removed_endpoint| _ = self.members.remove(&service_key(removed_endpoint)))
     }
 
     /// Keeps only the endpoints that match the predicate.
