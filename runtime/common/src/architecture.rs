@@ -6,7 +6,7 @@ pub fn to_go_architecture(name: &str) -> &str {
         "x86_64" | "x86-64" => "amd64",
         "aarch64" => "arm64",
         "x86" | "i386" => "386",
-        other => other,
+        unmapped_name => unmapped_name,
     }
 }
 

@@ -21,7 +21,8 @@ pub enum Target<'a> {
     /// A name in a directory, which is never followed if it is a symlink. Setting the mode requires `/proc`, and setting extended
     /// attributes fails with `EINVAL`.
     Entry(BorrowedFd<'a>, &'a [u8]),
-    /// As `Entry`, but the mode is set by name, without /proc. No other process may be able to put a symlink there.
+    /// A file name in a directory, like `Entry`, but the mode is set directly by name, so `/proc` is not needed. That call follows
+    /// symlinks, so the caller must ensure that no other process can replace the file with one.
     PrivateEntry(BorrowedFd<'a>, &'a [u8]),
 }
 
@@ -42,16 +43,16 @@ pub struct Changes<'a> {
     pub mtime: Option<(i64, u32)>,
 }
 
-/// A step of [`Changes::apply`].
+/// Identifies the file attribute that [`Changes::apply`] was setting when an error occurred.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Step {
-    /// Setting the owner.
+    /// Setting the file's owner and group (`chown`).
     Owner,
     /// Setting or removing the extended attribute with this name.
     Xattr(Vec<u8>),
-    /// Setting the mode.
+    /// Setting the file's permission bits (`chmod`).
     Mode,
-    /// Setting the times.
+    /// Setting the file's timestamps.
     Times,
 }
 
@@ -130,12 +131,12 @@ impl Target<'_> {
             Self::PrivateEntry(parent, name) => fs::chmodat(parent, name, mode, AtFlags::empty()),
             // The fchmodat system call always follows a symlink.
             Self::Entry(parent, name) => {
-                let handle =
+                let path_fd =
                     fs::openat(parent, name, OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty())?;
-                if FileType::from_raw_mode(fs::fstat(&handle)?.st_mode) == FileType::Symlink {
+                if FileType::from_raw_mode(fs::fstat(&path_fd)?.st_mode) == FileType::Symlink {
                     return Err(Errno::LOOP);
                 }
-                Target::Handle(handle.as_fd()).set_mode(mode)
+                Target::Handle(path_fd.as_fd()).set_mode(mode)
             }
         }
     }

@@ -13,7 +13,8 @@ use rustix::io::Errno;
 
 /// The kernel's own limit for the symlinks in one path.
 const LINKS_MAX: usize = 40;
-/// How often a component is opened again because another process created, removed or replaced it between two calls.
+/// The maximum number of attempts to open one path component. A retry is needed when another process creates, removes or replaces the
+/// component between two system calls.
 const ATTEMPTS_MAX: usize = 16;
 const DIRECTORY_MODE: Mode = Mode::from_raw_mode(0o755);
 const NO_FOLLOW: OFlags = OFlags::NOFOLLOW.union(OFlags::CLOEXEC);
@@ -34,7 +35,7 @@ pub enum Links {
 /// What to create if the path does not exist. Missing parents become directories.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Missing {
-    /// Create nothing, and return an error.
+    /// Return an error if the path does not exist, instead of creating it.
     Fail,
     /// A directory with mode 0755, less the umask.
     MakeDirectory,
@@ -114,8 +115,8 @@ pub struct Cursor {
 }
 
 impl Cursor {
-    /// A cursor holds a descriptor for each level, at most `depth_max`. With [`Links::Refuse`] it holds only the deepest one,
-    /// and rejects `..`.
+    /// Creates a cursor for opening directories below `root`, at most `depth_max` levels deep. The cursor keeps a file descriptor open for
+    /// each directory of its current path. With [`Links::Refuse`] it keeps only the deepest one, and rejects `..` components.
     pub fn new(root: File, symlink_policy: Links, depth_max: usize) -> Self {
         let resolver = Resolver::new(symlink_policy, Access::ReadDirectory, depth_max);
         Self { root, resolver: Resolver { keeps_ancestors: symlink_policy != Links::Refuse, ..resolver } }
@@ -144,9 +145,9 @@ impl Cursor {
             if resolver.keeps_ancestors || shared_depth == resolver.names.len() { shared_depth } else { 0 };
         resolver.truncate(reused_depth);
         let missing_policy = if create_missing { Missing::MakeDirectory } else { Missing::Fail };
-        let result = resolver.descend(self.root.as_fd(), path[reused_depth..].iter().copied(), missing_policy);
+        let resolve_result = resolver.descend(self.root.as_fd(), path[reused_depth..].iter().copied(), missing_policy);
         // The lookup may have failed because a directory that is still open was removed, so resolve the next path from the root.
-        result.inspect_err(|_| resolver.truncate(0))?;
+        resolve_result.inspect_err(|_| resolver.truncate(0))?;
         Ok(resolver.descriptors.last().unwrap_or(&self.root))
     }
 }
@@ -192,7 +193,7 @@ impl Resolver {
         &mut self,
         root: BorrowedFd<'_>,
         path: impl DoubleEndedIterator<Item = &'a [u8]>,
-        missing: Missing,
+        if_missing: Missing,
     ) -> Result<(), ResolveError> {
         let mut pending_components: Vec<Vec<u8>> = path.rev().map(<[u8]>::to_vec).collect();
         let mut links_left = if self.links == Links::Refuse { 0 } else { LINKS_MAX };
@@ -206,7 +207,7 @@ impl Resolver {
                 continue;
             }
             let directory = self.descriptors.last().map_or(root, AsFd::as_fd);
-            match self.open_component(directory, &name, pending_components.is_empty(), missing)? {
+            match self.open_component(directory, &name, pending_components.is_empty(), if_missing)? {
                 Component::Opened(_) if self.names.len() == self.depth_max => return Err(ResolveError::TooDeep),
                 Component::Opened(fd) => {
                     if !self.keeps_ancestors {
@@ -235,7 +236,7 @@ impl Resolver {
         directory: BorrowedFd<'_>,
         name: &[u8],
         is_last_component: bool,
-        missing: Missing,
+        if_missing: Missing,
     ) -> Result<Component, ResolveError> {
         let flags = match self.access {
             Access::Path if is_last_component => OFlags::PATH,
@@ -260,9 +261,9 @@ impl Resolver {
                         return Ok(Component::Symlink(target));
                     }
                 }
-                Err(Errno::NOENT) if missing == Missing::Fail => return Err(ResolveError::NotFound),
+                Err(Errno::NOENT) if if_missing == Missing::Fail => return Err(ResolveError::NotFound),
                 Err(Errno::NOENT) => {
-                    was_created = create_entry(directory, name, is_last_component && missing == Missing::MakeFile)?
+                    was_created = create_entry(directory, name, is_last_component && if_missing == Missing::MakeFile)?
                 }
                 Err(errno) => return Err(errno.into()),
             }
@@ -290,15 +291,15 @@ fn read_symlink(directory: BorrowedFd<'_>, name: &[u8]) -> Result<Option<Vec<u8>
 
 /// Returns false if another process created the entry first.
 fn create_entry(directory: BorrowedFd<'_>, name: &[u8], is_file: bool) -> Result<bool, Errno> {
-    let result = if is_file {
+    let create_result = if is_file {
         let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | NO_FOLLOW;
         fs::openat(directory, name, flags, Mode::from_raw_mode(0o644)).map(drop)
     } else {
         fs::mkdirat(directory, name, DIRECTORY_MODE)
     };
-    match result {
+    match create_result {
         Err(Errno::EXIST) => Ok(false),
-        result => result.map(|()| true),
+        create_result => create_result.map(|()| true),
     }
 }
 

@@ -32,7 +32,7 @@ pub enum ErrorKind {
     Unauthenticated,
     /// The caller may not do this.
     Forbidden,
-    /// skep cannot do this.
+    /// The requested operation or option is not supported by skep.
     NotSupported,
     /// The operation timed out.
     Timeout,
@@ -114,16 +114,16 @@ impl fmt::Display for ErrorKind {
 
 /// An error and its causes in one line, omitting causes whose text is already included.
 pub fn chain_of(error: &(dyn std::error::Error + 'static)) -> String {
-    let mut text = String::new();
+    let mut full_message = String::new();
     for cause in std::iter::successors(Some(error), |error| error.source()) {
         let cause = cause.to_string();
-        if text.is_empty() {
-            text = cause;
-        } else if !text.contains(&cause) {
-            text = format!("{text}: {cause}");
+        if full_message.is_empty() {
+            full_message = cause;
+        } else if !full_message.contains(&cause) {
+            full_message = format!("{full_message}: {cause}");
         }
     }
-    text
+    full_message
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! The uid and gid maps of this process: all ids of the host, or those of a user namespace.
 //!
-//! In rootless mode the user is root only in such a namespace, and has no privileges over the host's files, devices,
-//! limits and networks.
+//! In rootless mode, skep is root only inside a user namespace. It has no privileges over the host's files, devices, resource limits or
+//! networks.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -67,15 +67,16 @@ impl IdMap {
     }
 
     /// Whether an ID is mapped.
-    pub fn contains(&self, id: u32) -> bool {
-        self.outside(id).is_some()
+    pub fn contains(&self, uid_or_gid: u32) -> bool {
+        self.outside(uid_or_gid).is_some()
     }
 
     /// Maps an id to its value outside the user namespace.
-    pub fn outside(&self, id: u32) -> Option<u32> {
-        let range =
-            self.0.iter().find(|range| id.checked_sub(range.inside).is_some_and(|offset| offset < range.count))?;
-        range.outside.checked_add(id - range.inside)
+    pub fn outside(&self, namespace_id: u32) -> Option<u32> {
+        let mapped_range = self.0.iter().find(|mapped_range| {
+            namespace_id.checked_sub(mapped_range.inside).is_some_and(|offset| offset < mapped_range.count)
+        })?;
+        mapped_range.outside.checked_add(namespace_id - mapped_range.inside)
     }
 
     /// The highest ID of the contiguous range that starts at 0.

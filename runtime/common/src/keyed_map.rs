@@ -1,8 +1,8 @@
 //! A persistent ordered set of keyed items, with cheap clones and diffs.
 //!
-//! Used for the endpoints and services on a node's networks, from the managers' messages to the kernel. Invariant: a
-//! clone shares all structure with its original, so cloning, modifying and diffing cost in proportion to the change,
-//! not to the size.
+//! `KeyedSet` holds the endpoints and services of a node's networks, all the way from the managers' messages to the code that configures
+//! the kernel. A clone shares its memory with the original. The cost of cloning, modifying and diffing therefore depends on the size of the
+//! change, not the size of the set.
 
 use std::fmt;
 use std::ops::RangeBounds;
@@ -145,9 +145,9 @@ impl<T: Keyed, I: Into<Arc<T>>> Extend<I> for KeyedSet<T> {
 
 impl<T: Keyed, I: Into<Arc<T>>> FromIterator<I> for KeyedSet<T> {
     fn from_iter<All: IntoIterator<Item = I>>(items: All) -> Self {
-        let mut set = Self::default();
-        set.extend(items);
-        set
+        let mut keyed_set = Self::default();
+        keyed_set.extend(items);
+        keyed_set
     }
 }
 
@@ -211,7 +211,7 @@ mod tests {
     proptest! {
         /// Parts skipped as shared are never compared again, so a missed difference would stay missed.
         #[test]
-        fn keyed_set_diff_finds_every_difference(
+        fn keyed_set_diff_reports_all_random_inserts_updates_and_removals(
             count in 0_u32..1500,
             changes in prop::collection::vec((0_u32..3000, 1_u32..40, prop::option::of(0_u8..2)), 0..8),
         ) {
@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn keyed_set_diff_of_single_change_compares_few_keys() {
+    fn keyed_set_diff_after_one_insert_into_100k_items_needs_under_500_comparisons() {
         let before = even(100_000);
         let mut after = before.clone();
         after.insert(Item(77_777, 1));
@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn changed_keyed_set_item_is_stored_under_its_new_key() {
+    fn keyed_set_change_reindexes_items_whose_key_was_modified() {
         let mut set = even(3);
         set.change(|item| item.0 > 0, |item| item.0 += 2);
         set.retain(|item| item.0 > 0);

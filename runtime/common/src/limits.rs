@@ -170,7 +170,7 @@ pub fn check_cpuset_mems(requested_nodes: Option<&str>, available: &str) -> Resu
 fn check_cpuset_list(
     requested_list: Option<&str>,
     available_list: &str,
-    resource: &'static str,
+    cpuset_kind: &'static str,
     flag: &'static str,
 ) -> Result<(), LimitError> {
     let Some(requested_list) = requested_list.filter(|requested_list| !requested_list.is_empty()) else {
@@ -186,7 +186,7 @@ fn check_cpuset_list(
     match requested_ranges.iter().all(|(first, last)| (*first..=*last).all(is_available)) {
         true => Ok(()),
         false => Err(LimitError::SetUnavailable {
-            what: resource,
+            what: cpuset_kind,
             wanted: requested_list.to_owned(),
             available: available_list.to_owned(),
         }),

@@ -75,7 +75,7 @@ pub fn parse_range(text: &str) -> Option<(u16, u16)> {
 pub fn split_protocol(text: &str) -> (&str, &str) {
     match text.split_once('/') {
         Some((ports, "")) => (ports, PortProtocol::Tcp.name()),
-        Some(parts) => parts,
+        Some(port_and_protocol) => port_and_protocol,
         None => (text, PortProtocol::Tcp.name()),
     }
 }

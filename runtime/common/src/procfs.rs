@@ -17,7 +17,7 @@ pub struct Mapping<'a> {
     pub permissions: &'a str,
     /// The offset in the file, in bytes.
     pub offset: u64,
-    /// The file, or a name in brackets; empty for plain memory.
+    /// The path of the memory-mapped file, or a pseudo-path such as `[heap]`. Empty for an anonymous mapping.
     pub path: &'a str,
 }
 

@@ -24,14 +24,22 @@ pub fn parse(text: &str) -> Result<i32, SignalError> {
     let uppercase_text = text.to_ascii_uppercase();
     let name = uppercase_text.strip_prefix("SIG").unwrap_or(&uppercase_text);
     if let Some(rest) = name.strip_prefix("RTMIN") {
-        let offset = if rest.is_empty() { Some(0) } else { rest.strip_prefix('+').and_then(|n| n.parse::<i32>().ok()) };
+        let offset = if rest.is_empty() {
+            Some(0)
+        } else {
+            rest.strip_prefix('+').and_then(|offset_text| offset_text.parse::<i32>().ok())
+        };
         return offset
             .filter(|offset| (0..=30).contains(offset))
             .map(|offset| REAL_TIME.0 + offset)
             .ok_or_else(invalid_error);
     }
     if let Some(rest) = name.strip_prefix("RTMAX") {
-        let offset = if rest.is_empty() { Some(0) } else { rest.strip_prefix('-').and_then(|n| n.parse::<i32>().ok()) };
+        let offset = if rest.is_empty() {
+            Some(0)
+        } else {
+            rest.strip_prefix('-').and_then(|offset_text| offset_text.parse::<i32>().ok())
+        };
         return offset
             .filter(|offset| (0..=30).contains(offset))
             .map(|offset| REAL_TIME.1 - offset)
@@ -41,7 +49,7 @@ pub fn parse(text: &str) -> Result<i32, SignalError> {
         "CLD" => "CHLD",
         "IOT" => "ABRT",
         "POLL" => "IO",
-        other => other,
+        signal_name => signal_name,
     };
     NAMES
         .split(' ')

@@ -74,7 +74,11 @@ fn parse_sctp_table(text: &str, state: u8) -> Vec<Socket> {
         let primary_address = fields.iter().rev().find_map(|field| field.strip_prefix('*'));
         let is_loopback = |address: &str| address.parse().is_ok_and(|address: IpAddr| address.is_loopback());
         let on_loopback = primary_address.map_or_else(|| addresses.clone().all(is_loopback), is_loopback);
-        let state = if column_index("ST").is_some_and(|at| fields.get(at) == Some(&"0")) { CLOSED } else { state };
+        let state = if column_index("ST").is_some_and(|state_column| fields.get(state_column) == Some(&"0")) {
+            CLOSED
+        } else {
+            state
+        };
         Some(Socket { port: fields.get(column_index("LPORT")?)?.parse().ok()?, on_loopback, state, unsent: 0 })
     };
     text.lines().skip(1).filter_map(parse_row).collect()
@@ -135,7 +139,8 @@ fn read_listening_sockets(protocol: PortProtocol) -> Vec<Socket> {
     let mut listeners = Vec::new();
     for file in files.iter().filter_map(|name| File::open(format!("/proc/thread-self/net/{name}")).ok()) {
         let lines = BufReader::new(file).lines().map_while(Result::ok).skip(1);
-        // For TCP, listeners come first, so a busy host's connections are not read.
+        // `/proc/net/tcp` lists listening sockets first, so stop at the first socket in another state. This avoids reading all the
+        // connections of a busy host.
         let sockets = lines.filter_map(|line| parse_socket_line(&line));
         let sockets = sockets.take_while(|socket| protocol != PortProtocol::Tcp || socket.state == LISTENING);
         listeners.extend(sockets.filter(|socket| socket.state == listen_state));
@@ -188,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn inbound_connection_counts_until_response_is_acknowledged() {
+    fn count_inbound_connections_includes_closing_sockets_only_with_unacked_data() {
         let listener = "0: 00000000:0050 00000000:0000 0A 00000000:00000000";
         for (state, unsent, count) in
             [("01", 0, 1), ("08", 0, 1), ("04", 0x5000, 1), ("04", 1, 0), ("05", 0, 0), ("06", 0, 0)]

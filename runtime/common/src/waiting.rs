@@ -23,10 +23,10 @@ pub fn scaled(limit: Duration) -> Duration {
     limit.mul_f64(TIME_SCALE.get().copied().unwrap_or(1.0))
 }
 
-/// Prints a notice that this process is waiting for `subject`, if a printer is set.
-pub fn announce(subject: &str) {
+/// Prints a notice that this process is waiting for `wait_description`, if a printer is set.
+pub fn announce(wait_description: &str) {
     if let Some(print) = PRINTER.get() {
-        print(subject);
+        print(wait_description);
     }
 }
 

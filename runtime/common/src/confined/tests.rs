@@ -52,7 +52,7 @@ fn confined_path_lookup_of_dot_dot_stays_in_the_root_after_a_directory_is_moved_
 }
 
 #[test]
-fn confined_cursor_limits_depth_and_open_descriptors() {
+fn path_resolver_rejects_too_deep_paths_and_bounds_open_directory_fds() {
     for (links, descriptors) in [(Links::Follow, 3), (Links::Refuse, 1)] {
         let (_directory, _, root) = tree();
         let mut cursor = Cursor::new(root, links, 3);

@@ -18,8 +18,8 @@ use serde::de::DeserializeOwned;
 use super::load;
 use super::replace::replace_unless_locked;
 
-/// The minimum age of a directory's last change for its stamp to differ from the next one: timestamps have clock-tick
-/// granularity, and inode numbers are reused.
+/// A directory is cached only if its ctime is at least this old. Otherwise a further change could go undetected, because ctime only
+/// advances once per clock tick and inode numbers are reused.
 const MIN_STAMP_AGE: Duration = Duration::from_millis(100);
 /// Like `MIN_STAMP_AGE`, for one-second timestamps: on ext3, and on ext4 with small inodes.
 const MIN_STAMP_AGE_COARSE: Duration = Duration::from_millis(1100);
@@ -34,8 +34,8 @@ struct DirectoryStamp {
 }
 
 impl DirectoryStamp {
-    /// Reads a directory's stamp; `None` unless the next change is sure to alter it. Call this before reading the directory, so that a
-    /// change in between causes a re-read.
+    /// Reads the directory's device, inode and ctime. Returns `None` if the ctime is so recent that another change might leave it the same.
+    /// Call this before reading the directory's files, so that a concurrent change invalidates the cache entry.
     fn read_if_stable(parent: impl AsFd, path: &Path) -> Option<Self> {
         let stat = fstatat(parent, path, AtFlags::empty()).ok()?;
         let dir_stamp = Self { device: stat.st_dev, inode: stat.st_ino, changed: (stat.st_ctime, stat.st_ctime_nsec) };
@@ -54,8 +54,8 @@ fn now() -> Duration {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()
 }
 
-/// The host's boot time by the current clock. It changes when the clock is set, after which a new stamp may equal an
-/// earlier one.
+/// Returns the host's boot time, computed as the wall clock minus the uptime. A change in this value shows that the system clock was set,
+/// after which a directory's new ctime could equal a cached one.
 fn boot_time() -> Duration {
     now().saturating_sub(clock_gettime(ClockId::CLOCK_BOOTTIME).map(Duration::from).unwrap_or_default())
 }
@@ -63,7 +63,8 @@ fn boot_time() -> Duration {
 /// Each directory's cached value, and whether it is saved for the next process: see [`Cache::save_to_file`].
 type CacheEntries<T> = HashMap<OsString, (DirectoryStamp, Arc<T>, bool)>;
 
-/// The saved cache: the release that wrote it, [`boot_time`] at that time, and each directory with its stamp and value.
+/// The format of the cache file: the skep version that wrote it, the [`boot_time`] at that moment, and for each directory its name, device,
+/// inode, ctime and cached value.
 type SavedCache<T> = (String, Duration, Vec<(String, u64, u64, (i64, i64), T)>);
 
 /// The release, plus a number to bump when the cache format changes within a release.
@@ -100,8 +101,8 @@ impl<T> Cache<T> {
             && release == RELEASE
             && saved_boot_time.abs_diff(boot_time()) < MIN_STAMP_AGE
         {
-            cache_entries.extend(saved_entries.into_iter().map(|(directory, device, inode, ctime, value)| {
-                (directory.into(), (DirectoryStamp { device, inode, changed: ctime }, Arc::new(value), true))
+            cache_entries.extend(saved_entries.into_iter().map(|(directory, device, inode, ctime, cached_value)| {
+                (directory.into(), (DirectoryStamp { device, inode, changed: ctime }, Arc::new(cached_value), true))
             }));
         }
         true
@@ -114,14 +115,20 @@ impl<T> Cache<T> {
         T: Serialize,
     {
         let cache_entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
-        if cache_entries.values().all(|(_, _, is_saved)| *is_saved) {
+        if cache_entries.values().all(|(_, _, is_persisted)| *is_persisted) {
             return;
         }
-        let entries = cache_entries.iter().filter_map(|(directory, (stamp, value, _))| {
-            Some((directory.to_str()?, stamp.device, stamp.inode, stamp.changed, &**value))
+        let entries = cache_entries.iter().filter_map(|(directory, (directory_stamp, value, _))| {
+            Some((
+                directory.to_str()?,
+                directory_stamp.device,
+                directory_stamp.inode,
+                directory_stamp.changed,
+                &**value,
+            ))
         });
-        if let Ok(text) = serde_json::to_vec(&(RELEASE, boot_time(), entries.collect::<Vec<_>>())) {
-            replace_unless_locked(file, &text).ok();
+        if let Ok(cache_json) = serde_json::to_vec(&(RELEASE, boot_time(), entries.collect::<Vec<_>>())) {
+            replace_unless_locked(file, &cache_json).ok();
         }
     }
 
@@ -161,8 +168,8 @@ impl<T> Cache<T> {
         )
     }
 
-    /// The cached results of `read` for these directories in `parent`, which must be the only ones this cache is used
-    /// for.
+    /// Returns the result of `read` for each named subdirectory of `parent`, from the cache if the subdirectory is unchanged. `names` must
+    /// list every directory that this cache is used for, because other entries are evicted.
     pub fn get_each<E>(
         &self,
         parent: &Path,
@@ -188,17 +195,18 @@ fn reuse_or_read<T, E>(
     cache_entries: &mut CacheEntries<T>,
     directory: PathBuf,
     stamp: Option<DirectoryStamp>,
-    read: &impl Fn(&Path) -> Result<T, E>,
+    load_directory: &impl Fn(&Path) -> Result<T, E>,
 ) -> Result<Arc<T>, E> {
-    let unchanged_entry = previous_entries.remove(directory.as_os_str()).filter(|(read, ..)| Some(*read) == stamp);
-    let (value, is_saved) = match unchanged_entry {
-        Some((_, value, is_saved)) => (value, is_saved),
-        None => (Arc::new(read(&directory)?), false),
+    let unchanged_entry =
+        previous_entries.remove(directory.as_os_str()).filter(|(load_directory, ..)| Some(*load_directory) == stamp);
+    let (directory_value, is_persisted) = match unchanged_entry {
+        Some((_, directory_value, is_persisted)) => (directory_value, is_persisted),
+        None => (Arc::new(load_directory(&directory)?), false),
     };
     if let Some(stamp) = stamp {
-        cache_entries.insert(directory.into_os_string(), (stamp, Arc::clone(&value), is_saved));
+        cache_entries.insert(directory.into_os_string(), (stamp, Arc::clone(&directory_value), is_persisted));
     }
-    Ok(value)
+    Ok(directory_value)
 }
 
 #[cfg(test)]
@@ -208,7 +216,7 @@ mod tests {
     use crate::files::{Durability, load_all, store};
 
     #[test]
-    fn directory_cache_always_matches_file_contents() {
+    fn directory_cache_never_returns_stale_data_after_writes_and_deletes() {
         let root = tempfile::tempdir().unwrap();
         let names = ["a", "b"].map(str::to_owned);
         let directories = names.clone().map(|name| root.path().join(name));
@@ -272,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn directory_cache_waits_longer_before_trusting_a_whole_second_timestamp() {
+    fn directory_cache_requires_older_ctime_on_filesystems_with_one_second_timestamps() {
         let is_settled = |nanoseconds, age| {
             let stamp = DirectoryStamp { device: 1, inode: 1, changed: (5, nanoseconds) };
             stamp.is_stable_at(Duration::from_secs(5) + Duration::from_millis(age))
@@ -296,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn directory_cache_evicts_entries_of_removed_directories() {
+    fn directory_cache_stays_small_when_cached_directories_are_deleted() {
         let root = tempfile::tempdir().unwrap();
         let directories: Vec<PathBuf> = (0..100).map(|number| root.path().join(number.to_string())).collect();
         directories.iter().for_each(|directory| std::fs::create_dir(directory).unwrap());

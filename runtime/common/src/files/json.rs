@@ -24,22 +24,23 @@ pub fn store<T: Serialize + ?Sized>(path: &Path, value: &T, durability: Durabili
 /// The same errors as [`store`].
 pub fn store_with_reserve<T: Serialize + ?Sized>(
     path: &Path,
-    value: &T,
+    value_to_store: &T,
     durability: Durability,
 ) -> Result<(), FileError> {
-    replace_with_reserve(path, &to_json_line(path, value)?, 0o600, durability)
+    replace_with_reserve(path, &to_json_line(path, value_to_store)?, 0o600, durability)
 }
 
-/// As [`store`], unless the file already has this content, so that readers watching for changes have nothing to do.
+/// Writes the value as JSON like [`store`], but skips the write if the file already has the same content. This avoids needless reloads by
+/// processes that watch the file.
 ///
 /// # Errors
 /// The same errors as [`store`].
 pub fn store_if_changed<T: Serialize + ?Sized>(
     path: &Path,
-    value: &T,
+    value_to_store: &T,
     durability: Durability,
 ) -> Result<(), FileError> {
-    let text = to_json_line(path, value)?;
+    let text = to_json_line(path, value_to_store)?;
     match fs::read(path) {
         Ok(existing_content) if existing_content == text => Ok(()),
         _ => replace(path, &text, 0o600, durability),
@@ -87,11 +88,11 @@ fn read_small_file(path: &Path) -> io::Result<Vec<u8>> {
 /// # Errors
 /// The directory or a file cannot be read, or a file cannot be parsed.
 pub fn load_all<T: DeserializeOwned>(directory: &Path) -> Result<Vec<T>, LoadError> {
-    let mut values = Vec::new();
+    let mut parsed_files = Vec::new();
     for path in list_json_files(directory)? {
-        values.extend(load(&path)?);
+        parsed_files.extend(load(&path)?);
     }
-    Ok(values)
+    Ok(parsed_files)
 }
 
 /// The files that [`load_all`] reads, in the order of their names.

@@ -25,7 +25,7 @@ const ATTEMPT_INTERVAL: Duration = Duration::from_millis(10);
 const HOLDER_READ_ATTEMPTS: usize = 5;
 /// How often a command that waits for a lock checks the state of the holding process.
 const HOLDER_CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// A waiting command gives up after this many checks have found the holder suspended.
+/// A command stops waiting for a file lock after this many checks have found that the process holding the lock is suspended.
 const SUSPENDED_CHECKS_MAX: u32 = 6;
 /// After this many checks, a command stops waiting for a lock whose holder is still running. The holder may be unpacking an image or
 /// copying a volume.
@@ -57,10 +57,11 @@ impl FileLock {
         Ok(Self { file })
     }
 
-    fn lock_exclusive(path: &Path, has_user: bool) -> Result<Self, FileError> {
+    fn lock_exclusive(path: &Path, is_interactive: bool) -> Result<Self, FileError> {
         loop {
             let lock = Self { file: open_lock_file(path, true)? };
-            let lock_result = if has_user { wait_for_holder(path, || lock.file.try_lock()) } else { lock.file.lock() };
+            let lock_result =
+                if is_interactive { wait_for_holder(path, || lock.file.try_lock()) } else { lock.file.lock() };
             lock_result.map_err(FileError::context("lock", path))?;
             if lock.is_current_file_at(path) {
                 return Ok(lock);
@@ -100,9 +101,11 @@ impl FileLock {
 
     /// The process that holds the lock exclusively, or one of its shared holders, if visible to this process.
     pub fn holder(path: &Path) -> Option<u32> {
-        let file = fs::metadata(path).ok()?;
-        let file = format!("{:02x}:{:02x}:{}", major(file.dev()), minor(file.dev()), file.ino());
-        (0..HOLDER_READ_ATTEMPTS).find_map(|_| parse_lock_holder_pid(&file, &fs::read_to_string("/proc/locks").ok()?))
+        let lock_file_id = fs::metadata(path).ok()?;
+        let lock_file_id =
+            format!("{:02x}:{:02x}:{}", major(lock_file_id.dev()), minor(lock_file_id.dev()), lock_file_id.ino());
+        (0..HOLDER_READ_ATTEMPTS)
+            .find_map(|_| parse_lock_holder_pid(&lock_file_id, &fs::read_to_string("/proc/locks").ok()?))
     }
 
     /// Takes a shared lock, waiting for an [exclusive](Self::exclusive) holder. Creates the file (mode 0600) if needed.
@@ -132,7 +135,7 @@ impl FileLock {
         loop {
             match Self::try_lock_file(open_lock_file(path, true)?, path)? {
                 Some(lock) if !lock.is_current_file_at(path) => {}
-                outcome => return Ok(outcome),
+                acquired_lock => return Ok(acquired_lock),
             }
         }
     }
@@ -207,7 +210,7 @@ fn wait_for_holder(path: &Path, try_lock: impl Fn() -> Result<(), TryLockError>)
     loop {
         match try_lock() {
             Err(TryLockError::WouldBlock) => std::thread::sleep(ATTEMPT_INTERVAL.min(started_at.elapsed() / 8)),
-            result => return Ok(result?),
+            lock_result => return Ok(lock_result?),
         }
         if last_check.elapsed() < waiting::scaled(HOLDER_CHECK_INTERVAL) {
             continue;

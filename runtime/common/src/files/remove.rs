@@ -27,7 +27,7 @@ const REMOVAL_ATTEMPTS: u32 = 100;
 /// # Errors
 /// The path is another type of file, or as [`remove_tree_at`].
 pub fn remove_tree(path: &Path) -> Result<(), FileError> {
-    let remove = || {
+    let remove_path = || {
         let file_type = path.symlink_metadata()?.file_type();
         if !file_type.is_dir() && !file_type.is_symlink() {
             return Err(Errno::ENOTDIR.into());
@@ -35,7 +35,7 @@ pub fn remove_tree(path: &Path) -> Result<(), FileError> {
         let parent = open(parent_of(path), OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC, Mode::empty())?;
         remove_with_retries(parent.as_fd(), parent_of(path), path.file_name().unwrap_or_default())
     };
-    ignore_missing(remove()).map_err(FileError::context("remove", path))
+    ignore_missing(remove_path()).map_err(FileError::context("remove", path))
 }
 
 /// Removes the entry `name` of a directory, with everything below it. A missing entry is not an error.
@@ -55,7 +55,7 @@ fn remove_with_retries(parent: BorrowedFd<'_>, parent_path: &Path, name: &OsStr)
     for _ in 0..REMOVAL_ATTEMPTS {
         match Removal::new(parent, parent_path).run(name) {
             Err(error) if error.kind() == ErrorKind::DirectoryNotEmpty => std::thread::sleep(Duration::from_millis(1)),
-            result => return result,
+            remove_result => return remove_result,
         }
     }
     Err(Errno::ENOTEMPTY.into())
@@ -130,10 +130,12 @@ impl<'a> Removal<'a> {
         ignore_missing(unlinkat(self.directory(), &*emptied_dir.name, UnlinkatFlags::RemoveDir).map_err(Into::into))
     }
 
-    /// Opens `..`. If it is no longer the directory of `level`, because of a rename or a new mount, returns `ENOTEMPTY` to trigger a retry.
-    fn reopen_parent(&self, level: &Level) -> io::Result<OwnedFd> {
+    /// Opens `..`. If it is no longer the directory of `directory_level`, because of a rename or a new mount, returns `ENOTEMPTY` to trigger a retry.
+    fn reopen_parent(&self, directory_level: &Level) -> io::Result<OwnedFd> {
         match open_unless_mounted(self.directory(), OsStr::new("..")) {
-            Ok(Some(parent)) if fstat(&parent).map(|it| (it.st_dev, it.st_ino))? == level.identity => Ok(parent),
+            Ok(Some(parent)) if fstat(&parent).map(|it| (it.st_dev, it.st_ino))? == directory_level.identity => {
+                Ok(parent)
+            }
             Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
             _ => Err(Errno::ENOTEMPTY.into()),
         }

@@ -15,7 +15,7 @@ use super::{FileError, FileLock, parent_of};
 /// The block size of most file systems, in bytes.
 const BLOCK: usize = 4096;
 
-/// What a power cut may do to a file that has been replaced.
+/// The guarantee about a replaced file's content after a power failure. It determines which fsync(2) calls are made.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Durability {
     /// The file may hold anything after a power cut. For data that a reboot invalidates or that is rewritten soon. No
@@ -29,7 +29,8 @@ pub enum Durability {
 
 /// Replaces `path` by `content`, with exactly this mode.
 ///
-/// A reader sees the old content or the new one. Writers of the same file are serialized, also across processes.
+/// The replacement is atomic: a concurrent reader sees either the complete old file or the complete new one. Concurrent writers of the same
+/// file run one at a time, even across processes.
 ///
 /// # Errors
 /// The temporary file cannot be made, written or renamed. The old content is then still there.
@@ -37,8 +38,8 @@ pub fn replace(path: &Path, content: &[u8], mode: u32, durability: Durability) -
     replace_reusing_temporary_file(path, mode, durability, |file| overwrite_file_content(file, path, content))
 }
 
-/// As [`replace`], owner-only and without fsync, but never waits: if another writer holds the lock, its content is used
-/// instead.
+/// Atomically replaces the file like [`replace`], with mode 0600 and no fsync. If another writer is currently replacing the file, returns
+/// success without waiting or writing.
 pub(super) fn replace_unless_locked(path: &Path, content: &[u8]) -> Result<(), FileError> {
     match FileLock::try_exclusive(&temporary_path(path))? {
         Some(temp_file_lock) => replace_locked(&temp_file_lock, path, 0o600, Durability::Volatile, |file| {
@@ -76,7 +77,7 @@ pub fn replace_with_reserve(path: &Path, content: &[u8], mode: u32, durability: 
 /// Reserves about this many bytes for the next [`replace_with_reserve`] of a file that will grow. Reserves nothing on a
 /// full disk.
 pub fn reserve(path: &Path, length: usize) {
-    // If the lock is held, its holder is writing the next content.
+    // Skip the preallocation if the temporary file is locked, because another writer is already filling it with the file's new content.
     let (Ok(Some(temporary_lock)), Ok(capacity)) =
         (FileLock::try_exclusive(&temporary_path(path)), (length + BLOCK).try_into())
     else {

@@ -1,4 +1,4 @@
-//! Creates directories and removes single files.
+//! Filesystem helpers for creating directories and deleting individual files. Recursive deletion is in the `remove` module.
 
 use std::fs;
 use std::io;

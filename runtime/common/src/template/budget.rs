@@ -30,9 +30,11 @@ pub(super) fn check_else_chain_depth(text: &str) -> Result<()> {
     Ok(())
 }
 
-/// Adds cost counting to a parse tree. Its lookups must already be rewritten as calls.
+/// Instruments a parsed Go template so that evaluating it is charged against the cost budget. Field accesses such as `.A.B` must already
+/// have been rewritten as function calls.
 pub(super) fn add_cost_counting_to_list(list: &mut ListNode) {
-    // Empty loops and templates take time too, so they must have a cost.
+    // Insert an empty text node, so that even an empty loop body or template is charged against the budget. Executing them still takes
+    // time.
     list.nodes.insert(0, Node::Text(TextNode { pos: list.pos, text: "".into() }));
     for node in &mut list.nodes {
         match node {
@@ -55,14 +57,15 @@ pub(super) fn add_cost_counting_to_list(list: &mut ListNode) {
 
 fn add_cost_counting_to_pipe(pipe: &mut PipeNode) {
     for mut command in std::mem::take(&mut pipe.commands) {
-        // A lookup's cost does not depend on the size of the value that it searches.
+        // A field access, `index` or `len` is not charged for the size of the collection that it is applied to, because its run time does
+        // not depend on that size.
         let is_lookup_name = |name: &str| name.starts_with('.') || matches!(name, "index" | "len");
-        let is_lookup =
+        let is_accessor_call =
             matches!(command.args.first(), Some(Expr::Identifier(_, name)) if is_lookup_name(name.as_str()));
         for (index, argument) in command.args.iter_mut().enumerate() {
             if let Expr::Pipe(_, inner) = argument {
                 add_cost_counting_to_pipe(inner);
-            } else if index > usize::from(is_lookup) {
+            } else if index > usize::from(is_accessor_call) {
                 *argument = Expr::Pipe(argument.pos(), wrap_in_cost_counter(argument.clone()));
             }
         }
@@ -71,8 +74,8 @@ fn add_cost_counting_to_pipe(pipe: &mut PipeNode) {
     }
 }
 
-fn cost_counter_command(pos: Pos) -> CommandNode {
-    CommandNode { pos, args: vec![Expr::Identifier(pos, COUNT.into())] }
+fn cost_counter_command(source_position: Pos) -> CommandNode {
+    CommandNode { pos: source_position, args: vec![Expr::Identifier(source_position, COUNT.into())] }
 }
 
 fn wrap_in_cost_counter(expression: Expr) -> PipeNode {
@@ -100,7 +103,7 @@ pub(super) fn add_budget(template: Template, budget_bytes: usize) -> Template {
             Ok(items.first().cloned().unwrap_or(Item::Nil))
         })
         .func("index", move |items| {
-            // A lookup of a missing key visits all other keys.
+            // Charge the size of the whole map for `index`, because it scans every entry when the key is missing.
             if let [map @ Item::Map(_), ..] = items {
                 on_index(item_size_in_bytes(map))?;
             }
@@ -125,7 +128,8 @@ pub(super) fn add_budget(template: Template, budget_bytes: usize) -> Template {
         .func("printf", move |items| {
             on_printf(max_printf_output_growth(items))?;
             // The library's built-in `printf` can only be called from a template.
-            let arguments: Vec<String> = (0..items.len()).map(|at| format!("(index . {at})")).collect();
+            let arguments: Vec<String> =
+                (0..items.len()).map(|argument_index| format!("(index . {argument_index})")).collect();
             let call = format!("{{{{printf {}}}}}", arguments.join(" "));
             gotmpl::execute(&call, &Item::List(items.into())).map(|text| Item::String(text.into()))
         })
@@ -134,12 +138,14 @@ pub(super) fn add_budget(template: Template, budget_bytes: usize) -> Template {
 /// The maximum output that `printf` can add through widths and reused arguments.
 fn max_printf_output_growth(items: &[Item]) -> usize {
     let [Item::String(format), arguments @ ..] = items else { return 0 };
-    // Includes the format string, which the library scans for each closing bracket.
+    // Count the size of the `printf` format string as well as the arguments, because the template library rescans the format string to find
+    // each closing `]`.
     let total_size = total_size_in_bytes(items);
     let width_argument = arguments.iter().filter_map(Item::as_int).map(i64::unsigned_abs).max().unwrap_or(0);
     let width_argument = usize::try_from(width_argument).unwrap_or(WIDTH_MAX);
-    let verb_growth = |rest: &str| {
-        let flags = rest.split(|character: char| !"0123456789+-# .*[]".contains(character)).next().unwrap_or_default();
+    let verb_growth = |after_percent: &str| {
+        let flags =
+            after_percent.split(|character: char| !"0123456789+-# .*[]".contains(character)).next().unwrap_or_default();
         let numbers = flags.split(|character: char| !character.is_ascii_digit()).filter(|number| !number.is_empty());
         let max_width = numbers.map(|number| number.parse::<usize>().unwrap_or(WIDTH_MAX)).max().unwrap_or(0);
         let width = if flags.contains('*') { max_width.max(width_argument) } else { max_width };

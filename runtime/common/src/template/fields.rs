@@ -27,14 +27,14 @@ const MAPS: [&str; 15] = [
     "ContainerLabels",
 ];
 
-/// How a looked-up value is used.
+/// The context in which a Go template uses the result of a field access such as `.A.B`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum LookupUse {
-    /// The value is printed.
+    /// The template writes the field's value to its output, as in `{{.Name}}`.
     Print,
-    /// The value is used as a condition.
+    /// The template tests the field's value, as in `{{if .Name}}`.
     Test,
-    /// The value is a function argument.
+    /// The template passes the field's value to a function, as in `{{json .Name}}`.
     Argument,
     /// The value is an argument of `printf`.
     Format,
@@ -45,7 +45,7 @@ pub(super) struct Fields {
     /// The start offset of each line after the first.
     lines: Vec<usize>,
     data: Data,
-    /// Functions that only this template has.
+    /// The names of the functions available to this Go template in addition to the standard ones.
     extra_functions: Vec<&'static str>,
     sites: Vec<LookupSite>,
 }
@@ -58,7 +58,7 @@ struct LookupSite {
 }
 
 impl Fields {
-    /// Creates the lookup state for a template's text.
+    /// Creates an empty table of field accesses for the Go template `source`, and records where its lines start, for error messages.
     pub(super) fn new(source: &str, data: Data, extra_functions: Vec<&'static str>) -> Self {
         let line_starts = source.match_indices('\n').map(|(end, _)| end + 1).collect();
         Self { lines: line_starts, data, extra_functions, sites: Vec::new() }
@@ -66,8 +66,8 @@ impl Fields {
 
     /// Registers the functions that the template's parse trees refer to.
     pub(super) fn register_lookup_functions(self, template: Template) -> Template {
-        self.sites.into_iter().enumerate().fold(template, |template, (index, site)| {
-            template.func(&lookup_function_name(index), move |arguments| site.resolve_field_path(arguments))
+        self.sites.into_iter().enumerate().fold(template, |template, (index, field_access)| {
+            template.func(&lookup_function_name(index), move |arguments| field_access.resolve_field_path(arguments))
         })
     }
 
@@ -107,9 +107,13 @@ impl Fields {
         Ok(())
     }
 
-    fn rewrite_command(&mut self, command: &mut CommandNode, usage: LookupUse) -> std::result::Result<(), String> {
+    fn rewrite_command(
+        &mut self,
+        command: &mut CommandNode,
+        value_usage: LookupUse,
+    ) -> std::result::Result<(), String> {
         let argument_usage = match command.args.first() {
-            _ if usage == LookupUse::Test => LookupUse::Test,
+            _ if value_usage == LookupUse::Test => LookupUse::Test,
             Some(Expr::Identifier(_, name)) if name.as_str() == "printf" => LookupUse::Format,
             _ => LookupUse::Argument,
         };
@@ -119,7 +123,7 @@ impl Fields {
             }
         }
         let Some(first_argument) = command.args.first_mut() else { return Ok(()) };
-        if let Some(mut call) = self.rewrite_lookup_as_call(first_argument, usage)? {
+        if let Some(mut call) = self.rewrite_lookup_as_call(first_argument, value_usage)? {
             call.extend(command.args.drain(1..));
             command.args = call;
         }
@@ -135,7 +139,8 @@ impl Fields {
         Ok(())
     }
 
-    /// The call that replaces a lookup: the function and its receiver.
+    /// Converts a template field access such as `.A.B` into a call of a generated function. Returns the function's name and the expression
+    /// whose field is accessed.
     fn rewrite_lookup_as_call(
         &mut self,
         expression: &mut Expr,
@@ -177,7 +182,7 @@ impl Fields {
     fn error_position(&self, pos: Pos, receiver_text: &str, path: &[String]) -> String {
         let line_starts = &self.lines[..self.lines.partition_point(|start| *start <= pos.offset)];
         let chain_offset = match path {
-            [first, _, ..] if receiver_text.is_empty() => first.len() + 1,
+            [first_field, _, ..] if receiver_text.is_empty() => first_field.len() + 1,
             _ if receiver_text.starts_with('$') => receiver_text.len(),
             _ => 0,
         };
@@ -186,7 +191,8 @@ impl Fields {
     }
 }
 
-/// The name of a lookup's function. Templates cannot call it directly.
+/// Returns the name of the generated function that implements the template's field access number `index`. The name starts with a dot, so
+/// template authors cannot call the function.
 fn lookup_function_name(index: usize) -> String {
     format!(".{index}")
 }
@@ -200,23 +206,25 @@ impl LookupSite {
             let is_last = index + 1 == self.path.len();
             let parent = index.checked_sub(1).and_then(|before| self.path.get(before)).map(String::as_str);
             let typed_value = self.typed_field_value(&current_value, name, parent);
-            let field = match &current_value {
+            let field_value = match &current_value {
                 Item::Map(fields) => typed_value.as_ref().or_else(|| fields.get(name.as_str())),
                 Item::Nil => return self.fail_at_position(&format!("nil pointer evaluating interface {{}}.{name}")),
-                other => {
-                    return self
-                        .fail_at_position(&format!("can't evaluate field {name} in type {}", other.type_name()));
+                non_map_value => {
+                    return self.fail_at_position(&format!(
+                        "can't evaluate field {name} in type {}",
+                        non_map_value.type_name()
+                    ));
                 }
             };
-            current_value = match field {
+            current_value = match field_value {
                 Some(Item::Function(method)) => {
                     was_called = is_last;
                     match method(if is_last { arguments } else { &[] }) {
                         Err(gotmpl::TemplateError::Exec(message)) => return self.fail_at_position(&message),
-                        result => result?,
+                        method_result => method_result?,
                     }
                 }
-                Some(field) => field.clone(),
+                Some(field_value) => field_value.clone(),
                 None => self.missing_field_value(&current_value, name, parent, is_last)?,
             };
         }
@@ -236,12 +244,13 @@ impl LookupSite {
     }
 
     /// The value of a field in Docker's Go type, where that differs from the JSON.
-    fn typed_field_value(&self, map: &Item, name: &str, parent: Option<&str>) -> Option<Item> {
+    fn typed_field_value(&self, parent_object: &Item, name: &str, parent: Option<&str>) -> Option<Item> {
         if self.data != Data::Object || parent.is_some_and(|parent| MAPS.contains(&parent)) {
             return None;
         }
-        let find_renamed_field = || map.field(typed::json_key(name)).filter(|_| map.field(name).is_none()).cloned();
-        typed::duration_field(map, parent, name, self.used == LookupUse::Print).or_else(find_renamed_field)
+        let find_renamed_field =
+            || parent_object.field(typed::json_key(name)).filter(|_| parent_object.field(name).is_none()).cloned();
+        typed::duration_field(parent_object, parent, name, self.used == LookupUse::Print).or_else(find_renamed_field)
     }
 
     /// Decodes a config's data, which is bytes in Docker's Go type and base64 only in JSON.
@@ -252,12 +261,18 @@ impl LookupSite {
         }
     }
 
-    fn missing_field_value(&self, map: &Item, name: &str, parent: Option<&str>, is_last: bool) -> Result<Item> {
+    fn missing_field_value(
+        &self,
+        parent_object: &Item,
+        name: &str,
+        parent: Option<&str>,
+        is_last_segment: bool,
+    ) -> Result<Item> {
         let missing_key_error = || self.fail_at_position(&format!("map has no entry for key {name:?}"));
         if self.data == Data::Headers {
             return Ok(Item::String("<no value>".into()));
         }
-        if !is_last {
+        if !is_last_segment {
             return missing_key_error();
         }
         if self.data == Data::Row {
@@ -266,8 +281,8 @@ impl LookupSite {
         if parent.is_some_and(|parent| MAPS.contains(&parent)) {
             return Ok(if self.used == LookupUse::Print { Item::String("<no value>".into()) } else { Item::Nil });
         }
-        match zero::zero_value(map, name, self.used == LookupUse::Print) {
-            Some(item) => Ok(item),
+        match zero::zero_value(parent_object, name, self.used == LookupUse::Print) {
+            Some(default_value) => Ok(default_value),
             None if self.used == LookupUse::Test => Ok(Item::Nil),
             None => missing_key_error(),
         }

@@ -77,8 +77,8 @@ fn item_to_json(item: &Item) -> Value {
         Item::String(text) => Value::from(&**text),
         Item::List(items) => Value::Array(items.iter().map(item_to_json).collect()),
         Item::Map(fields) => {
-            let data = fields.iter().filter(|(_, field)| !matches!(field, Item::Function(_)));
-            Value::Object(data.map(|(name, field)| (name.to_string(), item_to_json(field))).collect())
+            let data_fields = fields.iter().filter(|(_, field)| !matches!(field, Item::Function(_)));
+            Value::Object(data_fields.map(|(name, field)| (name.to_string(), item_to_json(field))).collect())
         }
     }
 }
@@ -113,15 +113,17 @@ pub(super) fn index(items: &[Item]) -> Result<Item> {
         current_value = match (&current_value, key) {
             (Item::Nil, Item::String(_)) => Item::String("".into()),
             (Item::Map(fields), Item::String(key)) => match fields.get(key) {
-                Some(field) => field.clone(),
-                None if fields.values().all(|field| matches!(field, Item::String(_))) => Item::String("".into()),
+                Some(map_value) => map_value.clone(),
+                None if fields.values().all(|map_value| matches!(map_value, Item::String(_))) => {
+                    Item::String("".into())
+                }
                 None => Item::Nil,
             },
             (Item::Nil, Item::Int(position)) => {
                 return execution_error(format!("error calling index: index out of range: {position}"));
             }
             _ => match current_value.index(key) {
-                Ok(item) => item,
+                Ok(indexed_item) => indexed_item,
                 Err(TemplateError::Exec(message)) => return execution_error(format!("error calling index: {message}")),
                 Err(failure) => return execution_error(format!("error calling index: {failure}")),
             },
@@ -133,9 +135,9 @@ pub(super) fn index(items: &[Item]) -> Result<Item> {
 fn len(items: &[Item]) -> Result<Item> {
     let length = match required_argument(items, 0)? {
         Item::Nil => 0,
-        other => match other.len() {
+        other_value => match other_value.len() {
             Some(length) => length,
-            None => return execution_error(format!("error calling len: len of type {}", other.type_name())),
+            None => return execution_error(format!("error calling len: len of type {}", other_value.type_name())),
         },
     };
     Ok(Item::Int(i64::try_from(length).unwrap_or(i64::MAX)))
@@ -191,12 +193,12 @@ fn title(items: &[Item]) -> Result<Item> {
 }
 
 fn pad(items: &[Item]) -> Result<Item> {
-    let input = string_argument(items, 0)?;
-    if input.is_empty() {
-        return Ok(string_item(input));
+    let text_to_pad = string_argument(items, 0)?;
+    if text_to_pad.is_empty() {
+        return Ok(string_item(text_to_pad));
     }
     let (left_padding, right_padding) = (number_argument(items, 1)?, number_argument(items, 2)?);
-    Ok(string_item(format!("{}{input}{}", " ".repeat(left_padding), " ".repeat(right_padding))))
+    Ok(string_item(format!("{}{text_to_pad}{}", " ".repeat(left_padding), " ".repeat(right_padding))))
 }
 
 fn truncate(items: &[Item]) -> Result<Item> {

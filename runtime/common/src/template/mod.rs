@@ -53,25 +53,26 @@ pub fn compile_verbatim(text: &str) -> Result<Compiled, String> {
 /// An extra template function, which maps a string to a string or an error.
 pub type Lookup = Box<dyn Fn(&str) -> Result<String, String> + Send + Sync>;
 
-/// As [`compile_verbatim`], for a file: it has a larger budget and can also call these functions.
+/// Compiles a Go template that renders a whole file. Compared with [`compile_verbatim`], the rendering size limit is larger, and the
+/// template can also call the named functions in `lookups`.
 pub fn compile_with_lookups(text: &str, lookups: Vec<(&'static str, Lookup)>) -> Result<Compiled, String> {
     parse_template(text, Data::Object, lookups, Some(FILE_BYTES))
 }
 
 fn parse_template(
     text: &str,
-    data: Data,
+    input_kind: Data,
     lookups: Vec<(&'static str, Lookup)>,
     bytes: Option<usize>,
 ) -> Result<Compiled, String> {
     budget::check_else_chain_depth(text).map_err(|failure| error_message(&failure))?;
-    let (mut tree, defines) = Parser::with_name(Some(""), text, "{{", "}}")
+    let (mut tree, named_templates) = Parser::with_name(Some(""), text, "{{", "}}")
         .and_then(Parser::parse)
         .map_err(|failure| error_message(&failure))?;
     let names = lookups.iter().map(|(name, _)| *name).collect();
-    let mut fields = fields::Fields::new(text, data, names);
+    let mut fields = fields::Fields::new(text, input_kind, names);
     fields.rewrite_list(&mut tree)?;
-    let mut template = functions::register_template_functions(Template::new(""), data);
+    let mut template = functions::register_template_functions(Template::new(""), input_kind);
     for (name, lookup) in lookups {
         template = template.func(name, functions::wrap_lookup_function(lookup));
     }
@@ -79,7 +80,7 @@ fn parse_template(
         budget::add_cost_counting_to_list(&mut tree);
         template = budget::add_budget(template, bytes);
     }
-    for mut define in defines {
+    for mut define in named_templates {
         fields.rewrite_list(&mut define.body)?;
         if bytes.is_some() {
             budget::add_cost_counting_to_list(&mut define.body);
@@ -93,7 +94,7 @@ fn parse_template(
 fn error_message(failure: &TemplateError) -> String {
     let text = match failure {
         TemplateError::Exec(text) => text.clone(),
-        other => other.to_string(),
+        other_error => other_error.to_string(),
     };
     if text.starts_with("template: ") {
         return format!("template parsing error: {text}");
@@ -120,15 +121,15 @@ impl Compiled {
 
     /// Renders a list's headers.
     pub fn render_headers(&self, headers: &Value) -> Result<String, String> {
-        let mut data = json_to_item(headers);
-        if let Item::Map(fields) = &mut data {
+        let mut template_input = json_to_item(headers);
+        if let Item::Map(fields) = &mut template_input {
             Arc::make_mut(fields).insert(METHOD.into(), functions::label_header_method());
         }
-        self.execute(&data)
+        self.execute(&template_input)
     }
 
-    fn execute(&self, data: &Item) -> Result<String, String> {
-        self.0.execute_template_to_string("", data).map_err(|failure| error_message(&failure))
+    fn execute(&self, template_input: &Item) -> Result<String, String> {
+        self.0.execute_template_to_string("", template_input).map_err(|failure| error_message(&failure))
     }
 }
 

@@ -166,7 +166,7 @@ fn template_accepts_go_and_json_spelling_of_id_field() {
 }
 
 #[test]
-fn template_cost_counting_does_not_change_output() {
+fn template_renders_same_output_with_and_without_resource_limits() {
     for text in [
         r#"a {{printf "%03d %s %v" .State.Pid "x" .Empty | upper}} {{join .Args ","}} {{"b" | printf "%[1]s%[1]s"}}"#,
         r#"{{range $at, $word := .Args}}{{if eq $at 0}}{{continue}}{{else if $word}}{{$word}}{{end}}{{end}}"#,

@@ -31,7 +31,8 @@ const RENAMED: [(&str, &str); 25] = [
     ("TimeNano", "timeNano"),
 ];
 
-/// The structures that hold a `time.Duration`: the name, a key that identifies the structure inside `with`, and the fields.
+/// The Docker API structs that have Go `time.Duration` fields. Each entry has the struct's name, a key by which the struct is recognized
+/// inside a template's `with` block, and the names of its duration fields.
 const DURATIONS: [(&str, &str, &[&str]); 7] = [
     ("Healthcheck", "Test", &["Interval", "Timeout", "StartPeriod", "StartInterval"]),
     ("UpdateConfig", "Parallelism", &["Delay", "Monitor"]),
@@ -48,7 +49,7 @@ pub(super) fn json_key(name: &str) -> &str {
 }
 
 /// The value of a field that is a duration: text such as `1m30s` if it is printed, otherwise nanoseconds.
-pub(super) fn duration_field(map: &Item, parent: Option<&str>, name: &str, is_printed: bool) -> Option<Item> {
+pub(super) fn duration_field(map: &Item, parent: Option<&str>, name: &str, is_template_output: bool) -> Option<Item> {
     let Item::Map(fields) = map else { return None };
     let (struct_name, ..) = DURATIONS.iter().find(|(struct_name, key, names)| {
         names.contains(&name) && parent.map_or_else(|| fields.contains_key(*key), |parent| parent == *struct_name)
@@ -60,5 +61,9 @@ pub(super) fn duration_field(map: &Item, parent: Option<&str>, name: &str, is_pr
         None if matches!(*struct_name, "RestartPolicy" | "ContainerSpec") => return Some(Item::Nil),
         None => 0,
     };
-    Some(if is_printed { Item::String(crate::duration::display(nanoseconds).into()) } else { Item::Int(nanoseconds) })
+    Some(if is_template_output {
+        Item::String(crate::duration::display(nanoseconds).into())
+    } else {
+        Item::Int(nanoseconds)
+    })
 }

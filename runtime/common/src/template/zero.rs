@@ -157,12 +157,12 @@ const NULL_MAPS: [&str; 5] = ["ExposedPorts", "LogOpts", "Options", "PortBinding
 
 /// Formats a null field by its Go type: `[]`, `map[]` or `<nil>`.
 pub(super) fn format_null_field(name: &str) -> Item {
-    let text = match name {
+    let go_zero_value = match name {
         _ if LISTS.contains(&name) || NULL_LISTS.contains(&name) => "[]",
         _ if MAPS.contains(&name) || NULL_MAPS.contains(&name) => "map[]",
         _ => "<nil>",
     };
-    Item::String(text.into())
+    Item::String(go_zero_value.into())
 }
 
 /// The zero value of a missing field, if Docker's type has the field. Lists and maps are nil unless printed.
