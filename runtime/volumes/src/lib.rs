@@ -54,7 +54,8 @@ impl Progress {
 pub enum Pass {
     /// The source is still in use during this copy pass, so files may change or vanish.
     Live,
-    /// There are no writers, and the result is exact. A file that changes while it is read is an error.
+    /// The last copy pass, run while no process writes to the volume, so that the copy is exact. If a file changes while it is read, the
+    /// pass fails.
     Final,
 }
 

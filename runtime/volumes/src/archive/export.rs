@@ -41,9 +41,9 @@ impl Exporter<'_> {
                 continue;
             }
             match tree_walker.classify(&path, &inode)? {
-                Some(structure) => {
-                    self.write_headers(Headers::for_structure(&path, &inode, structure).context("read", &path)?)?
-                }
+                Some(metadata_only_entry) => self.write_headers(
+                    Headers::for_structure(&path, &inode, metadata_only_entry).context("read", &path)?,
+                )?,
                 None => self.write_file(&path, &inode)?,
             }
         }

@@ -85,10 +85,10 @@ fn read_error(error: io::Error) -> Error {
 fn create_structure(
     cursor: &mut Cursor,
     path: &TreePath,
-    structure: Structure,
+    metadata_only_entry: Structure,
     directory_spool: &mut Spool<(TreePath, Attributes)>,
 ) -> io::Result<()> {
-    match structure {
+    match metadata_only_entry {
         Structure::Directory(attributes) => {
             if !if_present(cursor.open(path))?.is_some_and(|inode: Inode| inode.status.is_dir()) {
                 fs::mkdirat(clear_name(cursor, path)?, path.name(), Mode::RWXU)?;

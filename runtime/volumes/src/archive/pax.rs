@@ -15,12 +15,12 @@ impl Records {
 
     pub(super) fn encode(&self) -> Vec<u8> {
         let mut bytes = Vec::new();
-        for (key, value) in &self.0 {
+        for (pax_keyword, value) in &self.0 {
             // A PAX record's length field includes its own digits.
-            let base_length = key.len() + value.len() + " =\n".len();
+            let base_length = pax_keyword.len() + value.len() + " =\n".len();
             let count_digits = |number: usize| number.ilog10() as usize + 1;
             let length = base_length + count_digits(base_length + count_digits(base_length));
-            bytes.extend([length.to_string().as_bytes(), b" ", key, b"=", value, b"\n"].concat());
+            bytes.extend([length.to_string().as_bytes(), b" ", pax_keyword, b"=", value, b"\n"].concat());
         }
         bytes
     }

@@ -64,8 +64,9 @@ pub(super) fn archive(backend: &Backend, source: &Source<'_>, mut snapshot: Snap
     Ok(snapshot)
 }
 
-/// Saves the snapshot if all its blobs are in live packs, which is checked both before and after saving. A prune that finds one of those
-/// packs marked for deletion therefore also finds the snapshot, regardless of clock skew.
+/// Writes the backup snapshot, checking both before and after that all its blobs are in pack files not marked for deletion. If a concurrent
+/// prune marks one of those packs later, the prune that would delete it is certain to see this snapshot. This does not depend on
+/// synchronized clocks.
 fn commit(backend: &Backend, snapshot: &SnapshotFile, used_blobs: &HashSet<BlobKey>) -> Result<Id> {
     let load_if_complete = || {
         let blobs = Blobs::new(restart_if_stale(|| Index::load(backend))?);
@@ -75,11 +76,11 @@ fn commit(backend: &Backend, snapshot: &SnapshotFile, used_blobs: &HashSet<BlobK
         let url = backend.store.url();
         Error::stale(format!("data was removed from the backup repository {url} during the backup: try again"))
     };
-    let index = load_if_complete()?.ok_or_else(incomplete_error)?;
-    let faulty_packs = index.packs.iter().filter(|pack| pack.state == State::Live && pack.is_faulty);
+    let repository_index = load_if_complete()?.ok_or_else(incomplete_error)?;
+    let faulty_packs = repository_index.packs.iter().filter(|pack| pack.state == State::Live && pack.is_faulty);
     lock(&backend.suspects).extend(faulty_packs.map(|pack| pack.id));
     let id = backend.write_json(FileType::Snapshot, snapshot)?;
-    if !index.is_current()? && load_if_complete()?.is_none() {
+    if !repository_index.is_current()? && load_if_complete()?.is_none() {
         backend.remove(FileType::Snapshot, &id)?;
         return Err(incomplete_error());
     }
@@ -141,13 +142,14 @@ impl Archiver<'_> {
         Ok(())
     }
 
-    /// Stores the trees of all but the first `depth` directories, and returns the last of them.
+    /// Pops directories off the traversal stack until `depth` remain, and stores each one as a restic tree blob. Returns the tree ID of the
+    /// outermost directory that was popped.
     fn close_directories(&mut self, depth: usize) -> Result<TreeId> {
         let mut id = TreeId::default();
         while self.directories.len() > depth
-            && let Some(Directory { node, nodes, .. }) = self.directories.pop()
+            && let Some(Directory { node, nodes: child_nodes, .. }) = self.directories.pop()
         {
-            let json = serde_json::to_vec(&Tree { nodes }).ok().filter(|json| json.len() < TREE_BYTES_MAX);
+            let json = serde_json::to_vec(&Tree { nodes: child_nodes }).ok().filter(|json| json.len() < TREE_BYTES_MAX);
             let too_large_error = || Error::new(format!("cannot back up {:?}: it has too many entries", node.name));
             let mut json = json.ok_or_else(too_large_error)?;
             json.push(b'\n');
@@ -221,9 +223,9 @@ impl Archiver<'_> {
         let (mut offset, mut filled_len, mut is_at_end) = (0, 0, false);
         while !is_at_end {
             let limit = (buffer.len() - filled_len).min((inode.status.len() - offset) as usize);
-            let count =
+            let bytes_read =
                 read_up_to(&inode.handle, offset, &mut buffer[filled_len..filled_len + limit]).context("read", path)?;
-            (offset, filled_len) = (offset + count as u64, filled_len + count);
+            (offset, filled_len) = (offset + bytes_read as u64, filled_len + bytes_read);
             is_at_end = filled_len < buffer.len();
             let mut chunk_start = 0;
             while filled_len - chunk_start >= if is_at_end { 1 } else { CHUNK_BYTES_MAX } {

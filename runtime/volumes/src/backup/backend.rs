@@ -87,12 +87,12 @@ impl Backend {
     }
 
     pub(super) fn write_json(&self, file_type: FileType, value: &impl Serialize) -> Result<Id> {
-        let encode = || {
+        let serialize_object = || {
             let json = serde_json::to_vec(value)?;
             let Some(compression_level) = self.compression() else { return Ok(json) };
             zstd::bulk::compress(&json, compression_level).map(|compressed| [&[COMPRESSED], &compressed[..]].concat())
         };
-        let plaintext = encode().map_err(|error| Error::io("encode a repository file", &error))?;
+        let plaintext = serialize_object().map_err(|error| Error::io("encode a repository file", &error))?;
         self.write_object(file_type, self.cipher.encrypt(&plaintext)?)
     }
 
@@ -147,10 +147,11 @@ pub(super) fn restart_if_stale<T>(mut operation: impl FnMut() -> Result<T>) -> R
     for restarts in 0..RESTARTS_MAX {
         match operation() {
             Err(error) if error.is_stale() => std::thread::sleep(RESTART_DELAY_FIRST * (1 << restarts)),
-            result => return result,
+            attempt_result => return attempt_result,
         }
     }
-    // Clear the error's stale status, so that an enclosing `restart_if_stale` does not multiply the attempts.
+    // This is the last attempt, so convert a stale-repository error into an ordinary retryable error. Otherwise an outer `restart_if_stale`
+    // call would repeat this whole retry loop.
     operation().map_err(|error| if error.is_stale() { Error::retryable(error.to_string()) } else { error })
 }
 
@@ -165,8 +166,8 @@ pub(super) fn map_in_parallel<T: Sync, R: Send>(
         loop {
             let number = next_index.fetch_add(1, Ordering::Relaxed);
             let Some(item) = items.get(number) else { break };
-            let result = transform(item).inspect_err(|_| next_index.store(items.len(), Ordering::Relaxed));
-            lock(&results).push((number, result));
+            let item_result = transform(item).inspect_err(|_| next_index.store(items.len(), Ordering::Relaxed));
+            lock(&results).push((number, item_result));
         }
     };
     std::thread::scope(|scope| {
@@ -178,7 +179,7 @@ pub(super) fn map_in_parallel<T: Sync, R: Send>(
     });
     let mut results = std::mem::take(&mut *lock(&results));
     results.sort_by_key(|(number, _)| *number);
-    results.into_iter().map(|(_, result)| result).collect()
+    results.into_iter().map(|(_, item_result)| item_result).collect()
 }
 
 pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

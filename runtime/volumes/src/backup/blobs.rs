@@ -14,7 +14,8 @@ use super::index::Index;
 use super::pack::{Blob, BlobKey};
 use crate::error::{Error, Result};
 
-/// Trees are small, so their packs are read in cached windows instead of once for each directory.
+/// The size of the cached ranges in which pack files are read to load tree blobs (directory listings). Tree blobs are small, so this avoids
+/// a separate storage request for each directory.
 const WINDOW_BYTES: u64 = 256 << 10;
 const WINDOWS_MAX: usize = 64;
 
@@ -51,7 +52,8 @@ impl<'a> Blobs<'a> {
         self.sorted[first_index..].iter().map(blob_at).take_while(move |(_, blob)| blob.key() == key)
     }
 
-    /// Returns the pack with the blob's best copy, even if that copy is lost.
+    /// Looks up a blob in the backup repository's index, and returns the position of the preferred pack file and the blob's location in it.
+    /// Unlike `holder`, this may return a copy that is known to be unreadable.
     pub(super) fn find(&self, key: BlobKey) -> Result<(usize, Blob)> {
         self.copies(key).next().ok_or_else(|| self.unreadable(key))
     }
@@ -88,19 +90,19 @@ impl<'a> Blobs<'a> {
 
     fn read_window(&self, pack_index: usize, window_start: u64) -> Result<Bytes> {
         let mut cached_windows = lock(&self.windows);
-        let data = match cached_windows
+        let window_bytes = match cached_windows
             .iter()
             .position(|(key, _)| *key == (pack_index, window_start))
             .and_then(|cache_index| cached_windows.remove(cache_index))
         {
-            Some((_, data)) => data,
+            Some((_, window_bytes)) => window_bytes,
             None => self.read_pack(pack_index, window_start..window_start + WINDOW_BYTES)?,
         };
         if cached_windows.len() == WINDOWS_MAX {
             cached_windows.pop_front();
         }
-        cached_windows.push_back(((pack_index, window_start), data.clone()));
-        Ok(data)
+        cached_windows.push_back(((pack_index, window_start), window_bytes.clone()));
+        Ok(window_bytes)
     }
 
     /// The content of the blob's first intact copy, if there is one.

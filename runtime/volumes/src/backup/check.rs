@@ -14,13 +14,15 @@ use crate::error::Result;
 
 const PROBLEMS_MAX: usize = 100;
 
-/// Optional steps of a check. Every check reads the keys, snapshots, index and trees, and compares the sizes of the packs.
+/// Options for a backup repository check. Regardless of the options, a check reads the key files, snapshots, index and directory trees, and
+/// verifies the size of each pack file.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct CheckOptions {
     /// Downloads and verifies all data.
     pub reads_data: bool,
-    /// Whether to save the readable data, and make the next backup upload the rest again. Otherwise the check writes nothing.
+    /// Whether to repair a damaged backup repository. A repair salvages the data that is still readable and makes the next backup upload
+    /// the lost data again. If false, the check is read-only.
     pub repairs: bool,
 }
 
@@ -57,7 +59,7 @@ pub(super) fn check(backend: &Backend, options: &CheckOptions, progress: &Progre
                 Err(error) if !error.is_stale() && !problems.is_empty() => {
                     problems.push(format!("the repair is incomplete: {error}"));
                 }
-                result => result?,
+                step_result => step_result?,
             }
         }
         Ok(CheckReport {
@@ -86,12 +88,13 @@ fn find_damaged_keys(backend: &Backend) -> Result<Vec<Object>> {
 
 fn describe_problems(repository_scan: &Survey<'_>, damaged_keys: &[Object]) -> Vec<String> {
     let mut problems = Vec::new();
-    for (file_type, objects) in [
+    for (file_type, damaged_objects) in [
         (FileType::Key, damaged_keys),
         (FileType::Snapshot, &repository_scan.snapshots.unreadable[..]),
         (FileType::Index, &repository_scan.blobs.index.damaged_files[..]),
     ] {
-        problems.extend(objects.iter().map(|object| format!("{} is damaged", object_name(file_type, &object.id))));
+        problems
+            .extend(damaged_objects.iter().map(|object| format!("{} is damaged", object_name(file_type, &object.id))));
     }
     problems.extend(describe_packs(repository_scan));
     if problems.is_empty() && !repository_scan.damaged.is_empty() {

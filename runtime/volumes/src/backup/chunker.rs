@@ -39,9 +39,9 @@ impl Chunker {
 /// The degree is prime, so the polynomial is irreducible exactly if it divides x^(2^53) - x.
 fn is_irreducible(polynomial: u64) -> bool {
     let square_mod = |value: u64| {
-        (0..DEGREE)
-            .rev()
-            .fold(0, |sum: u64, bit| Polynom::modulo(&(sum << 1), &polynomial) ^ (((value >> bit) & 1) * value))
+        (0..DEGREE).rev().fold(0, |partial_product: u64, bit| {
+            Polynom::modulo(&(partial_product << 1), &polynomial) ^ (((value >> bit) & 1) * value)
+        })
     };
     (0..DEGREE).fold(0b10, |value, _| square_mod(value)) == 0b10
 }
@@ -49,9 +49,9 @@ fn is_irreducible(polynomial: u64) -> bool {
 /// Picks a random irreducible polynomial for a new repository's chunker. One candidate in 27 is suitable.
 pub(super) fn random_polynomial() -> Result<u64> {
     loop {
-        let candidate = (u64::from_le_bytes(random_bytes()?) >> (63 - DEGREE)) | (1 << DEGREE) | 1;
-        if is_irreducible(candidate) {
-            return Ok(candidate);
+        let candidate_polynomial = (u64::from_le_bytes(random_bytes()?) >> (63 - DEGREE)) | (1 << DEGREE) | 1;
+        if is_irreducible(candidate_polynomial) {
+            return Ok(candidate_polynomial);
         }
     }
 }

@@ -1,7 +1,7 @@
 //! A repository in a directory, which several nodes may share over NFS.
 //!
-//! Every node can write to it, and skep works in it as root. No operation therefore follows a symbolic link below the root. The
-//! root's path comes from the operator, and may have links.
+//! No operation follows a symbolic link inside the backup repository, because any node can write there and skep accesses it as root. The
+//! path of the repository itself is chosen by the operator, and may contain symbolic links.
 
 use std::ffi::OsStr;
 use std::fs::{self, File, Metadata};
@@ -106,24 +106,29 @@ impl Store for DirectoryStore {
             entries.retain(|(path, status)| path.len() == "data/00".len() && !status.is_file());
             entries = entries.iter().map(|(path, _)| self.list_directory(path)).collect::<Result<Vec<_>>>()?.concat();
         }
-        let mut objects = Vec::new();
+        let mut stored_objects = Vec::new();
         for (path, status) in entries {
             let Some(id) = parse_object_name(kind, &path) else { continue };
             refuse_link(&path, &status).context("list", &self.root)?;
             if status.is_file() {
-                objects.push(Object { id, size: status.len(), modified: modified(&status).ok(), is_archived: false });
+                stored_objects.push(Object {
+                    id,
+                    size: status.len(),
+                    modified: modified(&status).ok(),
+                    is_archived: false,
+                });
             }
         }
-        Ok(objects)
+        Ok(stored_objects)
     }
 
     fn read(&self, name: &str, range: Option<Range<u64>>) -> Result<Option<Bytes>> {
         let read_range = || {
             let (directory, name) = self.open_parent(name, false)?;
             let (inode, range) = (open_entry(&directory, name)?, range.unwrap_or(0..OBJECT_BYTES_MAX));
-            let mut data = vec![0; range.end.min(inode.status.len()).saturating_sub(range.start) as usize];
-            let length = read_up_to(&inode.open_for_reading()?, range.start, &mut data)?;
-            Ok(Bytes::from(data).slice(..length))
+            let mut read_buffer = vec![0; range.end.min(inode.status.len()).saturating_sub(range.start) as usize];
+            let length = read_up_to(&inode.open_for_reading()?, range.start, &mut read_buffer)?;
+            Ok(Bytes::from(read_buffer).slice(..length))
         };
         if_found(read_range()).context("read", &self.root.join(name))
     }
@@ -157,7 +162,9 @@ impl Store for DirectoryStore {
     fn remove_abandoned_writes(&self) -> Result<()> {
         let (now, prefix) = (self.now()?, format!("{TEMPORARY_DIRECTORY}/{TEMPORARY_PREFIX}"));
         for (path, status) in self.list_directory(TEMPORARY_DIRECTORY)? {
-            if path.starts_with(&prefix) && modified(&status).is_ok_and(|at| now.duration_since(at) > ABANDONED_AFTER) {
+            if path.starts_with(&prefix)
+                && modified(&status).is_ok_and(|modified_at| now.duration_since(modified_at) > ABANDONED_AFTER)
+            {
                 self.remove(&path)?;
             }
         }
@@ -201,6 +208,6 @@ fn sync_directory(directory: &File) -> io::Result<()> {
     match directory.sync_all() {
         // Some network file systems cannot flush a directory.
         Err(error) if matches!(error.kind(), io::ErrorKind::InvalidInput | io::ErrorKind::Unsupported) => Ok(()),
-        result => result,
+        fsync_result => fsync_result,
     }
 }

@@ -30,7 +30,8 @@ pub(super) struct IndexEntry {
     id: Id,
     #[serde(deserialize_with = "null_as_empty")]
     pub(super) blobs: Vec<Blob>,
-    /// Written only for the prune of release 0.2.0. The time comes from a writer's clock, so this release never reads it.
+    /// The timestamp of this index entry, written only because `prune` in skep 0.2.0 needs it. This version never reads it, since the clock
+    /// of the host that wrote it may be wrong.
     #[serde(skip_deserializing)]
     time: String,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -87,7 +88,7 @@ impl Pack {
     }
 
     pub(super) fn is_archived(&self) -> bool {
-        self.object.is_some_and(|object| object.is_archived)
+        self.object.is_some_and(|pack_object| pack_object.is_archived)
     }
 
     pub(super) fn is_live_and_online(&self) -> bool {
@@ -205,7 +206,8 @@ impl<'a> Index<'a> {
             match changes.get(&pack_index).copied().or(current_state) {
                 Some(State::Live) => live_entries.push(IndexEntry::new(pack.id, pack.blobs.clone(), now)),
                 Some(State::Marked) => marked_entries.push(IndexEntry::new(pack.id, pack.blobs.clone(), now)),
-                // List a retired pack without its blobs, so that release 0.2.0 does not reuse it.
+                // Write the index entry of a damaged (retired) pack file with an empty blob list, so that backups by skep 0.2.0 do not
+                // deduplicate against its data.
                 Some(State::Retired) => {
                     marked_entries.push(IndexEntry { retired: true, ..IndexEntry::new(pack.id, Vec::new(), now) });
                 }
@@ -213,7 +215,8 @@ impl<'a> Index<'a> {
             }
         }
         self.write_files(live_entries, |packs| IndexFile { packs, ..IndexFile::default() })?;
-        // Packs marked for deletion go in separate index files, because the age of a mark is the age of its file.
+        // Write the pack files marked for deletion to index files of their own. Prune uses an index file's modification time to determine
+        // how long ago its packs were marked.
         self.write_files(marked_entries, |packs_to_delete| IndexFile { packs_to_delete, ..IndexFile::default() })?;
         map_in_parallel(&Vec::from_iter(replaced_files), |id| self.backend.remove(FileType::Index, id)).map(drop)
     }
@@ -221,8 +224,8 @@ impl<'a> Index<'a> {
     fn write_files(&self, mut entries: Vec<IndexEntry>, to_file: fn(Vec<IndexEntry>) -> IndexFile) -> Result<()> {
         while !entries.is_empty() {
             let mut blob_count = 0;
-            let split_index = entries.iter().rposition(|entry| {
-                blob_count += entry.blobs.len();
+            let split_index = entries.iter().rposition(|index_entry| {
+                blob_count += index_entry.blobs.len();
                 blob_count >= INDEX_FILE_BLOBS
             });
             self.backend.write_json(FileType::Index, &to_file(entries.split_off(split_index.unwrap_or(0))))?;

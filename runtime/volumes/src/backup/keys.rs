@@ -91,30 +91,31 @@ fn find_key(store: &dyn Store, password: &[u8], is_match: impl Fn(&Key) -> bool)
 }
 
 fn derive_cipher(file: &KeyFile, password: &[u8]) -> Option<Cipher> {
-    let [n, r, p] = [file.n, file.r, file.p].map(u128::from);
+    let [scrypt_cost, scrypt_block_size, scrypt_parallelism] = [file.n, file.r, file.p].map(u128::from);
     if file.kdf != "scrypt"
-        || !n.is_power_of_two()
-        || 128 * r * (n + p) > SCRYPT_BYTES_MAX
-        || n * r * p > SCRYPT_WORK_MAX
+        || !scrypt_cost.is_power_of_two()
+        || 128 * scrypt_block_size * (scrypt_cost + scrypt_parallelism) > SCRYPT_BYTES_MAX
+        || scrypt_cost * scrypt_block_size * scrypt_parallelism > SCRYPT_WORK_MAX
     {
         return None;
     }
-    let (encryption_key, k, r) = file.kdf_key(&password).ok()?.to_keys();
-    Cipher::new(&encryption_key, &k, &r)
+    let (encryption_key, k, scrypt_block_size) = file.kdf_key(&password).ok()?.to_keys();
+    Cipher::new(&encryption_key, &k, &scrypt_block_size)
 }
 
 #[expect(clippy::disallowed_methods, reason = "restic's key files record their creation time")]
 fn write_new_key(store: &dyn Store, password: &[u8]) -> Result<Key> {
-    let (master_key, (n, r, p), salt) = (MasterKey::new(), SCRYPT_PARAMETERS, random_bytes::<64>()?.to_vec());
+    let (master_key, (scrypt_cost, scrypt_block_size, scrypt_parallelism), salt) =
+        (MasterKey::new(), SCRYPT_PARAMETERS, random_bytes::<64>()?.to_vec());
     let created_at = Some(jiff::Timestamp::now().to_zoned(jiff::tz::TimeZone::UTC));
     let mut file = KeyFile {
         hostname: None,
         username: None,
         created: created_at,
         kdf: "scrypt".into(),
-        n,
-        r,
-        p,
+        n: scrypt_cost,
+        r: scrypt_block_size,
+        p: scrypt_parallelism,
         data: Vec::new(),
         salt,
     };

@@ -1,7 +1,7 @@
 //! Backups in restic repositories.
 //!
-//! rustic_core provides the types of the config, key, snapshot and tree files, and rustic_cdc the fingerprint. These parts of
-//! rustic_core 0.13 are not used:
+//! The `rustic_core` crate provides the types for restic's config, key, snapshot and tree files, and `rustic_cdc` provides the Rabin
+//! fingerprint for content-defined chunking. skep does not use the following parts of `rustic_core` 0.13:
 //!
 //! | part | reason |
 //! |---|---|
@@ -73,7 +73,8 @@ pub struct Snapshot {
 }
 
 impl Snapshot {
-    /// The latest date among the earlier snapshots of the same path, if it is after this one's. One of the two clocks was then wrong.
+    /// Detects a wrong clock. If snapshots of the same path were saved before this one but have later timestamps, returns the latest of
+    /// those timestamps.
     #[must_use]
     pub fn contradicting_time(&self) -> Option<jiff::Timestamp> {
         self.tags.iter().filter_map(|tag| order::parse_after_tag(tag)).max()

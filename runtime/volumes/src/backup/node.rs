@@ -24,18 +24,21 @@ const GO_CHARACTER_DEVICE: u32 = GO_DEVICE | 1 << 21;
 /// The setuid, setgid and sticky bits, in Unix and in Go.
 const MODE_BITS: [(u32, u32); 3] = [(0o4000, 1 << 23), (0o2000, 1 << 22), (0o1000, 1 << 20)];
 
-fn translate_mode(mode: u32, bits: [(u32, u32); 3]) -> u32 {
-    bits.iter()
+fn translate_mode(mode: u32, mode_bit_pairs: [(u32, u32); 3]) -> u32 {
+    mode_bit_pairs
+        .iter()
         .filter(|(source_bit, _)| mode & source_bit != 0)
         .fold(mode & 0o777, |mode, (_, target_bit)| mode | target_bit)
 }
 
 pub(super) fn timestamp(nanoseconds: i128) -> io::Result<Timestamp> {
-    let time =
+    let file_timestamp =
         Timestamp::new((nanoseconds / NANOSECONDS_PER_SECOND) as i64, (nanoseconds % NANOSECONDS_PER_SECOND) as i32)
             .ok();
-    let time = time.filter(|time| jiff::tz::Offset::UTC.to_datetime(*time).year() > 0);
-    time.ok_or_else(|| invalid_data("restic cannot store a time outside the years 1 to 9999; correct it with `touch`"))
+    let file_timestamp =
+        file_timestamp.filter(|file_timestamp| jiff::tz::Offset::UTC.to_datetime(*file_timestamp).year() > 0);
+    file_timestamp
+        .ok_or_else(|| invalid_data("restic cannot store a time outside the years 1 to 9999; correct it with `touch`"))
 }
 
 /// A restic tree node for an ancestor of the directory that is backed up.
@@ -43,7 +46,7 @@ pub(super) fn ancestor_node(name: &OsStr) -> Node {
     Node::new_node(name, NodeType::Dir, Metadata { mode: Some(0o755), ..Metadata::default() })
 }
 
-/// A node without content, ctime or inode number.
+/// Builds the restic tree entry (`Node`) for a file from its type and attributes. The content, ctime and inode number are left unset.
 pub(super) fn to_node(name: &OsStr, inode: &Inode) -> io::Result<Node> {
     let (node_type, type_bits) = match inode.special()? {
         None if inode.status.is_dir() => (NodeType::Dir, GO_DIRECTORY),

@@ -1,7 +1,8 @@
 //! The order in which snapshots were saved, and the retention that follows from it. No clock is trusted.
 //!
-//! A backup that finds snapshots of its path with later dates than its own gets a tag `after=DATE` for each. Dates and these tags give
-//! the true order. A tag names a date and not an ID, because `restic copy` and `restic tag` change IDs.
+//! If existing snapshots of the same path have later timestamps than a new snapshot, the new one gets a tag `after=DATE` for each of them.
+//! The timestamps and these tags together give the order in which the snapshots were really saved. The tags use timestamps rather than
+//! snapshot IDs, because `restic copy` and `restic tag` change IDs.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,7 +21,7 @@ fn key(file: &SnapshotFile) -> Key {
     (file.paths.to_string(), file.time.timestamp())
 }
 
-/// The tag for a new snapshot whose date is before that of `existing`.
+/// Returns the `after=DATE` tag, which records that a new snapshot was saved after `existing` even though its timestamp is earlier.
 pub(super) fn after_tag(existing: &SnapshotFile) -> String {
     format!("{AFTER_PREFIX}{}", existing.time.timestamp())
 }
@@ -29,7 +30,8 @@ pub(super) fn parse_after_tag(tag: &str) -> Option<Timestamp> {
     tag.strip_prefix(AFTER_PREFIX)?.parse().ok()
 }
 
-/// The snapshots that were saved before this one in spite of their later dates. Other dates are ignored, which rules out cycles.
+/// Returns the path and timestamp of each snapshot that this snapshot's `after=DATE` tags list as saved before it. Tags whose date is not
+/// later than this snapshot's are ignored, so that the ordering cannot contain a cycle.
 fn later_dated_predecessors(file: &SnapshotFile) -> impl Iterator<Item = Key> {
     let dates = file.tags.iter().filter_map(|tag| parse_after_tag(tag));
     dates.filter(|date| *date > file.time.timestamp()).map(|date| (file.paths.to_string(), date))
@@ -38,14 +40,16 @@ fn later_dated_predecessors(file: &SnapshotFile) -> impl Iterator<Item = Key> {
 /// Sorts snapshots so that those of each path are in the order in which they were saved.
 pub(super) fn sort_as_saved(files: &mut [SnapshotFile]) {
     files.sort_by_key(|file| (file.time.timestamp(), file.id));
-    // An insertion sort: each snapshot moves in front of the first one whose tags name it.
+    // Correct the order by insertion sort: move each snapshot in front of the first snapshot that has an `after=DATE` tag with its
+    // timestamp.
     let referenced_keys: BTreeSet<Key> = files.iter().flat_map(later_dated_predecessors).collect();
     let predecessors: BTreeMap<SnapshotId, BTreeSet<Key>> =
         files.iter().map(|file| (file.id, later_dated_predecessors(file).collect())).collect();
     for index in 0..files.len() {
-        let key = key(&files[index]);
-        if referenced_keys.contains(&key)
-            && let Some(insert_index) = files[..index].iter().position(|file| predecessors[&file.id].contains(&key))
+        let path_and_time = key(&files[index]);
+        if referenced_keys.contains(&path_and_time)
+            && let Some(insert_index) =
+                files[..index].iter().position(|file| predecessors[&file.id].contains(&path_and_time))
         {
             files[insert_index..=index].rotate_right(1);
         }
@@ -58,17 +62,18 @@ pub(super) fn sort_as_saved(files: &mut [SnapshotFile]) {
 /// without the snapshots that may be dated too late, and once without those that may be dated too early. A snapshot expires only if at
 /// least one pass evaluated it and neither kept it.
 pub(super) fn expired(files: &[SnapshotFile], retention: &Retention) -> RusticResult<BTreeSet<SnapshotId>> {
-    let count = |count: u32| i32::try_from(count).unwrap_or(i32::MAX);
+    let keep_count = |keep_count: u32| i32::try_from(keep_count).unwrap_or(i32::MAX);
     let options = KeepOptions::default()
-        .keep_last(count(retention.last))
-        .keep_hourly(count(retention.hourly))
-        .keep_daily(count(retention.daily))
-        .keep_weekly(count(retention.weekly))
-        .keep_monthly(count(retention.monthly))
-        .keep_yearly(count(retention.yearly));
+        .keep_last(keep_count(retention.last))
+        .keep_hourly(keep_count(retention.hourly))
+        .keep_daily(keep_count(retention.daily))
+        .keep_weekly(keep_count(retention.weekly))
+        .keep_monthly(keep_count(retention.monthly))
+        .keep_yearly(keep_count(retention.yearly));
     let referenced_keys: BTreeSet<Key> = files.iter().flat_map(later_dated_predecessors).collect();
     let not_ahead = files.iter().filter(|file| !referenced_keys.contains(&key(file)));
-    // A snapshot's date remains untrusted even after the snapshot that contradicted it has expired.
+    // A snapshot with an `after=DATE` tag may have a wrong timestamp. Keep treating it as unreliable even if the snapshot that the tag
+    // refers to has been deleted.
     let consistently_dated = files.iter().filter(|file| later_dated_predecessors(file).next().is_none());
     let mut retention_decisions = options.apply(not_ahead.cloned().collect(), &Zoned::now())?;
     retention_decisions.extend(options.apply(consistently_dated.cloned().collect(), &Zoned::now())?);
@@ -107,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn backup_retention_keeps_correctly_dated_snapshots_when_others_have_wrong_dates() {
+    fn daily_retention_keeps_correctly_dated_snapshots_after_clock_jumps() {
         assert_eq!(back_up_on(&[90, 91, 50, 51, 52], 2), [90, 91, 51, 52]);
         assert_eq!(back_up_on(&[50, 51, 1, 2, 3, 55], 2), [51, 3, 55]);
         assert_eq!(back_up_on(&[90, 50, 51, 1], 2), [90, 50, 51, 1]);

@@ -14,7 +14,8 @@ use super::store::{Object, object_name};
 use crate::error::Result;
 
 const HEADER_BYTES_MAX: u64 = 16 << 20;
-/// The bits of a header entry's first byte.
+/// Flags in the type byte of a restic pack header entry: whether the blob is a directory tree rather than file data, and whether it is
+/// compressed.
 const TREE: u8 = 1;
 const COMPRESSED: u8 = 2;
 
@@ -31,7 +32,7 @@ pub(super) struct Blob {
     pub(super) length: u32,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) uncompressed_length: Option<NonZeroU32>,
-    /// Whether the blob's pack is missing or damaged, and this copy has not been proved readable.
+    /// True if the restic pack file that contains this blob is missing or damaged, and the blob has not been read from it successfully.
     #[serde(skip)]
     pub(super) is_lost: bool,
 }
@@ -100,12 +101,12 @@ pub(super) fn read_header(backend: &Backend, pack: &Object) -> Result<Vec<Blob>>
     let name = object_name(FileType::Pack, &pack.id);
     let read_range = |range| backend.store.read(&name, Some(range))?.ok_or_else(|| backend.changed());
     let Some(header_end) = pack.size.checked_sub(4) else { return Ok(Vec::new()) };
-    let length =
+    let header_length =
         read_range(header_end..pack.size)?.first_chunk().map_or(0, |bytes| u64::from(u32::from_le_bytes(*bytes)));
-    if length == 0 || length > header_end.min(HEADER_BYTES_MAX) {
+    if header_length == 0 || header_length > header_end.min(HEADER_BYTES_MAX) {
         return Ok(Vec::new());
     }
-    let header = backend.cipher.decrypt(&read_range(header_end - length..header_end)?);
+    let header = backend.cipher.decrypt(&read_range(header_end - header_length..header_end)?);
     Ok(header.and_then(|header| parse_header(&header)).unwrap_or_default())
 }
 

@@ -82,8 +82,12 @@ impl<'a> Packer<'a> {
     }
 
     fn write_index(&self) -> Result<()> {
-        let file = take(&mut *lock(&self.unindexed));
-        if file.packs.is_empty() { Ok(()) } else { self.backend.write_json(FileType::Index, &file).map(drop) }
+        let index_file = take(&mut *lock(&self.unindexed));
+        if index_file.packs.is_empty() {
+            Ok(())
+        } else {
+            self.backend.write_json(FileType::Index, &index_file).map(drop)
+        }
     }
 
     /// On return, every blob is stored and indexed.
@@ -151,11 +155,15 @@ pub(super) fn store_blobs<T>(backend: &Backend, produce: impl FnOnce(&mut BlobQu
             thread.map_err(|error| Error::io("start a thread", &error))?;
         }
         let mut queue = BlobQueue { sender, batch: Vec::new(), bytes: 0 };
-        let value = produce(&mut queue)?;
-        queue.flush().map(|()| value)
+        let producer_output = produce(&mut queue)?;
+        queue.flush().map(|()| producer_output)
     });
-    let result =
-        first_error.get().cloned().map_or(producer_result, Err).and_then(|value| packer.finish().map(|()| value));
-    // Without an index file, every retry would add another copy of the packs that were uploaded.
-    result.inspect_err(|_| drop(packer.write_index()))
+    let upload_result = first_error
+        .get()
+        .cloned()
+        .map_or(producer_result, Err)
+        .and_then(|producer_output| packer.finish().map(|()| producer_output));
+    // On failure, still try to write an index file for the packs uploaded so far. Otherwise a retry would not know about them, and would
+    // upload the same data again.
+    upload_result.inspect_err(|_| drop(packer.write_index()))
 }

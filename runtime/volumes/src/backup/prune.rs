@@ -1,8 +1,8 @@
 //! Frees the space of unreferenced blobs, without locks: one prune marks a pack, and a later one deletes it.
 //!
-//! A pack is deleted only if it was already marked when the snapshots were listed, and each of its blobs that the snapshots need has just
-//! been verified in a live pack. The delay between marking and deletion protects running restores, other prunes and the backups of release
-//! 0.2.0. Only the store's clock measures this delay.
+//! A pack file is deleted only if two conditions hold. It was already marked for deletion when the snapshots were listed, and every blob in
+//! it that a snapshot needs has just been verified in an unmarked pack. The delay between marking and deletion protects running restores,
+//! concurrent prunes and backups by skep 0.2.0. The delay is measured only by the storage backend's clock.
 
 use std::collections::BTreeSet;
 
@@ -23,7 +23,7 @@ use crate::error::Result;
 const DELAY: SignedDuration = SignedDuration::from_hours(23);
 /// The deletion delay while a snapshot is damaged and may hide references. It leaves time to recover a lost object.
 const DELAY_WITH_DAMAGE: SignedDuration = SignedDuration::from_hours(30 * 24);
-/// An object with the store's time at the end of the last prune.
+/// The name of the repository file that records when the last prune finished, according to the storage backend's clock.
 const LAST_PRUNE: &str = "last-prune";
 /// A pack is rewritten if less than this percentage of it is in use.
 const USED_PERCENT_MIN: u64 = 85;
@@ -55,26 +55,26 @@ pub(super) fn prune(backend: &Backend) -> Result<()> {
 }
 
 /// Runs one prune attempt. Returns whether repacking was postponed.
-fn attempt(inspector: &mut Inspector<'_>, may_postpone: bool) -> Result<bool> {
-    let backend = inspector.backend;
-    let (now, earlier_files) = (backend.store.now()?, backend.store.list_ids(FileType::Index)?);
-    let mut repository_scan = inspector.survey(backend.read_snapshots(|_| true)?, |_| false)?;
+fn attempt(repository_inspector: &mut Inspector<'_>, may_postpone: bool) -> Result<bool> {
+    let storage_backend = repository_inspector.backend;
+    let (now, earlier_files) = (storage_backend.store.now()?, storage_backend.store.list_ids(FileType::Index)?);
+    let mut repository_scan = repository_inspector.survey(storage_backend.read_snapshots(|_| true)?, |_| false)?;
     let are_marks_earlier = earlier_files.iter().all(|id| repository_scan.blobs.index.files.contains_key(id));
-    if !are_marks_earlier || repair_index(&repository_scan, inspector.progress)? {
-        return Err(backend.changed());
+    if !are_marks_earlier || repair_index(&repository_scan, repository_inspector.progress)? {
+        return Err(storage_backend.changed());
     }
     let prune_plan = Plan::new(&repository_scan, now, may_postpone);
     // The next attempt repairs any damage that this inspection finds.
-    if !inspector.inspect(&mut repository_scan.blobs.index, &Vec::from_iter(prune_plan.relied_on))? {
-        return Err(backend.changed());
+    if !repository_inspector.inspect(&mut repository_scan.blobs.index, &Vec::from_iter(prune_plan.relied_on))? {
+        return Err(storage_backend.changed());
     }
-    let (index, packer) = (&repository_scan.blobs.index, Packer::new(backend));
-    map_in_parallel(&prune_plan.repacked, |number| {
-        packer.copy_from(&index.packs[*number], &used_blobs(&repository_scan, *number))
+    let (index, packer) = (&repository_scan.blobs.index, Packer::new(storage_backend));
+    map_in_parallel(&prune_plan.repacked, |pack_index| {
+        packer.copy_from(&index.packs[*pack_index], &used_blobs(&repository_scan, *pack_index))
     })?;
     packer.finish()?;
     index.rewrite(&prune_plan.changes)?;
-    map_in_parallel(&prune_plan.deleted, |id| backend.remove(FileType::Pack, id))
+    map_in_parallel(&prune_plan.deleted, |id| storage_backend.remove(FileType::Pack, id))
         .map(|_| prune_plan.postpones_repacking)
 }
 
@@ -96,16 +96,22 @@ impl Plan {
         for (pack_index, pack) in index.packs.iter().enumerate() {
             // A young pack may belong to a running backup, which would have to start again.
             let is_old = age(pack.object.and_then(|object| object.modified), now).abs() >= DELAY;
-            let mark_age = pack.files.iter().map(|id| age(index.files[id].modified, now)).min().unwrap_or_default();
+            let mark_age = pack
+                .files
+                .iter()
+                .map(|index_file_id| age(index.files[index_file_id].modified, now))
+                .min()
+                .unwrap_or_default();
             match pack.state {
                 State::Live | State::Unindexed if is_old => match used_blobs(repository_scan, pack_index).as_slice() {
                     [] => prune_plan.mark(repository_scan, pack_index),
-                    used => used_packs.push((pack_index, pack_size(used))),
+                    needed_blobs => used_packs.push((pack_index, pack_size(needed_blobs))),
                 },
                 State::Marked | State::Retired if mark_age >= deletion_delay => {
                     prune_plan.delete(repository_scan, pack_index)
                 }
-                // The store's clock was set back, so the pack's deletion mark is written again.
+                // The pack's deletion mark is dated in the future, so the storage backend's clock must have been set back. Write the mark
+                // again to restart the deletion delay from the current time.
                 State::Marked | State::Retired if mark_age <= -DELAY => {
                     prune_plan.changes.insert(pack_index, pack.state);
                 }
@@ -132,20 +138,20 @@ impl Plan {
         }
     }
 
-    fn mark(&mut self, survey: &Survey<'_>, number: usize) {
-        self.changes.insert(number, State::Marked);
-        self.relied_on.extend(holders(survey, number).into_iter().flatten());
+    fn mark(&mut self, repository_scan: &Survey<'_>, pack_index: usize) {
+        self.changes.insert(pack_index, State::Marked);
+        self.relied_on.extend(holders(repository_scan, pack_index).into_iter().flatten());
     }
 
     fn delete(&mut self, repository_scan: &Survey<'_>, pack_index: usize) {
-        let (packs, holders) = (&repository_scan.blobs.index.packs, holders(repository_scan, pack_index));
-        if holders
+        let (packs, packs_with_copies) = (&repository_scan.blobs.index.packs, holders(repository_scan, pack_index));
+        if packs_with_copies
             .iter()
             .all(|holding_pack| holding_pack.is_some_and(|holding_pack| packs[holding_pack].is_live_and_online()))
         {
             self.changes.insert(pack_index, State::Unindexed);
             self.deleted.push(packs[pack_index].id);
-            self.relied_on.extend(holders.into_iter().flatten());
+            self.relied_on.extend(packs_with_copies.into_iter().flatten());
         }
     }
 }
@@ -155,31 +161,33 @@ fn age(time: Option<Timestamp>, now: Timestamp) -> SignedDuration {
     now.duration_since(time.unwrap_or(now))
 }
 
-/// The packs with the best copies of this pack's needed blobs. `None` stands for a lost blob.
-fn holders(survey: &Survey<'_>, number: usize) -> BTreeSet<Option<usize>> {
-    let keys = survey.blobs.index.packs[number].blobs.iter().map(Blob::key);
-    keys.filter(|key| survey.needed.contains(key)).map(|key| survey.blobs.holder(key)).collect()
+/// For each blob in this pack file that a snapshot still needs, finds the index of the pack with the preferred copy of that blob. The set
+/// contains `None` if a blob has no readable copy.
+fn holders(repository_scan: &Survey<'_>, pack_index: usize) -> BTreeSet<Option<usize>> {
+    let keys = repository_scan.blobs.index.packs[pack_index].blobs.iter().map(Blob::key);
+    keys.filter(|key| repository_scan.needed.contains(key)).map(|key| repository_scan.blobs.holder(key)).collect()
 }
 
-/// The needed blobs whose best copy is in this pack.
+/// Returns the blobs of this pack file that a snapshot still references, except duplicates whose preferred copy is in another pack.
 fn used_blobs(repository_scan: &Survey<'_>, pack_index: usize) -> Vec<Blob> {
-    let is_used = |blob: &Blob| {
-        repository_scan.needed.contains(&blob.key()) && repository_scan.blobs.holder(blob.key()) == Some(pack_index)
+    let is_blob_needed = |pack_blob: &Blob| {
+        repository_scan.needed.contains(&pack_blob.key())
+            && repository_scan.blobs.holder(pack_blob.key()) == Some(pack_index)
     };
-    repository_scan.blobs.index.packs[pack_index].blobs.iter().copied().filter(is_used).collect()
+    repository_scan.blobs.index.packs[pack_index].blobs.iter().copied().filter(is_blob_needed).collect()
 }
 
 /// Selects the packs to rewrite, emptiest first. `packs` holds each candidate's index and used bytes.
 fn select_for_repacking(index: &Index<'_>, mut packs: Vec<(usize, u64)>) -> Vec<usize> {
     let used_percent =
         |&(pack_index, used_bytes): &(usize, u64)| 100 * used_bytes / pack_size(&index.packs[pack_index].blobs);
-    let is_small = |&(pack_index, used_bytes): &(usize, u64)| {
+    let is_small_pack = |&(pack_index, used_bytes): &(usize, u64)| {
         used_bytes < SMALL_PACK_BYTES && index.packs[pack_index].blobs.len() < PACK_BLOBS / 2
     };
-    let should_merge_small = packs.iter().filter(|pack| is_small(pack)).count() >= SMALL_OBJECTS_MAX;
+    let should_merge_small = packs.iter().filter(|pack| is_small_pack(pack)).count() >= SMALL_OBJECTS_MAX;
     let mut repack_budget = REPACK_BYTES.max(packs.iter().map(|(_, used_bytes)| used_bytes).sum::<u64>() / 10);
     packs.retain(|pack| index.packs[pack.0].is_live_and_online());
-    packs.retain(|pack| used_percent(pack) < USED_PERCENT_MIN || (should_merge_small && is_small(pack)));
+    packs.retain(|pack| used_percent(pack) < USED_PERCENT_MIN || (should_merge_small && is_small_pack(pack)));
     packs.sort_by_cached_key(used_percent);
     let take_from_budget = |(pack_index, used_bytes)| {
         repack_budget = repack_budget.checked_sub(used_bytes)?;

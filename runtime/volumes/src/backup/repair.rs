@@ -60,7 +60,8 @@ fn plan(repository_scan: &Survey<'_>) -> Changes {
 pub(super) fn set_aside(backend: &Backend, kind: FileType, objects: &[Object]) -> Result<()> {
     for object in objects {
         let (data, matches_hash) = backend.read_object(kind, object)?;
-        // A good copy may have been put back during a long check.
+        // Confirm that the file is still damaged before moving it to `DAMAGED_DIRECTORY`. An intact copy may have been restored while the
+        // repository check was running.
         if !matches_hash || (kind != FileType::Key && backend.cipher.decrypt(&data).is_none()) {
             backend.store.write(&format!("{DAMAGED_DIRECTORY}/{}", object_name(kind, &object.id)), &data)?;
             backend.remove(kind, &object.id)?;

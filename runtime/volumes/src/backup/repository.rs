@@ -83,8 +83,8 @@ impl Repository {
 
     /// Backs up the directory `source`. Only new content is uploaded.
     ///
-    /// A live pass skips the files that are provably unchanged since the latest snapshot with the same name and host. A final pass
-    /// reads every file, because its source is normally a new clone.
+    /// With `Pass::Live`, the backup skips files whose metadata proves them unchanged since the latest snapshot with the same name and
+    /// host. With `Pass::Final` it reads every file, because `source` is then normally a newly made clone of the volume.
     ///
     /// # Errors
     /// Fails, and saves no snapshot, if any file cannot be read or stored.
@@ -240,8 +240,11 @@ impl Repository {
     }
 }
 
-fn parse_ids(ids: &[String]) -> Result<Vec<Id>> {
-    ids.iter().map(|id| id.parse().map_err(|_| Error::new(format!("{id:?} is not a full snapshot ID")))).collect()
+fn parse_ids(snapshot_ids: &[String]) -> Result<Vec<Id>> {
+    snapshot_ids
+        .iter()
+        .map(|id| id.parse().map_err(|_| Error::new(format!("{id:?} is not a full snapshot ID"))))
+        .collect()
 }
 
 fn summarize(file: SnapshotFile) -> Snapshot {

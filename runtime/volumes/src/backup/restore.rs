@@ -53,12 +53,13 @@ struct Part {
 
 pub(super) fn restore(backend: &Backend, snapshot: &SnapshotFile, target: &Path, progress: &Progress) -> Result<()> {
     let (blobs, first_error) = (&Blobs::new(restart_if_stale(|| load_index(backend))?), &OnceLock::new());
-    let root = find_root(blobs, snapshot)?;
+    let root_node = find_root(blobs, snapshot)?;
     let target_tree = Mirror::new(create_empty_root(target)?);
     std::thread::scope(|scope| {
         let (request_tx, request_rx) = sync_channel(WORKERS);
         let request_rx = Arc::new(Mutex::new(request_rx));
-        // The queue closes when the last worker ends, which unblocks the planner.
+        // Move every receiver into a worker thread, so that the channel closes when the last worker exits. Otherwise the thread that sends
+        // the restore requests could block forever.
         for request_rx in vec![request_rx; WORKERS] {
             let worker_main = move || {
                 run_worker(blobs, &request_rx, target, progress, first_error).map_err(|error| first_error.set(error))
@@ -74,7 +75,7 @@ pub(super) fn restore(backend: &Backend, snapshot: &SnapshotFile, target: &Path,
             batch: Vec::new(),
             requests: request_tx,
         };
-        if let Err(error) = planner.run(root, progress) {
+        if let Err(error) = planner.run(root_node, progress) {
             first_error.get_or_init(|| error);
         }
     });
@@ -159,11 +160,11 @@ impl Planner<'_> {
             return attributes.apply(&inode.handle).context("set the attributes of", &path);
         }
         // The restic tree node records a larger size than the content has if the file shrank during a live backup.
-        let size = content
+        let file_size = content
             .iter()
             .map(|id| Ok(self.blobs.find((**id, BlobType::Data))?.1.content_length()))
             .sum::<Result<u64>>()?;
-        let file = Arc::new(PendingFile { path, attributes, size, missing_parts: content.len().into() });
+        let file = Arc::new(PendingFile { path, attributes, size: file_size, missing_parts: content.len().into() });
         let mut offset = 0;
         for id in content {
             let (pack, blob) = self.blobs.find((*id, BlobType::Data))?;
@@ -178,9 +179,9 @@ impl Planner<'_> {
 
     fn send_batch(&mut self) -> Result<()> {
         self.batch.sort_by_key(|part| (part.pack, part.blob.range_in_pack().start));
-        let can_share_request = |left: &Part, right: &Part| {
-            let (left_range, right_range) = (left.blob.range_in_pack(), right.blob.range_in_pack());
-            left.pack == right.pack
+        let can_share_request = |previous_part: &Part, next_part: &Part| {
+            let (left_range, right_range) = (previous_part.blob.range_in_pack(), next_part.blob.range_in_pack());
+            previous_part.pack == next_part.pack
                 && left_range.start / REQUEST_BYTES == right_range.start / REQUEST_BYTES
                 && right_range.start <= left_range.end + GAP_BYTES_MAX
         };
@@ -220,12 +221,12 @@ fn run_worker(
     Ok(())
 }
 
-fn write_part(cursor: &mut Cursor, part: &Part, content: &[u8]) -> std::io::Result<()> {
-    let file = cursor.open(&part.file.path)?.open_for_writing()?;
-    write_sparse(&file, part.offset, content, 0)?;
-    if part.file.missing_parts.fetch_sub(1, Ordering::AcqRel) == 1 {
-        set_size(&file, part.file.size)?;
-        part.file.attributes.apply(&file)?;
+fn write_part(cursor: &mut Cursor, file_chunk: &Part, content: &[u8]) -> std::io::Result<()> {
+    let file = cursor.open(&file_chunk.file.path)?.open_for_writing()?;
+    write_sparse(&file, file_chunk.offset, content, 0)?;
+    if file_chunk.file.missing_parts.fetch_sub(1, Ordering::AcqRel) == 1 {
+        set_size(&file, file_chunk.file.size)?;
+        file_chunk.file.attributes.apply(&file)?;
     }
     Ok(())
 }

@@ -115,8 +115,8 @@ impl S3Store {
             self.has_opaque_etags.fetch_or(etag.is_some(), Ordering::Relaxed);
             return Ok(());
         }
-        // Keep the config, because another node may have written it. Any other bad object is still unreferenced, and a check finds it if
-        // this removal fails.
+        // Delete the corrupted S3 object, unless it is the repository's `config`, which another node may have written concurrently. A
+        // failed deletion is harmless: nothing references the object yet, and `backup check` will find it.
         if name != CONFIG {
             self.remove(name).ok();
         }
@@ -213,9 +213,9 @@ impl Store for S3Store {
         let (mut objects, mut token, mut seen_tokens) = (Vec::new(), None::<String>, HashSet::new());
         while seen_tokens.insert(token.clone()) {
             let body = self.check_response("list", self.request_page(kind, token.as_deref())?)?;
-            let page =
+            let listing_page =
                 ListObjectsV2::parse_response(&String::from_utf8_lossy(&body)).map_err(|_| invalid_listing_error())?;
-            for object in page.contents {
+            for object in listing_page.contents {
                 let name = object.key.strip_prefix(&self.prefix);
                 let Some(id) = name.and_then(|name| parse_object_name(kind, name)) else { continue };
                 objects.push(Object {
@@ -225,7 +225,7 @@ impl Store for S3Store {
                     is_archived: matches!(object.storage_class.as_deref(), Some("GLACIER" | "DEEP_ARCHIVE")),
                 });
             }
-            token = page.next_continuation_token;
+            token = listing_page.next_continuation_token;
             if token.is_none() {
                 return Ok(objects);
             }
@@ -248,15 +248,16 @@ impl Store for S3Store {
     fn read(&self, name: &str, range: Option<Range<u64>>) -> Result<Option<Bytes>> {
         let key = self.key(name);
         let action = self.bucket.get_object(self.credentials.as_ref(), &key);
-        let header =
+        let range_header =
             range.as_ref().map(|range| ("range", format!("bytes={}-{}", range.start, range.end.saturating_sub(1))));
-        let response = self.send(Method::GET, &action, header.as_slice(), &Bytes::new())?;
+        let response = self.send(Method::GET, &action, range_header.as_slice(), &Bytes::new())?;
         match (response.status, range) {
             (404, _) if name == CONFIG || response.is_missing_object() => Ok(None),
             (416, _) => Ok(Some(Bytes::new())),
             // The server has ignored the range.
             (200, Some(range)) if response.is_success() => {
-                let [start, end] = [range.start, range.end].map(|at| response.body.len().min(at as usize));
+                let [start, end] =
+                    [range.start, range.end].map(|byte_offset| response.body.len().min(byte_offset as usize));
                 Ok(Some(Bytes::copy_from_slice(&response.body[start..end])))
             }
             _ => self.check_response("read", response).map(Some),

@@ -122,16 +122,19 @@ impl HttpClient {
     pub(super) fn send(&self, request: &Request<'_>) -> Result<Response> {
         let (start_time, mut backoff) = (Instant::now(), BACKOFF_FIRST);
         loop {
-            let result = self.handle.block_on(self.attempt(request));
+            let attempt_result = self.handle.block_on(self.attempt(request));
             // One stalled connection to a working server must not end a long backup.
-            let has_responded = self.has_responded.fetch_or(result.is_ok(), Ordering::Relaxed);
-            let retry_period =
-                if result.as_ref().is_ok_and(Response::is_throttled) { THROTTLED_RETRY_PERIOD } else { RETRY_PERIOD };
+            let has_responded = self.has_responded.fetch_or(attempt_result.is_ok(), Ordering::Relaxed);
+            let retry_period = if attempt_result.as_ref().is_ok_and(Response::is_throttled) {
+                THROTTLED_RETRY_PERIOD
+            } else {
+                RETRY_PERIOD
+            };
             let has_time = start_time.elapsed() + backoff < retry_period || (has_responded && backoff == BACKOFF_FIRST);
-            if !has_time || !result.as_ref().map_or_else(Error::is_retryable, Response::is_transient) {
-                return result;
+            if !has_time || !attempt_result.as_ref().map_or_else(Error::is_retryable, Response::is_transient) {
+                return attempt_result;
             }
-            let retry_after = result.ok().and_then(|response| response.header("retry-after")?.parse().ok());
+            let retry_after = attempt_result.ok().and_then(|response| response.header("retry-after")?.parse().ok());
             // Add jitter, so that nodes that were rejected at the same time do not retry at the same time.
             let delay = backoff / 2 + backoff * u32::from(random_bytes::<1>()?[0]) / 512;
             std::thread::sleep(delay.max(Duration::from_secs(retry_after.unwrap_or(0)).min(retry_period / 4)));
@@ -165,10 +168,11 @@ impl HttpClient {
         for (name, value) in request.headers {
             builder = builder.header(*name, value);
         }
-        let has_advanced = Arc::new(AtomicBool::new(false));
+        let upload_progressed = Arc::new(AtomicBool::new(false));
         if request.method == Method::PUT {
             let length = request.body.len();
-            builder = builder.header(CONTENT_LENGTH, length).body(upload_body(request.body, Arc::clone(&has_advanced)));
+            builder =
+                builder.header(CONTENT_LENGTH, length).body(upload_body(request.body, Arc::clone(&upload_progressed)));
         }
         let limit = if request.body.is_empty() { STALL_TIMEOUT } else { UPLOAD_STALL_TIMEOUT };
         let (mut response, mut last_progress) = (std::pin::pin!(builder.send()), Instant::now());
@@ -176,7 +180,7 @@ impl HttpClient {
             if let Ok(result) = timeout(Duration::from_secs(1), &mut response).await {
                 return result.map_err(|error| self.failed(error));
             }
-            if has_advanced.swap(false, Ordering::Relaxed) {
+            if upload_progressed.swap(false, Ordering::Relaxed) {
                 last_progress = Instant::now();
             }
         }
@@ -210,7 +214,7 @@ impl HttpClient {
                 ));
             }
             cause = match (io_error.and_then(io::Error::get_ref), cause.source()) {
-                (Some(inner), _) => inner,
+                (Some(inner_error), _) => inner_error,
                 (None, Some(source)) => source,
                 (None, None) => return self.unreachable(&cause.to_string()),
             };
@@ -227,7 +231,8 @@ impl Drop for HttpClient {
     }
 }
 
-/// Streams the data without copying it, and sets the flag whenever the connection takes a chunk.
+/// Builds an HTTP request body that streams `data` without copying it. Sets `has_advanced` each time the HTTP client consumes a chunk, so
+/// that a stalled upload can be detected.
 fn upload_body(data: &Bytes, has_advanced: Arc<AtomicBool>) -> Body {
     let chunks: Vec<Bytes> = data.chunks(UPLOAD_CHUNK_BYTES).map(|chunk| data.slice_ref(chunk)).collect();
     Body::wrap_stream(futures::stream::iter(chunks.into_iter().map(move |chunk| {

@@ -45,9 +45,9 @@ pub(super) fn parse_credentials(file: &[u8]) -> Result<Account> {
         if let Some((name, _)) = line.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
             profile = name.trim();
         } else if !line.is_empty() && !line.starts_with(['#', ';']) {
-            let (name, value) =
+            let (name, credential_value) =
                 parse_assignment(line).ok_or_else(|| invalid(&format!("line {} is not NAME=VALUE", index + 1)))?;
-            profiles.entry(profile).or_default().insert(name.to_ascii_uppercase(), value);
+            profiles.entry(profile).or_default().insert(name.to_ascii_uppercase(), credential_value);
         }
     }
     let profile_values = match profiles.remove("default") {
@@ -55,7 +55,8 @@ pub(super) fn parse_credentials(file: &[u8]) -> Result<Account> {
         None if profiles.len() > 1 => return Err(invalid("there are several profiles; name one of them [default]")),
         None => profiles.into_values().next().unwrap_or_default(),
     };
-    let get_value = |name: &str| profile_values.get(name).copied().filter(|value| !value.is_empty());
+    let get_value =
+        |name: &str| profile_values.get(name).copied().filter(|credential_value| !credential_value.is_empty());
     let require_value =
         |name| get_value(name).ok_or_else(|| invalid(&format!("{name} is missing; add a line {name}=VALUE")));
     let (key, secret) = (require_value("AWS_ACCESS_KEY_ID")?, require_value("AWS_SECRET_ACCESS_KEY")?);

@@ -9,7 +9,7 @@ use rustic_core::{FileType, Id};
 
 use crate::error::{Error, Result};
 
-/// The name of the object that makes a store a repository.
+/// The name of restic's config file. Its presence shows that a directory or bucket is an initialized backup repository.
 pub(super) const CONFIG: &str = "config";
 /// The maximum object size, because offsets in a repository are 32-bit values.
 pub(super) const OBJECT_BYTES_MAX: u64 = u32::MAX as u64;
@@ -88,6 +88,6 @@ pub(super) fn parse_object_name(kind: FileType, name: &str) -> Option<Id> {
     name.rsplit('/').next()?.parse().ok().filter(|id| object_name(kind, id) == name)
 }
 
-pub(super) fn to_hex(id: &Id) -> String {
-    id.to_hex().as_str().to_owned()
+pub(super) fn to_hex(object_id: &Id) -> String {
+    object_id.to_hex().as_str().to_owned()
 }

@@ -42,12 +42,12 @@ impl<'a> Inspector<'a> {
     pub(super) fn survey(&mut self, snapshots: Snapshots, should_read: impl Fn(&Pack) -> bool) -> Result<Survey<'a>> {
         let mut index = Index::load(self.backend)?;
         index.read_headers()?;
-        let is_selected = |pack: &Pack| {
+        let should_verify_pack = |pack: &Pack| {
             let seems_damaged = pack.is_faulty || self.damaged.contains(&pack.id);
             should_read(pack) || (seems_damaged && pack.state != State::Retired)
         };
         let selected_packs =
-            Vec::from_iter((0..index.packs.len()).filter(|pack_index| is_selected(&index.packs[*pack_index])));
+            Vec::from_iter((0..index.packs.len()).filter(|pack_index| should_verify_pack(&index.packs[*pack_index])));
         self.inspect(&mut index, &selected_packs)?;
         let mut inspected_packs = HashSet::new();
         loop {
@@ -72,16 +72,17 @@ impl<'a> Inspector<'a> {
             let results = map_in_parallel(batch, |pack_index| {
                 let pack = &index.packs[*pack_index];
                 let is_known_intact = !pack.is_faulty && self.intact.contains(&pack.id);
-                let object =
-                    pack.object.filter(|object| !is_known_intact && !object.is_archived && !pack.blobs.is_empty());
-                object.map(|object| self.read_pack(pack, &object)).transpose()
+                let pack_to_read = pack
+                    .object
+                    .filter(|pack_to_read| !is_known_intact && !pack_to_read.is_archived && !pack.blobs.is_empty());
+                pack_to_read.map(|pack_to_read| self.read_pack(pack, &pack_to_read)).transpose()
             })?;
             for (pack_index, result) in batch.iter().zip(results) {
                 let Some((matches_hash, lost_flags)) = result else { continue };
                 let pack = &mut index.packs[*pack_index];
                 pack.is_faulty = !matches_hash || !pack.has_expected_size() || lost_flags.contains(&true);
                 pack.blobs.iter_mut().zip(lost_flags).for_each(|(blob, is_lost)| blob.is_lost = is_lost);
-                self.bytes_read += pack.object.map_or(0, |object| object.size);
+                self.bytes_read += pack.object.map_or(0, |pack_to_read| pack_to_read.size);
                 let results = if pack.is_faulty { &mut self.damaged } else { &mut self.intact };
                 results.insert(pack.id);
             }
@@ -114,11 +115,11 @@ impl Survey<'_> {
 
     /// The packs that have the best copy of a needed blob.
     pub(super) fn needed_packs(&self) -> BTreeSet<usize> {
-        self.needed.iter().filter_map(|key| self.blobs.holder(*key)).collect()
+        self.needed.iter().filter_map(|blob_key| self.blobs.holder(*blob_key)).collect()
     }
 }
 
-/// The part of a tree that refers to other blobs.
+/// A restic tree blob (a directory listing), deserialized only as far as the IDs of the subtrees and file content that it references.
 #[derive(Deserialize)]
 struct References {
     #[serde(deserialize_with = "null_as_empty")]
@@ -139,8 +140,8 @@ fn trace_snapshots(
 ) -> Result<(HashSet<BlobKey>, BTreeSet<Id>)> {
     let (mut needed_blobs, mut completeness_by_tree) = (HashSet::new(), HashMap::<Id, bool>::new());
     // Each tree is pushed twice: first to read it, and then with its subtree IDs, to check its completeness after theirs.
-    let mut stack = Vec::from_iter(snapshots.files.iter().map(|file| (*file.tree, None::<Vec<Id>>)));
-    while let Some((id, subtrees)) = stack.pop() {
+    let mut pending_trees = Vec::from_iter(snapshots.files.iter().map(|file| (*file.tree, None::<Vec<Id>>)));
+    while let Some((id, subtrees)) = pending_trees.pop() {
         progress.check_cancelled()?;
         let key = (id, BlobType::Tree);
         if let Some(subtrees) = subtrees {
@@ -156,8 +157,8 @@ fn trace_snapshots(
             completeness_by_tree.insert(id, data.clone().chain([key]).all(|key| blobs.holder(key).is_some()));
             needed_blobs.extend(data);
             let subtrees = nodes.iter().filter_map(|node| node.subtree);
-            stack.push((id, Some(subtrees.clone().collect())));
-            stack.extend(subtrees.map(|id| (id, None)));
+            pending_trees.push((id, Some(subtrees.clone().collect())));
+            pending_trees.extend(subtrees.map(|id| (id, None)));
         }
     }
     let incomplete_snapshots =

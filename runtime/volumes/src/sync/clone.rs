@@ -20,7 +20,8 @@ use crate::tree::stamp::Stamper;
 use crate::tree::walk::Walk;
 use crate::{Pass, Progress};
 
-/// From this size on, a file can have fingerprints, and several threads copy it in the final pass.
+/// The minimum size of a file that is treated as large. Large files may get per-block checksums to speed up later passes, and are copied by
+/// several threads in the final pass.
 const LARGE_FILE_BYTES: u64 = 4 << 20;
 const THREADS_MAX: usize = 8;
 
@@ -37,29 +38,31 @@ pub fn supports_reflinks(source: &Path, target: &Path) -> bool {
 
 /// Makes `target` a copy of `source`. It does not flush the copy.
 ///
-/// `state` is a private directory, created if missing, that lets later passes skip work.
+/// `state_dir` is a directory used only by this copy operation, and is created if missing. It records which files were copied, so that
+/// later calls can skip unchanged files.
 ///
 /// # Errors
 /// Fails if the source cannot be read or the target cannot be written.
-pub fn clone_tree(source: &Path, target: &Path, state: &Path, pass: Pass, progress: &Progress) -> Result<()> {
-    clone_with_cache(source, target, state, pass, progress, skep_common::procfs::memory_total_bytes() / 8)
+pub fn clone_tree(source: &Path, target: &Path, state_dir: &Path, pass: Pass, progress: &Progress) -> Result<()> {
+    clone_with_cache(source, target, state_dir, pass, progress, skep_common::procfs::memory_total_bytes() / 8)
 }
 
-/// Clones a tree without computing block fingerprints for its first `cache_bytes`, because comparing with a copy that is in the page cache
-/// is faster.
+/// Implements `clone_tree`. The first `cache_bytes` of file data get no per-block checksums. Their copies are expected to stay in the page
+/// cache, where comparing the bytes directly is faster.
 fn clone_with_cache(
     source: &Path,
     target: &Path,
-    state: &Path,
+    sync_state: &Path,
     pass: Pass,
     progress: &Progress,
     cache_bytes: u64,
 ) -> Result<()> {
-    let (mut source_walk, mut state, mut stamper) = (Walk::new(source, pass)?, State::open(state)?, Stamper::new()?);
+    let (mut source_walk, mut sync_state, mut stamper) =
+        (Walk::new(source, pass)?, State::open(sync_state)?, Stamper::new()?);
     let mut target_tree = Mirror::new(create_root(target)?);
     // The previous pass's file records stay readable through their open descriptor after the list is removed.
-    state.remove_list(UPDATED)?;
-    let mut records = state.create_list(UPDATED)?;
+    sync_state.remove_list(UPDATED)?;
+    let mut records = sync_state.create_list(UPDATED)?;
     let thread_count = if pass == Pass::Final { skep_common::procfs::processor_count().min(THREADS_MAX) } else { 1 };
     let mut copier = Copier {
         threads: thread_count,
@@ -75,10 +78,11 @@ fn clone_with_cache(
             continue;
         }
         copier.cache_bytes = copier.cache_bytes.saturating_sub(inode.status.len());
-        // The file's other names are linked after its record is written.
+        // Ignore the target's ctime if the file has several hard links. The other links are created after the file's metadata is recorded,
+        // and each one changes the ctime.
         let stamp_target = if inode.status.nlink() > 1 { Stamper::stamp_without_ctime } else { Stamper::stamp };
         let target_inode = target_tree.add_file(&path)?;
-        let record = state.find_record(&path, stamp_target(&stamper, &target_inode.status));
+        let record = sync_state.find_record(&path, stamp_target(&stamper, &target_inode.status));
         if let Some(record) = record.filter(|record| record.source == Some(stamper.stamp(&inode.status))) {
             records.push(&record)?;
             continue;
@@ -87,13 +91,14 @@ fn clone_with_cache(
         let target_file = target_inode.open_for_writing().context("open the copy of", &path)?;
         let source = match pass {
             Pass::Live => stamper.reliable_stamp(&source_file, &inode.status).context("flush", &path)?,
-            // A reliable stamp needs a flush, which would lengthen the writers' pause.
+            // Do not record the source file's version in the final pass. Recording it reliably requires flushing the file to disk, which
+            // would keep the volume's containers paused for longer.
             Pass::Final => None,
         };
         let open_fingerprints = |size| {
-            Fingerprints::open(state.open_fingerprints(&target_inode)?, stamper.stamp(&target_inode.status), size)
+            Fingerprints::open(sync_state.open_fingerprints(&target_inode)?, stamper.stamp(&target_inode.status), size)
         };
-        let fingerprints = copier
+        let block_checksums = copier
             .copy((&inode, &source_file), (&target_inode, &target_file), open_fingerprints)
             .context("copy", &path)?;
         Attributes::read(&inode)
@@ -102,10 +107,10 @@ fn clone_with_cache(
         if pass == Pass::Final {
             inode.check_unchanged(&path)?;
         }
-        if let Some(fingerprints) = fingerprints {
+        if let Some(block_checksums) = block_checksums {
             target_file
                 .metadata()
-                .and_then(|status| fingerprints.publish(stamper.stamp(&status)))
+                .and_then(|status| block_checksums.publish(stamper.stamp(&status)))
                 .context("copy", &path)?;
         }
         if source.is_some() {
@@ -128,7 +133,8 @@ struct Copier<'a> {
 }
 
 impl Copier<'_> {
-    /// Reflinks the file, or else writes the pages that differ. Returns the fingerprints to publish.
+    /// Copies a file with a reflink if possible, and otherwise writes only the pages that differ from the target. Returns the block
+    /// checksums, if any, for the caller to save for the next pass.
     fn copy(
         &mut self,
         (source_inode, source_file): (&Inode, &File),

@@ -4,8 +4,9 @@
 //! private state directory, so two blocks collide with a probability below 2^-115, even if an attacker chooses them. The ciphertext is
 //! discarded, which is why the nonce may be constant.
 //!
-//! A fingerprint file holds the stamp that identifies the copy's version, a key, and one tag (the fingerprint) for each block. The stamp is
-//! zero while the copy changes.
+//! A fingerprint file contains the `Stamp` (metadata version) of the copied file, a random key, and one AES-GCM authentication tag per
+//! block, which serves as the block's checksum. While the copied file is being modified, the stored stamp is zero, which marks the
+//! checksums as invalid.
 
 use std::fs::File;
 use std::io;
@@ -21,7 +22,7 @@ use crate::tree::stamp::Stamp;
 pub(super) const BLOCK_BYTES: usize = 64 << 10;
 const SEGMENT_BLOCKS: usize = SEGMENT_BYTES as usize / BLOCK_BYTES;
 
-/// One field of a fingerprint file: the copy's stamp, the key or a block's tag.
+/// One 16-byte value in a block checksum file: the copied file's metadata `Stamp`, the AES key, or the checksum of one block.
 type Field = [u8; 16];
 
 pub(super) struct Fingerprints {
@@ -40,22 +41,23 @@ pub(super) fn are_fast() -> bool {
 }
 
 impl Fingerprints {
-    /// Opens the stored block fingerprints. Those of the first `size` bytes are kept if the copy's metadata stamp is still the one with
-    /// which they were saved.
+    /// Opens the saved block checksums of a copied file. The checksums of its first `size` bytes are reused if `copy_stamp` shows that the
+    /// copy is unmodified since they were saved. Otherwise all checksums are invalidated.
     pub(super) fn open(file: File, copy_stamp: Stamp, size: u64) -> io::Result<Self> {
         let mut header = [Field::default(); 2];
         read_up_to(&file, 0, header.as_flattened_mut())?;
-        let [stamp, mut key] = header;
-        if stamp != copy_stamp.to_le_bytes() {
+        let [saved_stamp, mut aes_key] = header;
+        if saved_stamp != copy_stamp.to_le_bytes() {
             // A new random key invalidates all stored block fingerprints.
-            SystemRandom::new().fill(&mut key).map_err(cipher_error)?;
+            SystemRandom::new().fill(&mut aes_key).map_err(cipher_error)?;
         }
-        file.write_all_at([Field::default(), key].as_flattened(), 0)?;
+        file.write_all_at([Field::default(), aes_key].as_flattened(), 0)?;
         file.set_len(tag_position(size))?;
-        Ok(Self { file, key: LessSafeKey::new(UnboundKey::new(&AES_128_GCM, &key).map_err(cipher_error)?) })
+        Ok(Self { file, key: LessSafeKey::new(UnboundKey::new(&AES_128_GCM, &aes_key).map_err(cipher_error)?) })
     }
 
-    /// Stores the tags of a segment, and returns which blocks' tags have changed. The caller must copy those blocks.
+    /// Computes and saves the checksum of each block in `segment`, the file data at `offset`. Returns true for each block whose checksum
+    /// has changed; the caller must copy those blocks.
     pub(super) fn update(
         &self,
         offset: u64,
@@ -65,13 +67,13 @@ impl Fingerprints {
         let mut old_tags = [Field::default(); SEGMENT_BLOCKS];
         read_up_to(&self.file, tag_position(offset), old_tags.as_flattened_mut())?;
         let mut new_tags = old_tags;
-        for (block, field) in segment.chunks(BLOCK_BYTES).zip(&mut new_tags) {
+        for (block_data, block_checksum) in segment.chunks(BLOCK_BYTES).zip(&mut new_tags) {
             scratch.clear();
             // glibc copies larger pieces with `rep movsb`, which takes three times as long as the cipher on some AMD CPUs.
-            block.chunks(2048).for_each(|piece| scratch.extend_from_slice(piece));
+            block_data.chunks(2048).for_each(|piece| scratch.extend_from_slice(piece));
             let nonce = Nonce::assume_unique_for_key([0; NONCE_LEN]);
             let tag = self.key.seal_in_place_separate_tag(nonce, Aad::empty(), scratch).map_err(cipher_error)?;
-            field.copy_from_slice(tag.as_ref());
+            block_checksum.copy_from_slice(tag.as_ref());
         }
         if new_tags != old_tags {
             self.file.write_all_at(new_tags.as_flattened(), tag_position(offset))?;

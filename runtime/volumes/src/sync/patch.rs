@@ -1,7 +1,7 @@
 //! Brings a local copy of a file up to date by writing the pages that differ.
 //!
-//! The whole source is read. The kernel does not say which pages have changed: stores through a mapping and direct I/O
-//! leave no lasting trace but the file's times.
+//! The whole source file must be read, because the kernel does not report which pages have changed. Writes through `mmap` or direct I/O
+//! leave no lasting trace other than the file's timestamps.
 
 use std::fs::File;
 use std::io;
@@ -18,12 +18,12 @@ use crate::tree::content::{
 /// Read buffers: one for the source and one for the copy.
 pub(super) type Buffers = [Vec<u8>; 2];
 
-/// The update of one file.
+/// An operation that makes the file `to` identical to the file `from`, by writing only the pages that differ.
 pub(super) struct Patch<'a> {
     pub(super) from: &'a File,
     pub(super) size: u64,
     pub(super) to: &'a File,
-    /// The copy's size before the update, capped at `size`.
+    /// The size in bytes of the destination file before patching, capped at the source file's `size`.
     pub(super) old_size: u64,
     pub(super) fingerprints: Option<&'a Fingerprints>,
     pub(super) progress: &'a Progress,
@@ -62,7 +62,8 @@ impl Patch<'_> {
         Ok(())
     }
 
-    /// The next segment in which either file has data.
+    /// Returns the offset of the next `SEGMENT_BYTES` chunk to compare, and advances the shared `position` past it. Chunks that are holes
+    /// in both the source and the destination file are skipped.
     fn take_segment(&self, position: &Mutex<u64>) -> io::Result<Option<u64>> {
         let mut position = position.lock().unwrap_or_else(PoisonError::into_inner);
         let next_offsets =
@@ -135,7 +136,7 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(32))]
 
         #[test]
-        fn fingerprinted_copy_is_exact_after_writes_and_truncations(
+        fn incremental_file_copy_matches_source_after_random_writes_and_truncations(
             edits in prop::collection::vec((0..4_u8, 0..2_200_000_u64, 1..1_200_000_usize), 1..12),
         ) {
             let files = files();

@@ -1,8 +1,10 @@
 //! The messages of a transfer.
 //!
-//! 1. The receiver sends the protocol version and the pass.
-//! 2. The sender lists its tree. The receiver creates and removes entries, and notes the files whose stamps it does not know.
-//! 3. The receiver requests those files, with the hashes of the blocks that it has. The sender sends the blocks that differ.
+//! 1. The receiving node sends the protocol version and the kind of copy pass: `Live` (files may still change) or `Final`.
+//! 2. The sending node lists all files of the volume. The receiving node creates and removes entries to match, and notes each file whose
+//!    metadata `Stamp` it has not recorded in an earlier pass.
+//! 3. The receiving node requests each new or changed file, and includes the block hashes of its existing copy. The sending node replies
+//!    with only the blocks whose hashes differ.
 //!
 //! Requests come in batches, each after [`Reply::NeedRequests`]. Only one side writes at a time, so full buffers cannot deadlock.
 
@@ -49,12 +51,13 @@ pub(crate) enum Reply {
     },
     EndOfList,
     NeedRequests,
-    /// Consecutive blocks of the file whose request is the oldest not yet fully answered.
+    /// File data to write at `offset`. Files are sent in the order requested, so the data belongs to the oldest outstanding file request.
     Blocks {
         offset: u64,
         data: ByteBuf,
     },
-    /// Ends a file's content. It includes a stamp only if a later pass may rely on that stamp.
+    /// Marks the end of the current file's data. `stamp` is the source file's metadata version, and is set only if a later pass can safely
+    /// use it to skip the file as unchanged.
     EndOfFile {
         size: u64,
         attributes: Attributes,
@@ -65,7 +68,8 @@ pub(crate) enum Reply {
     Failed(String),
 }
 
-/// The concatenated hashes of the blocks of `data`. Zeros hash to zeros, so holes need no stored hash.
+/// Returns the concatenated BLAKE3 hashes of the blocks of `data`. An all-zero block gets an all-zero hash instead, so no hashes need to be
+/// stored for the holes of a sparse file.
 pub(super) fn hash_blocks(data: &[u8]) -> Vec<u8> {
     let hash_block = |block| if is_zero(block) { [0; HASH_BYTES] } else { blake3::hash(block).into() };
     data.chunks(BLOCK_BYTES).map(hash_block).collect::<Vec<_>>().into_flattened()

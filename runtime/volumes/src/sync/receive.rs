@@ -29,21 +29,22 @@ const STORED_HASHES_FILE_BYTES_MIN: u64 = 256 << 10;
 
 /// Makes `target` a copy of the tree that [`send_tree`](crate::send_tree) serves. The copy is durable on return.
 ///
-/// `state` is a private directory, created if missing, that lets later passes skip work.
+/// `state_dir` is a directory used only by this transfer, and is created if missing. It records which files were received, so that later
+/// calls can skip unchanged files.
 ///
 /// # Errors
 /// Fails if the sender fails or the target cannot be written. A lost connection is retryable, and the next call resumes.
 pub fn receive_tree(
     target: &Path,
-    state: &Path,
+    state_dir: &Path,
     pass: Pass,
     mut input: impl Read + Send,
     mut output: impl Write + Send,
     progress: &Progress,
 ) -> Result<()> {
-    let (state, connection) = (State::open(state)?, Connection::new(&mut input, &mut output));
+    let (state_dir, connection) = (State::open(state_dir)?, Connection::new(&mut input, &mut output));
     let cursor = Cursor::new(create_root(target)?);
-    Receiver { connection, state, cursor, stamper: Stamper::new()?, pass, progress }.run(target)
+    Receiver { connection, state: state_dir, cursor, stamper: Stamper::new()?, pass, progress }.run(target)
 }
 
 /// A file whose content must be compared.
@@ -54,7 +55,7 @@ struct Wanted {
     has_valid_hashes: bool,
 }
 
-/// The progress of the requests, which run ahead of the replies.
+/// Tracks the receiver's pipelined file requests: those not yet sent, the one being sent, and those still awaiting the sender's reply.
 struct Requests {
     unsent: FrameReader<Wanted>,
     /// The file whose hashes are being sent, and the offset of the next segment.
@@ -76,10 +77,10 @@ impl Receiver<'_> {
     fn run(mut self, target: &Path) -> Result<()> {
         self.connection.send(&(VERSION, self.pass))?;
         let unrequested_files = self.receive_list(Mirror::new(create_root(target)?))?;
-        let requests =
+        let file_requests =
             Requests { unsent: unrequested_files, hashing: None, unanswered: VecDeque::new(), is_done: false };
         let mut updated_records = self.state.create_list(UPDATED)?;
-        let result = self.receive_content(requests, &mut updated_records);
+        let result = self.receive_content(file_requests, &mut updated_records);
         // After a lost connection, the next pass can skip the files that are complete.
         if result.as_ref().err().is_none_or(Error::is_retryable) {
             sync_file_system(target)?;
@@ -95,7 +96,7 @@ impl Receiver<'_> {
         self.progress.check_cancelled()?;
         match self.connection.receive()? {
             Reply::Failed(message) => Err(Error::new(format!("on the source node: {}", printable(&message)))),
-            reply => Ok(reply),
+            sender_reply => Ok(sender_reply),
         }
     }
 
@@ -105,10 +106,10 @@ impl Receiver<'_> {
         loop {
             match self.next_reply()? {
                 Reply::Structure(path, structure) => target_tree.add_structure(&path, structure)?,
-                Reply::File { path, size, stamp } => {
+                Reply::File { path, size, stamp: source_stamp } => {
                     let target_stamp = self.stamper.stamp(&target_tree.add_file(&path)?.status);
                     match self.state.find_record(&path, target_stamp) {
-                        Some(record) if record.source == Some(stamp) => unchanged_records.push(&record)?,
+                        Some(record) if record.source == Some(source_stamp) => unchanged_records.push(&record)?,
                         record => {
                             let has_valid_hashes = record.is_some_and(|record| record.has_hashes);
                             let stores_hashes = has_valid_hashes || size >= STORED_HASHES_FILE_BYTES_MIN;
@@ -190,13 +191,13 @@ impl Receiver<'_> {
             bytes += REQUEST_OVERHEAD_BYTES;
             if let Some((target_file, position)) = requests.hashing.take() {
                 let path = &target_file.needed.path;
-                if let Some(offset) =
+                if let Some(segment_offset) =
                     next_segment(&target_file.file, position, target_file.old_size).context("read", path)?
                 {
-                    let hashes = target_file.segment_hashes(offset, &mut buffer).context("hash", path)?;
+                    let hashes = target_file.segment_hashes(segment_offset, &mut buffer).context("hash", path)?;
                     bytes += hashes.len();
-                    batch.push(Request::Segment { offset, hashes: hashes.into() });
-                    requests.hashing = Some((target_file, offset + SEGMENT_BYTES));
+                    batch.push(Request::Segment { offset: segment_offset, hashes: hashes.into() });
+                    requests.hashing = Some((target_file, segment_offset + SEGMENT_BYTES));
                 }
             } else if let Some(needed_file) = requests.unsent.read().context("read", &self.state.path)? {
                 let target_file = self.open_target(&needed_file).and_then(TargetFile::discard_invalid_hashes);
@@ -217,7 +218,7 @@ fn device(path: &Path) -> Result<u64> {
     Ok(rustix::fs::stat(path).context("read", path)?.st_dev)
 }
 
-/// An open file of the target, and its stored hashes.
+/// An open destination file of a volume transfer, with the file that caches its block hashes, if any.
 struct TargetFile {
     needed: Wanted,
     file: File,

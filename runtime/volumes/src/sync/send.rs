@@ -18,7 +18,8 @@ use crate::tree::stamp::Stamper;
 use crate::tree::walk::Walk;
 use crate::{Pass, Progress};
 
-/// Serves one pass of [`receive_tree`](crate::receive_tree). Only the receiver's result says that the copy is complete.
+/// Sends the directory tree `source` to a peer that is running [`receive_tree`](crate::receive_tree). Success here does not mean that the
+/// copy is complete; only the receiver's result shows that.
 ///
 /// # Errors
 /// Fails if the source cannot be read, which is also reported to the receiver, or if the connection is lost.
@@ -32,7 +33,8 @@ pub fn send_tree(
     let mut sender = Sender { connection, requests: VecDeque::new(), buffer: Vec::new(), progress };
     sender.run(source).inspect_err(|error| {
         if !error.is_retryable() {
-            // If this fails too, the receiver sees a lost connection.
+            // Report the error to the receiving node. A failure to send it can be ignored, because the receiver then fails with a lost
+            // connection.
             let _ = sender.connection.send(&Reply::Failed(error.to_string()));
         }
     })
@@ -75,7 +77,7 @@ impl Sender<'_> {
         while let Some((path, inode)) = walk.next_entry()? {
             self.progress.check_cancelled()?;
             self.connection.queue(&match walk.classify(&path, &inode)? {
-                Some(structure) => Reply::Structure(path, structure),
+                Some(contentless_entry) => Reply::Structure(path, contentless_entry),
                 None => Reply::File { path, size: inode.status.len(), stamp: stamper.stamp(&inode.status) },
             })?;
         }
@@ -95,19 +97,20 @@ impl Sender<'_> {
     fn next_hashes(&mut self) -> Result<Option<(u64, ByteBuf)>> {
         match self.next_request()? {
             Request::Segment { offset, hashes } => Ok(Some((offset, hashes))),
-            other => {
-                self.requests.push_front(other);
+            other_request => {
+                self.requests.push_front(other_request);
                 Ok(None)
             }
         }
     }
 
-    /// Sends the content, and returns the message that ends it.
+    /// Sends the changed blocks of one file to the receiver. Returns the `EndOfFile` reply for the caller to send.
     fn send_file(&mut self, path: &TreePath, inode: &Inode, pass: Pass, stamper: &mut Stamper) -> Result<Reply> {
         let file = inode.open_for_reading().context("open", path)?;
         let source_stamp = match pass {
             Pass::Live => stamper.reliable_stamp(&file, &inode.status).context("flush", path)?,
-            // A reliable stamp needs a flush, which would add to the downtime.
+            // Do not record the source file's version in the final pass. Recording it reliably requires flushing the file to disk, which
+            // would lengthen the service's downtime.
             Pass::Final => None,
         };
         let (size, attributes) = (inode.status.len(), Attributes::read(inode).context("read", path)?);
@@ -118,7 +121,8 @@ impl Sender<'_> {
         Ok(Reply::EndOfFile { size, attributes, stamp: source_stamp })
     }
 
-    /// Compares every segment in which either side has data.
+    /// Sends the blocks of the file whose hashes differ from the receiver's. Regions that are holes in both the sender's and the receiver's
+    /// file are skipped.
     fn send_changed_blocks(&mut self, path: &TreePath, file: &File, size: u64) -> Result<()> {
         let (mut position, mut receiver_segment) = (0, None);
         loop {
@@ -134,11 +138,11 @@ impl Sender<'_> {
             let mut old_hashes =
                 receiver_segment.take_if(|(start_offset, _)| *start_offset == offset).unwrap_or_default().1;
             old_hashes.resize(new_hashes.len(), 0);
-            for changed_range in
-                select_runs(new_hashes.len(), HASH_BYTES, |hash| new_hashes[hash.clone()] != old_hashes[hash])
-            {
+            for changed_range in select_runs(new_hashes.len(), HASH_BYTES, |hash_range| {
+                new_hashes[hash_range.clone()] != old_hashes[hash_range]
+            }) {
                 let [start_offset, end_offset] = [changed_range.start, changed_range.end]
-                    .map(|at| (at / HASH_BYTES * BLOCK_BYTES).min(self.buffer.len()));
+                    .map(|hash_offset| (hash_offset / HASH_BYTES * BLOCK_BYTES).min(self.buffer.len()));
                 let data = ByteBuf::from(&self.buffer[start_offset..end_offset]);
                 self.connection.queue(&Reply::Blocks { offset: offset + start_offset as u64, data })?;
                 self.progress.add_bytes((end_offset - start_offset) as u64);

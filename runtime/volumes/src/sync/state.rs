@@ -1,4 +1,5 @@
-//! The state directory: what earlier passes have copied. Losing any of it only costs time.
+//! The state directory of an incremental volume copy, which records the files that earlier passes copied. It is only a cache: if any of it
+//! is lost, the next pass is slower but still correct.
 //!
 //! | file | content |
 //! |---|---|
@@ -6,7 +7,8 @@
 //! | `DEVICE-INODE.hashes` | the block hashes of a large target file; valid only while the file's record in those lists marks them valid |
 //! | `DEVICE-INODE.fingerprints` | the block fingerprints of a local copy; valid only while the stamp in the header matches the copy |
 //!
-//! A file's record is dropped before its content changes, and is published again only once that content is complete.
+//! The record that marks a file as copied is deleted before the destination file is modified, and is written again only once the file is
+//! complete. An interrupted copy is therefore never mistaken for a finished one.
 
 use std::fs::{self, DirBuilder, File, TryLockError};
 use std::io::{BufWriter, Write};
@@ -24,7 +26,8 @@ use crate::tree::stamp::Stamp;
 pub(super) const UNCHANGED: &str = "unchanged";
 pub(super) const UPDATED: &str = "updated";
 
-/// Says that one version of a target file is a copy of one version of a source file.
+/// Records that the file at `path` was copied, with the metadata stamps of the source and the destination at that time. A later pass skips
+/// the file if both stamps are unchanged.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Record {
     pub(super) path: TreePath,
@@ -37,7 +40,7 @@ pub(super) struct Record {
 pub(super) struct State {
     pub(super) path: PathBuf,
     directory: File,
-    /// The lists of the previous pass, each with its next record.
+    /// Readers for the lists of copied files that the previous copy pass wrote, each paired with its next unconsumed record.
     previous: Vec<(Option<Record>, FrameReader<Record>)>,
 }
 

@@ -128,7 +128,7 @@ fn concurrent_or_interrupted_repository_creation_leaves_single_key() {
 }
 
 #[test]
-fn forget_applies_the_retention_to_tagged_snapshots() {
+fn backup_retention_deletes_only_snapshots_with_the_given_tags() {
     let fixture = Fixture::new();
     let repository = open(&fixture, "password", true).unwrap();
     repository.back_up(&fixture.source, Pass::Final, &new_snapshot(0, "manual"), &Progress::default()).unwrap();
@@ -152,7 +152,7 @@ fn forget_applies_the_retention_to_tagged_snapshots() {
 }
 
 #[test]
-fn backup_prune_deletes_only_marked_data_that_is_still_unused() {
+fn backup_prune_keeps_packs_marked_for_deletion_if_a_new_snapshot_uses_them() {
     let fixture = Fixture::new();
     let repository = open(&fixture, "password", true).unwrap();
     fixture.write("file", 0, &noise(1, 100_000));
@@ -179,7 +179,7 @@ fn backup_prune_deletes_only_marked_data_that_is_still_unused() {
 }
 
 #[test]
-fn symbolic_links_are_followed_to_the_repository_but_not_inside_it() {
+fn backup_accepts_symlinked_repository_path_but_rejects_symlinks_inside_repository() {
     let mut fixture = Fixture::new();
     open(&fixture, "password", true).unwrap();
     let (link, moved) = (fixture.outside.join("link"), fixture.outside.join("moved"));

@@ -232,7 +232,7 @@ fn backup_prune_frees_space_when_store_is_too_full_to_repack() {
 }
 
 #[test]
-fn backup_repair_keeps_readable_data_and_accepts_a_reappearing_pack() {
+fn backup_repair_salvages_damaged_pack_file_and_tolerates_its_later_restoration() {
     let setup = Setup::new();
     let (first, pack) = ([setup.back_up()], setup.packs().remove(1));
     fs::remove_file(setup.fixture.source.join("b")).unwrap();
@@ -356,7 +356,7 @@ fn prune_for_two_days(setup: &Setup) -> Option<Response> {
 }
 
 #[test]
-fn backup_survives_prunes_at_any_point() {
+fn backup_stays_intact_when_prune_runs_concurrently() {
     let setup = Setup::new();
     setup.repository.remove_snapshots(&[setup.back_up()]).unwrap();
     setup.fixture.write("c", 0, b"new");
@@ -412,7 +412,7 @@ fn backup_prune_loses_no_data_on_failure_or_concurrent_work() {
 }
 
 #[test]
-fn backup_prunes_of_old_and_new_release_finish_each_others_work() {
+fn skep_prune_and_rustic_prune_delete_packs_marked_by_each_other() {
     let setup = Setup::new();
     setup.server.bucket().clock_offset = SignedDuration::from_hours(-48);
     let snapshot = setup.leave_garbage();

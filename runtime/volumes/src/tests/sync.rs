@@ -85,7 +85,7 @@ fn huge_sparse_file_is_copied_across_request_batches() {
 }
 
 #[test]
-fn file_change_stamps_are_not_trusted_when_recent_or_on_tmpfs() {
+fn file_timestamps_are_not_used_to_skip_copy_if_just_modified_or_on_tmpfs() {
     let fixtures = [Fixture::new(), Fixture::new_in("/dev/shm")];
     let is_trusted = |fixture: &Fixture| {
         let file = fixture.open("file");

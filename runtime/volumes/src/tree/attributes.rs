@@ -100,7 +100,7 @@ fn explain_xattr(error: Errno, name: &[u8]) -> io::Error {
 fn read_xattrs(path: &str) -> io::Result<BTreeMap<ByteBuf, ByteBuf>> {
     let names = match read_sized(|buffer| fs::listxattr(path, buffer)) {
         Err(Errno::NOTSUP) => Vec::new(),
-        result => result?,
+        xattr_result => xattr_result?,
     };
     let mut xattrs = BTreeMap::new();
     for name in names.split(|byte| *byte == 0).filter(|name| !name.is_empty() && is_copied(name)) {
@@ -118,7 +118,7 @@ fn read_sized(read: impl Fn(&mut [u8]) -> Result<usize, Errno>) -> Result<Vec<u8
     let try_read = |buffer: &mut [u8]| read(buffer).map(|length| buffer[..length].to_vec());
     match try_read(&mut [0; 512]) {
         Err(Errno::RANGE) => try_read(&mut vec![0; XATTR_BYTES_MAX]),
-        result => result,
+        read_result => read_result,
     }
 }
 

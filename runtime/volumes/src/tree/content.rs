@@ -24,7 +24,7 @@ pub(crate) fn is_zero(data: &[u8]) -> bool {
 fn seek(file: &File, position: SeekFrom) -> io::Result<Option<u64>> {
     match fs::seek(file, position) {
         Err(Errno::NXIO) => Ok(None),
-        result => Ok(Some(result?)),
+        seek_result => Ok(Some(seek_result?)),
     }
 }
 
@@ -41,7 +41,7 @@ pub(crate) fn next_data(file: &File, from: u64, size: u64) -> io::Result<Option<
     Ok(seek(file, SeekFrom::Data(from))?.filter(|start| *start < size))
 }
 
-/// The offset of the first segment with data, starting with the segment at `from`.
+/// Returns the offset of the next `SEGMENT_BYTES` chunk of a sparse file that is not entirely a hole, searching from offset `from`.
 pub(crate) fn next_segment(file: &File, from: u64, size: u64) -> io::Result<Option<u64>> {
     Ok(next_data(file, from, size)?.map(|start| start - start % SEGMENT_BYTES))
 }
@@ -68,21 +68,21 @@ pub(crate) fn read_up_to(file: &File, offset: u64, buffer: &mut [u8]) -> io::Res
     Ok(bytes_read)
 }
 
-/// Splits `0..length` into blocks, and returns the runs of consecutive blocks that `select` accepts.
+/// Splits `0..length` into blocks, and returns the runs of consecutive blocks that `is_block_selected` accepts.
 pub(crate) fn select_runs(
-    length: usize,
+    total_bytes: usize,
     block_bytes: usize,
-    select: impl Fn(Range<usize>) -> bool,
+    is_block_selected: impl Fn(Range<usize>) -> bool,
 ) -> Vec<Range<usize>> {
-    let mut runs: Vec<Range<usize>> = Vec::new();
-    let blocks = (0..length).step_by(block_bytes).map(|start| start..length.min(start + block_bytes));
-    for block in blocks.filter(|block| select(block.clone())) {
-        match runs.last_mut() {
+    let mut selected_ranges: Vec<Range<usize>> = Vec::new();
+    let blocks = (0..total_bytes).step_by(block_bytes).map(|start| start..total_bytes.min(start + block_bytes));
+    for block in blocks.filter(|block| is_block_selected(block.clone())) {
+        match selected_ranges.last_mut() {
             Some(run) if run.end == block.start => run.end = block.end,
-            _ => runs.push(block),
+            _ => selected_ranges.push(block),
         }
     }
-    runs
+    selected_ranges
 }
 
 /// Fails with `ENOSPC` if writing `bytes` would nearly fill the disk, because a database that shares the disk would crash once it is full.
@@ -115,7 +115,7 @@ pub(crate) fn write_sparse(file: &File, offset: u64, data: &[u8], old_size: u64)
                 page_range.len() as u64,
             ) {
                 Err(Errno::NOTSUP) => file.write_all_at(&data[page_range], start)?,
-                result => result?,
+                syscall_result => syscall_result?,
             }
         }
     }

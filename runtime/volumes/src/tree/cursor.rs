@@ -10,7 +10,7 @@ use skep_common::confined::{self, Links};
 use super::inode::Inode;
 use super::path::{DEPTH_MAX, TreePath};
 
-/// A tree's root, and the directory that was used last.
+/// Opens paths below a root directory without following symlinks. Keeps the most recently used directory open, to speed up nearby lookups.
 pub(crate) struct Cursor(confined::Cursor);
 
 impl Cursor {

@@ -45,7 +45,7 @@ impl Inode {
     pub(crate) fn open_for_reading(&self) -> io::Result<File> {
         match self.reopen(OFlags::RDONLY | OFlags::NOATIME) {
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => self.reopen(OFlags::RDONLY),
-            result => result,
+            open_result => open_result,
         }
     }
 
@@ -80,8 +80,8 @@ impl Inode {
     /// Fails if the file was modified since it was opened.
     pub(crate) fn check_unchanged(&self, path: &Path) -> Result<()> {
         let version_of = |status: &Metadata| (status.len(), status.mtime(), status.mtime_nsec());
-        let now = self.handle.metadata().context("read", path)?;
-        if version_of(&now) == version_of(&self.status) { Ok(()) } else { Err(Error::changed(path)) }
+        let current_metadata = self.handle.metadata().context("read", path)?;
+        if version_of(&current_metadata) == version_of(&self.status) { Ok(()) } else { Err(Error::changed(path)) }
     }
 }
 
@@ -140,17 +140,17 @@ pub(crate) fn create_special(directory: &File, name: &OsStr, special_file: &Spec
 
 /// The names in a directory, sorted so that `pop` returns the first.
 pub(crate) fn list_descending(directory: &File) -> io::Result<Vec<OsString>> {
-    let mut names = Vec::new();
+    let mut entry_names = Vec::new();
     for entry in fs::Dir::new(open_directory(directory, OsStr::new("."))?)? {
         match entry?.file_name().to_bytes() {
             b"." | b".." => {}
-            name => names.push(OsStr::from_bytes(name).to_owned()),
+            name => entry_names.push(OsStr::from_bytes(name).to_owned()),
         }
     }
-    names.sort_unstable_by(|left, right| right.cmp(left));
+    entry_names.sort_unstable_by(|left, right| right.cmp(left));
     // A concurrent rename can make a name appear twice.
-    names.dedup();
-    Ok(names)
+    entry_names.dedup();
+    Ok(entry_names)
 }
 
 /// Turns the errors that mean "removed or replaced" into `None`.

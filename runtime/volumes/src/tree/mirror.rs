@@ -23,16 +23,19 @@ struct Level {
     path: TreePath,
     directory: File,
     attributes: Attributes,
-    /// Existing names that the list has not reached yet, in descending order.
+    /// The file names in this destination directory that have not yet been matched with a source entry, in descending order. Names that are
+    /// never matched are deleted.
     unvisited: Vec<OsString>,
 }
 
-/// The target tree. It never changes the content of a regular file: the caller does.
+/// Makes a destination directory tree match a list of source entries, by creating and deleting entries. Writing the content of regular
+/// files is left to the caller.
 pub(crate) struct Mirror {
     cursor: Cursor,
     stack: Vec<Level>,
     previous: Option<TreePath>,
-    /// Existing hard-linked inodes that an entry has already reused. A second entry must not share such an inode by accident.
+    /// The device and inode numbers of hard-linked destination files that have already been reused for a source file. Each is reused only
+    /// once, so that unrelated source files do not end up hard-linked together.
     claimed: HashSet<(u64, u64)>,
 }
 
@@ -44,18 +47,19 @@ impl Mirror {
     /// Returns the regular file at `path`, which is new and empty if there was none.
     pub(crate) fn add_file(&mut self, path: &TreePath) -> Result<Inode> {
         let existing_inode = self.advance(path)?;
-        let reused_inode =
-            self.keep_if(path, existing_inode, |mirror, inode| Ok(inode.status.is_file() && mirror.claim(inode)));
+        let reused_inode = self
+            .keep_if(path, existing_inode, |target_tree, inode| Ok(inode.status.is_file() && target_tree.claim(inode)));
         let create_empty_file = || Inode::new(create_file(parent(&self.stack)?, path.name())?);
         reused_inode.and_then(|reused_inode| reused_inode.map_or_else(create_empty_file, Ok)).context("create", path)
     }
 
-    pub(crate) fn add_structure(&mut self, path: &TreePath, structure: Structure) -> Result<()> {
+    pub(crate) fn add_structure(&mut self, path: &TreePath, contentless_entry: Structure) -> Result<()> {
         let existing_inode = self.advance(path)?;
-        self.create_structure(path, structure, existing_inode).context("create", path)
+        self.create_structure(path, contentless_entry, existing_inode).context("create", path)
     }
 
-    /// Completes the directories that are still open.
+    /// Finishes the destination directories that are still being processed: deletes their entries that the source does not have, and sets
+    /// their attributes.
     pub(crate) fn finish(mut self) -> Result<()> {
         parent(&self.stack).context("create", Path::new(""))?;
         self.close_levels(0)
@@ -64,10 +68,10 @@ impl Mirror {
     fn create_structure(
         &mut self,
         path: &TreePath,
-        structure: Structure,
+        contentless_entry: Structure,
         existing_inode: Option<Inode>,
     ) -> io::Result<()> {
-        match structure {
+        match contentless_entry {
             Structure::Directory(attributes) => {
                 let (directory, unvisited_names) =
                     match self.keep_if(path, existing_inode, |_, inode| Ok(inode.status.is_dir()))? {
@@ -80,10 +84,10 @@ impl Mirror {
                 self.stack.push(Level { path: path.clone(), directory, attributes, unvisited: unvisited_names });
             }
             Structure::Special(special_file, attributes) => {
-                let is_reusable = |mirror: &mut Self, inode: &Inode| {
+                let can_reuse_inode = |mirror: &mut Self, inode: &Inode| {
                     Ok(inode.special()?.as_ref() == Some(&special_file) && mirror.claim(inode))
                 };
-                let inode = match self.keep_if(path, existing_inode, is_reusable)? {
+                let inode = match self.keep_if(path, existing_inode, can_reuse_inode)? {
                     Some(inode) => inode,
                     None => create_special(parent(&self.stack)?, path.name(), &special_file)?,
                 };
@@ -107,11 +111,12 @@ impl Mirror {
         Ok(())
     }
 
-    fn claim(&mut self, inode: &Inode) -> bool {
-        inode.status.nlink() == 1 || self.claimed.insert(inode.id())
+    fn claim(&mut self, existing_inode: &Inode) -> bool {
+        existing_inode.status.nlink() == 1 || self.claimed.insert(existing_inode.id())
     }
 
-    /// Returns the existing entry if the predicate accepts it, and otherwise removes it.
+    /// Returns the file that already exists at `path` in the destination tree if `is_reusable` accepts it. Otherwise deletes that file and
+    /// returns `None`.
     fn keep_if(
         &mut self,
         path: &TreePath,

@@ -30,7 +30,8 @@ pub(crate) type Stamp = u128;
 /// Computes stamps (hashes that identify a file's version) during one pass over a tree.
 pub(crate) struct Stamper {
     boot: blake3::Hash,
-    /// The device that was flushed with `syncfs`, and the latest ctime that was at least `SETTLE_TIME` old before that flush.
+    /// The device number of the filesystem that `syncfs` has flushed, and a ctime cutoff `SETTLE_TIME` before that flush. Files on that
+    /// device with a ctime up to the cutoff need no further flush.
     flushed: Option<(u64, i128)>,
 }
 
@@ -64,8 +65,9 @@ impl Stamper {
         Stamp::from_le_bytes(std::array::from_fn(|index| hash.as_bytes()[index]))
     }
 
-    /// Returns the file's stamp only if any change that a subsequent read misses is certain to alter the stamp. Call it before reading
-    /// content and attributes.
+    /// Returns the file's `Stamp` (derived from its inode number, size, mtime and ctime), or `None` if a later write might leave the stamp
+    /// unchanged. Call this before reading the file's content and attributes, so that any change that the read misses produces a different
+    /// stamp.
     #[expect(clippy::disallowed_methods, reason = "it is compared with the kernel's file times")]
     pub(crate) fn reliable_stamp(&mut self, file: &File, status: &Metadata) -> io::Result<Option<Stamp>> {
         let ctime_cutoff = jiff::Timestamp::now().as_nanosecond() - SETTLE_TIME.as_nanos().cast_signed();
@@ -73,11 +75,12 @@ impl Stamper {
         if ctime > ctime_cutoff || !TRUSTED_FILE_SYSTEMS.contains(&rustix::fs::fstatfs(file)?.f_type) {
             return Ok(None);
         }
-        let is_flushed =
+        let covered_by_syncfs =
             self.flushed.is_some_and(|(device, flushed_until)| device == status.dev() && ctime <= flushed_until);
-        if !is_flushed {
+        if !covered_by_syncfs {
             if self.flushed.is_none() {
-                // Each fdatasync would flush the disk's cache, even for a clean file.
+                // Flush the whole filesystem once with `syncfs`. Calling `fdatasync` for each file would be slower, because every call
+                // flushes the disk's write cache even if the file has no dirty pages.
                 rustix::fs::syncfs(file)?;
                 self.flushed = Some((status.dev(), ctime_cutoff));
             } else if status.len() >= SEGMENT_BYTES {

@@ -60,9 +60,9 @@ pub(crate) struct Walk {
 }
 
 impl Walk {
-    pub(crate) fn new(root: &Path, pass: Pass) -> Result<Self> {
+    pub(crate) fn new(root: &Path, copy_pass: Pass) -> Result<Self> {
         let root = Inode::new(open_root(root)?).context("read", root)?;
-        Ok(Self { root: Some(root), stack: Vec::new(), links: HardLinks::default(), pass })
+        Ok(Self { root: Some(root), stack: Vec::new(), links: HardLinks::default(), pass: copy_pass })
     }
 
     pub(crate) fn next_entry(&mut self) -> Result<Option<(TreePath, Inode)>> {
@@ -75,8 +75,8 @@ impl Walk {
     }
 
     fn open_next(&mut self) -> Result<Option<(TreePath, Inode)>> {
-        if let Some(root) = self.root.take() {
-            return Ok(Some((TreePath::default(), root)));
+        if let Some(root_inode) = self.root.take() {
+            return Ok(Some((TreePath::default(), root_inode)));
         }
         while let Some((parent, directory, names)) = self.stack.last_mut() {
             let Some(name) = names.pop() else {
@@ -93,7 +93,8 @@ impl Walk {
         Ok(None)
     }
 
-    /// Describes an entry; `None` for the first name of a regular file. Call it once for each entry.
+    /// Classifies a directory entry as a directory, a special file, or a hard link to a file seen earlier. Returns `None` for a regular
+    /// file seen for the first time. Call this only once per entry, because it records inodes to detect hard links.
     pub(crate) fn classify(&mut self, path: &TreePath, inode: &Inode) -> Result<Option<Structure>> {
         let read_attributes = || Attributes::read(inode).context("read", path);
         let status = &inode.status;
