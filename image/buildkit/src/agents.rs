@@ -14,7 +14,7 @@ use tonic::{Request, Response, Status, Streaming};
 use super::parts::{create_response_stream, messages_to_byte_reader, to_grpc_status};
 use skep_base::error::{Error, Result};
 
-/// The agent ID used when a step names none.
+/// The ID of the SSH agent to use when a `RUN --mount=type=ssh` instruction specifies no `id`.
 const DEFAULT_AGENT_ID: &str = "default";
 /// The metadata key that names the SSH agent for a connection.
 const AGENT_ID_HEADER: &str = "buildkit.ssh.id";
@@ -56,10 +56,10 @@ impl Ssh for SshAgents {
         let mut agent_requests = messages_to_byte_reader(request.into_inner(), |message| message.data);
         Ok(Response::new(create_response_stream(|sender| async move {
             while let Ok(agent_request) = read_agent_message(&mut agent_requests).await {
-                let data = forward_allowed_agent_request(&agent_request, &mut agent)
+                let agent_response = forward_allowed_agent_request(&agent_request, &mut agent)
                     .await
                     .map_err(|error| Status::aborted(error.to_string()))?;
-                if sender.send(BytesMessage { data }).await.is_err() {
+                if sender.send(BytesMessage { data: agent_response }).await.is_err() {
                     break;
                 }
             }

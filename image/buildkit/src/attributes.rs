@@ -13,7 +13,8 @@ use skep_base::error::{Error, Result};
 const FRONTEND: &str = "dockerfile.v0";
 /// The entitlement that a build on the host network needs.
 const HOST_NETWORK: &str = "network.host";
-/// The flags that are converted here or were already handled with the input files.
+/// The `build` flags that are supported with BuildKit; any other flag is rejected. Each is either converted to a frontend attribute in this
+/// module or handled when the build context and Dockerfile are located.
 const OPTIONS: [&str; 12] = [
     "add-host",
     "build-arg",

@@ -50,8 +50,8 @@ pub(crate) fn parse_base_images(dockerfile: &str, arguments: &[&str]) -> BTreeSe
 /// Expands the variables in a word; `None` if one is undefined.
 fn expand_variables(token: &str, variables: &BTreeMap<String, String>) -> Option<String> {
     let mut expanded_text = String::new();
-    let mut rest = token;
-    while let Some((literal_prefix, after_dollar)) = rest.split_once('$') {
+    let mut unexpanded_text = token;
+    while let Some((literal_prefix, after_dollar)) = unexpanded_text.split_once('$') {
         expanded_text.push_str(literal_prefix);
         let (name, default_value, remainder) = match after_dollar.strip_prefix('{') {
             Some(expression) => {
@@ -68,9 +68,9 @@ fn expand_variables(token: &str, variables: &BTreeMap<String, String>) -> Option
             }
         };
         expanded_text.push_str(variables.get(name).map(String::as_str).or(default_value)?);
-        rest = remainder;
+        unexpanded_text = remainder;
     }
-    Some(expanded_text + rest)
+    Some(expanded_text + unexpanded_text)
 }
 
 #[cfg(test)]

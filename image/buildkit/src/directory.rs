@@ -33,8 +33,8 @@ impl Directory {
     pub(crate) fn list_matching_files(&self, filter: &FileFilter) -> Result<Vec<Stat>> {
         let root = match self {
             Self::Here(root) => root,
-            Self::Made(files) => {
-                let stats = files.iter().map(|(name, content)| Stat {
+            Self::Made(in_memory_files) => {
+                let stats = in_memory_files.iter().map(|(name, content)| Stat {
                     path: name.clone(),
                     mode: 0o644,
                     size: saturating_i64(content.len() as u64),
@@ -53,8 +53,8 @@ impl Directory {
     /// Opens a file for reading.
     pub(crate) fn open(&self, name: &str) -> Result<Box<dyn Read + Send>> {
         match self {
-            Self::Here(root) => {
-                let path = root.join(name);
+            Self::Here(context_dir) => {
+                let path = context_dir.join(name);
                 // The file may have been replaced by a symlink since it was listed.
                 let file = open(&path, OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty());
                 Ok(Box::new(File::from(file.map_err(|error| Error::file("read", &path)(error.into()))?)))
@@ -69,7 +69,7 @@ pub(crate) fn is_regular_file(entry_stat: &Stat) -> bool {
     entry_stat.mode & NON_REGULAR_MODE_BITS == 0
 }
 
-/// Selects the requested files.
+/// Include and exclude patterns that select which files of the build context are sent to BuildKit.
 #[derive(Debug, Default)]
 pub(crate) struct FileFilter {
     /// Include patterns; `None` includes everything.
@@ -80,7 +80,8 @@ pub(crate) struct FileFilter {
 
 impl FileFilter {
     fn matches(&self, path: &str) -> bool {
-        self.include.as_ref().is_none_or(|include| include.matches(path)) && !self.left_out.matches(path)
+        self.include.as_ref().is_none_or(|include_patterns| include_patterns.matches(path))
+            && !self.left_out.matches(path)
     }
 
     fn may_match_below(&self, directory: &str) -> bool {
@@ -102,12 +103,12 @@ struct DirectoryWalker<'a> {
 impl DirectoryWalker<'_> {
     fn walk_directory(&mut self, directory: &str) -> Result<()> {
         let path = self.root.join(directory);
-        let mut names = Vec::new();
+        let mut entry_names = Vec::new();
         for entry in fs::read_dir(&path).map_err(Error::file("list", &path))? {
-            names.push(entry.map_err(Error::file("list", &path))?.file_name());
+            entry_names.push(entry.map_err(Error::file("list", &path))?.file_name());
         }
-        names.sort();
-        for name in names {
+        entry_names.sort();
+        for name in entry_names {
             let Some(name) = name.to_str() else {
                 let name = path.join(name);
                 return Err(Error::bad_argument(format!("{} cannot be sent: its name is not UTF-8", name.display())));
@@ -196,7 +197,8 @@ fn saturating_i64(size: u64) -> i64 {
 fn derive_mtime_from_content(content: &[u8]) -> i64 {
     let mut hasher = DefaultHasher::new();
     hasher.write(content);
-    // The shift keeps the derived mtime before 2007, which every file system can store.
+    // Reduce the content hash to 60 bits. As nanoseconds since the Unix epoch, the result is an mtime before 2007, which every file system
+    // can store.
     saturating_i64(hasher.finish() >> 4)
 }
 

@@ -27,7 +27,7 @@ pub enum BuildTarget {
     Images,
     /// Written to a file as an archive.
     Archive(File),
-    /// Extracted into a directory.
+    /// The build output is extracted into this local directory.
     Directory(PathBuf),
     /// Handled by BuildKit itself: pushed to a registry, or discarded.
     Elsewhere,
@@ -54,8 +54,8 @@ impl ExportReceiver {
     }
 
     fn write_archive_to_target(&self, mut archive: impl Read) -> Result<()> {
-        let mut target = self.target.lock().unwrap_or_else(PoisonError::into_inner);
-        match std::mem::replace(&mut *target, BuildTarget::Elsewhere) {
+        let mut output_destination = self.target.lock().unwrap_or_else(PoisonError::into_inner);
+        match std::mem::replace(&mut *output_destination, BuildTarget::Elsewhere) {
             BuildTarget::Images => {
                 let image = self.loader.load_built_image(&mut archive, &self.names)?;
                 *self.image.lock().unwrap_or_else(PoisonError::into_inner) = image;

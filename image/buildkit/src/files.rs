@@ -39,15 +39,15 @@ impl FileSync for FileSyncService {
         let requests = request.into_inner();
         Ok(Response::new(create_response_stream(|sender| async move {
             let directory_to_list = directory.clone();
-            let files =
+            let context_files =
                 run_blocking(move || directory_to_list.list_matching_files(&params.to_filter(&directory_to_list)?))
                     .await
                     .map_err(|error| to_grpc_status(&error))?;
-            // One request per file, plus the end marker.
-            let (request_tx, request_rx) = mpsc::channel(files.len() + 1);
+            // Size the channel so that it can hold one BuildKit content request for every listed file, plus the end-of-transfer message.
+            let (request_tx, request_rx) = mpsc::channel(context_files.len() + 1);
             // Cancel safe: when either the request reader or the file sender has ended, the other has nothing left to do.
             tokio::select! {
-                shared = serve_files(directory, files, request_rx, sender) => shared,
+                shared = serve_files(directory, context_files, request_rx, sender) => shared,
                 lost = receive_file_requests(requests, request_tx) => Err(lost),
             }
         })))
@@ -69,7 +69,7 @@ async fn receive_file_requests(
     while let Some(request) = requests.next().await {
         let packet = match request {
             Ok(packet) => packet,
-            Err(status) => return status,
+            Err(grpc_error) => return grpc_error,
         };
         let file_id = match packet.r#type() {
             PacketType::PacketReq => Some(packet.id),
@@ -142,9 +142,9 @@ struct SyncParams {
 
 impl SyncParams {
     fn from_metadata(metadata: &MetadataMap) -> Self {
-        let values = |key: &str| {
-            let is_encoded = metadata.contains_key(format!("{key}-encoded"));
-            let values = metadata.get_all(key).iter().filter_map(|value| value.to_str().ok());
+        let values = |header_name: &str| {
+            let is_encoded = metadata.contains_key(format!("{header_name}-encoded"));
+            let values = metadata.get_all(header_name).iter().filter_map(|value| value.to_str().ok());
             let decode_value = |value: &str| match is_encoded {
                 true => percent_decode_str(&value.replace('+', " ")).decode_utf8_lossy().into_owned(),
                 false => value.to_owned(),

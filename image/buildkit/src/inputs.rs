@@ -37,28 +37,28 @@ pub(crate) struct BuildInputs {
 impl BuildInputs {
     /// Locates the inputs of a build request. `input` is read for the argument `-`.
     pub(crate) fn from_request(request: &BuildImage, input: Box<dyn Read + Send>) -> Result<Self> {
-        let mut inputs = Self::default();
+        let mut build_inputs = Self::default();
         let file = request.values("file").last();
         match (request.context.as_str(), file) {
             (STDIN_ARG, Some(STDIN_ARG)) => {
                 return Err(Error::bad_argument("can't use stdin for both build context and dockerfile"));
             }
-            (STDIN_ARG, file) => inputs.use_stdin_context(input, file)?,
+            (STDIN_ARG, file) => build_inputs.use_stdin_context(input, file)?,
             (context, file) if Path::new(context).is_dir() => {
                 let path = std::path::absolute(context).map_err(Error::file("find", context.as_ref()))?;
-                inputs.shared = Digest::of(path.as_os_str().as_encoded_bytes()).hex();
+                build_inputs.shared = Digest::of(path.as_os_str().as_encoded_bytes()).hex();
                 match file {
-                    Some(STDIN_ARG) => inputs.read_dockerfile_from(input)?,
-                    Some(file) => inputs.use_named_dockerfile(context.as_ref(), file)?,
-                    None => inputs.use_default_dockerfile(context.as_ref()),
+                    Some(STDIN_ARG) => build_inputs.read_dockerfile_from(input)?,
+                    Some(file) => build_inputs.use_named_dockerfile(context.as_ref(), file)?,
+                    None => build_inputs.use_default_dockerfile(context.as_ref()),
                 }
-                inputs.directories.insert(CONTEXT.to_owned(), Directory::Here(path));
+                build_inputs.directories.insert(CONTEXT.to_owned(), Directory::Here(path));
             }
             (context, file) if is_remote_context(context) => {
-                inputs.add_frontend_attribute(CONTEXT, context);
+                build_inputs.add_frontend_attribute(CONTEXT, context);
                 match file {
-                    Some(STDIN_ARG) => inputs.read_dockerfile_from(input)?,
-                    Some(file) => inputs.add_frontend_attribute("filename", file),
+                    Some(STDIN_ARG) => build_inputs.read_dockerfile_from(input)?,
+                    Some(file) => build_inputs.add_frontend_attribute("filename", file),
                     None => {}
                 }
             }
@@ -66,8 +66,8 @@ impl BuildInputs {
                 return Err(Error::bad_argument(format!("unable to prepare context: path {context:?} not found")));
             }
         }
-        request.values("build-context").try_for_each(|spec| inputs.add_named_context(spec))?;
-        Ok(inputs)
+        request.values("build-context").try_for_each(|spec| build_inputs.add_named_context(spec))?;
+        Ok(build_inputs)
     }
 
     fn add_frontend_attribute(&mut self, name: impl Into<String>, value: impl Into<String>) {
@@ -113,15 +113,15 @@ impl BuildInputs {
         let dockerfile_path =
             dockerfile_path.ok_or_else(|| Error::bad_argument(format!("there is no Dockerfile at {file}")))?;
         let name = dockerfile_path.file_name().unwrap_or_default().to_string_lossy().into_owned();
-        let mut files =
+        let mut contents_by_name =
             BTreeMap::from([(name.clone(), fs::read(dockerfile_path).map_err(Error::file("read", dockerfile_path))?)]);
         // Send only the Dockerfile and its ignore file, not the rest of their directory.
         let ignore_file = format!("{name}.dockerignore");
         let path = dockerfile_path.with_file_name(&ignore_file);
         if path.is_file() {
-            files.insert(ignore_file, fs::read(&path).map_err(Error::file("read", &path))?);
+            contents_by_name.insert(ignore_file, fs::read(&path).map_err(Error::file("read", &path))?);
         }
-        self.directories.insert(DOCKERFILE.to_owned(), Directory::Made(files));
+        self.directories.insert(DOCKERFILE.to_owned(), Directory::Made(contents_by_name));
         self.add_frontend_attribute("filename", name);
         Ok(())
     }

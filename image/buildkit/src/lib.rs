@@ -158,7 +158,7 @@ impl BuildKit {
             biased;
             solve_result = run_solve_with_progress(control_client, solve_request, on_progress) => solve_result,
             Some(lost) = session_tasks.join_next() => {
-                lost.unwrap_or_else(|_| Err(Status::internal("the BuildKit session failed"))).map(|never| match never {})
+                lost.unwrap_or_else(|_| Err(Status::internal("the BuildKit session failed"))).map(|infallible| match infallible {})
             }
         };
         let response = solve_result.map_err(|failure| {

@@ -46,14 +46,15 @@ impl Patterns {
         self.any_prefix_overlaps_directory(directory, false)
     }
 
-    /// Whether an exception may apply to something inside a matching directory.
+    /// Returns whether a negated `.dockerignore` pattern (`!pattern`) could re-include a path under `directory`, even if the directory
+    /// itself is excluded.
     pub(crate) fn may_have_exception_below(&self, directory: &str) -> bool {
         self.any_prefix_overlaps_directory(directory, true)
     }
 
-    fn any_prefix_overlaps_directory(&self, directory: &str, by_exceptions: bool) -> bool {
+    fn any_prefix_overlaps_directory(&self, directory: &str, use_negated_patterns: bool) -> bool {
         let directory = format!("{directory}/");
-        let patterns = self.0.iter().filter(|pattern| pattern.is_exception == by_exceptions);
+        let patterns = self.0.iter().filter(|pattern| pattern.is_exception == use_negated_patterns);
         let mut prefixes = patterns.map(|pattern| pattern.prefix.as_str());
         prefixes.any(|prefix| prefix.starts_with(&directory) || directory.starts_with(prefix))
     }

@@ -56,15 +56,15 @@ pub struct StepCount {
     pub step: String,
     /// The name of the counter.
     pub name: String,
-    /// The current count.
+    /// The amount of work done so far, such as bytes transferred, out of `total`.
     pub current: u64,
     /// The expected total; 0 if unknown.
     pub total: u64,
-    /// When the count was reported.
+    /// The time at which BuildKit reported this progress value.
     pub at: Option<Timestamp>,
-    /// When the counted operation started.
+    /// The start time of the work that this progress counter tracks, such as a layer download.
     pub started: Option<Timestamp>,
-    /// When the counted operation completed.
+    /// The completion time of the work that this progress counter tracks; `None` while it is still running.
     pub completed: Option<Timestamp>,
 }
 
@@ -221,8 +221,12 @@ fn format_dockerfile_excerpt(source: &Source) -> Option<String> {
         let line_marker = if (first_line..=last_line).contains(&number) { ">>>" } else { "   " };
         format!(" {number:3} | {line_marker} {line}\n")
     });
-    let rule = "-".repeat(20);
-    Some(format!("{}:{first_line}\n{rule}\n{}{rule}\n", source.info.filename, lines.collect::<String>()))
+    let separator_line = "-".repeat(20);
+    Some(format!(
+        "{}:{first_line}\n{separator_line}\n{}{separator_line}\n",
+        source.info.filename,
+        lines.collect::<String>()
+    ))
 }
 
 #[cfg(test)]

@@ -83,8 +83,8 @@ impl BuildRelay {
     pub async fn serve_grpc(self, client: impl AsyncRead + AsyncWrite + Send + Unpin + 'static) {
         match self.connect_to_buildkit().await {
             Ok(channel) => {
-                let line = RelayConnection { relay: self, channel };
-                serve_http2(client, move |request| line.clone().serve_grpc(request)).await;
+                let relay_connection = RelayConnection { relay: self, channel };
+                serve_http2(client, move |request| relay_connection.clone().serve_grpc(request)).await;
             }
             // Docker's client prints this error. If the connection were refused, it would silently start its own
             // BuildKit.
@@ -190,7 +190,8 @@ impl RelayConnection {
             http2_builder.handshake(TokioIo::new(client)).await.map_err(|error| connection_lost_status(&error))?;
         let proxy = SessionProxy { pending_exports: self.relay.pending_exports, session, client };
         let serve_tunnel = |tunnel| serve_http2(tunnel, move |request| proxy.clone().serve_grpc(request));
-        // Cancel safe: once either side has disconnected, the other is useless.
+        // Cancel safe: the proxied session ends when either BuildKit or the Docker client disconnects, so the other connection's future can
+        // be dropped.
         tokio::select! {
             ended = open_session(ControlClient::new(self.channel), session_metadata, serve_tunnel) => ended.map(drop),
             _ = connection => Ok(()),
@@ -217,7 +218,8 @@ impl SessionProxy {
         }
     }
 
-    /// The export that this request delivers, if it is meant for the local store.
+    /// If `request` is a BuildKit call that delivers a built image for the local image store, returns the receiver that is waiting for that
+    /// image.
     fn find_pending_export(&self, request: &HttpRequest) -> Option<Arc<ExportReceiver>> {
         if request.uri().path() != EXPORT_PATH {
             return None;
@@ -308,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn buildkit_session_metadata_keeps_session_headers_and_adds_export_method() {
+    fn buildkit_proxy_forwards_only_session_headers_and_advertises_image_export_rpc() {
         let headers = [
             ("host", "docker"),
             (SESSION_ID_HEADER, "a"),

@@ -37,7 +37,7 @@ const DOCKER_HUB: &str = "registry-1.docker.io";
 pub enum BuildSecret {
     /// A literal value.
     Value(Vec<u8>),
-    /// A file, read on demand.
+    /// The build secret is the content of this file, which is read when BuildKit requests the secret.
     File(PathBuf),
 }
 
@@ -57,10 +57,11 @@ pub(crate) struct AuthService(pub CredentialFiles);
 #[tonic::async_trait]
 impl Auth for AuthService {
     async fn credentials(&self, request: Request<CredentialsRequest>) -> Result<Response<CredentialsResponse>, Status> {
-        let (files, host) = (self.0.clone(), request.into_inner().host);
+        let (credential_files, host) = (self.0.clone(), request.into_inner().host);
         let registry = if host == DOCKER_HUB { "docker.io".to_owned() } else { host };
-        let credential_lookup =
-            run_blocking(move || Ok(files.find(&registry, "")?)).await.map_err(|error| to_grpc_status(&error))?;
+        let credential_lookup = run_blocking(move || Ok(credential_files.find(&registry, "")?))
+            .await
+            .map_err(|error| to_grpc_status(&error))?;
         if let Some(helper_error) = credential_lookup.trouble {
             tracing::warn!(trouble = helper_error, "cannot get registry credentials for BuildKit");
         }
@@ -102,22 +103,25 @@ pub(crate) struct SecretService(pub BTreeMap<String, BuildSecret>);
 #[tonic::async_trait]
 impl Secrets for SecretService {
     async fn get_secret(&self, request: Request<GetSecretRequest>) -> Result<Response<GetSecretResponse>, Status> {
-        let id = request.into_inner().id;
-        let data = match self.0.get(&id).cloned() {
+        let secret_id = request.into_inner().id;
+        let data = match self.0.get(&secret_id).cloned() {
             Some(BuildSecret::Value(value)) => value,
             Some(BuildSecret::File(path)) => {
                 let read_result = run_blocking(move || fs::read(&path).map_err(Error::file("read", &path))).await;
                 read_result.map_err(|error| to_grpc_status(&error))?
             }
             None => {
-                return Err(Status::not_found(format!("build secret {id:?} was not provided: pass it with --secret")));
+                return Err(Status::not_found(format!(
+                    "build secret {secret_id:?} was not provided: pass it with --secret"
+                )));
             }
         };
         Ok(Response::new(GetSecretResponse { data }))
     }
 }
 
-/// Serves standard input to the first request for it.
+/// The gRPC service through which BuildKit reads skep's standard input. Only the first request gets the data, because the input can be read
+/// only once.
 pub(crate) struct UploadService(pub Mutex<Option<Box<dyn Read + Send>>>);
 
 #[tonic::async_trait]

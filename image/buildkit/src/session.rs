@@ -72,7 +72,7 @@ impl Session {
         control_client: ControlClient<Channel>,
     ) -> Result<Infallible, Status> {
         let metadata = self.build_session_metadata()?;
-        let services = Server::builder()
+        let grpc_services = Server::builder()
             .initial_connection_window_size(HTTP2_WINDOW_SIZE)
             .http2_max_header_list_size(HEADER_BYTES_MAX)
             .add_service(HealthServer::new(HealthService))
@@ -82,21 +82,22 @@ impl Session {
             .add_service(UploadServer::new(UploadService(Mutex::new(self.input))))
             .add_service(FileSyncServer::new(FileSyncService(self.directories)))
             .add_service(FileSendServer::new(ExportService(self.export)).max_decoding_message_size(MESSAGE_BYTES_MAX));
-        let serve_tunnel =
-            |tunnel| services.serve_with_incoming(stream::iter([Ok::<_, io::Error>(tunnel)]).chain(stream::pending()));
+        let serve_tunnel = |tunnel| {
+            grpc_services.serve_with_incoming(stream::iter([Ok::<_, io::Error>(tunnel)]).chain(stream::pending()))
+        };
         open_session(control_client, metadata, serve_tunnel).await
     }
 
     fn build_session_metadata(&self) -> Result<MetadataMap, Status> {
-        let value = |text: &str| {
-            let value = text.parse::<MetadataValue<Ascii>>();
-            value.map_err(|_| Status::internal("invalid session metadata"))
+        let metadata_value = |text: &str| {
+            let metadata_value = text.parse::<MetadataValue<Ascii>>();
+            metadata_value.map_err(|_| Status::internal("invalid session metadata"))
         };
         let mut metadata = MetadataMap::new();
-        metadata.insert(SESSION_ID_HEADER, value(&self.id)?);
-        metadata.insert("x-docker-expose-session-sharedkey", value(&self.shared)?);
+        metadata.insert(SESSION_ID_HEADER, metadata_value(&self.id)?);
+        metadata.insert("x-docker-expose-session-sharedkey", metadata_value(&self.shared)?);
         for (service, method) in OFFERED_METHODS {
-            metadata.append(SESSION_METHOD_HEADER, value(&format!("/{service}/{method}"))?);
+            metadata.append(SESSION_METHOD_HEADER, metadata_value(&format!("/{service}/{method}"))?);
         }
         Ok(metadata)
     }

@@ -32,7 +32,8 @@ pub(crate) struct RewrittenSolve {
     pub message: Vec<u8>,
     /// The id of the session that serves the build's inputs.
     pub session: String,
-    /// The results to load locally: their exporter indexes and image names.
+    /// The build outputs to load into the local image store. Each is the index of an exporter in the BuildKit request, with the names to
+    /// give its image.
     pub images: Vec<(usize, Vec<Reference>)>,
 }
 
@@ -94,8 +95,8 @@ fn strip_protobuf_fields(mut message: &[u8], fields: &[u32]) -> Result<Vec<u8>, 
     Ok(stripped_message)
 }
 
-/// Bytes to append to BuildKit's response to a [`RewrittenSolve`]. They override the image's digests with the local id, which
-/// is the digest of its configuration.
+/// Encodes protobuf fields to append to BuildKit's response to a [`RewrittenSolve`]. They replace the image digests reported to the client
+/// with the local image ID, which is the digest of the image config.
 pub(crate) fn encode_image_id(image: ImageId) -> Vec<u8> {
     let exporter_response = HashMap::from([CONFIG_DIGEST, DIGEST].map(|key| (key.to_owned(), image.to_string())));
     SolveResponse { exporter_response }.encode_to_vec()
