@@ -20,9 +20,9 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let mut descriptors = protox::compile(files, ["../proto"])?;
     // `SplicedAssignments` has the same wire format as `AssignmentsMessage`, but has parts that are encoded once for all nodes
     // (`src/spliced.rs`).
-    let methods =
+    let grpc_methods =
         descriptors.file.iter_mut().flat_map(|file| &mut file.service).flat_map(|service| &mut service.method);
-    for method in methods.filter(|method| method.output_type() == ".skep.v1.AssignmentsMessage") {
+    for method in grpc_methods.filter(|method| method.output_type() == ".skep.v1.AssignmentsMessage") {
         method.output_type = Some(".skep.v1.SplicedAssignments".to_owned());
     }
     // Secret payloads are shared rather than copied, and never printed (see the `Debug` impls in `src/redact.rs`).

@@ -47,7 +47,7 @@ impl RootCa {
         self
     }
 
-    /// A copy with a new root to rotate to, replacing any pending one.
+    /// Returns this root CA with a pending rotation to `next_root`. Any rotation that was already pending is replaced.
     pub fn with_next_root(self, next_root: Self, cross_signed_pem: Vec<u8>) -> Self {
         Self { rotation: Some(Box::new(RootRotation { next: Some(Box::new(next_root)), cross_signed_pem })), ..self }
     }

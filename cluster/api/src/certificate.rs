@@ -1,4 +1,5 @@
-//! Rules about the stored certificates of routes and their issuers. As for volumes, the generated types are the model.
+//! Methods for the stored TLS certificates of proxy routes and for their certificate authorities. The generated protobuf types are used
+//! directly, without separate model types, as is done for volumes.
 
 use std::fmt;
 

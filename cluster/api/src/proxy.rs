@@ -94,12 +94,12 @@ fn parse_solvers(values: &[String]) -> Result<Vec<DnsSolver>, String> {
     }
     let mut solvers: Vec<DnsSolver> = Vec::new();
     for text in values {
-        let solver =
+        let dns_solver =
             parse_solver(text).ok_or("invalid --acme-dns: give SECRET or DOMAIN=SECRET, such as example.com=dns")?;
-        if solvers.iter().any(|existing_solver| existing_solver.domain == solver.domain) {
+        if solvers.iter().any(|existing_solver| existing_solver.domain == dns_solver.domain) {
             return Err("--acme-dns has two secrets for the same names: give each DOMAIN=SECRET once".to_owned());
         }
-        solvers.push(solver);
+        solvers.push(dns_solver);
     }
     Ok(solvers)
 }
@@ -125,7 +125,7 @@ impl fmt::Display for DnsSolver {
 }
 
 impl From<PortUse> for RoutePort {
-    fn from(usage: PortUse) -> Self {
-        Self { port: usage.port.into(), route: usage.route, is_public: usage.public }
+    fn from(port_use: PortUse) -> Self {
+        Self { port: port_use.port.into(), route: port_use.route, is_public: port_use.public }
     }
 }

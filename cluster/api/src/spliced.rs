@@ -13,7 +13,7 @@ pub type EncodedChanges = std::sync::Arc<Vec<u8>>;
 pub struct SplicedAssignments {
     /// The assignments message. On the receiving node, it includes the shared changes too.
     pub message: AssignmentsMessage,
-    /// Encoded changes that are also sent to other nodes.
+    /// Assignment changes that several nodes receive. They are encoded as protobuf once, and appended to each node's `message`.
     pub shared: Vec<EncodedChanges>,
 }
 
@@ -27,19 +27,19 @@ impl SplicedAssignments {
 impl prost::Message for SplicedAssignments {
     fn encode_raw(&self, buffer: &mut impl bytes::BufMut) {
         prost::Message::encode_raw(&self.message, buffer);
-        for changes in &self.shared {
-            bytes::BufMut::put_slice(buffer, changes.as_slice());
+        for encoded_changes in &self.shared {
+            bytes::BufMut::put_slice(buffer, encoded_changes.as_slice());
         }
     }
 
     fn merge_field(
         &mut self,
-        tag: u32,
+        field_number: u32,
         wire_type: prost::encoding::WireType,
         buffer: &mut impl bytes::Buf,
         context: prost::encoding::DecodeContext,
     ) -> Result<(), prost::DecodeError> {
-        prost::Message::merge_field(&mut self.message, tag, wire_type, buffer, context)
+        prost::Message::merge_field(&mut self.message, field_number, wire_type, buffer, context)
     }
 
     fn encoded_len(&self) -> usize {

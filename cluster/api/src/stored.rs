@@ -15,13 +15,13 @@ macro_rules! into_object {
 into_object! { VolumeCopy VolumeOperation RouteCertificate RouteAuthority }
 
 impl From<Object> for crate::Object {
-    fn from(object: Object) -> Self {
-        Self { object: Some(object), record: None }
+    fn from(store_object: Object) -> Self {
+        Self { object: Some(store_object), record: None }
     }
 }
 
 impl From<crate::Record> for crate::Object {
-    fn from(record: crate::Record) -> Self {
-        Self { object: None, record: Some(Box::new(record)) }
+    fn from(store_record: crate::Record) -> Self {
+        Self { object: None, record: Some(Box::new(store_record)) }
     }
 }

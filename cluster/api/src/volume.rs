@@ -1,11 +1,12 @@
-//! Methods of volume copies and volume operations.
+//! Helper methods for the protobuf types `VolumeCopy` (a volume's data on one node) and `VolumeOperation` (such as a move, backup or
+//! restore).
 
 use crate::{VolumeCopy, VolumeOperation, VolumeOperationKind, VolumePhase};
 
 /// What a [`VolumeOperation`] does.
 ///
-/// [`VolumeOperationKind`] cannot get more variants, so a check or a verification is stored as a prune with its [name](Self::name) in
-/// `series`.
+/// This enum exists because no variants can be added to [`VolumeOperationKind`]. A backup check or verification is therefore stored with
+/// the prune kind, and the operation's `series` field holds the [name](Self::name) of its real purpose.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
 pub enum OperationPurpose {
@@ -54,7 +55,8 @@ impl VolumeCopy {
         })
     }
 
-    /// The [`VolumeOperation::series`] of this volume copy's backups.
+    /// Returns the name under which this volume's backups are grouped ([`VolumeOperation::series`]). It is `slot-N` for the lowest replica
+    /// slot that uses the volume, `node-HOSTNAME` for slot 0, or `host-HOSTNAME` if no slot uses it.
     pub fn series(&self) -> String {
         match self.parsed_slots().map(|(_, number)| number).min() {
             None => format!("host-{}", self.hostname),
@@ -67,7 +69,7 @@ impl VolumeCopy {
 impl VolumeOperation {
     /// Creates an operation with this purpose and all other fields empty.
     pub fn with_purpose(purpose: OperationPurpose) -> Self {
-        let (kind, series) = match purpose {
+        let (operation_kind, series_name) = match purpose {
             OperationPurpose::Move => (VolumeOperationKind::Move, ""),
             OperationPurpose::Backup => (VolumeOperationKind::Backup, ""),
             OperationPurpose::Restore => (VolumeOperationKind::Restore, ""),
@@ -75,10 +77,10 @@ impl VolumeOperation {
             OperationPurpose::Prune => (VolumeOperationKind::Prune, ""),
             OperationPurpose::Check | OperationPurpose::Verify => (VolumeOperationKind::Prune, purpose.name()),
         };
-        Self { kind: kind.into(), series: series.to_owned(), ..Self::default() }
+        Self { kind: operation_kind.into(), series: series_name.to_owned(), ..Self::default() }
     }
 
-    /// The operation's purpose. Unlike its kind, this distinguishes checks and verifications from prunes.
+    /// Returns what this volume operation does. Prefer this to `kind`, which reports backup checks and verifications as prunes.
     pub fn purpose(&self) -> OperationPurpose {
         match self.kind() {
             VolumeOperationKind::Move => OperationPurpose::Move,
