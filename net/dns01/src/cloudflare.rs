@@ -86,16 +86,16 @@ impl Cloudflare {
         settings: &ClientSettings,
         change: Change,
         name: &Name,
-        value: &str,
+        txt_value: &str,
     ) -> Result<()> {
         let api = Api { endpoint: Endpoint::new(settings, "Cloudflare's API", &self.url)?, token: &self.token };
         let zone_id = match &self.zone_id {
-            Some(id) => id.clone(),
+            Some(configured_zone_id) => configured_zone_id.clone(),
             None => api.find_zone(name).await?,
         };
         match change {
-            Change::Add => api.add(&zone_id, &display_name(name), value).await,
-            Change::Remove => api.remove(&zone_id, &display_name(name), value).await,
+            Change::Add => api.add(&zone_id, &display_name(name), txt_value).await,
+            Change::Remove => api.remove(&zone_id, &display_name(name), txt_value).await,
         }
     }
 }
@@ -155,8 +155,8 @@ impl Api<'_> {
     }
 
     async fn list<T: DeserializeOwned>(&self, path: &[&str], filters: &[(&str, &str)]) -> Result<Vec<T>> {
-        let result = self.call(self.endpoint.request(Method::GET, path, filters), &[]).await?;
-        serde_json::from_value(result)
+        let result_json = self.call(self.endpoint.request(Method::GET, path, filters), &[]).await?;
+        serde_json::from_value(result_json)
             .map_err(|_| Error::new("Cloudflare's API sends a list in an unknown format: check the secret's url"))
     }
 

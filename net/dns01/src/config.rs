@@ -36,7 +36,7 @@ pub(crate) enum Provider {
     Hook(Hook),
 }
 
-/// Which servers must serve a record before it is validated.
+/// Selects the DNS servers that must return the challenge's TXT record before the ACME server is asked to validate it.
 pub(crate) enum Check {
     /// The servers in the zone's NS records.
     Zone,

@@ -7,7 +7,8 @@ use crate::{Error, Result};
 const SECRET_BYTES_MAX: usize = 16 << 10;
 
 pub(crate) struct Fields<'a> {
-    /// The line number and the value of each key that has not been read.
+    /// The `key=value` settings that the DNS provider's parser has not consumed yet, each with its line number. Any that remain at the end
+    /// are reported as unknown keys.
     unread: BTreeMap<&'a str, (usize, &'a str)>,
     known: Vec<&'static str>,
 }
@@ -39,32 +40,35 @@ impl<'a> Fields<'a> {
     /// Reads an optional `key=value` setting from the secret. `expected_format` describes what `parse` accepts.
     pub(crate) fn optional<T>(
         &mut self,
-        key: &'static str,
+        setting_name: &'static str,
         expected_format: &str,
         parse: impl FnOnce(&'a str) -> Option<T>,
     ) -> Result<Option<T>> {
-        self.known.push(key);
-        let Some((number, value)) = self.unread.remove(key) else { return Ok(None) };
+        self.known.push(setting_name);
+        let Some((number, value)) = self.unread.remove(setting_name) else { return Ok(None) };
         if value.is_empty() {
-            return Err(Error::new(format!("line {number}: {key} is empty, but must be {expected_format}")));
+            return Err(Error::new(format!("line {number}: {setting_name} is empty, but must be {expected_format}")));
         }
-        parse(value).map(Some).ok_or_else(|| Error::new(format!("line {number}: {key} must be {expected_format}")))
+        parse(value)
+            .map(Some)
+            .ok_or_else(|| Error::new(format!("line {number}: {setting_name} must be {expected_format}")))
     }
 
     pub(crate) fn required<T>(
         &mut self,
-        key: &'static str,
+        setting_name: &'static str,
         expected_format: &str,
         parse: impl FnOnce(&'a str) -> Option<T>,
     ) -> Result<T> {
-        self.optional(key, expected_format, parse)?
-            .ok_or_else(|| Error::new(format!("{key} is missing: add a line \"{key}=\" with {expected_format}")))
+        self.optional(setting_name, expected_format, parse)?.ok_or_else(|| {
+            Error::new(format!("{setting_name} is missing: add a line \"{setting_name}=\" with {expected_format}"))
+        })
     }
 
     /// Fails if the secret has a setting that was never read.
     pub(crate) fn finish(self) -> Result<()> {
-        let Some((number, _)) = self.unread.into_values().min() else { return Ok(()) };
-        Err(Error::new(format!("line {number} has an unknown key: this provider has {}", self.known.join(", "))))
+        let Some((line_number, _)) = self.unread.into_values().min() else { return Ok(()) };
+        Err(Error::new(format!("line {line_number} has an unknown key: this provider has {}", self.known.join(", "))))
     }
 }
 

@@ -40,14 +40,14 @@ impl Hook {
         settings: &ClientSettings,
         change: Change,
         name: &Name,
-        value: &str,
+        txt_value: &str,
     ) -> Result<()> {
         let endpoint = Endpoint::new(settings, "the DNS hook", &self.url)?;
         let action = match change {
             Change::Add => "present",
             Change::Remove => "cleanup",
         };
-        let request = endpoint.post(&[action], &json!({"fqdn": name.to_ascii(), "value": value}));
+        let request = endpoint.post(&[action], &json!({"fqdn": name.to_ascii(), "value": txt_value}));
         let request = match &self.credentials {
             Some(Credentials::Basic { username, password }) => request.basic_auth(username, Some(password)),
             Some(Credentials::Bearer(token)) => request.bearer_auth(token),

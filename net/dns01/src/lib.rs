@@ -113,5 +113,5 @@ fn display_name(name: &Name) -> String {
 
 /// Returns a DNS name and its parent domains, without the root.
 fn ancestors(name: &Name) -> Vec<Name> {
-    (1..=name.iter().count()).rev().map(|labels| name.trim_to(labels)).collect()
+    (1..=name.iter().count()).rev().map(|label_count| name.trim_to(label_count)).collect()
 }

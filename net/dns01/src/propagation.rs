@@ -31,9 +31,9 @@ pub(crate) async fn check_zone(resolver: &Resolver, port: u16, name: &Name, valu
     Ok(())
 }
 
-pub(crate) async fn check_servers(addresses: &[SocketAddr], name: &Name, value: &str) -> Result<()> {
+pub(crate) async fn check_servers(addresses: &[SocketAddr], name: &Name, expected_txt: &str) -> Result<()> {
     for (address, reply) in addresses.iter().zip(query_all(addresses, name).await) {
-        if let Some(problem) = find_problem(&reply, name, value) {
+        if let Some(problem) = find_problem(&reply, name, expected_txt) {
             return Err(Error::new(format!("the name server {address} of check-servers {problem}")));
         }
     }
@@ -64,8 +64,9 @@ async fn query_all(addresses: &[SocketAddr], name: &Name) -> Vec<io::Result<Repl
     join_all(addresses.iter().map(|address| exchange(*address, &request))).await
 }
 
-fn find_problem(reply: &io::Result<Reply>, name: &Name, value: &str) -> Option<String> {
-    let is_expected_txt = |data: &RData| matches!(data, RData::TXT(text) if text.txt_data.concat() == value.as_bytes());
+fn find_problem(reply: &io::Result<Reply>, name: &Name, expected_txt: &str) -> Option<String> {
+    let is_expected_txt =
+        |data: &RData| matches!(data, RData::TXT(text) if text.txt_data.concat() == expected_txt.as_bytes());
     let name_text = display_name(name);
     Some(match reply {
         Err(error) => format!("does not answer: {error}"),

@@ -52,7 +52,7 @@ impl Rfc2136 {
         Ok(Self { server, zone, signer: signer.map_err(|error| Error::new(error.to_string()))? })
     }
 
-    pub(crate) async fn apply(&self, resolver: &Resolver, change: Change, name: &Name, value: &str) -> Result<()> {
+    pub(crate) async fn apply(&self, resolver: &Resolver, change: Change, name: &Name, txt_value: &str) -> Result<()> {
         let addresses = match &self.server {
             Server::Address(address) => vec![*address],
             Server::Host(host, port) => {
@@ -69,7 +69,7 @@ impl Rfc2136 {
         if !zone.zone_of(name) {
             return Err(update_error("the name is outside it; delegate it with a CNAME, or correct the secret's zone"));
         }
-        let mut request = update_message(&zone, change, name, value);
+        let mut request = update_message(&zone, change, name, txt_value);
         #[allow(clippy::disallowed_methods, reason = "the server compares it with the real time")]
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs();
         let verifier = request.finalize(&self.signer, now).map_err(|error| update_error(&error.to_string()))?;
