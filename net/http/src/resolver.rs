@@ -38,7 +38,7 @@ pub struct Resolver {
 /// Which addresses a name may resolve to, depending on where the name came from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AddressScope {
-    /// The user supplied the name, so it may resolve to any address.
+    /// The host name came from the user, not from a server's response, so it is allowed to resolve to any IP address.
     Anywhere,
     /// A server on this host supplied the name, so it may resolve to any address except those of cloud metadata services.
     Machine,
@@ -47,11 +47,13 @@ pub enum AddressScope {
 }
 
 impl AddressScope {
-    /// The scope for names in a response from this peer address. The other addresses of the sender's name prove
-    /// nothing: the sender's own name server supplies them and can change them on each query (DNS rebinding).
+    /// Returns the IP addresses allowed for host names in an HTTP response, such as a redirect, based on the address that the response came
+    /// from. Other DNS records of the responding server are not considered, because its own name server can change them on each query (DNS
+    /// rebinding).
     pub fn for_response_from(address: Option<SocketAddr>) -> AddressScope {
         match address.map(|address| address.ip()) {
-            // The user chose this address, and the server may refer to itself.
+            // A cloud metadata address is only contacted if the user chose it. Do not restrict its responses, because they may redirect to
+            // the same address.
             Some(address) if is_cloud_metadata(address) => AddressScope::Anywhere,
             Some(address) if is_internal_address(address) => AddressScope::Machine,
             _ => AddressScope::Outside,
@@ -104,12 +106,12 @@ pub async fn resolve_host_name(name: &str) -> Result<Vec<IpAddr>, String> {
 /// # Errors
 /// The same errors as [`resolve_host_name`].
 pub fn resolve_blocking(name: &str) -> Result<Vec<IpAddr>, String> {
-    let lookup = || {
+    let run_dns_lookup = || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         runtime.map_err(|error| error.to_string())?.block_on(resolve_host_name(name))
     };
     let lookup_result =
-        std::thread::scope(|scope| std::thread::Builder::new().spawn_scoped(scope, lookup).ok()?.join().ok());
+        std::thread::scope(|scope| std::thread::Builder::new().spawn_scoped(scope, run_dns_lookup).ok()?.join().ok());
     lookup_result.unwrap_or_else(|| Err(format!("cannot resolve {name}")))
 }
 
@@ -364,7 +366,7 @@ mod tests {
     }
 
     #[test]
-    fn redirect_scope_depends_on_address_of_responding_registry() {
+    fn only_servers_on_internal_addresses_may_redirect_to_internal_addresses() {
         for (address, reach) in [
             ("192.0.2.1:443", AddressScope::Outside),
             ("10.0.0.1:5000", AddressScope::Outside),

@@ -45,10 +45,11 @@ pub fn tls_client(
     build_client_config(build_verifier(None, ca_files, verify_server)?, identity)
 }
 
-/// TLS configurations for one host and for the hosts it refers to.
+/// The TLS client configurations for one server, and for the other servers that its responses point to, such as redirect targets.
 #[derive(Debug)]
 pub struct HostTls {
-    /// The TLS configuration for the host itself, as opposed to the hosts that it refers to.
+    /// The TLS client configuration for the configured server, including any client certificate. Redirect targets on other hosts use
+    /// `others` if it is set.
     pub for_host: ClientConfig,
     /// The configuration for other hosts, without the client certificate. `None` if no client certificate is configured.
     pub others: Option<ClientConfig>,
@@ -173,9 +174,9 @@ impl SystemVerifier {
     fn read_ca_directories(&self) -> Option<TrustStore> {
         let from_env = std::env::var_os("SSL_CERT_DIR").filter(|value| !value.is_empty());
         let directories = from_env.or_else(|| self.bundle.is_none().then(|| DIRECTORIES.into()))?;
-        let entries =
+        let ca_dir_entries =
             std::env::split_paths(&directories).filter_map(|path| fs::read_dir(path).ok()).flatten().flatten();
-        let files = entries.map(|entry| entry.path()).filter(|path| path.is_file());
+        let files = ca_dir_entries.map(|entry| entry.path()).filter(|path| path.is_file());
         TrustStore::new(files.filter_map(|path| read_certificates(&path).ok()).flatten().collect(), false).ok()
     }
 }
