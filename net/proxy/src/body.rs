@@ -24,7 +24,7 @@ pub(crate) type NextFrame = Poll<Option<Result<Frame<Bytes>, BodyError>>>;
 
 /// A response body sent to the client.
 pub(crate) enum ResponseBody {
-    /// No body. It gives no length hint.
+    /// An HTTP response without a body. Its `size_hint` reports no exact length, not even zero.
     Empty,
     Own(Full<Bytes>),
     Task(Box<TaskBody>),

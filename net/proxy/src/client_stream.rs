@@ -47,8 +47,8 @@ impl StreamControl {
 
     /// Ready once the queued interim responses have been taken for writing, so that they are certain to precede hyper's next message.
     pub(crate) fn poll_dequeued(&self, context: &Context<'_>) -> Poll<()> {
-        let (data, waker) = &mut *lock(&self.queued);
-        if data.is_empty() {
+        let (queued_bytes, waker) = &mut *lock(&self.queued);
+        if queued_bytes.is_empty() {
             return Poll::Ready(());
         }
         *waker = Some(context.waker().clone());
@@ -56,11 +56,11 @@ impl StreamControl {
     }
 
     fn dequeue(&self) -> Bytes {
-        let (data, waker) = std::mem::take(&mut *lock(&self.queued));
+        let (queued_bytes, waker) = std::mem::take(&mut *lock(&self.queued));
         if let Some(waker) = waker {
             waker.wake();
         }
-        data.into()
+        queued_bytes.into()
     }
 
     pub(crate) fn count_response(&self) {
@@ -84,7 +84,7 @@ pub(crate) struct ClientStream {
     connection: Arc<Connection>,
     control: Arc<StreamControl>,
     scanner: Scanner,
-    /// Client input that has passed through the scanner and is returned by the next read.
+    /// Bytes from the client that the request `Scanner` has already inspected, buffered until the HTTP library's next read.
     scanned: Bytes,
     /// Input that the scanner could not consume yet: a part of a character or of a frame.
     unscanned: Vec<u8>,
@@ -107,11 +107,11 @@ impl ClientStream {
         } else {
             Scanner::Http1(Http1Scanner::default())
         };
-        let (control, scanned_input, interim_response) = Default::default();
+        let (stream_control, scanned_input, interim_response) = Default::default();
         let mut client_stream = Self {
             stream,
             connection,
-            control,
+            control: stream_control,
             scanner,
             scanned: scanned_input,
             unscanned: initial_bytes,
@@ -225,19 +225,19 @@ impl AsyncWrite for ClientStream {
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let this = self.get_mut();
-        if this.linger.is_none() {
-            ready!(Pin::new(&mut this.stream).poll_shutdown(context))?;
-            let is_between_requests = matches!(&this.scanner, Scanner::Http1(it) if it.is_between_requests());
-            if is_between_requests || this.connection.is_upgraded.load(Relaxed) {
+        let client_stream = self.get_mut();
+        if client_stream.linger.is_none() {
+            ready!(Pin::new(&mut client_stream.stream).poll_shutdown(context))?;
+            let is_between_requests = matches!(&client_stream.scanner, Scanner::Http1(it) if it.is_between_requests());
+            if is_between_requests || client_stream.connection.is_upgraded.load(Relaxed) {
                 return Poll::Ready(Ok(()));
             }
         }
-        let linger_timer = this.linger.get_or_insert_with(|| Box::pin(tokio::time::sleep(LINGER)));
+        let linger_timer = client_stream.linger.get_or_insert_with(|| Box::pin(tokio::time::sleep(LINGER)));
         let mut discard_buffer = [0; 8192];
         while linger_timer.as_mut().poll(context).is_pending() {
             let mut buffer = ReadBuf::new(&mut discard_buffer);
-            ready!(Pin::new(&mut this.stream).poll_read(context, &mut buffer))?;
+            ready!(Pin::new(&mut client_stream.stream).poll_read(context, &mut buffer))?;
             if buffer.filled().is_empty() {
                 break;
             }

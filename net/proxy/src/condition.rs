@@ -1,4 +1,5 @@
-//! A route's conditions on the method, the headers and the query, and its further or negated hosts and paths.
+//! Matches an HTTP request against a route's extra conditions: method, headers, query parameters, and any additional or negated host and
+//! path rules.
 
 use http::header::{CONNECTION, COOKIE, UPGRADE};
 use http::request::Parts;
@@ -48,25 +49,27 @@ impl Conditions {
     }
 
     pub(crate) fn match_head(&self, request_head: &Parts) -> bool {
-        self.0.iter().all(|it| it.holds_for_head(request_head))
+        self.0.iter().all(|condition| condition.holds_for_head(request_head))
     }
 
     pub(crate) fn match_location(&self, lookup: Lookup<'_>) -> bool {
-        self.0.iter().all(|it| it.holds_at(lookup.host, lookup.path))
+        self.0.iter().all(|condition| condition.holds_at(lookup.host, lookup.path))
     }
 
-    /// Compares the request path like [`Guard::compare`]. A path that is exempted from a restricted route is exempt only in its exact
-    /// spelling.
-    pub(crate) fn compare(&self, lookup: Lookup<'_>, folded_path: &str) -> Option<Difference> {
+    /// Checks whether a backend could treat the request path as matching these route conditions, using the lenient comparison of
+    /// [`Guard::compare`]. Negated path conditions are matched exactly, so that a variant spelling of an exempted path cannot bypass a
+    /// route's access restrictions.
+    pub(crate) fn compare(&self, route_lookup: Lookup<'_>, folded_path: &str) -> Option<Difference> {
         self.0.iter().try_fold(Difference::Spelling, |difference, condition| match &condition.guard {
             Some(path_guard) if !condition.negated => {
-                Some(difference.max(path_guard.compare(lookup.path, folded_path)?))
+                Some(difference.max(path_guard.compare(route_lookup.path, folded_path)?))
             }
-            _ => condition.holds_at(lookup.host, &normalize_path(lookup.path)).then_some(difference),
+            _ => condition.holds_at(route_lookup.host, &normalize_path(route_lookup.path)).then_some(difference),
         })
     }
 
-    /// The excluded paths that a server could treat as equivalent to `path_variant`, which is one interpretation of the request's path.
+    /// Returns the paths excluded by the route's negated conditions that a backend server could treat as equal to `path_variant`.
+    /// `path_variant` is one possible interpretation of the request path.
     pub(crate) fn excluded_spellings(&self, path_variant: &str) -> Vec<String> {
         let folded_path = fold(path_variant);
         let mut excluded_paths = Vec::new();
@@ -81,9 +84,9 @@ impl Conditions {
                     let path_forms = [path_variant, &folded_path, folded_path.trim_end_matches('/')];
                     excluded_paths.extend(
                         path_forms
-                            .map(|form| normalize_path(form).into_owned())
+                            .map(|path_form| normalize_path(path_form).into_owned())
                             .into_iter()
-                            .filter(|form| condition.finds(form)),
+                            .filter(|path_form| condition.finds(path_form)),
                     );
                 }
             }

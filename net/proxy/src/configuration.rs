@@ -23,7 +23,8 @@ use crate::upstream::{Upstream, Upstreams};
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Update {
-    /// Whether this update replaces the whole configuration. If so, entries that are not in `put` are removed, except external servers.
+    /// Whether this update is the full proxy configuration rather than a delta. If so, every existing entry missing from `put` is removed,
+    /// except `Entry::ExternalServer` entries.
     pub complete: bool,
     /// New and changed entries.
     pub put: Vec<Arc<Entry>>,
@@ -31,7 +32,8 @@ pub struct Update {
     pub remove: Vec<String>,
 }
 
-/// The lookup tables that requests and TLS handshakes read. They are replaced as a whole.
+/// The proxy's current settings, routes and certificates, as read by HTTP requests and TLS handshakes. A configuration change replaces the
+/// whole struct at once.
 #[derive(Default)]
 pub(crate) struct Tables {
     pub settings: Settings,
@@ -48,7 +50,7 @@ impl Tables {
     }
 }
 
-/// An entry in the form that [`Tables`] needs.
+/// A proxy configuration entry, such as a service's routes or a certificate, parsed and ready to be inserted into [`Tables`].
 enum Compiled {
     Settings(Settings),
     Routes(Vec<Arc<CompiledRoute>>),
@@ -70,10 +72,11 @@ pub(crate) struct Configuration {
 
 impl Configuration {
     /// Applies an update and returns the problems found. A certificate that cannot be used leaves the previous one in place.
-    pub(crate) fn apply(&mut self, mut update: Update, state: &State) -> Vec<String> {
+    pub(crate) fn apply(&mut self, mut update: Update, proxy_state: &State) -> Vec<String> {
         if update.complete {
             let retained_keys: BTreeSet<String> = update.put.iter().map(|entry| entry.key()).collect();
-            // A new agent may not have resolved the external servers yet.
+            // Keep the entries for backends outside the swarm even if a full update omits them. An agent that has just restarted may not
+            // have resolved their addresses yet.
             let removable_entries =
                 self.entries.iter().filter(|(_, (entry, _))| !matches!(**entry, Entry::ExternalServer(_)));
             update.remove =
@@ -109,15 +112,16 @@ impl Configuration {
         if needs_rebuild {
             // Leave tombstones, which reject the requests of removed protected routes for a while. A tombstone has no effect if its route
             // still exists.
-            let expires_at = Instant::now() + state.limits.removed_route_hold;
+            let expires_at = Instant::now() + proxy_state.limits.removed_route_hold;
             self.tombstones.extend(outdated_routes.into_iter().filter_map(|it| it.tombstone(expires_at)).map(Arc::new));
             self.tombstones.retain(|tombstone| !tombstone.has_expired());
             let new_tables = Arc::new(self.build_tables());
-            let old_tables = std::mem::replace(&mut *lock(&state.tables), new_tables);
+            let old_tables = std::mem::replace(&mut *lock(&proxy_state.tables), new_tables);
             drop(old_tables);
             self.metrics.retain(|_, metrics| Arc::strong_count(metrics) > 1);
         }
-        // Clear the removed upstreams last, so that the routes of the previous tables keep their tasks until the tables are replaced.
+        // Empty the backend lists of the removed upstreams only after the new route tables are installed. Until then, requests still use
+        // the old routes and need those backends.
         removed_upstreams.iter().for_each(|upstream| upstream.set_tasks(&[]));
         problems
     }
@@ -189,8 +193,8 @@ impl Configuration {
         if self.upstreams.with_outage().is_empty() {
             return failures;
         }
-        for (entry, _) in self.entries.values() {
-            if let Entry::Routes(service) = &**entry {
+        for (config_entry, _) in self.entries.values() {
+            if let Entry::Routes(service) = &**config_entry {
                 failures.extend(service.routes.iter().filter_map(|route| self.route_failure(service, route)));
             }
         }

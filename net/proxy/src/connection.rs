@@ -60,14 +60,14 @@ struct Activity {
 
 impl Connection {
     pub(crate) fn new(
-        state: Arc<State>,
+        proxy_state: Arc<State>,
         scheme: Scheme,
         (client, port): (IpAddr, u16),
         deadline: Instant,
         permit: OwnedSemaphorePermit,
     ) -> Option<Self> {
         Some(Self {
-            state,
+            state: proxy_state,
             scheme,
             client,
             client_header: client.to_string().try_into().ok()?,
@@ -87,8 +87,8 @@ impl Connection {
 
     /// Keeps the connection open until a request's deadline.
     pub(crate) fn extend_deadline(&self, deadline: Instant) {
-        let mut activity = lock(&self.activity);
-        activity.deadline = activity.deadline.max(deadline + RESPONSE_GRACE);
+        let mut connection_activity = lock(&self.activity);
+        connection_activity.deadline = connection_activity.deadline.max(deadline + RESPONSE_GRACE);
     }
 
     pub(crate) fn begin_request(&self, deadline: Instant) {
@@ -97,11 +97,12 @@ impl Connection {
     }
 
     pub(crate) fn end_request(&self, now: Instant, is_via_front_proxy: bool) {
-        let mut activity = lock(&self.activity);
-        activity.requests -= 1;
-        if activity.requests == 0 {
+        let mut connection_activity = lock(&self.activity);
+        connection_activity.requests -= 1;
+        if connection_activity.requests == 0 {
             let limits = &self.state.limits;
-            activity.deadline = now + if is_via_front_proxy { limits.front_keep_alive } else { limits.keep_alive };
+            connection_activity.deadline =
+                now + if is_via_front_proxy { limits.front_keep_alive } else { limits.keep_alive };
         }
     }
 }

@@ -45,7 +45,7 @@ pub(crate) struct Progress {
 impl Exchange {
     pub(crate) fn begin(
         connection: Arc<Connection>,
-        origin: Origin,
+        client_origin: Origin,
         route: Option<Arc<CompiledRoute>>,
         access_log_fields: Option<(Method, Option<HeaderValue>, Uri)>,
     ) -> Arc<Self> {
@@ -65,7 +65,14 @@ impl Exchange {
             received: 0,
             sent: 0,
         });
-        Arc::new(Self { connection, origin, route, started: started_at, logged: access_log_fields, progress })
+        Arc::new(Self {
+            connection,
+            origin: client_origin,
+            route,
+            started: started_at,
+            logged: access_log_fields,
+            progress,
+        })
     }
 
     pub(crate) fn progress(&self) -> MutexGuard<'_, Progress> {
@@ -100,10 +107,10 @@ impl Exchange {
 impl Drop for Exchange {
     fn drop(&mut self) {
         let (now, state, progress) = (Instant::now(), &self.connection.state, self.progress());
-        let duration = now - self.started;
+        let request_duration = now - self.started;
         self.connection.end_request(now, self.origin.is_trusted);
         let mut metrics = lock(self.route.as_ref().map_or(&state.unrouted, |route| &route.metrics));
-        metrics.record(progress.status, duration, progress.received, progress.sent);
+        metrics.record(progress.status, request_duration, progress.received, progress.sent);
         let Some((method, host, uri)) = &self.logged else { return };
         state.access_log.append(&Record {
             #[expect(clippy::disallowed_methods, reason = "nothing is decided by this time")]
@@ -115,7 +122,7 @@ impl Drop for Exchange {
             host: truncate(host.as_ref().and_then(|host| host.to_str().ok()).or(uri.host()).unwrap_or_default()),
             path: truncate(uri.path()),
             status: progress.status,
-            duration_ms: duration.as_micros() as f64 / 1000.0,
+            duration_ms: request_duration.as_micros() as f64 / 1000.0,
             received_bytes: progress.received,
             sent_bytes: progress.sent,
             route: &metrics.route,

@@ -44,7 +44,7 @@ pub(crate) async fn forward(
     http_exchange: &Arc<Exchange>,
 ) -> Result<Response<ResponseBody>, Refusal> {
     let (state, upstream) = (&http_exchange.connection.state, &destination.upstream);
-    let slot = upstream.reserve(state.limits.requests_per_service).ok_or(BUSY)?;
+    let request_permit = upstream.reserve(state.limits.requests_per_service).ok_or(BUSY)?;
     // Some clients end a bodyless request with an empty frame or chunk, and some servers reject these methods if the request is chunked.
     if !request.body().is_end_stream() && (request.method().is_safe() || request.method() == Method::DELETE) {
         Box::pin(request.body_mut().probe()).await?;
@@ -67,8 +67,9 @@ pub(crate) async fn forward(
         let Some(backend) = upstream.choose(cookie.as_deref(), &tried_backends) else {
             // If the tasks changed recently, wait and retry, because the only task may be being replaced, or a new one may not be listening
             // yet.
-            if upstream.changed_at().is_some_and(|at| at.min(http_exchange.started).elapsed() < state.limits.task_wait)
-            {
+            if upstream.changed_at().is_some_and(|backends_changed_at| {
+                backends_changed_at.min(http_exchange.started).elapsed() < state.limits.task_wait
+            }) {
                 tokio::time::sleep(TASK_POLL_INTERVAL).await;
                 tried_backends.clear();
                 continue;
@@ -118,15 +119,15 @@ pub(crate) async fn forward(
                 ));
             }
             Ok(response) => {
-                let hold = upload_hold.map(|hold| hold.abandon.drop_guard());
+                let upload_guard = upload_hold.map(|upload_guard| upload_guard.abandon.drop_guard());
                 let mut response = response.map(|body| {
                     ResponseBody::Task(Box::new(TaskBody::new(
                         body,
                         http_exchange.clone(),
                         connection_lease,
                         has_upload,
-                        hold,
-                        slot,
+                        upload_guard,
+                        request_permit,
                     )))
                 });
                 clean_response(&mut response);
@@ -139,7 +140,8 @@ pub(crate) async fn forward(
             }
             Err(failure) => {
                 let error_response = record_failure(&failure.error, &backend, http_exchange);
-                // An HTTP/2 server that turns a stream away is alive, and may be the only one.
+                // Do not exclude an HTTP/2 backend from retries just because it rejected the stream without processing it. That backend is
+                // still running, and may be the only one.
                 let is_backend_alive = connection_kind == Kind::Http2 && failure.unprocessed.is_some();
                 tried_backends.extend((is_new_connection && !is_backend_alive).then_some(backend));
                 send_count += usize::from(failure.unprocessed.is_none());
@@ -243,10 +245,10 @@ fn set_sticky_cookie(
     scheme: Scheme,
 ) {
     let secure_attribute = if scheme == Scheme::Https { "; Secure" } else { "" };
-    if let Ok(value) =
+    if let Ok(cookie_header) =
         format!("{}={}; {}{secure_attribute}", sticky_cookie.name, backend.cookie, sticky_cookie.attributes).try_into()
     {
-        response.headers_mut().append(SET_COOKIE, value);
+        response.headers_mut().append(SET_COOKIE, cookie_header);
     }
 }
 

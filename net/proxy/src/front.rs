@@ -57,25 +57,25 @@ impl Origin {
         header_map: &mut HeaderMap,
         host: &Host,
         peer: &Connection,
-        front: &FrontSettings,
+        trusted_proxy_settings: &FrontSettings,
     ) {
-        let client_ip_header = front.client_ip_header.as_deref();
+        let client_ip_header = trusted_proxy_settings.client_ip_header.as_deref();
         let is_reserved = |name: &str| {
             headers::is_forwarding_header(name) || client_ip_header.is_some_and(|it| headers::is_same_name(name, it))
         };
         // A front proxy overwrites only the standard spelling of a header, so any other spelling comes from the client.
-        let is_from_front = |name: &str| {
+        let is_proxy_header = |name: &str| {
             let is_plain_name = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
             client_ip_header == Some(name) || (is_plain_name && name.starts_with("x-forwarded-"))
         };
-        headers::remove_where(header_map, |name| is_reserved(name) && !(self.is_trusted && is_from_front(name)));
+        headers::remove_where(header_map, |name| is_reserved(name) && !(self.is_trusted && is_proxy_header(name)));
         remove_connection_options(header_map, is_reserved);
 
         let (mut forwarded_for, mut client, mut port) = (None, None, None);
         if self.is_trusted {
-            let entries =
+            let forwarded_for_values =
                 header_map.get_all(X_FORWARDED_FOR).iter().chain([&peer.client_header]).map(HeaderValue::as_bytes);
-            forwarded_for = HeaderValue::try_from(Vec::from_iter(entries).join(&b", "[..])).ok();
+            forwarded_for = HeaderValue::try_from(Vec::from_iter(forwarded_for_values).join(&b", "[..])).ok();
             client = HeaderValue::try_from(self.client.to_string()).ok();
             port = header_map.contains_key(X_FORWARDED_PROTO).then(|| self.port_at_front(host).into());
         }

@@ -1,4 +1,5 @@
-//! The hosts and paths that a server could take for those of a restricted route.
+//! Detects requests that do not match an access-restricted route exactly, but that a backend could treat as the same host and path, such as
+//! `/ADMIN` for `/admin`. Such requests must not bypass the restriction.
 
 use regex::{Regex, RegexBuilder};
 use skep_routes::{HostMatch, Matcher, PathMatch};
@@ -14,16 +15,18 @@ pub(crate) struct Guard {
     path_regexes: Vec<Regex>,
     /// A case-insensitive host pattern. It is set only if the route's pattern has uppercase letters, which a request's host never has.
     host_regex: Option<Regex>,
-    /// Whether a path that is already case-folded can resemble the route without matching it.
+    /// Whether this guard must also check request paths that have no uppercase letters or percent-escapes. This is the case if such a path
+    /// can be equivalent to the route's path without matching the route.
     pub applies_to_folded_paths: bool,
 }
 
-/// How a path differs from one that a route matches.
+/// How a request path differs from a restricted route's path, when a backend could treat the two as the same.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Difference {
     /// The path differs at most in case and percent-escapes.
     Spelling,
-    /// The path also differs in a trailing slash, which many servers ignore.
+    /// The request path differs from the route's by a trailing slash, and possibly also in case or percent-escapes. Many backends treat
+    /// `/admin` and `/admin/` as the same path.
     FinalSlash,
 }
 
@@ -38,7 +41,8 @@ impl Guard {
                 *text = fold(&decode(text)).into_owned()
             }
             PathMatch::Regex(text) => {
-                // A range of uppercase letters deliberately selects paths by case. That is overridden only for routes with access control.
+                // A path regex with `A-Z` but no `a-z` is deliberately case-sensitive, so leave it that way if the route only has limits.
+                // For a route with access control, always ignore case.
                 let keeps_case = has_only_limits && text.contains("A-Z") && !text.contains("a-z");
                 path_regexes.push(RegexBuilder::new(text).case_insensitive(!keeps_case).build()?);
                 // Add a case-sensitive version too, because a negated character class matches fewer characters when case is ignored.
@@ -71,7 +75,8 @@ impl Guard {
         Ok(Self { path, path_regexes, host_regex, applies_to_folded_paths })
     }
 
-    /// The prefix that every path resembling the route's has after case folding.
+    /// Returns the route's literal path without trailing slashes, or an empty string if it has none. Any request path equivalent to the
+    /// route's starts with this prefix after case folding.
     pub(crate) fn prefix(&self) -> &str {
         match &self.path {
             PathMatch::Segments(text) | PathMatch::Prefix(text) | PathMatch::Exact(text) => text.trim_end_matches('/'),
@@ -83,7 +88,8 @@ impl Guard {
         self.host_regex.as_ref().is_some_and(|regex| regex.is_match(host))
     }
 
-    /// `None` if the path does not resemble the route's.
+    /// Returns how the request's `path` differs from the restricted route's path, or `None` if a backend could not confuse the two.
+    /// `folded_path` is `path` after case folding.
     pub(crate) fn compare(&self, path: &str, folded_path: &str) -> Option<Difference> {
         let after_prefix = folded_path.strip_prefix(self.prefix())?;
         match &self.path {

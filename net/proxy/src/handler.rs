@@ -90,18 +90,18 @@ pub(crate) async fn handle(
     http_exchange.record_transfer(0, 0);
     // A retired proxy closes a connection only together with a response. Closing an idle connection could race with the client's next
     // request.
-    let is_retired = http_exchange.connection.state.retired.is_cancelled();
+    let is_proxy_draining = http_exchange.connection.state.retired.is_cancelled();
     if version == Version::HTTP_2 {
-        if is_retired {
+        if is_proxy_draining {
             http_exchange.connection.shut_down.notify_one();
         }
         // hyper drops the body of a response to `HEAD` only for HTTP/1.
         if is_head_request {
             *response.body_mut() = ResponseBody::Empty;
         }
-        // The HTTP/2 server needs the exchange for the stream's idle timeout.
+        // Attach the per-request state (`Exchange`) to the response. The HTTP/2 server reads it to enforce the stream's idle timeout.
         response.extensions_mut().insert(http_exchange);
-    } else if (is_retired || is_malformed) && response.status() != StatusCode::SWITCHING_PROTOCOLS {
+    } else if (is_proxy_draining || is_malformed) && response.status() != StatusCode::SWITCHING_PROTOCOLS {
         response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
     }
     Ok(response)
@@ -118,9 +118,9 @@ fn select(
     request_head: &mut Parts,
     origin: &mut Origin,
     connection: &Connection,
-    tables: &Tables,
+    routing_tables: &Tables,
 ) -> Result<Selection, Refusal> {
-    let front_settings = &tables.settings.front;
+    let front_settings = &routing_tables.settings.front;
     *origin = Origin::of_request(&request_head.headers, connection, front_settings)?;
     let host = request::validate(request_head, connection);
     // Some load balancers send health checks without a host.
@@ -142,7 +142,7 @@ fn select(
     let original_path = request_head.uri.path();
     let path = &*normalize_path(original_path);
     if let Some(token) = path.strip_prefix(CHALLENGE_PATH)
-        && let Some(response) = tables.challenges.get(&(host.name.clone(), token.to_owned()))
+        && let Some(response) = routing_tables.challenges.get(&(host.name.clone(), token.to_owned()))
     {
         return Ok(Selection::Challenge(response.clone()));
     }
@@ -150,12 +150,12 @@ fn select(
     let mut route_lookup =
         Lookup { host: &host.name, path, scheme: connection.scheme, client: connection.client, head: request_head };
     let selected_route = match (connection.scheme, origin.scheme) {
-        (Scheme::Http, Scheme::Https) => select_after_tls(&tables.router, &mut route_lookup)?,
-        _ => tables.router.select(route_lookup)?,
+        (Scheme::Http, Scheme::Https) => select_after_tls(&routing_tables.router, &mut route_lookup)?,
+        _ => routing_tables.router.select(route_lookup)?,
     };
     let route = &selected_route.route;
-    tables.router.check_final_dots(route_lookup, host.header.as_bytes(), route)?;
-    let has_same_route = |path| tables.router.leads_to(Lookup { path, ..route_lookup }, route);
+    routing_tables.router.check_final_dots(route_lookup, host.header.as_bytes(), route)?;
+    let has_same_route = |path| routing_tables.router.leads_to(Lookup { path, ..route_lookup }, route);
     // The path is forwarded as the client wrote it where that is safe: S3 keys contain `//`, and signatures cover the exact path.
     if path != original_path && (route.inspects_path() || !is_plain(original_path) || !has_same_route(original_path)) {
         request_head.uri = request::with_path(&request_head.uri, path)?;
@@ -164,12 +164,12 @@ fn select(
 }
 
 async fn serve_route<'a>(
-    mut call: Call<'_>,
-    selected: &'a Selected,
+    mut request_context: Call<'_>,
+    route_selection: &'a Selected,
     edits: &mut Vec<ResponseEdit<'a>>,
 ) -> Response<ResponseBody> {
-    let Selected { route, needs_https, limited_by } = selected;
-    let http_exchange = call.exchange;
+    let Selected { route, needs_https, limited_by } = route_selection;
+    let http_exchange = request_context.exchange;
     let middlewares = match &route.steps {
         Ok(middlewares) => middlewares,
         Err(error) => {
@@ -181,19 +181,22 @@ async fn serve_route<'a>(
         return Refusal::NO_ROUTE.into();
     }
     if *needs_https || (http_exchange.origin.scheme == Scheme::Http && !route.serves(Scheme::Http)) {
-        // A front proxy has its own certificates.
-        if http_exchange.origin.is_trusted || http_exchange.connection.state.tables().may_serve_https(&call.host.name) {
-            return middleware::redirect_to_https(&call, None, true);
+        // Redirect to HTTPS only if the client can get a certificate for this host. That is assumed for a request from a trusted load
+        // balancer or CDN, which terminates TLS with its own certificates.
+        if http_exchange.origin.is_trusted
+            || http_exchange.connection.state.tables().may_serve_https(&request_context.host.name)
+        {
+            return middleware::redirect_to_https(&request_context, None, true);
         }
         http_exchange.progress().error = Some("the host has no certificate, and none is being ordered".to_owned());
         return NO_CERTIFICATE.into();
     }
-    let upgrade_protocol = request::requested_upgrade(&call.head);
-    request::rewrite_headers(&mut call.head, &call.host);
+    let upgrade_protocol = request::requested_upgrade(&request_context.head);
+    request::rewrite_headers(&mut request_context.head, &request_context.host);
     let inherited_limits = Vec::from_iter(limited_by.iter().flat_map(|limiting_route| limiting_route.limits()));
-    match middleware::run(inherited_limits.into_iter().chain(middlewares), &mut call, edits).await {
+    match middleware::run(inherited_limits.into_iter().chain(middlewares), &mut request_context, edits).await {
         Some(response) => response,
-        None => send_to_task(call, upgrade_protocol, route).await.unwrap_or_else(Response::from),
+        None => send_to_task(request_context, upgrade_protocol, route).await.unwrap_or_else(Response::from),
     }
 }
 

@@ -28,16 +28,18 @@ pub(crate) const MAX_HEADERS: usize = 256;
 pub(crate) async fn serve(
     stream: ClientStream,
     connection: &Arc<Connection>,
-    reset: ResetOnAbort,
+    reset_on_abort: ResetOnAbort,
     close_signal: impl Future<Output = ()>,
 ) {
     let stream_control = stream.control();
-    let service =
-        service_fn(|request| Box::pin(respond(request, connection.clone(), stream_control.clone(), reset.clone())));
+    let service = service_fn(|request| {
+        Box::pin(respond(request, connection.clone(), stream_control.clone(), reset_on_abort.clone()))
+    });
     let mut server = Builder::new()
         .title_case_headers(true)
         .max_headers(MAX_HEADERS)
-        // The buffer's size is also the limit of a request's head. The connection's deadline replaces the timeout.
+        // `max_buf_size` also limits the size of the request line and headers. hyper's header read timeout is disabled because the proxy
+        // enforces its own deadline for each connection.
         .max_buf_size(HEADER_BYTES as usize)
         .header_read_timeout(None)
         .serve_connection(TokioIo::new(stream), service)
@@ -55,7 +57,7 @@ async fn respond(
     request: Request<hyper::body::Incoming>,
     connection: Arc<Connection>,
     control: Arc<StreamControl>,
-    reset: ResetOnAbort,
+    reset_on_abort: ResetOnAbort,
 ) -> Result<Response<ResponseBody>, Infallible> {
     let version = request.version();
     let mut request = request.map(Incoming::http1);
@@ -84,7 +86,7 @@ async fn respond(
         response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
     }
     if version == Version::HTTP_10 && response.body().size_hint().exact().is_none() {
-        reset.enable();
+        reset_on_abort.enable();
     }
     control.count_response();
     Ok(response)

@@ -46,8 +46,8 @@ impl Body for Incoming {
     type Error = BodyError;
 
     fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> NextFrame {
-        if let Some(client) = self.expectation.take() {
-            client.send_continue();
+        if let Some(continue_sender) = self.expectation.take() {
+            continue_sender.send_continue();
         }
         match &mut self.source {
             Source::Http1(body) => Pin::new(body).poll_frame(context).map_err(Into::into),

@@ -41,8 +41,8 @@ impl HostIndex {
         let wildcard_index = host.split_once('.').and_then(|(_, domain)| self.wildcards.get(domain));
         let path_indexes = [self.exact.get(host), wildcard_index, Some(&self.others)].into_iter().flatten();
         path_indexes
-            .flat_map(move |index| {
-                index.lengths.iter().filter_map(move |length| index.routes.get(path.get(..*length)?))
+            .flat_map(move |path_index| {
+                path_index.lengths.iter().filter_map(move |length| path_index.routes.get(path.get(..*length)?))
             })
             .flatten()
             .filter(|route| !route.has_expired())

@@ -69,9 +69,9 @@ impl InterimReceiver {
 
     /// Takes the queued interim responses. `context` is woken when another is queued.
     pub(crate) fn take(&self, context: &Context<'_>) -> VecDeque<Response<()>> {
-        let mut queue = lock(&self.0);
-        queue.waker = Some(context.waker().clone());
-        std::mem::take(&mut queue.responses)
+        let mut interim_queue = lock(&self.0);
+        interim_queue.waker = Some(context.waker().clone());
+        std::mem::take(&mut interim_queue.responses)
     }
 }
 
@@ -106,7 +106,8 @@ impl InterimSender {
 #[derive(Clone)]
 pub(crate) struct InterimRelay {
     pub exchange: Weak<Exchange>,
-    /// `None` if the client gets no interim responses, and for the proxy's own requests, such as forward authentication.
+    /// Forwards 1xx responses to the client. `None` if the client should not receive them, or if the proxy itself sent the request, as for
+    /// forward authentication.
     pub client: Option<InterimSender>,
     pub upload_hold: Option<UploadHold>,
 }

@@ -28,7 +28,7 @@ pub struct Limits {
     pub request_idle: Duration,
     /// How long a WebSocket may transfer nothing, unless its route specifies otherwise.
     pub tunnel_idle: Duration,
-    /// How long after a change of a service's tasks a request still waits for a task that accepts it.
+    /// For this long after a service's set of tasks changes, a request that finds no reachable task waits for one instead of failing.
     pub task_wait: Duration,
     /// How long after the removal of a protected route its requests are prevented from reaching a less specific, unprotected route.
     pub removed_route_hold: Duration,

@@ -32,7 +32,7 @@ pub struct RouteMetrics {
     pub requests: BTreeMap<u16, u64>,
     /// For each of [`DURATION_BUCKETS`], the requests above the previous bound and up to this one.
     pub duration_buckets: [u64; DURATION_BUCKETS.len()],
-    /// The sum of all durations.
+    /// The total duration of all completed requests on this route, in seconds.
     pub duration_seconds: f64,
     /// Body bytes from clients.
     pub received_bytes: u64,

@@ -39,7 +39,8 @@ pub(crate) struct Outage {
     pub error: Option<String>,
 }
 
-/// Confirms or ends the outages of these upstreams.
+/// Test-connects to the backends of each upstream in `upstreams`. Clears the upstream's outage if any backend accepts the connection, and
+/// otherwise records the connection error.
 pub(crate) async fn probe_all(upstreams: Vec<Arc<Upstream>>, dialer: &Dialer) {
     stream::iter(upstreams).for_each_concurrent(CONCURRENT_PROBES, |upstream| probe(upstream, dialer)).await;
 }

@@ -7,7 +7,8 @@ use skep_routes::normalize_path;
 
 use crate::refusal::Refusal;
 
-/// The maximum number of interpretations of one path, which bounds the work for a request.
+/// The maximum number of variants of a request path (such as percent-decoded, or without `;parameters`) that the proxy checks against
+/// restricted routes. This bounds the work for each request.
 const READINGS_MAX: usize = 64;
 
 /// Other splits of a normalised path into segments: some servers decode `%2F`, take `%5C` for `/`, or drop `;parameters`.
@@ -16,11 +17,11 @@ pub(crate) fn other_readings(path: &str) -> Vec<String> {
         return Vec::new();
     }
     let without_parameters = drop_parameters(path);
-    let interpretations =
+    let path_variants =
         [path, &without_parameters].into_iter().flat_map(|path| [path.to_owned(), path.replace("%2F", "/")]);
-    let interpretations = interpretations.flat_map(|path| [path.replace("%5C", "/"), path]);
+    let path_variants = path_variants.flat_map(|path| [path.replace("%5C", "/"), path]);
     // Servers also differ in whether they resolve the `.` and `..` segments that decoding the path reveals.
-    interpretations
+    path_variants
         .filter(|interpretation| interpretation != path)
         .flat_map(|interpretation| [normalize_path(&interpretation).into_owned(), interpretation])
         .collect()
@@ -50,7 +51,8 @@ pub(crate) fn all_readings(path: &str) -> Result<Vec<Cow<'_, str>>, Refusal> {
 fn next_readings(path: &str) -> [String; 5] {
     let mut path_chars = Vec::from_iter(path.chars());
     path_chars.dedup_by(|a, b| (*a, *b) == ('/', '/'));
-    // The extra escape keeps `normalize_path` from decoding.
+    // Resolve dot segments without decoding the path's percent-escapes. To protect those from `normalize_path`, each `%` is escaped as
+    // `%25` first and decoded again afterwards.
     let resolved_path = decode(&normalize_path(&path.replace('%', "%25"))).into_owned();
     [
         decode(path).into_owned(),
@@ -65,7 +67,7 @@ fn drop_parameters(path: &str) -> String {
     path.split('/').filter_map(|segment| segment.split(';').next()).collect::<Vec<_>>().join("/")
 }
 
-/// The path for servers that decode it before routing.
+/// Percent-decodes `path`, as some backend servers do before routing. Invalid UTF-8 is replaced.
 pub(crate) fn decode(path: &str) -> Cow<'_, str> {
     percent_decode_str(path).decode_utf8_lossy()
 }
@@ -79,7 +81,8 @@ pub(crate) fn fold(path: &str) -> Cow<'_, str> {
     Cow::Owned(path.replace('İ', "i").to_lowercase().to_uppercase().to_ascii_lowercase())
 }
 
-/// Whether no server can find a dot segment or a host name in a path that is not normalised.
+/// Returns true if the raw request path cannot be interpreted as containing a `.` or `..` segment, even after percent-decoding, or as
+/// starting with `//host`.
 pub(crate) fn is_plain(path: &str) -> bool {
     !path.starts_with("//") && !["/.", "..", "%2e", "%2E"].iter().any(|dots| path.contains(dots))
 }

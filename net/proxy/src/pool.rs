@@ -220,7 +220,7 @@ impl Backend {
         match dial_with_timeout(Kind::Short).await? {
             // Some gRPC servers speak HTTP/2 only.
             Err(error) if is_protocol_refused(&error) => dial_with_timeout(Kind::Http2).await?.map(drop),
-            result => result.map(drop),
+            connect_result => connect_result.map(drop),
         }
     }
 
@@ -255,7 +255,8 @@ impl Backend {
 async fn start_http1(stream: Box<dyn Stream>, dialer: &Dialer) -> hyper::Result<Sender> {
     let (sender, driver) = http1::Builder::new()
         .title_case_headers(true)
-        // Accept such malformed headers. They are repaired before they reach the client (RFC 9112, section 5).
+        // Accept backend responses with spaces after a header name or with obsolete multi-line headers. These headers are normalised before
+        // they reach the client (RFC 9112, section 5).
         .allow_spaces_after_header_name_in_responses(true)
         .allow_obsolete_multiline_headers_in_responses(true)
         .max_headers(MAX_HEADERS)

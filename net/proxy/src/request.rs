@@ -63,8 +63,8 @@ fn parse_host(head: &Parts) -> Option<Host> {
     };
     let text = header.to_str().ok()?;
     let (name, port) = match text.strip_prefix('[') {
-        Some(rest) => {
-            let (address, port) = rest.split_once(']')?;
+        Some(after_bracket) => {
+            let (address, port) = after_bracket.split_once(']')?;
             (address.parse::<std::net::Ipv6Addr>().ok()?.to_string(), port)
         }
         None => {

@@ -105,10 +105,11 @@ impl RequestBody {
 
     /// Waits briefly for the start of a body of unknown length, to learn whether it is empty.
     pub(crate) async fn probe(&mut self) -> Result<(), Refusal> {
-        let has_unknown_length =
-            |incoming: &Incoming| incoming.size_hint().exact().is_none() && incoming.expectation.is_none();
+        let should_probe_body = |incoming_body: &Incoming| {
+            incoming_body.size_hint().exact().is_none() && incoming_body.expectation.is_none()
+        };
         if self.prefix.is_empty()
-            && self.source.as_ref().is_some_and(|source| has_unknown_length(&source.incoming))
+            && self.source.as_ref().is_some_and(|source| should_probe_body(&source.incoming))
             && let Ok(data) = timeout(PROBE_TIMEOUT, std::future::poll_fn(|context| self.poll_source(context))).await
         {
             self.prefix = data?.unwrap_or_default();
@@ -144,7 +145,9 @@ impl RequestBody {
                 self.source = None;
             }
             if let Some(data) = data.filter(|data| !data.is_empty()) {
-                self.recording.take_if(|it| it.prefix.len() + it.streamed.len() + data.len() > REPLAY_BYTES);
+                self.recording.take_if(|replay_buffer| {
+                    replay_buffer.prefix.len() + replay_buffer.streamed.len() + data.len() > REPLAY_BYTES
+                });
                 if let Some(recording) = &mut self.recording {
                     recording.streamed.extend_from_slice(&data);
                 }
@@ -158,9 +161,9 @@ impl RequestBody {
 impl Source {
     fn poll_data(&mut self, context: &mut Context<'_>) -> Poll<Result<Option<Bytes>, Refusal>> {
         if let Some(upload_hold) = &mut self.hold {
-            let decision = ready!(upload_hold.as_mut().poll(context));
+            let upload_permission = ready!(upload_hold.as_mut().poll(context));
             self.hold = None;
-            decision?;
+            upload_permission?;
         }
         let frame = ready!(Pin::new(&mut self.incoming).poll_frame(context)).transpose().map_err(|_| BROKEN_BODY)?;
         // Trailers are dropped: some servers merge them into the headers, which a client could then forge.
@@ -177,12 +180,12 @@ impl Body for RequestBody {
     type Error = BodyError;
 
     fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> NextFrame {
-        let data = if self.prefix.is_empty() {
+        let body_chunk = if self.prefix.is_empty() {
             ready!(self.poll_source(context)).map_err(|refusal| refusal.1.trim_end())?
         } else {
             Some(std::mem::take(&mut self.prefix))
         };
-        Poll::Ready(data.map(|data| Ok(Frame::data(data))))
+        Poll::Ready(body_chunk.map(|body_chunk| Ok(Frame::data(body_chunk))))
     }
 
     fn is_end_stream(&self) -> bool {

@@ -18,11 +18,12 @@ use crate::metrics::RouteMetrics;
 use crate::middleware::{CompileError, Step};
 use crate::upstream::{Destination, Upstreams};
 
-/// Marks a request whose `Host` becomes the address of its task, with this port.
+/// Marks a request whose `Host` header must be replaced with the address of the backend task that receives it. The value is the port to use
+/// in that header.
 #[derive(Clone, Copy)]
 pub(crate) struct TaskAsHost(pub u16);
 
-/// A route in the form that requests use.
+/// A proxy route prepared for serving requests, with its regexes and middlewares compiled.
 pub(crate) struct CompiledRoute {
     pub matcher: Matcher,
     pub precedence: Precedence,
@@ -30,7 +31,8 @@ pub(crate) struct CompiledRoute {
     path_regex: Option<Regex>,
     pub conditions: Conditions,
     pub protection: Protection,
-    /// Detects other spellings of this route's path. Set only if the route restricts which requests for its host and path are served.
+    /// Detects requests that would bypass this route with an equivalent path, such as `/ADMIN` for `/admin`. `None` if the route has no
+    /// restrictions to bypass.
     pub guard: Option<Guard>,
     /// A router of Traefik for HTTP only, which may rely on a redirect in Traefik's own configuration.
     pub is_http_router: bool,
@@ -50,7 +52,8 @@ pub(crate) struct CompiledRoute {
 }
 
 impl CompiledRoute {
-    /// Fails only if the matcher is invalid. Any other error is kept in `steps`.
+    /// Compiles `route` for serving requests. Fails only if its matching rule is invalid. Any other error, such as an invalid middleware,
+    /// is stored in the `steps` field, so that the route still matches its requests and rejects them.
     pub(crate) fn new(
         route: &Route,
         metrics: Arc<Mutex<RouteMetrics>>,
@@ -170,17 +173,17 @@ impl CompiledRoute {
     }
 
     /// Checks the route's match conditions that the index by host and path prefix has not checked already.
-    pub(crate) fn matches(&self, lookup: Lookup<'_>) -> bool {
-        let Some(path_suffix) = lookup.path.strip_prefix(self.path_prefix()) else { return false };
+    pub(crate) fn matches(&self, route_query: Lookup<'_>) -> bool {
+        let Some(path_suffix) = route_query.path.strip_prefix(self.path_prefix()) else { return false };
         let path_matches = match self.matcher.path {
             PathMatch::Segments(_) => path_suffix.is_empty() || path_suffix.starts_with('/'),
             PathMatch::Exact(_) => path_suffix.is_empty(),
-            _ => self.path_regex.as_ref().is_none_or(|regex| regex.is_match(lookup.path)),
+            _ => self.path_regex.as_ref().is_none_or(|regex| regex.is_match(route_query.path)),
         };
         path_matches
-            && self.matches_connection(lookup)
-            && self.matches_host(lookup.host)
-            && self.conditions.match_location(lookup)
+            && self.matches_connection(route_query)
+            && self.matches_host(route_query.host)
+            && self.conditions.match_location(route_query)
     }
 
     /// Checks everything but the host and the path.
@@ -195,12 +198,14 @@ impl CompiledRoute {
         self.host_regex.as_ref().is_none_or(|regex| regex.is_match(host))
     }
 
-    /// How the request's spelling differs from this route's. `None` unless the route has a guard and a server could treat the request's
-    /// host and path as this route's.
-    pub(crate) fn compare(&self, lookup: Lookup<'_>, folded_path: &str) -> Option<Difference> {
-        let has_host = |guard: &&Guard| self.matches_host(lookup.host) || guard.matches_host_ignoring_case(lookup.host);
-        let path_difference = self.guard.as_ref().filter(has_host)?.compare(lookup.path, folded_path)?;
-        Some(path_difference.max(self.conditions.compare(lookup, folded_path)?))
+    /// Checks whether a backend could treat the request's host and path as those of this restricted route, and returns how they differ,
+    /// such as in case or by a trailing slash. Returns `None` if it could not, or if the route has no `guard`.
+    pub(crate) fn compare(&self, route_query: Lookup<'_>, folded_path: &str) -> Option<Difference> {
+        let has_host = |bypass_guard: &&Guard| {
+            self.matches_host(route_query.host) || bypass_guard.matches_host_ignoring_case(route_query.host)
+        };
+        let path_difference = self.guard.as_ref().filter(has_host)?.compare(route_query.path, folded_path)?;
+        Some(path_difference.max(self.conditions.compare(route_query, folded_path)?))
     }
 }
 

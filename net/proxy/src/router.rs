@@ -15,9 +15,11 @@ use crate::route::{CompiledRoute, Lookup};
 pub(crate) struct Router {
     routes: HostIndex,
     tombstones: HostIndex,
-    /// The routes and tombstones of removed routes that are guarded against other spellings of their paths, indexed by case-folded path.
+    /// The restricted routes, including placeholders for recently removed ones, indexed by host and case-folded path. Used to stop a
+    /// request such as `/ADMIN` from bypassing a route for `/admin`.
     guarded: HostIndex,
-    /// The few entries of `guarded` that must be checked even for a path without upper-case letters and escapes.
+    /// The small subset of the restricted routes in `guarded` that a request could bypass even with a path that has no uppercase letters or
+    /// percent-escapes. Such paths are checked only against this subset.
     guarded_when_folded: HostIndex,
 }
 
@@ -25,15 +27,17 @@ pub(crate) struct Selected {
     pub route: Arc<CompiledRoute>,
     /// The request is redirected, although the route is for HTTP.
     pub needs_https: bool,
-    /// The routes whose limits apply too, because they would take the request in another spelling or over HTTPS.
+    /// Other routes whose rate, body size and concurrency limits also apply to the request. They would have matched it over HTTPS, or with
+    /// an equivalent form of its host or path.
     pub limited_by: Vec<Arc<CompiledRoute>>,
 }
 
 impl Selected {
     fn add_limits_of(&mut self, other_route: &Arc<CompiledRoute>) {
-        let is_known =
+        let limits_already_apply =
             self.limited_by.iter().chain([&self.route]).any(|known_route| Arc::ptr_eq(known_route, other_route));
-        if !is_known && other_route.limits().next().is_some() && self.route.shares_target_with(other_route) {
+        if !limits_already_apply && other_route.limits().next().is_some() && self.route.shares_target_with(other_route)
+        {
             self.limited_by.push(other_route.clone());
         }
     }
@@ -43,10 +47,10 @@ impl Router {
     pub(crate) fn insert(&mut self, route: &Arc<CompiledRoute>) {
         let index = if route.is_tombstone() { &mut self.tombstones } else { &mut self.routes };
         index.insert(route.path_prefix(), route);
-        if let Some(guard) = &route.guard {
-            self.guarded.insert(guard.prefix(), route);
-            if guard.applies_to_folded_paths {
-                self.guarded_when_folded.insert(guard.prefix(), route);
+        if let Some(bypass_guard) = &route.guard {
+            self.guarded.insert(bypass_guard.prefix(), route);
+            if bypass_guard.applies_to_folded_paths {
+                self.guarded_when_folded.insert(bypass_guard.prefix(), route);
             }
         }
     }
@@ -67,8 +71,8 @@ impl Router {
         serving_routes.max_by_key(|route| (route.precedence, route.may_refuse()))
     }
 
-    /// Traefik reads `/a/.` as `/a` rather than `/a/`, and compares a pattern with a host's final dots. Refuses the request if
-    /// that would select a stricter router than `route`.
+    /// Rejects a request whose host or path ends in a dot if Traefik would have sent it to a more restricted route than `route`. Unlike
+    /// skep, Traefik normalises `/a/.` to `/a` instead of `/a/`, and includes a host's trailing dots when matching a host pattern.
     pub(crate) fn check_final_dots(
         &self,
         lookup: Lookup<'_>,
@@ -76,7 +80,10 @@ impl Router {
         route: &CompiledRoute,
     ) -> Result<(), Refusal> {
         let trailing_dots = host_header.iter().skip(lookup.host.len()).take_while(|byte| **byte == b'.').count();
-        let path = lookup.path.strip_suffix('/').filter(|it| !it.is_empty() && !lookup.head.uri.path().ends_with('/'));
+        let path = lookup
+            .path
+            .strip_suffix('/')
+            .filter(|trimmed_path| !trimmed_path.is_empty() && !lookup.head.uri.path().ends_with('/'));
         if (trailing_dots == 0 && path.is_none()) || route.matcher.priority.is_none() {
             return Ok(());
         }
@@ -141,14 +148,18 @@ impl Router {
         Ok(selection)
     }
 
-    /// Keeps `/ADMIN` from a route with ``!PathPrefix(`/admin`)``, unless `/admin` is served with no more protection.
-    fn check_exclusions(&self, lookup: Lookup<'_>, route: &CompiledRoute) -> Result<(), Refusal> {
+    /// Rejects a request that evades a negated path rule of `route` with an equivalent path, such as `/ADMIN` for
+    /// ``!PathPrefix(`/admin`)``. The request is allowed if the route that serves `/admin` is no more restricted than `route`.
+    fn check_exclusions(&self, route_query: Lookup<'_>, route: &CompiledRoute) -> Result<(), Refusal> {
         if route.conditions.paths().next().is_none() || route.destination.is_none() {
             return Ok(());
         }
-        for path_variant in all_readings(lookup.path)? {
+        for path_variant in all_readings(route_query.path)? {
             for path in route.conditions.excluded_spellings(&path_variant) {
-                if !self.find(Lookup { path: &path, ..lookup }).is_some_and(|other_route| route.covers(other_route)) {
+                if !self
+                    .find(Lookup { path: &path, ..route_query })
+                    .is_some_and(|other_route| route.covers(other_route))
+                {
                     return Err(Refusal::BAD_PATH);
                 }
             }
@@ -163,17 +174,19 @@ impl Router {
         lookup: Lookup<'_>,
         path_variant: &str,
         route: &CompiledRoute,
-        selection: &mut Selected,
+        route_selection: &mut Selected,
     ) -> Result<(), Refusal> {
         let folded_path = fold(path_variant);
-        let index = if folded_path == lookup.path { &self.guarded_when_folded } else { &self.guarded };
+        let guarded_routes = if folded_path == lookup.path { &self.guarded_when_folded } else { &self.guarded };
         let prefix = route.path_prefix();
         let leaves_route =
             !path_variant.starts_with(prefix) && !fold(&decode(path_variant)).starts_with(&*fold(&decode(prefix)));
-        for guarded_route in
-            index.candidates(lookup.host, &folded_path).filter(|guarded_route| guarded_route.matches_connection(lookup))
+        for guarded_route in guarded_routes
+            .candidates(lookup.host, &folded_path)
+            .filter(|guarded_route| guarded_route.matches_connection(lookup))
         {
-            // `find` has already decided between the routes that match.
+            // Skip a restricted route that has lower precedence or that matches the request as sent, because `find` already preferred
+            // `route` to it. This holds only while the path variant stays under the prefix of `route`.
             if !leaves_route && (guarded_route.precedence < route.precedence || guarded_route.matches(lookup)) {
                 continue;
             }
@@ -181,46 +194,52 @@ impl Router {
             else {
                 continue;
             };
-            let is_exposed =
-                selection.route.shares_target_with(guarded_route) && !selection.route.covers(guarded_route);
+            let bypasses_restriction =
+                route_selection.route.shares_target_with(guarded_route) && !route_selection.route.covers(guarded_route);
             match path_difference {
                 Difference::Spelling
-                    if is_exposed || (guarded_route.may_refuse() && guarded_route.precedence > route.precedence) =>
+                    if bypasses_restriction
+                        || (guarded_route.may_refuse() && guarded_route.precedence > route.precedence) =>
                 {
                     return Err(Refusal::BAD_PATH);
                 }
-                // The route may still exist, and then its tombstone has no effect.
+                // Ignore the placeholder (tombstone) of a removed route if a live route with the same matching rule exists.
                 Difference::FinalSlash
-                    if is_exposed && !(guarded_route.is_tombstone() && self.has_successor(lookup, guarded_route)) =>
+                    if bypasses_restriction
+                        && !(guarded_route.is_tombstone() && self.has_successor(lookup, guarded_route)) =>
                 {
-                    if !guarded_route.is_tombstone() && !guarded_route.covers(&selection.route) {
+                    if !guarded_route.is_tombstone() && !guarded_route.covers(&route_selection.route) {
                         return Err(Refusal::BAD_PATH);
                     }
-                    selection.route = guarded_route.clone();
+                    route_selection.route = guarded_route.clone();
                 }
-                _ => selection.add_limits_of(guarded_route),
+                _ => route_selection.add_limits_of(guarded_route),
             }
         }
         Ok(())
     }
 
-    fn has_successor(&self, lookup: Lookup<'_>, tombstone: &CompiledRoute) -> bool {
-        self.routes.candidates(lookup.host, tombstone.path_prefix()).any(|route| route.matcher == tombstone.matcher)
+    fn has_successor(&self, route_query: Lookup<'_>, tombstone: &CompiledRoute) -> bool {
+        self.routes
+            .candidates(route_query.host, tombstone.path_prefix())
+            .any(|route| route.matcher == tombstone.matcher)
     }
 
-    /// Keeps an HTTP router from avoiding the restrictions and limits of an HTTPS route, or asking for its credentials in the clear.
-    /// Their rules may overlap in any way, so this is decided for each request.
-    pub(crate) fn apply_https_routes(&self, lookup: Lookup<'_>, selection: &mut Selected) -> Result<(), Refusal> {
-        let route = selection.route.clone();
+    /// Prevents a plain HTTP route from bypassing the access restrictions and limits of an HTTPS route to the same backend, or from
+    /// requesting that route's credentials unencrypted. This is checked for each request, because the two routes' matching rules can
+    /// overlap arbitrarily.
+    pub(crate) fn apply_https_routes(&self, lookup: Lookup<'_>, route_selection: &mut Selected) -> Result<(), Refusal> {
+        let route = route_selection.route.clone();
         let https_lookup = Lookup { scheme: Scheme::Https, ..lookup };
         let is_https_counterpart =
             |other_route: &CompiledRoute| other_route.serves(Scheme::Https) && route.shares_target_with(other_route);
-        let is_safe = |https_route: &CompiledRoute| {
+        let is_http_allowed = |https_route: &CompiledRoute| {
             route.covers(https_route)
                 && if https_route.matches_connection(https_lookup) {
                     https_route.is_tombstone() || !https_route.protection.needs_credentials()
                 } else {
-                    // The HTTPS route is for other clients, so it is enough that this router has an access restriction of its own.
+                    // The HTTPS route would not match this client's connection. Serving the request over HTTP is then allowed, provided
+                    // that the HTTP route has some access restriction too.
                     route.restricts_access()
                 }
         };
@@ -235,30 +254,33 @@ impl Router {
         if https_routes.is_empty() {
             return Ok(());
         }
-        // Another route may make this request an exception over HTTPS too.
-        if let Some(https_selection) =
-            self.select_by_path(https_lookup).ok().filter(|it| is_https_counterpart(&it.route) && is_safe(&it.route))
+        // Allow the request over HTTP if the route that would actually serve it over HTTPS is no more restricted, as with a public path
+        // below a protected one. That route's limits still apply.
+        if let Some(https_selection) = self
+            .select_by_path(https_lookup)
+            .ok()
+            .filter(|it| is_https_counterpart(&it.route) && is_http_allowed(&it.route))
         {
             https_selection
                 .limited_by
                 .iter()
                 .chain([&https_selection.route])
-                .for_each(|https_route| selection.add_limits_of(https_route));
+                .for_each(|https_route| route_selection.add_limits_of(https_route));
             return Ok(());
         }
         match https_routes
             .iter()
             .copied()
-            .filter(|https_route| !is_safe(https_route))
+            .filter(|https_route| !is_http_allowed(https_route))
             .min_by_key(|https_route| https_route.is_tombstone())
         {
             // Browsers would remember a redirect for longer than the tombstone of a removed route lasts.
-            Some(https_route) if https_route.is_tombstone() => selection.route = https_route.clone(),
-            Some(_) => selection.needs_https = true,
+            Some(https_route) if https_route.is_tombstone() => route_selection.route = https_route.clone(),
+            Some(_) => route_selection.needs_https = true,
             None => https_routes
                 .iter()
                 .filter(|it| it.matches_connection(https_lookup))
-                .for_each(|it| selection.add_limits_of(it)),
+                .for_each(|it| route_selection.add_limits_of(it)),
         }
         Ok(())
     }

@@ -1,7 +1,8 @@
-//! Selects the route of a request whose TLS a front has ended, and which arrives at the HTTP port.
+//! Selects the route for an HTTPS request that arrives on the plain HTTP port, because a load balancer or CDN in front of the proxy has
+//! terminated TLS.
 //!
-//! An HTTP router keeps its requests and its protection, as in Traefik. A request that would be redirected to HTTPS is served directly by
-//! the route that the redirect would have reached.
+//! As in Traefik, a route for plain HTTP still serves such a request and applies its access restrictions. If the request would only be
+//! redirected to HTTPS, the HTTPS route that the redirect leads to serves it directly instead.
 
 use http::StatusCode;
 
@@ -18,30 +19,31 @@ pub(crate) fn select_after_tls(router: &Router, lookup: &mut Lookup<'_>) -> Resu
     let mut http_selection = router.select(*lookup)?;
     let route = http_selection.route.clone();
     if route.serves(Scheme::Https) {
-        // Traefik would not have considered an HTTPS router at this port.
+        // On the HTTP port, Traefik would have ignored HTTPS-only routes. Find the HTTP route that it would have used, so that the HTTPS
+        // route cannot bypass that route's access restrictions.
         let outranked_http_route = router.find_served(*lookup).filter(|_| route.matcher.priority.is_some());
         lookup.scheme = Scheme::Https;
         let https_selection = router.select(*lookup)?;
-        let is_safe = outranked_http_route
+        let keeps_http_restrictions = outranked_http_route
             .is_none_or(|it| https_selection.route.steps.is_err() || https_selection.route.covers(it));
-        return if is_safe { Ok(https_selection) } else { Err(NEEDS_HTTPS_PORT) };
+        return if keeps_http_restrictions { Ok(https_selection) } else { Err(NEEDS_HTTPS_PORT) };
     }
     let is_redirect = route.redirects_to_https || route.destination.is_none();
     if route.steps.is_err() || !(is_redirect || http_selection.needs_https) {
         return Ok(http_selection);
     }
-    // The router relied on its HTTPS redirect for protection. That redirect will let this request pass, so apply the HTTPS routes'
-    // restrictions here.
+    // This HTTP route normally protects its backend by redirecting to HTTPS, but it does not redirect a request whose TLS was already
+    // terminated. Apply the HTTPS routes' access restrictions here instead.
     if route.redirects_to_https && route.destination.is_some() {
         router.apply_https_routes(*lookup, &mut http_selection)?;
     }
     let https_selection = match router.select(Lookup { scheme: Scheme::Https, ..*lookup }) {
         Err(rejection) if rejection == Refusal::NO_ROUTE => None,
-        result => Some(result?).filter(|it| it.route.serves(Scheme::Https)),
+        selection_result => Some(selection_result?).filter(|it| it.route.serves(Scheme::Https)),
     };
     let overrides_http_route = |other_selection: &Selected| {
-        let is_twin = http_selection.needs_https || other_selection.route.precedence >= route.precedence;
-        (is_twin || route.destination.is_none())
+        let is_https_counterpart = http_selection.needs_https || other_selection.route.precedence >= route.precedence;
+        (is_https_counterpart || route.destination.is_none())
             && (other_selection.route.covers(&route) || other_selection.route.steps.is_err())
     };
     match https_selection {

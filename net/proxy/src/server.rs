@@ -27,7 +27,7 @@ use crate::{Limits, Metrics, Scheme, SocketFactory, Update, http1, http2, lock, 
 const SWEEP_INTERVAL: Duration = Duration::from_secs(5);
 const ACCEPT_RETRY: Duration = Duration::from_millis(250);
 
-/// What a proxy needs from its process.
+/// The resources and settings needed to create a `Proxy`: the access log, the socket factories and the limits.
 pub struct Options {
     /// The access log's output. A dedicated thread writes whole lines to it.
     pub access_log: Box<dyn Write + Send>,
@@ -53,7 +53,7 @@ struct Server {
 impl Proxy {
     /// A proxy without routes.
     pub fn new(Options { access_log, host_socket, task_socket, limits }: Options) -> io::Result<Self> {
-        let state = Arc::new(State {
+        let proxy_state = Arc::new(State {
             limits,
             tables: Mutex::default(),
             dialer: Dialer { host_socket, task_socket, drivers: TaskTracker::new() },
@@ -63,9 +63,14 @@ impl Proxy {
             clients: TaskTracker::new(),
             retired: CancellationToken::new(),
         });
-        let tls = TlsServer::new(state.clone()).map_err(io::Error::other)?;
+        let tls = TlsServer::new(proxy_state.clone()).map_err(io::Error::other)?;
         let connection_permits = Arc::new(Semaphore::new(limits.connections));
-        Ok(Self(Arc::new(Server { state, configuration: Mutex::default(), tls, permits: connection_permits })))
+        Ok(Self(Arc::new(Server {
+            state: proxy_state,
+            configuration: Mutex::default(),
+            tls,
+            permits: connection_permits,
+        })))
     }
 
     /// Changes the configuration for all later requests. Returns why entries could not be used.
@@ -75,13 +80,13 @@ impl Proxy {
 
     /// Serves until [`Proxy::retire`] was called and the last connection has ended.
     pub async fn serve(&self, listeners: Vec<(Scheme, std::net::TcpListener)>) -> io::Result<()> {
-        let state = &self.0.state;
+        let proxy_state = &self.0.state;
         let serve_future = async {
             let accept_loops = listeners.into_iter().map(|(scheme, listener)| self.0.accept(scheme, listener));
-            state.retired.run_until_cancelled(futures::future::try_join_all(accept_loops)).await.transpose()?;
-            state.clients.close();
-            state.clients.wait().await;
-            state.access_log.flush();
+            proxy_state.retired.run_until_cancelled(futures::future::try_join_all(accept_loops)).await.transpose()?;
+            proxy_state.clients.close();
+            proxy_state.clients.wait().await;
+            proxy_state.access_log.flush();
             Ok(())
         };
         let sweep_loop = async {
@@ -96,9 +101,13 @@ impl Proxy {
         let probe_loop = async {
             loop {
                 sleep(SWEEP_INTERVAL).await;
-                let upstreams =
-                    self.0.configuration.try_lock().map(|it| it.upstreams.with_outage()).unwrap_or_default();
-                outage::probe_all(upstreams, &state.dialer).await;
+                let upstreams = self
+                    .0
+                    .configuration
+                    .try_lock()
+                    .map(|locked_config| locked_config.upstreams.with_outage())
+                    .unwrap_or_default();
+                outage::probe_all(upstreams, &proxy_state.dialer).await;
             }
         };
         tokio::select! {
@@ -120,14 +129,18 @@ impl Proxy {
 
     /// Returns the proxy's current connection and request counters.
     pub fn metrics(&self) -> Metrics {
-        let state = &self.0.state;
-        let unrouted_metrics = lock(&state.unrouted).clone();
+        let proxy_state = &self.0.state;
+        let unrouted_metrics = lock(&proxy_state.unrouted).clone();
         let routes = lock(&self.0.configuration)
             .route_metrics()
             .chain([unrouted_metrics])
             .filter(|route| !route.requests.is_empty())
             .collect();
-        Metrics { connections: state.clients.len() as u64, dropped_log_lines: state.access_log.dropped_lines(), routes }
+        Metrics {
+            connections: proxy_state.clients.len() as u64,
+            dropped_log_lines: proxy_state.access_log.dropped_lines(),
+            routes,
+        }
     }
 }
 
@@ -193,7 +206,8 @@ impl Server {
         };
         let mut is_closing = false;
         loop {
-            // A finishing request can move the connection's deadline closer, but never closer than one keep-alive period from now.
+            // Check the connection's deadline at least once per keep-alive period. A request that finishes can move the deadline earlier,
+            // but never to less than one keep-alive period from now, so no deadline is missed.
             let next_check = connection.deadline().min(Instant::now() + self.state.limits.keep_alive);
             tokio::select! {
                 biased;

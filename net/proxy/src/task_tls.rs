@@ -75,7 +75,7 @@ impl AsyncRead for TaskStream {
     ) -> Poll<io::Result<()>> {
         match Pin::new(&mut self.0).poll_read(context, buffer) {
             Poll::Ready(Err(error)) if error.kind() == io::ErrorKind::UnexpectedEof => Poll::Ready(Ok(())),
-            other => other,
+            read_result => read_result,
         }
     }
 }

@@ -50,7 +50,8 @@ impl Certificates {
             let leaf = ParsedCertificate::try_from(self.names.get(FALLBACK_HOST)?.cert.first()?).ok()?;
             verify_server_name(&leaf, &host.try_into().ok()?).ok()
         };
-        find_by_name(&self.sources, host).is_some_and(|source| is_acme_on || *source != Tls::Acme)
+        find_by_name(&self.sources, host)
+            .is_some_and(|certificate_source| is_acme_on || *certificate_source != Tls::Acme)
             || find_by_name(&self.names, host).is_some()
             || is_covered_by_fallback().is_some()
     }
@@ -152,7 +153,7 @@ impl TlsServer {
 pub(crate) fn connector(roots_pem: &str) -> Result<TlsConnector, CompileError> {
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(CertificateDer::pem_slice_iter(roots_pem.as_bytes()).flatten());
-    let config =
+    let tls_config =
         ClientConfig::builder_with_provider(ring::default_provider().into()).with_safe_default_protocol_versions()?;
-    Ok(Arc::new(config.with_root_certificates(roots).with_no_client_auth()).into())
+    Ok(Arc::new(tls_config.with_root_certificates(roots).with_no_client_auth()).into())
 }

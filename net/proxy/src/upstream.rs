@@ -56,15 +56,15 @@ impl Upstreams {
     }
 
     /// Each choice of TLS options has its own connections, so that no route uses one that was verified less strictly.
-    fn get_with(&mut self, key: Key, tls: Option<&TaskTls>) -> Result<Arc<Upstream>, CompileError> {
-        let base_upstream = self.get(key.clone());
-        let Some(tls) = tls else { return Ok(base_upstream) };
-        let key = (key, Some(tls.clone()));
-        if let Some(existing_upstream) = self.0.get(&key) {
+    fn get_with(&mut self, upstream_key: Key, backend_tls: Option<&TaskTls>) -> Result<Arc<Upstream>, CompileError> {
+        let base_upstream = self.get(upstream_key.clone());
+        let Some(backend_tls) = backend_tls else { return Ok(base_upstream) };
+        let upstream_key = (upstream_key, Some(backend_tls.clone()));
+        if let Some(existing_upstream) = self.0.get(&upstream_key) {
             return Ok(existing_upstream.clone());
         }
-        let connector = TaskConnector::new(tls)?;
-        let transport = match key.0 {
+        let connector = TaskConnector::new(backend_tls)?;
+        let transport = match upstream_key.0 {
             Key::Service(..) => Transport::IngressTls(connector),
             Key::External(_) => Transport::HostTls(connector.http1, connector.name),
         };
@@ -72,7 +72,7 @@ impl Upstreams {
             Arc::new(Upstream { mirrored: Some((base_upstream.clone(), transport)), ..Upstream::default() });
         lock(&base_upstream.mirrors).push(Arc::downgrade(&tls_upstream));
         base_upstream.update_mirrors();
-        self.0.insert(key, tls_upstream.clone());
+        self.0.insert(upstream_key, tls_upstream.clone());
         Ok(tls_upstream)
     }
 
@@ -111,7 +111,8 @@ impl Upstreams {
         self.0.values().filter(|upstream| lock(&upstream.outage).is_some()).cloned().collect()
     }
 
-    /// The outage of `target`, or without one, of the external server at `url`.
+    /// Returns the recorded outage (all backends refuse connections) of the service port `target`. If `target` is `None`, returns that of
+    /// the external server at `url`.
     pub(crate) fn outage(&self, target: Option<&Target>, url: &str) -> Option<Outage> {
         let outage_of = |upstream: &Arc<Upstream>| lock(&upstream.outage).clone();
         if let Some(target) = target {
@@ -135,7 +136,7 @@ pub(crate) struct Upstream {
     balancer: Mutex<Balancer>,
     requests: AtomicUsize,
     pub outage: Mutex<Option<Outage>>,
-    /// The upstreams that reach the same servers with TLS options of their own.
+    /// The variants of this upstream that connect to the same backend servers with different TLS settings.
     mirrors: Mutex<Vec<Weak<Upstream>>>,
     /// Set if this upstream is a variant of another with its own TLS options: the base upstream, whose servers and request limit it shares,
     /// and the transport to those servers.
@@ -211,8 +212,8 @@ impl Upstream {
     pub(crate) fn reserve(self: &Arc<Self>, limit: usize) -> Option<RequestSlot> {
         let limit_owner = self.mirrored.as_ref().map_or(self, |(upstream, _)| upstream);
         let active_requests = limit_owner.requests.fetch_add(1, Relaxed);
-        let slot = RequestSlot(limit_owner.clone());
-        (active_requests < limit).then_some(slot)
+        let request_permit = RequestSlot(limit_owner.clone());
+        (active_requests < limit).then_some(request_permit)
     }
 
     /// The backend that the sticky cookie names, or else the next in round-robin order. A backend that failed recently is the last resort.

@@ -46,7 +46,7 @@ impl BodySender {
                     break;
                 };
                 match frame.into_data() {
-                    Ok(data) => self.data = data,
+                    Ok(body_chunk) => self.data = body_chunk,
                     Err(frame) => {
                         let mut trailers = frame.into_trailers().unwrap_or_default();
                         headers::remove_hop_by_hop(&mut trailers);

@@ -54,8 +54,8 @@ impl BasicAuth {
     pub(super) async fn check(&self, headers: &mut HeaderMap) -> Answer {
         let user = match self.authenticate(headers).await {
             Ok(user) => user,
-            Err(refusal) => {
-                let mut response = Response::from(refusal);
+            Err(auth_error) => {
+                let mut response = Response::from(auth_error);
                 response.headers_mut().insert(WWW_AUTHENTICATE, self.challenge.clone());
                 return Some(response);
             }

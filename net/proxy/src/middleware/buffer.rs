@@ -1,4 +1,4 @@
-//! Holds whole bodies in memory.
+//! Middleware that buffers complete HTTP request and response bodies in memory.
 //!
 //! **Invariant:** memory counts against the limits from before its allocation until its last byte has been sent on.
 
@@ -68,13 +68,14 @@ impl Buffer {
         }
     }
 
-    /// Fails if the service's or the proxy's buffers would then exceed their limit, divided by `divisor`.
-    fn grow(&mut self, capacity: usize, divisor: usize) -> Result<(), Refusal> {
+    /// Grows the buffer's memory reservation to `capacity` bytes. Fails if the total for the service, or for the whole proxy, would exceed
+    /// its memory limit divided by `limit_divisor`.
+    fn grow(&mut self, capacity: usize, limit_divisor: usize) -> Result<(), Refusal> {
         let added_bytes = capacity - self.reserved;
         let mut memory_usage = lock(&self.memory.0);
         let service_bytes = memory_usage.services.get(&self.service).unwrap_or(&0) + added_bytes;
-        if service_bytes > self.service_limit / divisor
-            || memory_usage.total + added_bytes > self.memory_limit / divisor
+        if service_bytes > self.service_limit / limit_divisor
+            || memory_usage.total + added_bytes > self.memory_limit / limit_divisor
         {
             return Err(NO_MEMORY);
         }
@@ -118,13 +119,14 @@ impl Drop for Buffer {
 
 /// Buffers the request body so that its length is known. A body whose length is already known is streamed if it does not fit in memory.
 pub(super) async fn buffer_request(call: &mut Call<'_>) -> Result<(), Refusal> {
-    // A gRPC stream may not end before its response has started.
+    // Do not buffer gRPC requests. A streaming client may wait for the response before it ends the request body, so buffering could block
+    // forever.
     if call.body.try_clone().is_some() || is_grpc(&call.head.headers) {
         return Ok(());
     }
     let mut buffer = Buffer::new(call.exchange, u64::MAX);
-    // A client can announce a length without sending anything, so such reservations may use only half of the memory. The rest stays
-    // available for bodies that cannot be streamed.
+    // Reserve memory for the declared `Content-Length` only within half of the buffer limit, and otherwise stream the body. A client could
+    // declare a length and never send the data. The other half stays available for bodies that must be buffered.
     if let Some(length) = call.body.size_hint().exact()
         && (length > buffer.body_limit as u64 || buffer.grow(length as usize, 2).is_err())
     {
@@ -136,10 +138,10 @@ pub(super) async fn buffer_request(call: &mut Call<'_>) -> Result<(), Refusal> {
 /// Buffers the request's body, and returns a second handle to it.
 pub(super) async fn copy_request(
     call: &mut Call<'_>,
-    limit: u64,
+    max_body_bytes: u64,
     too_large_error: Refusal,
 ) -> Result<RequestBody, Refusal> {
-    let buffer = Buffer::new(call.exchange, limit);
+    let buffer = Buffer::new(call.exchange, max_body_bytes);
     if call.body.size_hint().lower() > buffer.body_limit as u64 {
         return Err(too_large_error);
     }
@@ -170,25 +172,25 @@ async fn read_request(call: &mut Call<'_>, mut buffer: Buffer, too_large_error: 
 /// that.
 pub(super) async fn limit_response(
     response: Response<ResponseBody>,
-    limit: u64,
+    max_body_bytes: u64,
     too_large: Refusal,
-    exchange: &Arc<Exchange>,
+    http_exchange: &Arc<Exchange>,
 ) -> Result<Response<ResponseBody>, Refusal> {
     let body = response.body();
     if body.is_end_stream() || matches!(body, ResponseBody::Own(_)) || response.status().is_informational() {
         return Ok(response);
     }
     if let Some(length) = body.size_hint().exact() {
-        return if length > limit { Err(too_large) } else { Ok(response) };
+        return if length > max_body_bytes { Err(too_large) } else { Ok(response) };
     }
     let (head, mut body) = response.into_parts();
-    let (mut buffer, mut trailers) = (Buffer::new(exchange, limit), None);
+    let (mut buffer, mut trailers) = (Buffer::new(http_exchange, max_body_bytes), None);
     while let Some(frame) = body.frame().await {
         match frame.map_err(|_| Refusal::NO_RESPONSE)?.into_data() {
             Ok(data) => buffer.append(&data, too_large)?,
             Err(frame) => trailers = frame.into_trailers().ok(),
         }
     }
-    let body = ReadAhead { data: Bytes::from_owner(buffer), trailers, rest: None, exchange: exchange.clone() };
+    let body = ReadAhead { data: Bytes::from_owner(buffer), trailers, rest: None, exchange: http_exchange.clone() };
     Ok(Response::from_parts(head, body.into()))
 }

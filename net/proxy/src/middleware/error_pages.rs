@@ -46,20 +46,20 @@ impl ErrorPages {
         &self,
         request: PageRequest,
         response: Response<ResponseBody>,
-        exchange: &Arc<Exchange>,
+        http_exchange: &Arc<Exchange>,
     ) -> Response<ResponseBody> {
         let status = response.status().as_u16();
         if !self.options.statuses.iter().any(|range| range.contains(&status)) {
             return response;
         }
         // Restart the idle timer, because the original error may have been the idle timeout.
-        exchange.record_transfer(0, 0);
+        http_exchange.record_transfer(0, 0);
         // The access log should name the task that failed, not the task that serves the error page.
-        let failed_task = exchange.progress().task.take();
-        let error = exchange.progress().error.take();
-        let error_page = Box::pin(self.fetch(request, status, exchange)).await;
+        let failed_task = http_exchange.progress().task.take();
+        let error = http_exchange.progress().error.take();
+        let error_page = Box::pin(self.fetch(request, status, http_exchange)).await;
         let failure = error_page.as_ref().err().map(|reason| format!("no error page: {reason}"));
-        let mut progress = exchange.progress();
+        let mut progress = http_exchange.progress();
         (progress.task, progress.error) =
             (failed_task, error.into_iter().chain(failure).reduce(|a, b| format!("{a}; {b}")));
         drop(progress);
@@ -84,7 +84,7 @@ impl ErrorPages {
         &self,
         PageRequest { mut headers, url }: PageRequest,
         original_status: u16,
-        exchange: &Arc<Exchange>,
+        http_exchange: &Arc<Exchange>,
     ) -> Result<Response<ResponseBody>, CompileError> {
         let destination = self.destination.as_ref().ok_or("its service does not exist")?;
         let status_rewrite = self.options.rewrites.iter().find(|(range, _)| range.contains(&original_status));
@@ -95,7 +95,7 @@ impl ErrorPages {
         remove_where(&mut headers, |name| !self.passes_header(name));
         let mut request = Request::default();
         (*request.uri_mut(), *request.headers_mut()) = (path.parse()?, headers);
-        let result = timeout(TIMEOUT, forward(request, destination, None, exchange)).await;
+        let result = timeout(TIMEOUT, forward(request, destination, None, http_exchange)).await;
         let mut error_page =
             result.map_err(|_| "its service did not answer in time")?.map_err(|refusal| refusal.1.trim_end())?;
         if error_page.status().is_informational() {
@@ -107,7 +107,8 @@ impl ErrorPages {
     }
 
     fn passes_header(&self, name: &str) -> bool {
-        // With these headers, the service would wait for a body or send only a part of the page.
+        // Do not forward `Content-Length`, `Expect`, `Range` or `If-*` headers to the error page service. It would wait for a request body,
+        // or not send the whole page.
         if matches!(name, "content-length" | "expect" | "range") || name.starts_with("if-") {
             return false;
         }

@@ -116,18 +116,19 @@ impl ForwardAuth {
 
     /// Replaces the client's headers, in all their spellings, with those from the authentication server's response.
     fn copy_headers(&self, auth_headers: &HeaderMap, request: &mut HeaderMap) {
-        let is_match = |name: &str| {
+        let is_header_selected = |name: &str| {
             let regex = self.response_headers_regex.as_ref().filter(|_| !matches!(name, "host" | "content-length"));
             regex.is_some_and(|regex| regex.is_match(&title_case(name)))
         };
-        let copied_headers =
-            auth_headers.iter().filter(|(name, _)| self.response_headers.contains(name) || is_match(name.as_str()));
+        let copied_headers = auth_headers
+            .iter()
+            .filter(|(name, _)| self.response_headers.contains(name) || is_header_selected(name.as_str()));
         let copied_headers = Vec::from_iter(copied_headers);
         remove_where(request, |name| {
             let mut names = self.response_headers.iter().chain(copied_headers.iter().map(|(name, _)| *name));
             names.any(|other| is_same_name(name, other.as_str()))
-                || is_match(name)
-                || is_match(&name.replace(|c: char| !c.is_ascii_alphanumeric(), "-"))
+                || is_header_selected(name)
+                || is_header_selected(&name.replace(|c: char| !c.is_ascii_alphanumeric(), "-"))
         });
         for (name, value) in copied_headers {
             request.append(name, value.clone());
@@ -196,7 +197,7 @@ fn replace_front_headers(request_headers: &mut HeaderMap, call: &Call<'_>) -> Op
     Some(())
 }
 
-/// The spelling with which Traefik compares a pattern, as in `X-Auth-User`.
+/// Converts a lowercase header name to title case, such as `X-Auth-User`. Traefik matches header regexes against this form.
 fn title_case(name: &str) -> String {
     let preceding = std::iter::once('-').chain(name.chars());
     name.chars()

@@ -112,8 +112,11 @@ impl Step {
                 response: HeaderEdits::new(&headers.response)?,
             },
             Middleware::Cors(cors) => Self::Cors(Cors::new(cors)?),
-            Middleware::HttpsHeaders { response, indicators: https_indicators } => {
-                Self::HttpsHeaders { response: HeaderEdits::new(response)?, indicators: https_indicators.clone() }
+            Middleware::HttpsHeaders { response: response_headers, indicators: https_indicators } => {
+                Self::HttpsHeaders {
+                    response: HeaderEdits::new(response_headers)?,
+                    indicators: https_indicators.clone(),
+                }
             }
             Middleware::Compress => Self::Compress(Compression::default()),
             Middleware::CompressWith(options) => Self::Compress(options.clone()),
@@ -123,7 +126,8 @@ impl Step {
         })
     }
 
-    /// Whether this step is a limit, which also applies to a request that would bypass its route by spelling the path or host differently.
+    /// Whether this middleware is a rate, body size or concurrency limit. Such limits also apply to requests that use an equivalent form of
+    /// the route's host or path, such as `/API` for `/api`.
     pub(crate) fn is_limit(&self) -> bool {
         matches!(self, Self::RateLimit(_) | Self::MaxBody(_) | Self::InFlight(_))
     }
@@ -140,11 +144,11 @@ pub(crate) enum ResponseEdit<'a> {
     DetectContentType,
 }
 
-/// Applies the edits that [`run`] has left, the last one first.
+/// Applies to `response` the modifications that the middlewares queued in [`run`], in reverse middleware order.
 pub(crate) async fn finish(
     edits: Vec<ResponseEdit<'_>>,
     mut response: Response<ResponseBody>,
-    exchange: &Arc<Exchange>,
+    http_exchange: &Arc<Exchange>,
 ) -> Response<ResponseBody> {
     for edit in edits.into_iter().rev() {
         match edit {
@@ -155,13 +159,14 @@ pub(crate) async fn finish(
                 response = compress::apply(options, response, accepts_gzip)
             }
             ResponseEdit::MaxBody(bytes) => {
-                let limited_response = buffer::limit_response(response, bytes, buffer::RESPONSE_TOO_LARGE, exchange);
+                let limited_response =
+                    buffer::limit_response(response, bytes, buffer::RESPONSE_TOO_LARGE, http_exchange);
                 response = Box::pin(limited_response).await.unwrap_or_else(Response::from);
             }
             ResponseEdit::ErrorPage(error_pages, request) => {
-                response = Box::pin(error_pages.apply(*request, response, exchange)).await
+                response = Box::pin(error_pages.apply(*request, response, http_exchange)).await
             }
-            ResponseEdit::DetectContentType => response = Box::pin(content_type::apply(response, exchange)).await,
+            ResponseEdit::DetectContentType => response = Box::pin(content_type::apply(response, http_exchange)).await,
         }
     }
     response

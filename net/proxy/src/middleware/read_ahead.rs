@@ -34,14 +34,16 @@ impl Body for ReadAhead {
     type Error = BodyError;
 
     fn poll_frame(self: Pin<&mut Self>, context: &mut Context<'_>) -> NextFrame {
-        let this = self.get_mut();
-        if !this.data.is_empty() {
-            this.exchange.record_transfer(0, 0);
-            return Poll::Ready(Some(Ok(Frame::data(this.data.split_to(this.data.len().min(PIECE_BYTES))))));
+        let unpinned_self = self.get_mut();
+        if !unpinned_self.data.is_empty() {
+            unpinned_self.exchange.record_transfer(0, 0);
+            return Poll::Ready(Some(Ok(Frame::data(
+                unpinned_self.data.split_to(unpinned_self.data.len().min(PIECE_BYTES)),
+            ))));
         }
-        match &mut this.rest {
+        match &mut unpinned_self.rest {
             Some(remaining_body) => Pin::new(remaining_body).poll_frame(context),
-            None => Poll::Ready(this.trailers.take().map(Frame::trailers).map(Ok)),
+            None => Poll::Ready(unpinned_self.trailers.take().map(Frame::trailers).map(Ok)),
         }
     }
 

@@ -26,7 +26,9 @@ impl PathRewrite {
             Self::Strip(prefixes) => prefixes.iter().find(|prefix| path.starts_with(*prefix)).map(String::len),
             Self::StripRegex(regexes) => {
                 let mut matches = regexes.iter().filter_map(|regex| regex.find(path));
-                matches.find(|it| !it.is_empty() && path.starts_with(it.as_str())).map(|it| it.len())
+                matches
+                    .find(|regex_match| !regex_match.is_empty() && path.starts_with(regex_match.as_str()))
+                    .map(|regex_match| regex_match.len())
             }
             Self::Add(_) | Self::Replace(..) => None,
         }

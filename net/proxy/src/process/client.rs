@@ -15,7 +15,8 @@ use crate::{Metrics, RouteFailure, Update};
 
 const MAX_RESPONSE_BYTES: usize = 256 << 10;
 const MAX_METRICS_BYTES: usize = 16 << 20;
-/// An update's time limit grows by one request timeout for each this many entries.
+/// When the agent sends a configuration update to the proxy, it waits one extra request timeout for every `ENTRIES_PER_TIMEOUT` entries in
+/// the update.
 const ENTRIES_PER_TIMEOUT: usize = 500;
 
 /// A blocking client for one proxy process. After an error of the kind [`ErrorKind::Unsupported`] the proxy has refused the
@@ -54,9 +55,9 @@ impl Client {
     }
 
     /// Returns when the update is in effect, with the reasons for the first entries that the proxy could not use.
-    pub fn update(&mut self, update: &Update) -> io::Result<Vec<String>> {
-        let timeout_multiplier = u32::try_from(1 + update.put.len() / ENTRIES_PER_TIMEOUT).unwrap_or(u32::MAX);
-        Ok(serde_json::from_slice(&self.call(Kind::UPDATE, update, &[], timeout_multiplier)?.body)?)
+    pub fn update(&mut self, config_update: &Update) -> io::Result<Vec<String>> {
+        let timeout_multiplier = u32::try_from(1 + config_update.put.len() / ENTRIES_PER_TIMEOUT).unwrap_or(u32::MAX);
+        Ok(serde_json::from_slice(&self.call(Kind::UPDATE, config_update, &[], timeout_multiplier)?.body)?)
     }
 
     /// Returns duplicates of the proxy's listening sockets. A retired proxy has none.
@@ -75,7 +76,7 @@ impl Client {
         serde_json::from_slice(&response.body).map_err(|error| io::Error::new(ErrorKind::Unsupported, error))
     }
 
-    /// The first routes whose tasks all refuse connections.
+    /// Asks the proxy process for the routes whose backend tasks all refuse connections. A long list is truncated.
     pub fn route_failures(&mut self) -> io::Result<Vec<RouteFailure>> {
         let response = self.call(Kind::ROUTE_FAILURES, &(), &[], 1)?;
         serde_json::from_slice(&response.body).map_err(|error| io::Error::new(ErrorKind::Unsupported, error))
@@ -83,14 +84,14 @@ impl Client {
 
     fn call(
         &mut self,
-        kind: Kind,
+        frame_kind: Kind,
         body: &impl Serialize,
         descriptors: &[BorrowedFd<'_>],
         timeout_multiplier: u32,
     ) -> io::Result<Frame> {
         self.connection.time_left = self.timeout.saturating_mul(timeout_multiplier);
-        self.connection.send(kind, body, descriptors)?;
-        let lists_routes = matches!(kind, Kind::METRICS | Kind::ROUTE_FAILURES);
+        self.connection.send(frame_kind, body, descriptors)?;
+        let lists_routes = matches!(frame_kind, Kind::METRICS | Kind::ROUTE_FAILURES);
         let max_bytes = if lists_routes { MAX_METRICS_BYTES } else { MAX_RESPONSE_BYTES };
         let response = self.connection.receive(max_bytes)?;
         match response.kind {

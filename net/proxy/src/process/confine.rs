@@ -20,7 +20,8 @@ const USER_ID: u32 = 65533;
 const MAX_FILE_BYTES: u64 = 64 << 20;
 /// Tasks accept only this TTL at their route ports, because no routed packet has it.
 const TASK_TTL: u32 = 255;
-/// Without these sysctls, a task that never closes connections itself could accept only 470 new connections per second from one node.
+/// Sysctls that let the proxy reuse ports in `TIME_WAIT` and use more ephemeral ports. Without them, a node's proxy could open only 470
+/// connections per second to a task that leaves closing them to the proxy.
 const INGRESS_SYSCTLS: [(&str, &str); 2] = [("tcp_tw_reuse", "1"), ("ip_local_port_range", "1024 65535")];
 
 /// Returns the limit of open files.
@@ -86,7 +87,8 @@ pub(super) fn drop_privileges(empty_directory: &Path) -> io::Result<()> {
     }
 }
 
-/// A socket whose connections tasks recognise as a proxy's.
+/// Creates a TCP socket for connecting to a backend task, with its TTL set to `TASK_TTL`. A task's route ports accept only packets with
+/// that TTL, which no routed packet has.
 pub(super) fn task_socket(domain: Domain) -> io::Result<Socket> {
     let socket = Socket::new(domain, Type::STREAM, None)?;
     socket.set_ttl_v4(TASK_TTL)?;

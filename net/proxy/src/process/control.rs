@@ -33,8 +33,8 @@ pub(super) struct Control {
     proxy: Proxy,
     runtime: Handle,
     status: Status,
-    /// The listening sockets; `None` once the proxy is retired. The lock is held during each control request, so that a killed agent's last
-    /// update precedes the next agent's first.
+    /// The proxy's listening sockets, or `None` once it has stopped accepting connections. This mutex also serializes control requests, so
+    /// that a killed agent's last configuration update finishes before the restarted agent's first.
     listeners: Mutex<Option<Vec<TcpListener>>>,
 }
 
@@ -98,8 +98,8 @@ impl Control {
         }
     }
 
-    fn apply(&self, update: Update, mut problems: Vec<String>) -> Vec<String> {
-        problems.extend(self.proxy.apply(update));
+    fn apply(&self, config_update: Update, mut problems: Vec<String>) -> Vec<String> {
+        problems.extend(self.proxy.apply(config_update));
         problems.iter().take(MAX_PROBLEMS).map(|problem| ellipsis(problem, MAX_PROBLEM_CHARS)).collect()
     }
 }
@@ -127,7 +127,8 @@ pub(super) fn parse_update(body: &[u8]) -> serde_json::Result<(Update, Vec<Strin
     Ok((Update { complete: is_complete, put: put_entries, remove: removed_keys }, problems))
 }
 
-/// A route that cannot be parsed answers 503: its previous version, or a less specific route, may lack a restriction.
+/// Parses a `Routes` entry, replacing each route that this proxy version cannot parse with one that responds with 503. Ignoring such a
+/// route would be unsafe, because its previous version or a less specific route may lack its access restrictions.
 fn refuse_unknown_routes(entry: &Value) -> Option<Entry> {
     let service = entry.get("Routes")?;
     let parse_route = |route: &Value| {

@@ -30,8 +30,8 @@ impl LogFile {
     /// Appends all of `lines` or nothing, after a rotation if they do not fit.
     pub(super) fn append(&self, lines: &[u8]) -> io::Result<()> {
         self.current.lock()?;
-        let result = self.append_locked(lines);
-        self.current.unlock().and(result)
+        let append_result = self.append_locked(lines);
+        self.current.unlock().and(append_result)
     }
 
     fn append_locked(&self, lines: &[u8]) -> io::Result<()> {
@@ -73,7 +73,8 @@ fn rotated_path(path: &Path) -> PathBuf {
 #[derive(Debug)]
 pub struct LogReader {
     path: PathBuf,
-    /// The modification time and first bytes of the rotated file at the last read.
+    /// The modification time and first bytes of the rotated (older) log file, as of the last read. If they change, the log has been rotated
+    /// again.
     rotation: Option<(SystemTime, Vec<u8>)>,
     offset: u64,
 }
@@ -115,7 +116,8 @@ impl LogReader {
     }
 }
 
-/// The whole lines that start at or after `offset`, which is within a line if the reader has missed a rotation.
+/// Reads all complete lines of `file` that start at or after byte `offset`. If the reader missed a log rotation, `offset` may point into
+/// the middle of a line, which is then skipped.
 fn read_lines_from(mut file: &File, offset: u64) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     file.seek(SeekFrom::Start(offset.saturating_sub(1)))?;

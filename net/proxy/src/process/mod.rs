@@ -1,7 +1,8 @@
 //! The process `skep __proxy ROOT RUN_ROOT NAMESPACE`, and the agent's client for it.
 //!
-//! Its standard input is its first control connection, which brings the listeners and the configuration. If that closes before
-//! the configuration is complete, the process exits, so a killed agent leaves a working proxy or none.
+//! The proxy's standard input is a control socket, over which the agent sends the listening sockets and the initial configuration. The
+//! proxy exits if that socket closes before the configuration is complete. An agent that is killed therefore never leaves a half-configured
+//! proxy running.
 
 mod client;
 mod confine;
@@ -55,13 +56,13 @@ pub fn socket_path(run_root: &Path, pid: i32) -> PathBuf {
 }
 
 /// The access log of all proxy processes.
-pub fn access_log_path(root: &Path) -> PathBuf {
-    root.join("proxy/access.log")
+pub fn access_log_path(data_root: &Path) -> PathBuf {
+    data_root.join("proxy/access.log")
 }
 
 /// The path of the proxy processes' standard error log: warnings and panics.
-pub fn error_log_path(root: &Path) -> PathBuf {
-    root.join("proxy/error.log")
+pub fn error_log_path(data_root: &Path) -> PathBuf {
+    data_root.join("proxy/error.log")
 }
 
 /// Runs the proxy until it is retired. Takes the arguments after [`COMMAND`]. The caller must be single-threaded.
@@ -69,7 +70,7 @@ pub fn error_log_path(root: &Path) -> PathBuf {
 /// # Errors
 /// The proxy cannot start, or the agent has gone before it was configured.
 pub fn run(arguments: &[OsString]) -> io::Result<()> {
-    let [root, run_root, namespace] = arguments else {
+    let [data_root, run_root, namespace] = arguments else {
         return Err(io::Error::other("only the agent can start the proxy: use `skep swarm update --proxy on`"));
     };
     let mut agent_connection = Connection::new(UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?));
@@ -90,9 +91,9 @@ pub fn run(arguments: &[OsString]) -> io::Result<()> {
         });
         open_result.ok()
     };
-    let error_log = open_log(error_log_path(root.as_ref()), ERROR_LOG_BYTES);
+    let error_log = open_log(error_log_path(data_root.as_ref()), ERROR_LOG_BYTES);
     error_log.as_ref().map(nix::unistd::dup2_stderr).transpose()?;
-    let access_log: Box<dyn Write + Send> = match open_log(access_log_path(root.as_ref()), ACCESS_LOG_BYTES) {
+    let access_log: Box<dyn Write + Send> = match open_log(access_log_path(data_root.as_ref()), ACCESS_LOG_BYTES) {
         Some(log) => Box::new(log),
         None => Box::new(io::sink()),
     };
@@ -107,9 +108,9 @@ pub fn run(arguments: &[OsString]) -> io::Result<()> {
     control_state.receive_first_configuration(&mut agent_connection)?;
     control_state.serve_in_background(agent_connection)?;
     thread::Builder::new().name("control".to_owned()).spawn(move || control_state.accept_connections(&socket))?;
-    let result = runtime.block_on(proxy.serve(scheme_listeners));
+    let serve_result = runtime.block_on(proxy.serve(scheme_listeners));
     runtime.shutdown_background();
-    result
+    serve_result
 }
 
 fn set_up(
@@ -128,13 +129,13 @@ fn set_up(
     confine::enter_ingress_namespace(namespace).map_err(context("enter the ingress network's namespace"))?;
     confine::drop_privileges(&run_root.join("proxy.empty")).map_err(context("drop its privileges"))?;
 
-    let runtime = match cpus {
+    let tokio_runtime = match cpus {
         1 => Builder::new_current_thread().enable_all().build()?,
         _ => Builder::new_multi_thread().worker_threads(cpus.min(MAX_WORKERS)).enable_all().build()?,
     };
     let options =
         Options { access_log, host_socket: Box::new(host_socket), task_socket: Box::new(confine::task_socket), limits };
-    Ok((Proxy::new(options)?, runtime, socket))
+    Ok((Proxy::new(options)?, tokio_runtime, socket))
 }
 
 fn bind_control_socket(run_root: &Path) -> io::Result<UnixListener> {

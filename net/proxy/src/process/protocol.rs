@@ -21,8 +21,8 @@ const VERSION: u8 = 1;
 const HEADER_BYTES: usize = 6;
 const MAX_DESCRIPTORS: usize = 8;
 pub(super) const MAX_REQUEST_BYTES: usize = 1 << 30;
-/// The socket timeout of a client. No single call counts for more than this against the time limit, so an agent that was suspended does not
-/// conclude that the proxy hangs.
+/// The timeout of each read or write on the agent's end of the control socket. Each such call counts for at most this long towards the
+/// request's total timeout. An agent that was suspended during a call therefore does not mistake the proxy for hung.
 pub(super) const WAIT_SLICE: Duration = Duration::from_millis(250);
 
 /// The type of a frame. Numbers are never reused.
@@ -128,11 +128,11 @@ impl Connection {
     /// Calls `transfer_some` with the number of bytes transferred so far, until all bytes are transferred.
     fn transfer(
         &mut self,
-        length: usize,
+        total_bytes: usize,
         mut transfer_some: impl FnMut(&UnixStream, usize) -> Result<usize, Errno>,
     ) -> io::Result<()> {
         let mut transferred_bytes = 0;
-        while transferred_bytes < length {
+        while transferred_bytes < total_bytes {
             if self.time_left.is_zero() {
                 return Err(io::Error::new(ErrorKind::TimedOut, "it does not respond"));
             }

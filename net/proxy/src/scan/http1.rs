@@ -1,8 +1,8 @@
 //! Follows the boundaries of HTTP/1 requests. It escapes their targets, and detects a chunked request with `Content-Length`, which
 //! hyper drops without a trace.
 //!
-//! **Invariant:** no byte of a body or a tunnel changes. hyper decides where a request ends, and after anything that it might read
-//! differently, nothing more is escaped.
+//! **Invariant:** the scanner never modifies a request body or the data of an upgraded connection. hyper decides where each request ends.
+//! After any input that hyper might parse differently, the scanner stops percent-escaping request targets on that connection.
 
 use super::{Step, target};
 
@@ -34,7 +34,8 @@ pub(crate) struct Http1Scanner {
     line: Vec<u8>,
     is_uncertain: bool,
     requests: u64,
-    /// The number of the last request with `Upgrade`. Until its response, what follows may belong to a tunnel.
+    /// The sequence number, on this connection, of the last request with an `Upgrade` header. Until that request has a response, the bytes
+    /// after it may belong to another protocol, such as WebSocket.
     last_upgrade: u64,
     /// How many requests have been answered.
     pub responses: u64,
@@ -77,7 +78,7 @@ impl Http1Scanner {
     fn step_in_target(&mut self, input: &[u8], is_query: bool) -> Step {
         let may_escape = !self.is_uncertain && self.last_upgrade <= self.responses;
         let target_end = if may_escape { input.iter().position(|byte| *byte <= b' ') } else { Some(0) };
-        // The next input may complete a character.
+        // Hold back a partial UTF-8 character at the end of the input, because the next read may supply its remaining bytes.
         let incomplete_char_len = || input.utf8_chunks().last().map_or(0, |chunk| chunk.invalid().len());
         let target_bytes = &input[..target_end.unwrap_or_else(|| input.len() - incomplete_char_len())];
         self.position = match target_end {

@@ -80,11 +80,11 @@ impl<'a> Block<'a> {
                 0x20..0x40 => _ = self.integer(0x1f)?,
                 first_byte => {
                     let enters_table = first_byte >= 0x40;
-                    let is_path = match self.integer(if enters_table { 0x3f } else { 0x0f })? {
+                    let is_path_header = match self.integer(if enters_table { 0x3f } else { 0x0f })? {
                         0 => *self.string()? == *b":path",
                         static_index => matches!(static_index, 4 | 5),
                     };
-                    if is_path {
+                    if is_path_header {
                         return (!enters_table).then_some(());
                     }
                     self.encoded_string()?;
@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn http2_scanner_leaves_truncated_or_oversized_path_unescaped() {
+    fn http2_escape_path_returns_none_for_truncated_frame_or_oversized_path() {
         let (whole, flags) = (frame(HEADERS, b"\x04", "/<<<"), FLAG_PADDED | FLAG_PRIORITY);
         for end in FRAME_HEAD_BYTES..=whole.len() {
             assert_eq!(escape_path(&whole[..end], flags).is_some(), end >= whole.len() - 1, "{end}");

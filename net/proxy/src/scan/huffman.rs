@@ -45,8 +45,8 @@ pub(super) fn decode(input: &[u8]) -> Option<Vec<u8>> {
             let Some(table_row) = code_length.checked_sub(SHORTEST_CODE) else { continue };
             let symbols = SYMBOLS.get(table_row as usize)?;
             match symbols.get(code - first_code) {
-                Some(symbol) => {
-                    output.push(*symbol);
+                Some(decoded_byte) => {
+                    output.push(*decoded_byte);
                     (code, first_code, code_length) = (0, 0, 0);
                 }
                 None => first_code = (first_code + symbols.len()) << 1,

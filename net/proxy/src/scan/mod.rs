@@ -1,4 +1,5 @@
-//! Follows the messages in a client's stream before hyper or h2 parses them, for what those do not offer.
+//! Scans a client's raw HTTP bytes before hyper or h2 parses them, to do what those libraries cannot. It percent-escapes request targets,
+//! detects chunked requests that also have `Content-Length`, and notices HTTP/2 pings.
 
 mod http1;
 mod http2;
@@ -8,11 +9,11 @@ mod target;
 pub(crate) use http1::Http1Scanner;
 pub(crate) use http2::{Http2Scanner, PREFACE};
 
-/// The scanner's action for the bytes at the start of the input.
+/// What the scanner does with the next unprocessed bytes from the client before they reach the HTTP parser.
 pub(crate) enum Step {
     /// This many bytes of input pass unchanged.
     Pass(usize),
-    /// This many bytes of input are replaced with the supplied bytes.
+    /// `Replace(count, bytes)` consumes `count` input bytes and passes `bytes` to the HTTP parser instead.
     Replace(usize, Vec<u8>),
     /// The scanner needs more input to decide.
     Incomplete,
@@ -49,7 +50,7 @@ impl Scanner {
         (consumed_bytes, output)
     }
 
-    /// The output for an input that arrives in parts of `size` bytes.
+    /// Test helper that feeds `input` to the scanner in chunks of `size` bytes, and returns the concatenated output.
     #[cfg(test)]
     fn scan_in_parts(&mut self, input: &[u8], size: usize) -> Vec<u8> {
         let (mut pending_input, mut output) = (Vec::new(), Vec::new());

@@ -27,7 +27,7 @@ async fn buffered_chunked_upload_reaches_task_with_content_length() {
 }
 
 #[tokio::test]
-async fn buffers_are_limited_for_each_body_and_for_the_proxy() {
+async fn proxy_buffer_returns_413_over_body_limit_and_503_over_total_memory_limit() {
     let limits = Limits { buffered_body: 80, buffered_total: 100, ..Limits::default() };
     let proxy = Fixture::with_limits(with_options("buffer"), limits).await;
     check(&proxy.send(chunked(81)).await, &[" 413 "]);

@@ -48,7 +48,7 @@ async fn proxy_retries_only_unsent_or_idempotent_requests() {
 }
 
 #[tokio::test]
-async fn proxy_does_not_share_authenticated_task_connection() {
+async fn proxy_does_not_reuse_backend_connection_after_negotiate_authorization() {
     let proxy = Fixture::new([route("a.test", [])]).await;
     let task = proxy.become_task("web").await;
     let mut client = proxy.open("GET / HTTP/1.1\r\nHost: a.test\r\nAuthorization: Negotiate eA==\r\n\r\n").await;

@@ -156,7 +156,7 @@ async fn proxy_health_path_is_served_with_any_or_no_host_header() {
 }
 
 #[tokio::test]
-async fn a_host_that_can_have_no_certificate_is_neither_redirected_nor_served_in_clear() {
+async fn proxy_returns_503_instead_of_https_redirect_if_host_cannot_get_certificate() {
     let routes = ["a.example.com:80", "b.example.com:80", "*.c.internal:80"];
     let proxy = behind_front(&routes, &[("PathPrefix(`/app`)", "", "auth")]).await;
     trust(&proxy, "", "");

@@ -108,7 +108,7 @@ async fn the_interim_response_to_a_pipelined_request_follows_the_previous_body()
 }
 
 #[tokio::test]
-async fn downstream_proxy_gets_no_interim_response_except_expected_100() {
+async fn proxy_drops_1xx_responses_except_100_continue_if_client_is_another_proxy() {
     let proxy = Fixture::new([route("a.test", [])]).await;
     let mut front = proxy.open(UPLOAD.replace("Expect", "X-Real-IP: 192.0.2.1\r\nExpect")).await;
     assert_eq!(read_head(&mut front).await, CONTINUE);

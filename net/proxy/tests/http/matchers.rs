@@ -80,7 +80,7 @@ async fn path_variants_cannot_bypass_negated_or_combined_path_matcher() {
 }
 
 #[tokio::test]
-async fn task_as_host_route_sends_task_address_in_host_header() {
+async fn proxy_sets_host_header_to_backend_address_when_task_as_host_is_enabled() {
     let proxy = Fixture::new([Route { task_as_host: true, ..route("a.test", []) }]).await;
     check(&proxy.get("a.test", "").await, &["\nhost=127.0.0.1:", "x-forwarded-host=a.test"]);
 }

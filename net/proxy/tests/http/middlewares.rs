@@ -161,7 +161,7 @@ async fn compress_middleware_streams_text_responses() {
 }
 
 #[tokio::test]
-async fn proxy_returns_503_for_a_while_after_a_protected_route_is_removed() {
+async fn proxy_returns_503_for_removed_ip_restricted_route_until_hold_time_expires() {
     let allow = |network: &str| [Middleware::Allow(vec![network.parse().unwrap()])];
     for (seconds, status) in [(600, "503 Service"), (0, "200 OK")] {
         let limits = Limits { removed_route_hold: Duration::from_secs(seconds), ..Limits::default() };

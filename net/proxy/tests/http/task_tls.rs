@@ -53,7 +53,7 @@ fn verified(host: &str, name: &str, roots_pem: String) -> Route {
 }
 
 #[tokio::test]
-async fn task_tls_verification_is_per_route_for_shared_task() {
+async fn proxy_verifies_same_backend_certificate_with_each_routes_tls_settings() {
     let (ca, key) = (authority(), KeyPair::generate().unwrap());
     let mut parameters = CertificateParams::new(["task.test".to_owned()]).unwrap();
     let valid = parameters.signed_by(&key, &ca).unwrap();
@@ -103,7 +103,7 @@ async fn forward_auth_skips_tls_verification_only_if_configured() {
 }
 
 #[tokio::test]
-async fn a_refused_grpc_call_does_not_move_sticky_clients() {
+async fn proxy_keeps_sticky_session_after_grpc_call_to_http1_backend_fails() {
     let ca = authority();
     let proxy = Fixture::new(with_options("protocol=https,target-verify=false,sticky=task")).await;
     let first = tls_echo_with_alpn(ca.as_ref(), ca.key(), &["http/1.1"]).await;
