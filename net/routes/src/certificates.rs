@@ -14,11 +14,11 @@ pub(crate) struct Sources<'a> {
 }
 
 impl<'a> Sources<'a> {
-    pub(crate) fn new(services: &[&'a Declaration], claims: &'a Claims<'a>, context: &'a Context) -> Self {
+    pub(crate) fn new(services: &[&'a Declaration], route_owners: &'a Claims<'a>, context: &'a Context) -> Self {
         let routes = services.iter().flat_map(|service| &service.routes);
         let hosts = routes.filter(|it| it.certificate == CertificateNeed::Public).map(|it| &it.route.matcher.host);
         let domains = services.iter().flat_map(|service| &service.domains);
-        Self { claims, context, public: hosts.chain(domains).collect() }
+        Self { claims: route_owners, context, public: hosts.chain(domains).collect() }
     }
 
     /// Adds the certificates that a route needs, and returns their source.
@@ -27,7 +27,8 @@ impl<'a> Sources<'a> {
         let mut certificate_source = self.add(host, certificates);
         if certificate_source == Tls::Off && !matches!(host, HostMatch::Exact(_)) {
             for domain in &declared_route.domains {
-                // A secret is checked against the host of each route that names it, and a pattern would fail that check.
+                // A route with a host pattern inherits only an ACME or internal CA certificate source from its domains. A certificate
+                // stored in a secret is validated against the host of each route that uses it, and a pattern would fail that validation.
                 if let tls @ (Tls::Acme | Tls::Internal) = self.add(domain, certificates) {
                     certificate_source = tls;
                 }

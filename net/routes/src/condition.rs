@@ -10,11 +10,11 @@ const REGEX_LENGTH_MAX: usize = 2048;
 /// Enough for `.{1,1000}`, the longest repetition that Traefik accepts.
 const REGEX_MEMORY_MAX: usize = 2 << 20;
 
-/// A test that a request must pass, or fail.
+/// An additional matching rule of a route, such as on the HTTP method, a header or the query string. It can be negated.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Condition {
-    /// The test applied to the request.
+    /// The part of the HTTP request to examine, and the value that it must match.
     pub test: RequestTest,
     /// Inverts the condition: it matches if the request fails the test.
     pub negated: bool,

@@ -10,7 +10,7 @@ use crate::{FrontSettings, Redacted, Route};
 /// The [`Certificate::host`] of the certificate for handshakes that find no other. No route has this host.
 pub const FALLBACK_HOST: &str = "(fallback)";
 
-/// One part of the configuration.
+/// An independently updated item of the HTTP proxy's configuration, such as the global settings or one service's routes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Entry {
     /// The swarm's proxy settings, from the leader.
@@ -89,11 +89,11 @@ pub struct Certificate {
 pub struct Challenge {
     /// The host that is validated.
     pub host: String,
-    /// What the ACME server expects.
+    /// The response that the proxy must serve when the ACME server validates this challenge.
     pub response: ChallengeResponse,
 }
 
-/// What an ACME server expects.
+/// The data that the proxy serves to prove control of a domain to an ACME server, for each challenge type.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ChallengeResponse {
     /// HTTP-01 (RFC 8555, section 8.3).

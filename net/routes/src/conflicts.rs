@@ -9,9 +9,10 @@ type Claim<'a> = (&'a Declaration, &'a Matcher);
 /// The routes that were accepted so far.
 #[derive(Default)]
 pub(crate) struct Claims<'a> {
-    /// The service that holds each matcher, with one entry for each scheme.
+    /// Maps each route matching rule to the service that owns it. HTTP and HTTPS have separate entries.
     matchers: HashMap<Matcher, &'a Declaration>,
-    /// The claims, keyed by host and by whether they come from Traefik's labels.
+    /// The owning service and matching rule of each accepted route, grouped by host. The `bool` in the key is true for routes defined by
+    /// Traefik labels.
     hosts: HashMap<(&'a HostMatch, bool), Vec<Claim<'a>>>,
     /// The certificate sources that routes name explicitly, by host.
     sources: HashMap<&'a HostMatch, (&'a Declaration, &'a Tls)>,
@@ -99,8 +100,8 @@ impl<'a> Claims<'a> {
     }
 }
 
-fn overlap(a: Schemes, b: Schemes) -> bool {
-    a == b || a == Schemes::Both || b == Schemes::Both
+fn overlap(first_schemes: Schemes, second_schemes: Schemes) -> bool {
+    first_schemes == second_schemes || first_schemes == Schemes::Both || second_schemes == Schemes::Both
 }
 
 fn prefix(matcher: &Matcher) -> Option<&str> {

@@ -1,4 +1,5 @@
-//! What one service declares, parsed without regard to the others.
+//! Parses the routes, middlewares and backends that a single service declares. References to other services, and conflicts with them, are
+//! resolved later.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -55,7 +56,7 @@ pub(crate) struct DeclaredRoute {
     pub(crate) route: Route,
     /// The router's name; `None` for skep's own routes.
     pub(crate) router: Option<String>,
-    /// Why the router is refused, whatever other services define.
+    /// Errors in this Traefik router's definition that make it invalid regardless of what other services define.
     pub(crate) errors: Vec<Error>,
     /// Whether the router's target is one of Traefik's own internal services.
     pub(crate) is_traefik_itself: bool,
@@ -63,9 +64,9 @@ pub(crate) struct DeclaredRoute {
     pub(crate) blocks_host: bool,
     /// The router names neither entrypoints nor TLS, and Traefik's own configuration is unknown.
     pub(crate) assumes_https: bool,
-    /// The certificate that the route needs, unless it names a certificate source.
+    /// The kind of TLS certificate that the route needs by default. Not used if the route explicitly sets where its certificate comes from.
     pub(crate) certificate: CertificateNeed,
-    /// The names to certify if the host is a pattern.
+    /// The domain names for which to obtain TLS certificates if the route matches hosts by a pattern instead of an exact name.
     pub(crate) domains: Vec<HostMatch>,
     pub(crate) entrypoint_middlewares: Vec<String>,
     pub(crate) middlewares: Vec<String>,
@@ -125,10 +126,10 @@ impl Declaration {
             aliases: service.aliases.iter().copied().chain(short_name).map(str::to_ascii_lowercase).collect(),
             ..Self::named(service.id, service.name)
         };
-        let mut names = BTreeSet::new();
+        let mut route_names = BTreeSet::new();
         for (index, text) in service.routes.iter().enumerate() {
             match declaration.add_route(text) {
-                Ok(name) if !names.insert(name.clone()) => {
+                Ok(name) if !route_names.insert(name.clone()) => {
                     declaration.refuse(&error!("the route {name} is given twice: remove one"))
                 }
                 Ok(_) => {}
@@ -142,11 +143,12 @@ impl Declaration {
         declaration
     }
 
-    pub(crate) fn named(id: &str, name: &str) -> Self {
-        Self { id: id.to_owned(), name: name.to_owned(), ..Self::default() }
+    pub(crate) fn named(service_id: &str, name: &str) -> Self {
+        Self { id: service_id.to_owned(), name: name.to_owned(), ..Self::default() }
     }
 
-    /// Whether this declaration represents Traefik's configuration files rather than a service.
+    /// Whether these routes and middlewares come from imported Traefik configuration files (Traefik's file provider) instead of from a
+    /// swarm service.
     pub(crate) fn is_file(&self) -> bool {
         self.id == FILE_PROVIDER
     }
@@ -154,16 +156,19 @@ impl Declaration {
     /// Sorts routes with errors first. Of two conflicting routes the first is kept, and that must be the invalid one, which blocks
     /// requests.
     pub(crate) fn sort_routes(&mut self) {
-        self.routes.sort_by_key(|declared| declared.route.error.is_none() && declared.errors.is_empty());
+        self.routes
+            .sort_by_key(|declared_route| declared_route.route.error.is_none() && declared_route.errors.is_empty());
     }
 
-    /// Reasons to refuse the service's spec. If it is stored already, the routes concerned have an [`error`](Route::error).
-    /// Traefik's labels give no such reason: their problems are [`differences`](crate::Resolved::differences).
+    /// Returns the route validation errors for which the service's spec should be rejected. If the spec is already stored, each affected
+    /// route has its [`error`](Route::error) set. Problems in Traefik labels are not included; they are reported as
+    /// [`differences`](crate::Resolved::differences).
     pub fn errors(&self) -> &[String] {
         &self.errors
     }
 
-    /// Whether the service declares nothing, valid or not. A forward-auth URL can still name the service.
+    /// Whether the service declares no routes, middlewares or backends, not even invalid ones. Such a service can still be the
+    /// authentication server in another service's forward-auth URL.
     pub fn is_empty(&self) -> bool {
         self.routes.is_empty()
             && self.middlewares.is_empty()
@@ -189,13 +194,14 @@ impl Declaration {
         Ok(spec.name())
     }
 
-    /// Blocks the route's host and path, if those are valid.
+    /// Records the `error` of a route that failed to parse. If its host and path can still be parsed, adds a placeholder route that rejects
+    /// all requests for them.
     fn add_invalid_route(&mut self, index: usize, text: &str, error: Error) {
         let name = match RouteSpec::parse_name(text).and_then(|spec| spec.matcher()) {
-            Ok(mut matcher) => {
-                matcher.schemes = Schemes::Both;
-                let name = matcher.to_string();
-                let route = Route { matcher, error: Some(error.to_string()), ..Route::default() };
+            Ok(mut route_matcher) => {
+                route_matcher.schemes = Schemes::Both;
+                let name = route_matcher.to_string();
+                let route = Route { matcher: route_matcher, error: Some(error.to_string()), ..Route::default() };
                 self.routes.push(DeclaredRoute { route, ..DeclaredRoute::default() });
                 name
             }

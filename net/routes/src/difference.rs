@@ -7,11 +7,12 @@ use serde::Serialize;
 /// One way in which skep behaves differently from Traefik with the same labels and configuration.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 pub struct Difference {
-    /// The service with the labels; empty for Traefik's own configuration.
+    /// The ID of the service whose Traefik labels skep handles differently than Traefik does. Empty if the difference comes from an
+    /// imported Traefik configuration.
     pub service_id: String,
     /// The router, middleware, label or option that the difference concerns.
     pub subject: String,
-    /// How much the difference matters.
+    /// How serious this deviation from Traefik's behaviour is, ranging from an informational note to a rejection.
     pub severity: Severity,
     /// How skep's behaviour differs from Traefik's, and the remedy if there is one.
     pub message: String,
@@ -30,7 +31,8 @@ pub enum Severity {
 }
 
 impl Difference {
-    /// Creates a difference without a service ID, which is filled in when the declarations are resolved.
+    /// Creates a report that skep handles `subject` differently than Traefik does. `service_id` is left empty, and is set later when the
+    /// routes of all services are resolved.
     pub(crate) fn new(severity: Severity, subject: impl Display, message: impl Display) -> Self {
         Self { service_id: String::new(), subject: subject.to_string(), severity, message: message.to_string() }
     }

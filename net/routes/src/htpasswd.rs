@@ -33,13 +33,13 @@ impl Users {
     ///
     /// # Errors
     /// A line is invalid, or there is no user. The message never quotes the text.
-    pub fn parse(text: &[u8]) -> Result<Self> {
-        if text.contains(&0) {
+    pub fn parse(htpasswd_contents: &[u8]) -> Result<Self> {
+        if htpasswd_contents.contains(&0) {
             bail!("the htpasswd data is UTF-16 or binary: save it as UTF-8");
         }
-        let text = text.strip_prefix("\u{feff}".as_bytes()).unwrap_or(text);
+        let htpasswd_contents = htpasswd_contents.strip_prefix("\u{feff}".as_bytes()).unwrap_or(htpasswd_contents);
         let mut hashes = HashMap::new();
-        for (line, number) in text.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii).zip(1usize..) {
+        for (line, number) in htpasswd_contents.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii).zip(1usize..) {
             if line.is_empty() || line.starts_with(b"#") {
                 continue;
             }
@@ -97,9 +97,9 @@ impl Hash {
         }
         for magic in ["$apr1$", "$1$"] {
             if let Some((salt, digest)) = text.strip_prefix(magic).and_then(|rest| rest.split_once('$')) {
-                let is_valid =
+                let is_valid_hash =
                     salt.len() <= 8 && digest.len() == 22 && digest.bytes().all(|byte| CRYPT_ALPHABET.contains(&byte));
-                return is_valid.then(|| Self::Md5 { magic, salt: salt.to_owned(), digest: digest.to_owned() });
+                return is_valid_hash.then(|| Self::Md5 { magic, salt: salt.to_owned(), digest: digest.to_owned() });
             }
         }
         let cost = text.parse::<bcrypt::HashParts>().ok()?.get_cost();
@@ -136,10 +136,15 @@ fn md5_crypt(password: &[u8], magic: &str, salt: &str) -> Vec<u8> {
             .extend((0..=password.len().ilog2()).map(|bit| if (password.len() >> bit) & 1 == 1 { 0 } else { *first }));
     }
     let mut digest = md5(&[password, magic.as_bytes(), salt, &padding]);
-    for round in 0..1000 {
-        let (first, last) = if round % 2 == 0 { (&digest[..], password) } else { (password, &digest[..]) };
-        digest =
-            md5(&[first, if round % 3 == 0 { &[] } else { salt }, if round % 7 == 0 { &[] } else { password }, last]);
+    for iteration in 0..1000 {
+        let (first, trailing_input) =
+            if iteration % 2 == 0 { (&digest[..], password) } else { (password, &digest[..]) };
+        digest = md5(&[
+            first,
+            if iteration % 3 == 0 { &[] } else { salt },
+            if iteration % 7 == 0 { &[] } else { password },
+            trailing_input,
+        ]);
     }
     let mut encoded_digest = Vec::new();
     for byte_indexes in [0, 6, 12, 1, 7, 13, 2, 8, 14, 3, 9, 15, 4, 10, 5, 11].chunks(3) {

@@ -9,15 +9,17 @@ use crate::{Declaration, Headers, Middleware, PageServer, Protocol, Route, Targe
 /// The maximum number of middlewares of one route, including those in chains. It also ends a chain that contains itself.
 const MIDDLEWARES_MAX: usize = 64;
 
-/// The definition of a middleware, Traefik service or alias by the oldest service that defines that name.
+/// A named middleware, Traefik service or alias, together with the swarm service that defines it. If several swarm services define the same
+/// name, this holds the oldest service's definition.
 struct Defined<'a, T> {
     owner: &'a Declaration,
     value: &'a T,
-    /// A service that defines the name differently.
+    /// Another swarm service that has a conflicting definition with the same name, if there is one.
     other: Option<&'a Declaration>,
 }
 
-/// Definitions by stack and name. Each is also under the stack `""`, for the whole swarm.
+/// A lookup table of middlewares, Traefik services or aliases, keyed by stack name and then by their name. Every definition is also listed
+/// under the empty stack name, for swarm-wide lookups.
 struct Names<'a, T> {
     kind: &'static str,
     defined: HashMap<&'a str, HashMap<&'a str, Defined<'a, T>>>,
@@ -25,7 +27,7 @@ struct Names<'a, T> {
 
 impl<'a, T: PartialEq> Names<'a, T> {
     fn new<I: IntoIterator<Item = (&'a String, &'a T)>>(
-        kind: &'static str,
+        definition_kind: &'static str,
         services: &[&'a Declaration],
         definitions_of: impl Fn(&'a Declaration) -> I,
     ) -> Self {
@@ -44,7 +46,7 @@ impl<'a, T: PartialEq> Names<'a, T> {
                 }
             }
         }
-        Self { kind, defined: definitions_by_stack }
+        Self { kind: definition_kind, defined: definitions_by_stack }
     }
 
     /// Looks up a name in the stack of `referring_service`, then in the whole swarm.
@@ -67,12 +69,12 @@ impl<'a, T: PartialEq> Names<'a, T> {
 }
 
 impl<T: PartialEq> Names<'_, Result<T>> {
-    /// Returns a valid definition and its service, preferring the definitions of `referring_service`. A reference to a label's definition
-    /// never resolves to a file's, or the reverse.
+    /// Resolves `reference` to a middleware or Traefik service and the service that defines it, preferring `referring_service`. Fails if
+    /// the definition is missing or invalid. Names from imported files (`@file`) and names from service labels are separate namespaces.
     fn require<'s>(
         &'s self,
         referring_service: &'s Declaration,
-        file: &'s Declaration,
+        file_provider: &'s Declaration,
         definitions_of: fn(&Declaration) -> &BTreeMap<String, Result<T>>,
         reference: &str,
     ) -> Result<(&'s Declaration, &'s T)> {
@@ -80,14 +82,14 @@ impl<T: PartialEq> Names<'_, Result<T>> {
             .split_once('@')
             .unwrap_or((reference, if referring_service.is_file() { "file" } else { "swarm" }));
         if provider == "file" {
-            let Some(value) = definitions_of(file).get(name) else {
+            let Some(value) = definitions_of(file_provider).get(name) else {
                 bail!(
                     "no imported file defines the {} \"{}@file\": give its file to `skep route import`",
                     self.kind,
                     name.escape_debug()
                 );
             };
-            return Ok((file, value.as_ref().map_err(Error::clone)?));
+            return Ok((file_provider, value.as_ref().map_err(Error::clone)?));
         }
         let undefined_error =
             || error!("no service defines the {} {name:?}: deploy the service with its labels", self.kind);
@@ -111,7 +113,8 @@ struct Chain {
     count: usize,
 }
 
-/// The names that all services define.
+/// Resolves the names that a route refers to, using an index of the middlewares, Traefik services and aliases that all swarm services
+/// define.
 pub(crate) struct Linker<'a> {
     file: &'a Declaration,
     services: HashMap<String, &'a Declaration>,
@@ -131,8 +134,8 @@ impl<'a> Linker<'a> {
         }
     }
 
-    /// The route with all its middlewares, or with none and all its errors. It keeps its target either way, since a service's tasks
-    /// are replaced when it loses its last port.
+    /// Resolves the route's references and returns the route with its middlewares. On failure, returns the route without middlewares, along
+    /// with all errors. The route keeps its target port even then, because removing a service's last route port would replace its tasks.
     pub(crate) fn link(&self, service: &Declaration, declared_route: &DeclaredRoute) -> (Route, Vec<Error>) {
         let mut route = Route { middlewares: Vec::new(), ..declared_route.route.clone() };
         let mut middleware_chain = Chain { errors: declared_route.errors.clone(), ..Chain::default() };
@@ -183,19 +186,19 @@ impl<'a> Linker<'a> {
         Ok(backend)
     }
 
-    fn expand(&self, referring_service: &Declaration, names: &[String], chain: &mut Chain) {
+    fn expand(&self, referring_service: &Declaration, names: &[String], middleware_chain: &mut Chain) {
         for name in names {
-            chain.count += 1;
-            if chain.count > MIDDLEWARES_MAX {
-                chain.errors.push(error!(
+            middleware_chain.count += 1;
+            if middleware_chain.count > MIDDLEWARES_MAX {
+                middleware_chain.errors.push(error!(
                     "the router has more than {MIDDLEWARES_MAX} middlewares: check for a chain that contains itself"
                 ));
                 return;
             }
             match self.middlewares.require(referring_service, self.file, |it| &it.middlewares, name) {
-                Ok((owner, Definition::Steps(middlewares))) => self.add_steps(owner, middlewares, chain),
-                Ok((owner, Definition::Chain(names))) => self.expand(owner, names, chain),
-                Err(error) => chain.errors.push(error),
+                Ok((owner, Definition::Steps(middlewares))) => self.add_steps(owner, middlewares, middleware_chain),
+                Ok((owner, Definition::Chain(names))) => self.expand(owner, names, middleware_chain),
+                Err(error) => middleware_chain.errors.push(error),
             }
         }
     }

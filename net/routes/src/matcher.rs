@@ -14,7 +14,8 @@ pub struct Precedence {
 }
 
 impl Matcher {
-    /// Traefik's priority, then the more specific host, then the more specific path. `schemes` has no part in it.
+    /// Returns the sort key that decides which route wins when several match a request. Routes are compared by Traefik priority, then by
+    /// how specific the host is, then by how specific the path is. The scheme (HTTP or HTTPS) is not considered.
     ///
     /// A route without a priority has Traefik's default for the equivalent rule if its host is exact, 1 for a wildcard and 0 for `*`.
     pub fn precedence(&self) -> Precedence {

@@ -70,7 +70,7 @@ pub struct IpStrategy {
 pub enum RequestSource {
     /// The client's address.
     Address(IpStrategy),
-    /// The value of this header.
+    /// Requests count against the same limit if they have the same value in the HTTP header with this name.
     Header(String),
     /// The host name.
     Host,
@@ -100,7 +100,7 @@ pub struct AllowList {
 pub struct Compression {
     /// Media types in lower case; empty for all text.
     pub included_types: Vec<String>,
-    /// Media types in lower case that are left as they are.
+    /// The media types, in lower case, of responses that the proxy does not compress.
     pub excluded_types: Vec<String>,
     /// The minimum size of a body that is compressed; `None` for the proxy's default.
     pub min_bytes: Option<u64>,

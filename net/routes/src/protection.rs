@@ -17,9 +17,10 @@ impl Protection {
         self.0.iter().any(|middleware| check_of(middleware) == Some(Check::Credentials))
     }
 
-    /// Whether this protection is known to refuse every request that `other` refuses.
+    /// Whether these access restrictions are at least as strict as `other`, meaning that they provably reject every HTTP request that
+    /// `other` rejects.
     pub fn covers(&self, other: &Self) -> bool {
-        other.0.iter().all(|required| self.0.iter().any(|actual| is_as_strict(actual, required)))
+        other.0.iter().all(|required| self.0.iter().any(|actual_middleware| is_as_strict(actual_middleware, required)))
     }
 }
 
@@ -32,8 +33,9 @@ impl Route {
     /// Whether a middleware redirects every HTTP request to HTTPS before another asks for credentials.
     pub fn redirects_to_https(&self) -> bool {
         let mut before_authentication =
-            self.middlewares.iter().take_while(|it| check_of(it) != Some(Check::Credentials));
-        before_authentication.any(|it| matches!(it, Middleware::Redirect { to: Redirect::Https(_), .. }))
+            self.middlewares.iter().take_while(|middleware| check_of(middleware) != Some(Check::Credentials));
+        before_authentication
+            .any(|middleware| matches!(middleware, Middleware::Redirect { to: Redirect::Https(_), .. }))
     }
 }
 
@@ -75,9 +77,11 @@ fn is_as_strict(actual_middleware: &Middleware, required_middleware: &Middleware
         (Middleware::Allow(actual_networks), Middleware::Allow(required_networks)) => {
             actual_networks.iter().all(|network| required_networks.iter().any(|other| other.contains(network)))
         }
-        // Compare `user_header` too, because on a route without it a client could send that header itself.
-        (Middleware::BasicAuth(a), Middleware::BasicAuth(b)) => {
-            (&a.secret, &a.users, &a.user_header) == (&b.secret, &b.users, &b.user_header)
+        // `user_header` passes the authenticated user name to the backend, so it must match too. On a route that does not set this header,
+        // a client could forge it.
+        (Middleware::BasicAuth(actual_auth), Middleware::BasicAuth(required_auth)) => {
+            (&actual_auth.secret, &actual_auth.users, &actual_auth.user_header)
+                == (&required_auth.secret, &required_auth.users, &required_auth.user_header)
         }
         _ => actual_middleware == required_middleware,
     }

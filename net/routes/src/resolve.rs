@@ -1,4 +1,5 @@
-//! From the declarations of all services to the routes, ports and certificates of the swarm.
+//! Combines the route configuration of all services into the swarm's HTTP route table, with the container ports and TLS certificates that
+//! the routes need.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -15,7 +16,7 @@ use crate::{
 /// The state that routes depend on, besides the services.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Context {
-    /// The configuration with which the declarations were parsed.
+    /// The Traefik configuration that was used to parse the services' route labels.
     pub traefik: Option<Arc<TraefikConfig>>,
     /// The domains that DNS-01 validates, each with all names below it; `""` for all.
     pub dns_domains: Vec<String>,
@@ -80,24 +81,30 @@ pub fn resolve(services: &[&Declaration]) -> Resolved {
     resolve_with(services, &Context::default())
 }
 
-/// As [`resolve`]. The routers of Traefik's files count as the oldest service, [`FILE_PROVIDER`](crate::FILE_PROVIDER).
-pub fn resolve_with(services: &[&Declaration], context: &Context) -> Resolved {
+/// Builds the route table like [`resolve`], using the swarm-wide settings in `context`. Routers defined in Traefik configuration files
+/// belong to the pseudo-service [`FILE_PROVIDER`](crate::FILE_PROVIDER), which is treated as older than every real service.
+pub fn resolve_with(service_declarations: &[&Declaration], context: &Context) -> Resolved {
     let config = context.traefik.clone().unwrap_or_default();
-    let linker = Linker::new(services, &config.file);
-    let services = [&[&config.file], services].concat();
+    let linker = Linker::new(service_declarations, &config.file);
+    let service_declarations = [&[&config.file], service_declarations].concat();
     let mut route_claims = Claims::default();
     let mut route_table = Resolved::default();
-    let accepted_routes =
-        Vec::from_iter(services.iter().map(|service| route_table.claim_routes(service, &linker, &mut route_claims)));
-    let certificate_sources = Sources::new(&services, &route_claims, context);
+    let accepted_routes = Vec::from_iter(
+        service_declarations.iter().map(|service| route_table.claim_routes(service, &linker, &mut route_claims)),
+    );
+    let certificate_sources = Sources::new(&service_declarations, &route_claims, context);
     // Assign certificates to all routes first, because the handling of a route without a certificate depends on all other routes.
     let certified_routes = Vec::from_iter(
-        services.iter().zip(accepted_routes).map(|(it, routes)| route_table.certify(it, routes, &certificate_sources)),
+        service_declarations
+            .iter()
+            .zip(accepted_routes)
+            .map(|(declaration, routes)| route_table.certify(declaration, routes, &certificate_sources)),
     );
-    for (service, mut routes) in services.iter().zip(certified_routes) {
+    for (service, mut routes) in service_declarations.iter().zip(certified_routes) {
         route_table.add_findings(service);
-        for (declared_route, route) in
-            routes.iter_mut().filter(|(it, route)| it.certificate != CertificateNeed::None && route.error.is_none())
+        for (declared_route, route) in routes
+            .iter_mut()
+            .filter(|(declaration, route)| declaration.certificate != CertificateNeed::None && route.error.is_none())
         {
             route_table.review_certificate(service, declared_route, route, &route_claims);
         }
@@ -132,23 +139,30 @@ impl Resolved {
 
     /// Records the errors and the differences from Traefik that were found when the service was parsed.
     fn add_findings(&mut self, service: &Declaration) {
-        let middlewares = service.middlewares.iter().map(|(name, it)| ("middleware", name, it.as_ref().err()));
-        let backends = service.backends.iter().map(|(name, it)| ("Traefik service", name, it.as_ref().err()));
+        let middlewares = service
+            .middlewares
+            .iter()
+            .map(|(name, parsed_definition)| ("middleware", name, parsed_definition.as_ref().err()));
+        let backends = service
+            .backends
+            .iter()
+            .map(|(name, parsed_definition)| ("Traefik service", name, parsed_definition.as_ref().err()));
         let invalid_definitions = middlewares.chain(backends).filter_map(|(kind, name, error)| {
             let message = format!("no router can use it: {}", error?);
             Some(Difference::new(Severity::Warning, format!("{kind} {}", name.escape_debug()), message))
         });
-        for difference in invalid_definitions.chain(service.differences.iter().cloned()) {
-            self.add_difference(service, difference);
+        for traefik_difference in invalid_definitions.chain(service.differences.iter().cloned()) {
+            self.add_difference(service, traefik_difference);
         }
     }
 
-    /// Adds the service's ports, conflicts and problems, and returns the routes that proxies receive.
+    /// Registers a service's HTTP routes, recording their target ports, their conflicts with other routes, and their errors. Returns the
+    /// routes to send to the proxies.
     fn claim_routes<'a>(
         &mut self,
         service: &'a Declaration,
-        linker: &Linker<'_>,
-        claims: &mut Claims<'a>,
+        route_linker: &Linker<'_>,
+        claimed_routes: &mut Claims<'a>,
     ) -> Linked<'a> {
         let new_problem = |name, message| Problem { service_id: service.id.clone(), name, message };
         let new_conflict = |owning_service: &Declaration, message| Conflict {
@@ -157,19 +171,21 @@ impl Resolved {
         };
         self.problems.extend(service.problems.iter().cloned().map(|(name, message)| new_problem(name, message)));
         let mut routes = Vec::new();
-        let linked_routes = self.link_routes(linker, service);
+        let linked_routes = self.link_routes(route_linker, service);
         let target_port = |route: &Route| route.target.as_ref().map(|target| target.port);
         let is_limited = |route: &Route| is_restricted(route) || !route.matcher.conditions.is_empty();
         let restricted_ports: BTreeSet<_> = linked_routes.iter().filter(|it| is_limited(it)).map(target_port).collect();
         // When two routes conflict, the first is kept. Order them so that an unrestricted route never wins over a restricted one.
         let mut claim_order = Vec::from_iter(0..linked_routes.len());
         claim_order.sort_by_cached_key(|&index| !is_restricted(&linked_routes[index]));
-        let claim_route = |index: usize| (index, claims.claim_requests(service, &service.routes[index].route.matcher));
+        let claim_route =
+            |index: usize| (index, claimed_routes.claim_requests(service, &service.routes[index].route.matcher));
         let claim_results: BTreeMap<_, _> = claim_order.into_iter().map(claim_route).collect();
         for ((declared_route, mut route), claim_result) in
             service.routes.iter().zip(linked_routes).zip(claim_results.into_values())
         {
-            // The proxy redirects the requests of an HTTP router that are restricted over HTTPS.
+            // A plain-HTTP Traefik router does not make its backend port public if another route restricts access to that port. The proxy
+            // redirects a request to HTTPS if the matching HTTPS route is restricted.
             let port_is_restricted =
                 restricted_ports.contains(&target_port(&route)) || restricted_ports.contains(&None);
             let may_redirect = port_is_restricted && is_router(&route) && route.matcher.schemes == Schemes::Http;
@@ -186,7 +202,7 @@ impl Resolved {
             }
             // A route that loses a conflict over its certificate source is still sent to the proxies, so that a less specific route does
             // not serve its path.
-            if let Err((owning_service, message)) = claims.claim_source(service, &declared_route.route) {
+            if let Err((owning_service, message)) = claimed_routes.claim_source(service, &declared_route.route) {
                 self.report(service, declared_route, Severity::Refused, &message);
                 self.conflicts.push(new_conflict(owning_service, message.clone()));
                 route.error = Some(message);
@@ -206,7 +222,8 @@ impl Resolved {
         routes
     }
 
-    /// Links a service's routes, and applies the rules for Traefik's routers that depend on their middlewares.
+    /// Resolves the middleware and backend references in a service's routes. Then applies the checks for Traefik routers that need the
+    /// resolved middlewares, such as those for access restrictions.
     fn link_routes(&mut self, linker: &Linker<'_>, service: &Declaration) -> Vec<Route> {
         let (mut routes, errors): (Vec<_>, Vec<_>) = service.routes.iter().map(|it| linker.link(service, it)).unzip();
         let restricted_matchers =
@@ -268,13 +285,14 @@ impl Resolved {
         routes
     }
 
-    /// Reports a router's unexpected certificate, and serves HTTP where HTTPS was only assumed and cannot work.
+    /// Warns if a Traefik router gets a certificate that the user may not expect, such as one from the internal CA. If the router uses
+    /// HTTPS only by default and has no certificate, it may be served over plain HTTP as well.
     fn review_certificate(
         &mut self,
         service: &Declaration,
         declared: &DeclaredRoute,
         route: &mut Route,
-        claims: &Claims<'_>,
+        claimed_routes: &Claims<'_>,
     ) {
         let host = &route.matcher.host;
         let may_have_wildcard = || {
@@ -282,7 +300,7 @@ impl Resolved {
             names.any(|name| name == "*" || matches!(host, HostMatch::Regex(_)))
         };
         let (severity, message) = match (&route.tls, values::default_tls(host)) {
-            (Tls::Internal, Tls::Acme) if claims.named_source(host).is_none() => (
+            (Tls::Internal, Tls::Acme) if claimed_routes.named_source(host).is_none() => (
                 Severity::Warning,
                 "it has no resolver, so its certificate is from the internal CA: set tls.certresolver for a public one, or \
                  --proxy-fallback-cert for your own",
@@ -291,7 +309,7 @@ impl Resolved {
             (Tls::Off, _) if !may_have_wildcard() => {
                 if declared.assumes_https
                     && !route.protection().needs_credentials()
-                    && !claims.has_http_twin(&route.matcher)
+                    && !claimed_routes.has_http_twin(&route.matcher)
                 {
                     route.matcher.schemes = Schemes::Both;
                     return;
@@ -320,12 +338,20 @@ fn is_restricted(route: &Route) -> bool {
 }
 
 fn port_uses(route: &Route, is_public: bool) -> impl Iterator<Item = (&Target, PortUse)> {
-    let target_use = route
-        .target
-        .as_ref()
-        .map(|it| (it, PortUse { port: it.port, route: route.matcher.to_string(), public: is_public }));
+    let target_use = route.target.as_ref().map(|route_target| {
+        (route_target, PortUse { port: route_target.port, route: route.matcher.to_string(), public: is_public })
+    });
     route
         .helper_targets()
-        .map(|(purpose, it)| (it, PortUse { port: it.port, route: format!("{purpose}:{}", it.port), public: false }))
+        .map(|(port_purpose, route_target)| {
+            (
+                route_target,
+                PortUse {
+                    port: route_target.port,
+                    route: format!("{port_purpose}:{}", route_target.port),
+                    public: false,
+                },
+            )
+        })
         .chain(target_use)
 }

@@ -20,7 +20,7 @@ pub struct Route {
     pub tls: Tls,
     /// The tasks that receive the requests. `None` if a middleware answers all of them; any other request gets 404.
     pub target: Option<Target>,
-    /// Applied to a request in this order, and to its response in reverse.
+    /// The route's middlewares. They process a request in this order, and its response in reverse order.
     pub middlewares: Vec<Middleware>,
     /// Keeps a browser on one task.
     pub sticky: Option<StickyCookie>,
@@ -55,7 +55,7 @@ pub struct Matcher {
 /// A condition on the host name, which is in lower-case ASCII, without port or final dot.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum HostMatch {
-    /// Every host.
+    /// Matches requests for any host name.
     #[default]
     Any,
     /// Matches exactly this host name.
@@ -69,7 +69,7 @@ pub enum HostMatch {
 /// A condition on the path, which is percent-encoded.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum PathMatch {
-    /// Every path.
+    /// Matches requests for any URL path.
     #[default]
     Any,
     /// Whole segments, without a final slash: `/api` matches `/api` and `/api/v1`, but not `/apiary`.
@@ -88,7 +88,7 @@ pub enum Schemes {
     /// HTTPS. Requests over HTTP are redirected, unless a route of at least the same precedence serves them.
     #[default]
     Https,
-    /// HTTP only.
+    /// Serves the route over plain HTTP only, not over HTTPS.
     Http,
     /// Serves the route over both HTTP and HTTPS, without a redirect.
     Both,
@@ -261,7 +261,8 @@ pub struct ForwardAuth {
     pub request_headers: Vec<String>,
     /// The authentication server's response headers that replace the client's in the request to the task.
     pub response_headers: Vec<String>,
-    /// The server's headers whose name, spelled like `X-Auth-User`, matches this regular expression also replace the client's.
+    /// A regular expression that selects additional headers to copy from the authentication server's response into the request, replacing
+    /// the client's values. It is matched against canonical header names such as `X-Auth-User`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub response_headers_regex: Option<String>,
     /// The names of the server's cookies that are added to the task's response.
@@ -300,7 +301,8 @@ pub enum Redirect {
     Origin(String),
     /// Redirects to this URL or absolute path.
     Location(String),
-    /// The whole URL, rewritten. Requests that do not match pass.
+    /// Redirects to the URL produced by applying a regex replacement to the full request URL. Requests whose URL does not match are not
+    /// redirected.
     Regex(Rewrite),
 }
 

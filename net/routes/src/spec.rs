@@ -107,8 +107,8 @@ impl RouteSpec {
         }
     }
 
-    fn all(&self, key: &'static str) -> impl Iterator<Item = &str> {
-        self.options.iter().filter(move |(name, _)| *name == key).map(|(_, value)| value.as_str())
+    fn all(&self, option_name: &'static str) -> impl Iterator<Item = &str> {
+        self.options.iter().filter(move |(name, _)| *name == option_name).map(|(_, value)| value.as_str())
     }
 
     fn get(&self, name: &'static str) -> Option<&str> {
@@ -268,8 +268,9 @@ impl RouteSpec {
     fn middlewares(&self) -> Result<Vec<Middleware>> {
         let networks = self.all("allow").map(values::network).collect::<Result<_>>()?;
         let burst = self.parsed("rate-burst", count)?;
-        let rate =
-            self.parsed("rate-limit", rate)?.map(|rate| RateLimit { burst: burst.unwrap_or(rate.burst), ..rate });
+        let rate_limit = self
+            .parsed("rate-limit", rate)?
+            .map(|rate_limit| RateLimit { burst: burst.unwrap_or(rate_limit.burst), ..rate_limit });
         let basic_auth = self.get("basic-auth").map(|secret| BasicAuth {
             secret: Some(secret.to_owned()),
             realm: "Restricted".to_owned(),
@@ -287,7 +288,7 @@ impl RouteSpec {
         };
         let middlewares = [
             self.has("allow").then_some(Middleware::Allow(networks)),
-            rate.map(Middleware::RateLimit),
+            rate_limit.map(Middleware::RateLimit),
             self.parsed("max-body", size)?.map(Middleware::MaxBody),
             basic_auth.map(Middleware::BasicAuth),
             forward_auth.map(Middleware::ForwardAuth),
@@ -350,7 +351,8 @@ fn unknown_option(name: &str) -> Error {
     }
 }
 
-/// The text before a secret's name in an option's value, and that name.
+/// If a `--route` option refers to a swarm secret, splits its value into a prefix and the secret's name. For example, `tls=secret:cert`
+/// gives `("secret:", "cert")`.
 fn split_secret<'a>(option: &str, value: &'a str) -> Option<(&'static str, &'a str)> {
     match option {
         "basic-auth" | "target-ca" => Some(("", value)),
@@ -377,9 +379,9 @@ fn split_fields(text: &str) -> Result<Vec<String>> {
         let mut quoted_parts = Vec::new();
         unparsed_text = tail;
         while let Some(quoted_text) = unparsed_text.strip_prefix('"') {
-            let (part, remainder) =
+            let (quoted_content, remainder) =
                 quoted_text.split_once('"').ok_or_else(|| error!("a double quote in the route is not closed"))?;
-            quoted_parts.push(part);
+            quoted_parts.push(quoted_content);
             unparsed_text = remainder;
         }
         field.push_str(&quoted_parts.join("\""));
@@ -400,13 +402,13 @@ fn split_options(text: &str) -> Result<Vec<(String, String)>> {
             bail!("the route or one of its options is empty: write HOST[/PATH]:PORT[,OPTION...]");
         }
         let (name, value) = field.split_once('=').unwrap_or((field, ""));
-        let is_option =
+        let is_named_option =
             if field.contains('=') { !name.contains('/') } else { FLAGS.contains(&name) && fields.len() > 1 };
         // Reject a flag with `=` and an empty value, so that an unset variable does not turn the flag on.
         if field.contains('=') && value.is_empty() && FLAGS.iter().any(|flag| flag.eq_ignore_ascii_case(name.trim())) {
             bail!("the route option {name} needs a value after =: write true or false");
         }
-        if index > 0 || is_option {
+        if index > 0 || is_named_option {
             options.push((name.trim().to_ascii_lowercase(), value.to_owned()));
         } else {
             options.extend(split_short_form(field)?);

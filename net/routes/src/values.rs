@@ -211,9 +211,9 @@ pub(crate) fn header(name: &str, value: &str) -> Result<(String, String)> {
 
 /// Parses a header given as `NAME:VALUE`.
 pub(crate) fn header_line(text: &str) -> Result<(String, String)> {
-    let (name, value) =
+    let (name, header_text) =
         text.split_once(':').ok_or_else(|| error!("write NAME:VALUE, or NAME: to remove the header"))?;
-    header(name, value)
+    header(name, header_text)
 }
 
 pub(crate) fn cookie_name(text: &str) -> Result<String> {

@@ -1,7 +1,8 @@
-//! The JSON of a service's routes, which proxies of two releases read during an upgrade.
+//! Serializes a service's HTTP routes as JSON that both old and new proxy versions can read during a rolling upgrade of skep.
 //!
-//! Release 0.2.0 accepted some of Traefik's options without applying them, and rejects a route with an unknown field. To let it keep
-//! serving such routers, `routes` omits those options, and later releases read `full_routes`.
+//! The proxy of skep 0.2.0 rejects a route whose JSON has an unknown field. That version accepted but ignored some Traefik options, so the
+//! `routes` field omits those options to keep such routes working on old proxies. Newer proxies read the complete routes from
+//! `full_routes`.
 
 use serde::{Deserialize, Serialize};
 
@@ -94,6 +95,6 @@ fn without_ignored_options(middleware: Middleware) -> Option<Middleware> {
             max_response_bytes: None,
             ..auth
         }),
-        other => other,
+        other_middleware => other_middleware,
     })
 }

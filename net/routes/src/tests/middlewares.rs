@@ -44,7 +44,7 @@ fn harmless_ignored_traefik_middleware_option_is_reported() {
 }
 
 #[test]
-fn middlewares_for_a_0_2_proxy_omit_only_the_options_that_this_version_ignored() {
+fn middleware_json_for_v0_2_proxy_drops_ignored_options_and_keeps_the_rest() {
     let auth = json!({"url": "https://b.com", "target": null, "request_headers": [], "response_headers": []});
     let sts = json!({"request": [], "response": [["strict-transport-security", "max-age=1"]]});
     let strategy = json!({"depth": 1, "excluded": [], "ipv6_subnet": null});

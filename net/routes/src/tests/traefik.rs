@@ -226,7 +226,7 @@ fn outcome(labels: &str) -> String {
 }
 
 #[test]
-fn traefik_rule_uses_single_syntax_and_ambiguous_hosts_are_blocked() {
+fn traefik_rule_parses_as_v2_or_v3_and_blocks_hosts_if_version_is_ambiguous() {
     for (rule, syntax, expected) in [
         ("HostRegexp(`a.b`, `{s:www}.a.b`)", "", r"a.b ~(?i)^(?:www)\.a\.b$"),
         ("HostRegexp(`A.b`) || HostRegexp(`{1:www}.b.`)", "", r"a.b ~(?i)^(?:www)\.b$"),
@@ -277,7 +277,7 @@ fn traefik_router_on_both_entrypoints_prompts_for_auth_over_https_only() {
 }
 
 #[test]
-fn unprotected_duplicate_router_does_not_replace_a_protected_one_or_expose_its_port() {
+fn traefik_basic_auth_stays_enforced_when_second_router_has_same_rule_without_auth() {
     for entrypoints in ["web", "web,websecure"] {
         let labels = format!(
             "R.a.rule=Host(`a`)\nR.a.entrypoints={entrypoints}
@@ -302,7 +302,7 @@ fn client_ip_rule_treats_ipv4_mapped_network_as_ipv4() {
 }
 
 #[test]
-fn traefik_v1_basic_auth_is_replaced_only_by_a_router_that_covers_the_whole_frontend() {
+fn traefik_v2_router_is_blocked_if_it_would_bypass_v1_basic_auth_labels() {
     for (frontend, open, restricted, expected) in [
         ("Host:a", "Host(`a`)", "Host(`a`) && Path(`/metrics`)", "!a a/metrics"),
         ("Host:a", "Host(`a`)", "Host(`b`)", "!a b"),

@@ -284,7 +284,7 @@ fn route_breakage_check_flags_label_typo_but_not_deliberate_change() {
 }
 
 #[test]
-fn route_breakage_check_flags_change_in_another_service() {
+fn label_change_that_breaks_route_of_another_service_is_detected() {
     let user = "R.r.rule=Host(`a.com`); R.r.middlewares=zip";
     let resolve = |labels: [&str; 2]| resolve_in(Context::default(), "", "", &labels);
     let overriding = "M.zip.compress=true; R.x.rule=Host(`a.com`); R.x.priority=99; R.x.tsl=true";
@@ -305,7 +305,7 @@ fn misspelt_traefik_label_key_blocks_all_routers_of_the_service() {
 }
 
 #[test]
-fn route_breakage_check_flags_label_typo_when_router_changes_service() {
+fn traefik_label_typo_is_detected_when_router_moves_to_another_service() {
     for fixed in [String::new(), format!("{PORTS}; providers.swarm.exposedbydefault=false")] {
         let before = resolve(&fixed, "", GUARDED);
         for (old, new, is_broken) in [
@@ -323,7 +323,7 @@ fn route_breakage_check_flags_label_typo_when_router_changes_service() {
 }
 
 #[test]
-fn invalid_middleware_values_ignored_by_release_0_2_0_only_warn() {
+fn invalid_value_of_formerly_ignored_middleware_option_warns_but_route_is_served() {
     let auth = "; M.m.forwardauth.address=https://b.com";
     for (option, more) in [
         ("compress.minresponsebodybytes=-1", ""),

@@ -38,7 +38,7 @@ pub struct TraefikConfig {
     pub(super) entrypoints: BTreeMap<String, Entrypoint>,
     pub(super) provider: Provider,
     pub(super) syntax: Syntax,
-    /// The names of the certificate resolvers; `None` if there are no static options.
+    /// The names of the ACME certificate resolvers in Traefik's static configuration. `None` if the user supplied no static configuration.
     pub(super) resolvers: Option<BTreeSet<String>>,
     /// The server transports by name. The default transport has the name `""`.
     pub(super) transports: BTreeMap<String, Result<Transport>>,
@@ -60,10 +60,10 @@ impl TraefikConfig {
     /// [`resolve_with`](crate::resolve_with) reports what is invalid or unsupported.
     pub fn parse(static_options: &BTreeMap<String, String>, dynamic_options: &BTreeMap<String, String>) -> Self {
         let mut config = Self::default();
-        let mut file = Declaration::named(FILE_PROVIDER, FILE_PROVIDER);
-        let root = Labels::default();
-        let (options, static_keys_check) = root.collect("", static_options);
-        let (mut dynamic_config, dynamic_keys_check) = root.collect("", dynamic_options);
+        let mut file_declaration = Declaration::named(FILE_PROVIDER, FILE_PROVIDER);
+        let root_labels = Labels::default();
+        let (options, static_keys_check) = root_labels.collect("", static_options);
+        let (mut dynamic_config, dynamic_keys_check) = root_labels.collect("", dynamic_options);
         config.errors.extend(static_keys_check.and(dynamic_keys_check).err());
         if !options.is_empty() {
             config.read_static(options);
@@ -76,32 +76,37 @@ impl TraefikConfig {
         for (name, section) in dynamic_config.subtree("http.serverstransports").children() {
             config.transports.entry(name).or_insert_with(|| Transport::read(section));
         }
-        report_other_protocols(&mut dynamic_config, &mut file);
-        let routers =
-            v2::Reader { service: None, config: &config }.read(&mut dynamic_config, Labels::default(), &mut file);
-        add_routers(&routers, &config, &mut file);
+        report_other_protocols(&mut dynamic_config, &mut file_declaration);
+        let routers = v2::Reader { service: None, config: &config }.read(
+            &mut dynamic_config,
+            Labels::default(),
+            &mut file_declaration,
+        );
+        add_routers(&routers, &config, &mut file_declaration);
         // Ignore certificates and certificate stores here, because `route check` reports them.
         dynamic_config.ignore(&["tls.certificates", "tls.stores"]);
         let errors = config.errors.iter().cloned().chain(dynamic_config.finish().err());
-        file.differences.extend(errors.map(|error| Difference::new(Severity::Refused, "configuration", error)));
+        file_declaration
+            .differences
+            .extend(errors.map(|error| Difference::new(Severity::Refused, "configuration", error)));
         for (name, entrypoint) in &config.entrypoints {
             let to_rejection =
                 |error| Difference::new(Severity::Refused, format!("entrypoint {}", name.escape_debug()), error);
-            file.differences.extend(entrypoint.errors.iter().map(to_rejection));
+            file_declaration.differences.extend(entrypoint.errors.iter().map(to_rejection));
         }
-        file.differences.extend(root.take_differences());
-        file.sort_routes();
-        Self { file, ..config }
+        file_declaration.differences.extend(root_labels.take_differences());
+        file_declaration.sort_routes();
+        Self { file: file_declaration, ..config }
     }
 
     fn read_static(&mut self, mut options: Labels) {
         options.ignore(OPERATION);
-        let results = [
+        let parse_results = [
             default_syntax(&mut options).map(|syntax| self.syntax = syntax),
             entrypoints::read(&mut options).map(|parsed_entrypoints| self.entrypoints = parsed_entrypoints),
             Provider::read(&mut options).map(|provider| self.provider = provider),
         ];
-        self.errors.extend(results.into_iter().filter_map(Result::err));
+        self.errors.extend(parse_results.into_iter().filter_map(Result::err));
         let mut transport = options.subtree("serverstransport");
         // In Traefik 1, `insecureskipverify` is a top-level option.
         transport.values.extend(options.values.remove_entry("insecureskipverify"));

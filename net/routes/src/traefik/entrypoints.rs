@@ -61,8 +61,10 @@ pub(super) fn read(options: &mut Labels) -> Result<BTreeMap<String, Entrypoint>>
         }
         entrypoints.insert(name, entrypoint);
     }
-    if entrypoints.values().all(|it| !it.is_default) {
-        entrypoints.values_mut().for_each(|it| it.is_default = it.listener.is_some());
+    if entrypoints.values().all(|parsed_entrypoint| !parsed_entrypoint.is_default) {
+        entrypoints
+            .values_mut()
+            .for_each(|parsed_entrypoint| parsed_entrypoint.is_default = parsed_entrypoint.listener.is_some());
     }
     Ok(entrypoints)
 }
@@ -127,7 +129,7 @@ impl Entrypoint {
         section.no_effect(&["transport"], "set a router's timeout with the label skep.routers.NAME.idle-timeout");
         section.no_effect(&["http.sanitizepath"], "paths are always normalised for routing");
         section.no_effect(&["compress"], "use a compress middleware");
-        let results = [
+        let parse_results = [
             section.list("http.middlewares", reference).map(|names| self.middlewares = names),
             section.flag("http.encodequerysemicolons").map(|flag| self.encodes_semicolons = flag),
             RouterTls::read(section.subtree("http.tls")).map(|tls| self.tls = tls),
@@ -139,7 +141,7 @@ impl Entrypoint {
         if self.encodes_semicolons {
             section.warn("http.encodequerysemicolons", "queries reach the tasks unchanged");
         }
-        self.errors = results.into_iter().filter_map(Result::err).collect();
+        self.errors = parse_results.into_iter().filter_map(Result::err).collect();
     }
 
     fn read_v1_tls(&mut self, mut tls: Labels) -> Result<()> {
@@ -160,13 +162,13 @@ impl Entrypoint {
         if section.is_empty() {
             return Ok(());
         }
-        let port = section.required(key, |to| match to.strip_prefix(':') {
+        let port = section.required(key, |redirect_target| match redirect_target.strip_prefix(':') {
             _ if self.listener != Some(Schemes::Http) => {
                 bail!("only HTTP can be redirected: use a redirectregex middleware")
             }
             Some(port) => Ok(Some(values::port(port)?).filter(|port| *port != 443)),
-            None if listeners.get(&to.to_ascii_lowercase()) == Some(&Schemes::Https) => Ok(None),
-            None => bail!("{to:?} is not the entrypoint on port 443: name that, or write :PORT"),
+            None if listeners.get(&redirect_target.to_ascii_lowercase()) == Some(&Schemes::Https) => Ok(None),
+            None => bail!("{redirect_target:?} is not the entrypoint on port 443: name that, or write :PORT"),
         })?;
         section.accept_default("scheme", "https");
         let is_permanent = section.optional("permanent", values::boolean)?.unwrap_or(key == "to");

@@ -61,7 +61,7 @@ pub(super) fn headers(options: &mut Labels) -> Result<Vec<Middleware>> {
 
 fn allowed_hosts(options: &mut Labels) -> Result<Option<Middleware>> {
     let hosts = options.list("allowedhosts", values::header_value)?;
-    let headers = options.or_default("hostsproxyheaders", |it, key| it.list(key, values::header_name));
+    let headers = options.or_default("hostsproxyheaders", |labels, key| labels.list(key, values::header_name));
     Ok((!hosts.is_empty()).then_some(Middleware::AllowedHosts { hosts, headers }))
 }
 
@@ -97,8 +97,12 @@ fn strict_transport_security(options: &mut Labels) -> Result<Option<(String, Str
     let subdomains_suffix = if options.flag("stsincludesubdomains")? { "; includeSubDomains" } else { "" };
     let preload_suffix = if options.flag("stspreload")? { "; preload" } else { "" };
     let seconds = options.optional("stsseconds", values::number::<u64>)?.filter(|seconds| *seconds > 0);
-    Ok(seconds
-        .map(|it| ("strict-transport-security".to_owned(), format!("max-age={it}{subdomains_suffix}{preload_suffix}"))))
+    Ok(seconds.map(|max_age_seconds| {
+        (
+            "strict-transport-security".to_owned(),
+            format!("max-age={max_age_seconds}{subdomains_suffix}{preload_suffix}"),
+        )
+    }))
 }
 
 fn cors(options: &mut Labels) -> Result<Option<Middleware>> {
@@ -122,7 +126,7 @@ fn cors(options: &mut Labels) -> Result<Option<Middleware>> {
     cors.preflight.extend(max_age.map(|seconds| ("access-control-max-age".to_owned(), seconds.to_string())));
     let is_cors_configured = cors != Cors::default();
     if options
-        .or_default("addvaryheader", |it, key| it.optional(key, values::boolean))
+        .or_default("addvaryheader", |labels, label_key| labels.optional(label_key, values::boolean))
         .is_some_and(|adds_header| adds_header != is_cors_configured)
     {
         options.warn("addvaryheader", "Vary: Origin is added exactly if another CORS option is set");

@@ -23,7 +23,7 @@ pub(super) struct Labels {
 }
 
 impl Labels {
-    /// Creates an empty set of labels with this prefix, as part of the same label tree.
+    /// Creates an empty `Labels` with the given key prefix. It shares this instance's list of warnings and notes (`differences`).
     pub(super) fn sibling(&self, prefix: String) -> Self {
         Self { prefix, values: BTreeMap::new(), differences: self.differences.clone() }
     }
@@ -53,9 +53,9 @@ impl Labels {
         format!("{}{separator}{}", self.prefix, key.escape_debug())
     }
 
-    fn name(&self, key: &str) -> String {
+    fn name(&self, relative_key: &str) -> String {
         let is_label = matches!(self.prefix.split('.').next(), Some("traefik" | "skep"));
-        format!("{} {}", if is_label { "label" } else { "option" }, self.full_key(key))
+        format!("{} {}", if is_label { "label" } else { "option" }, self.full_key(relative_key))
     }
 
     /// Adds the label's name to an error.
@@ -86,10 +86,10 @@ impl Labels {
         let key_prefix = format!("{key}.");
         // This range covers all keys that start with `KEY.`, because `/` follows `.` in ASCII.
         let nested_labels = self.values.extract_if(key_prefix.clone()..format!("{key}/"), |_, _| true);
-        let mut values: BTreeMap<_, _> =
+        let mut subtree_values: BTreeMap<_, _> =
             nested_labels.map(|(key, value)| (key[key_prefix.len()..].to_owned(), value)).collect();
-        values.extend(self.values.remove(key).map(|value| (String::new(), value)));
-        Self { values, ..self.sibling(self.full_key(key)) }
+        subtree_values.extend(self.values.remove(key).map(|value| (String::new(), value)));
+        Self { values: subtree_values, ..self.sibling(self.full_key(key)) }
     }
 
     /// Splits the labels into subtrees by the next dot-separated part of their keys.
@@ -102,7 +102,8 @@ impl Labels {
         children
     }
 
-    /// Takes `key[0]`, `key[1]` and the labels below them.
+    /// Removes and returns the labels of the indexed list `key`: `key[0]`, `key[1]` and so on, including nested labels such as
+    /// `key[0].name`.
     fn items(&mut self, key: &str) -> Vec<(String, String)> {
         // This range covers all keys that start with `KEY[`, because a backslash follows `[` in ASCII.
         self.values.extract_if(format!("{key}[")..format!("{key}\\"), |_, _| true).collect()
@@ -120,7 +121,8 @@ impl Labels {
         }
     }
 
-    /// Drops subtrees that cannot restrict access, with a warning.
+    /// Removes the Traefik labels under each of `keys`, and warns that they have no effect. Use this only for options that cannot restrict
+    /// access, which are safe to ignore.
     pub(super) fn no_effect(&mut self, keys: &[&str], reason: impl Display) {
         for key in keys {
             if self.remove(key) {
@@ -129,7 +131,7 @@ impl Labels {
         }
     }
 
-    /// Drops subtrees that skep has no use for, with a note.
+    /// Removes the Traefik labels under each of `keys`, and records an informational note that skep does not need them.
     pub(super) fn not_needed(&mut self, keys: &[&str], reason: &str) {
         for key in keys {
             if self.remove(key) {
@@ -148,12 +150,12 @@ impl Labels {
     /// a warning, because release 0.2.0 served such routes.
     pub(super) fn or_default<T: Default>(
         &mut self,
-        key: &str,
+        label_key: &str,
         read_value: impl FnOnce(&mut Self, &str) -> Result<T>,
     ) -> T {
-        read_value(self, key).unwrap_or_else(|error| {
-            self.remove(key);
-            self.warn(key, format!("its default applies until you correct it: {error}"));
+        read_value(self, label_key).unwrap_or_else(|error| {
+            self.remove(label_key);
+            self.warn(label_key, format!("its default applies until you correct it: {error}"));
             T::default()
         })
     }
@@ -180,7 +182,7 @@ impl Labels {
         Ok(self.optional("", values::boolean)?.unwrap_or(!self.is_empty()))
     }
 
-    /// Accepts an unsupported option at its default value.
+    /// Removes the label of an unsupported Traefik option if it is set to its default value, so that it is not reported as an error.
     pub(super) fn accept_default(&mut self, key: &str, default_value: &str) {
         if self.values.get(key).is_some_and(|value| value.eq_ignore_ascii_case(default_value)) {
             self.values.remove(key);

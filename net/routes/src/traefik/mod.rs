@@ -37,8 +37,8 @@ const WRONG_PREFIX: &str = "its key does not start with \"traefik.http.\": corre
 
 /// Adds to `declaration` the routes and middlewares that the service's Traefik labels declare.
 pub(crate) fn read_labels(service: &ServiceInput<'_>, config: &TraefikConfig, declaration: &mut Declaration) {
-    let root = Labels::default();
-    let (mut labels, duplicate_check) = root.collect("traefik.", service.labels);
+    let root_labels = Labels::default();
+    let (mut labels, duplicate_check) = root_labels.collect("traefik.", service.labels);
     let enable_label = labels.values.remove("enable").map(|text| values::boolean(&text)).transpose();
     if labels.is_empty() || enable_label == Ok(Some(false)) {
         return;
@@ -55,7 +55,7 @@ pub(crate) fn read_labels(service: &ServiceInput<'_>, config: &TraefikConfig, de
     report_misspelt_prefixes(service, declaration);
     report_other_protocols(&mut labels, declaration);
     labels.no_effect(&["tls.stores", "tls.options"], "use --proxy-fallback-cert, or a router's tls section");
-    let (skep_labels, extra_duplicate_check) = root.collect("skep.", service.labels);
+    let (skep_labels, extra_duplicate_check) = root_labels.collect("skep.", service.labels);
     let mut routers = v2::Reader { service: Some(service), config }.read(&mut labels, skep_labels, declaration);
     let http_labels = labels.subtree("http");
     let mut validation_result = duplicate_check
@@ -94,11 +94,11 @@ pub(crate) fn read_labels(service: &ServiceInput<'_>, config: &TraefikConfig, de
         declaration.middlewares.values_mut().for_each(|definition| *definition = Err(error.clone()));
     }
     add_routers(&routers, config, declaration);
-    declaration.differences.extend(root.take_differences());
+    declaration.differences.extend(root_labels.take_differences());
 }
 
 /// Reports labels such as `treafik.http.routers.NAME.middlewares`, without which the router is served unprotected.
-fn report_misspelt_prefixes(service: &ServiceInput<'_>, declaration: &mut Declaration) {
+fn report_misspelt_prefixes(service: &ServiceInput<'_>, route_declaration: &mut Declaration) {
     for key in service.labels.keys().map(|key| key.trim().to_ascii_lowercase()) {
         if let Some((prefix, _)) = key.split_once("http.routers.")
             && prefix != "traefik."
@@ -106,7 +106,7 @@ fn report_misspelt_prefixes(service: &ServiceInput<'_>, declaration: &mut Declar
             && closest_match(prefix, ["traefik."]).is_some()
         {
             let label_description = format!("label {}", key.escape_debug());
-            declaration.differences.push(Difference::new(Severity::Refused, label_description, WRONG_PREFIX));
+            route_declaration.differences.push(Difference::new(Severity::Refused, label_description, WRONG_PREFIX));
         }
     }
 }
@@ -114,7 +114,7 @@ fn report_misspelt_prefixes(service: &ServiceInput<'_>, declaration: &mut Declar
 /// Reports labels such as `traefik.routers.NAME.rule`. Traefik skips such a label, unless it starts with `traefik.http`. In that case
 /// Traefik serves none of the service's routers, so skep must not serve them without a middleware that the label names.
 fn check_misspelt_sections(labels: &Labels, declaration: &mut Declaration) -> Result<()> {
-    let mut result = Ok(());
+    let mut check_result = Ok(());
     let may_be_misspelt =
         |key: &&String| key.ends_with(".middlewares") || (key.split('.').count() > 2 && !key.contains("frontend."));
     for key in labels.values.keys().filter(may_be_misspelt) {
@@ -123,11 +123,11 @@ fn check_misspelt_sections(labels: &Labels, declaration: &mut Declaration) -> Re
             let label_description = format!("label traefik.{}", key.escape_debug());
             declaration.differences.push(Difference::new(Severity::Refused, label_description, &error));
             if key.starts_with("http") && key.contains("middlewares") {
-                result = Err(labels.error(key, error));
+                check_result = Err(labels.error(key, error));
             }
         }
     }
-    result
+    check_result
 }
 
 fn add_routers(routers: &[Router], config: &TraefikConfig, declaration: &mut Declaration) {

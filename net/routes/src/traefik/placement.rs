@@ -47,21 +47,26 @@ pub(super) fn placements<'a>(
     if !names.is_empty() && skip_reasons.len() == names.len() {
         return block(matcher, skip_reasons);
     }
-    let (mut http_placement, mut https_placement, mut mismatch) = (None, None, None);
+    let (mut http_placement, mut https_placement, mut tls_mismatch_error) = (None, None, None);
     for (name, entrypoint) in &config.entrypoints {
         if !(names.contains(name) || (names.is_empty() && entrypoint.is_default)) {
             continue;
         }
-        let placement = on_entrypoint(router, matcher, entrypoint, config);
-        match (entrypoint.listener, placement.schemes) {
+        let listener_placement = on_entrypoint(router, matcher, entrypoint, config);
+        match (entrypoint.listener, listener_placement.schemes) {
             (None, _) => skip_reasons.push(error!(
                 "the entrypoint {name:?} is not port 80 or 443 of all addresses: publish the service's port, or import \
                  the entrypoint with publishedPort if it is public"
             )),
-            (Some(Schemes::Http), Schemes::Http) => http_placement = Some(placement),
-            (Some(Schemes::Https), Schemes::Https) => https_placement = Some(placement),
-            (_, Schemes::Http) => mismatch = Some(error!("the router has no TLS on the HTTPS port: set tls=true")),
-            _ => mismatch = Some(error!("the router has TLS on the HTTP port: give it the entrypoint on port 443")),
+            (Some(Schemes::Http), Schemes::Http) => http_placement = Some(listener_placement),
+            (Some(Schemes::Https), Schemes::Https) => https_placement = Some(listener_placement),
+            (_, Schemes::Http) => {
+                tls_mismatch_error = Some(error!("the router has no TLS on the HTTPS port: set tls=true"))
+            }
+            _ => {
+                tls_mismatch_error =
+                    Some(error!("the router has TLS on the HTTP port: give it the entrypoint on port 443"))
+            }
         }
     }
     let router_placements = match (http_placement, https_placement) {
@@ -74,7 +79,7 @@ pub(super) fn placements<'a>(
         }
         (http_placement, https_placement) => Vec::from_iter(http_placement.into_iter().chain(https_placement)),
     };
-    skip_reasons.extend(mismatch.filter(|_| router_placements.is_empty()));
+    skip_reasons.extend(tls_mismatch_error.filter(|_| router_placements.is_empty()));
     if router_placements.is_empty() && skip_reasons.is_empty() {
         skip_reasons
             .push(error!("no entrypoint is port 80 or 443 of all addresses: import the public one with publishedPort"));
@@ -106,7 +111,8 @@ fn on_entrypoint<'a>(
     {
         errors.push(error!("Query cannot be combined with the entrypoint's encodeQuerySemicolons: remove one"));
     }
-    // The TLS section of a refused entrypoint may have been unreadable.
+    // If the Traefik entrypoint on the HTTPS port has configuration errors, assume that it uses TLS. Its `tls` section may be missing only
+    // because it could not be parsed.
     let is_https = tls.is_some() || (entrypoint.listener == Some(Schemes::Https) && !entrypoint.errors.is_empty());
     Placement {
         schemes: if is_https { Schemes::Https } else { Schemes::Http },

@@ -19,30 +19,32 @@ impl Provider {
     pub(super) fn read(options: &mut Labels) -> Result<Self> {
         let mut tags = options.list("constraints", tag_constraint)?;
         tags.extend(options.list("docker.constraints", tag_constraint)?);
-        let mut sections =
+        let mut provider_sections =
             ["providers.swarm", "providers.docker", "docker"].into_iter().map(|key| options.subtree(key));
-        let mut section = sections.find(|section| !section.is_empty()).unwrap_or_default();
-        let provider = Self {
-            needs_enable_label: section.optional("exposedbydefault", values::boolean)? == Some(false),
-            constraints: section.optional("constraints", TEXT)?,
+        let mut provider_options =
+            provider_sections.find(|provider_options| !provider_options.is_empty()).unwrap_or_default();
+        let swarm_provider = Self {
+            needs_enable_label: provider_options.optional("exposedbydefault", values::boolean)? == Some(false),
+            constraints: provider_options.optional("constraints", TEXT)?,
             tags,
-            default_rule: section.optional("defaultrule", TEXT)?,
+            default_rule: provider_options.optional("defaultrule", TEXT)?,
         };
-        section.ignore(&["", "swarmmode"]);
-        let connection = ["endpoint", "tls", "username", "password", "httpclienttimeout", "network", "usebindportip"];
+        provider_options.ignore(&["", "swarmmode"]);
+        let connection_options =
+            ["endpoint", "tls", "username", "password", "httpclienttimeout", "network", "usebindportip"];
         let polling_options = ["watch", "refreshseconds", "swarmmoderefreshseconds", "allowemptyservices"];
-        section.not_needed(
-            &[&connection[..], &polling_options].concat(),
+        provider_options.not_needed(
+            &[&connection_options[..], &polling_options].concat(),
             "the proxy learns of tasks from the swarm itself",
         );
-        section.no_effect(&["domain"], "a frontend needs a rule");
-        section.finish()?;
-        Ok(provider)
+        provider_options.no_effect(&["domain"], "a frontend needs a rule");
+        provider_options.finish()?;
+        Ok(swarm_provider)
     }
 
     /// Why Traefik does not read the service's labels, if it does not.
-    pub(super) fn exclusion(&self, service: &ServiceInput<'_>, is_enabled: bool) -> Result<Option<&'static str>> {
-        if self.needs_enable_label && !is_enabled {
+    pub(super) fn exclusion(&self, service: &ServiceInput<'_>, enabled_by_label: bool) -> Result<Option<&'static str>> {
+        if self.needs_enable_label && !enabled_by_label {
             return Ok(Some("exposedByDefault is false, and traefik.enable is not set"));
         }
         let meets_constraints = self.matches(service).map_err(|error| error.context("the provider's constraints"))?;

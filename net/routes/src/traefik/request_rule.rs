@@ -23,7 +23,7 @@ pub(super) fn tests(name: &str, arguments: &[String], syntax: Syntax) -> Result<
         }
         ("headers" | "headersregexp", _, true) => {
             let mut pairs = pairs(arguments.iter().map(String::as_str))?;
-            // Of two values for one name, Traefik tests only the last.
+            // If the rule lists the same header name more than once, keep only the last value, as Traefik does.
             pairs.reverse();
             pairs.sort_by_key(|(key, _)| *key);
             pairs.dedup_by_key(|(key, _)| *key);
@@ -58,12 +58,12 @@ fn header(name: &str, value: ValueMatch) -> Result<RequestTest> {
 }
 
 fn query_template((key, text): (&str, &str)) -> Result<RequestTest> {
-    let value = match text {
+    let value_matcher = match text {
         "" => ValueMatch::Any,
         _ if text.contains('{') => {
             ValueMatch::Regex(translate(&format!("^{}$", expand_template(text, ".*", str::to_owned)?)))
         }
         _ => ValueMatch::Exact(text.to_owned()),
     };
-    Ok(RequestTest::FirstQuery(key.to_owned(), value))
+    Ok(RequestTest::FirstQuery(key.to_owned(), value_matcher))
 }

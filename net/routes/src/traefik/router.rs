@@ -20,8 +20,8 @@ pub(super) struct Router {
     /// Entrypoint names, in lower case.
     pub(super) entrypoints: Vec<String>,
     pub(super) errors: Vec<Error>,
-    /// Set if the router has no rule, but has an unknown label that may be a misspelt rule. Without a rule it cannot block its own
-    /// requests, so the service's other routers must block them.
+    /// The error to report if this Traefik router has no `rule` label, but has an unknown label that may be a misspelling of it. It is then
+    /// unknown which requests the router was meant to protect, so the service's other routers must reject their requests.
     pub(super) misspelt_rule: Option<Error>,
     pub(super) tls: Option<RouterTls>,
     pub(super) tls_source: Option<Tls>,
@@ -46,7 +46,8 @@ impl Router {
             router.matchers = rule.matchers;
             if let Some(error) = rule.error {
                 router.fail(labels.error("rule", error));
-                // Drop matchers without a host or a path, because they do not show which requests the router was meant for.
+                // The rule is invalid, so the router will reject the requests that it matches. Drop the matchers that have neither a host
+                // nor a path, because they would also catch requests meant for other routers.
                 router.matchers.retain(|matcher| matcher.host != HostMatch::Any || matcher.path != PathMatch::Any);
             } else if router.matchers.is_empty() {
                 router.fail(labels.error("rule", error!("no request can match: join alternatives with ||")));
@@ -64,8 +65,8 @@ impl Router {
         self.errors.push(error);
     }
 
-    pub(super) fn check<T>(&mut self, result: Result<T>) -> Option<T> {
-        result.map_err(|error| self.fail(error)).ok()
+    pub(super) fn check<T>(&mut self, parse_result: Result<T>) -> Option<T> {
+        parse_result.map_err(|error| self.fail(error)).ok()
     }
 
     /// Whether the router may restrict access by its own middlewares, conditions or entrypoints, or could not be parsed.
@@ -85,15 +86,15 @@ impl Router {
         &self,
         declaration: &mut Declaration,
         config: &TraefikConfig,
-        has_tls_twin: impl Fn(&Matcher) -> bool,
+        has_https_counterpart: impl Fn(&Matcher) -> bool,
     ) {
         let router_description = format!("router {}", self.name);
         let count = declaration.routes.len();
         let mut skip_reasons = Vec::new();
         for matcher in &self.matchers {
-            let (placements, reasons) = placements(self, matcher, has_tls_twin(matcher), config);
+            let (listener_placements, reasons) = placements(self, matcher, has_https_counterpart(matcher), config);
             skip_reasons.extend(reasons);
-            for placement in placements {
+            for placement in listener_placements {
                 let route = self.route(matcher, placement, config, declaration.is_file());
                 let new_domains =
                     Vec::from_iter(route.domains.iter().filter(|it| !declaration.domains.contains(it)).cloned());
@@ -119,7 +120,7 @@ impl Router {
         matcher: &Matcher,
         placement: Placement<'_>,
         config: &TraefikConfig,
-        is_in_file: bool,
+        from_file_provider: bool,
     ) -> DeclaredRoute {
         let matcher = Matcher { schemes: placement.schemes, priority: Some(self.priority), ..matcher.clone() };
         let mut declared_route = DeclaredRoute {
@@ -143,7 +144,7 @@ impl Router {
             declared_route.blocks_host = tls_restriction.is_some();
             declared_route
                 .errors
-                .extend(tls_restriction.cloned().or(config.tls_options.check_defined(&tls, is_in_file).err()));
+                .extend(tls_restriction.cloned().or(config.tls_options.check_defined(&tls, from_file_provider).err()));
             if placement.certificate == CertificateNeed::Public {
                 declared_route.domains = tls.domains;
             }

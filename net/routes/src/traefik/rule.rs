@@ -15,15 +15,15 @@ const NETWORKS_MAX: usize = 1024;
 /// The maximum number of conditions in one alternative of a rule, besides its host, path and networks.
 const CONDITIONS_MAX: usize = 32;
 
-/// How the arguments of a condition are read.
+/// The Traefik rule syntax, which determines how the arguments of matchers such as `HostRegexp` and `Path` are interpreted.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub(super) enum Syntax {
     /// Literal text with `{name:regex}`, as in Traefik 1 and 2.
     Templates,
     /// Regular expressions for `HostRegexp`, and literal paths, as in Traefik 3.
     Regexes,
-    /// The syntax is unknown, so each argument is read in the only syntax in which it can match. A plain name in `HostRegexp` can match in
-    /// both, and gets the narrower meaning.
+    /// The Traefik version is unknown, so each matcher argument is parsed in whichever syntax (v2 or v3) lets it match a request. A plain
+    /// host name in `HostRegexp` works in both, and is treated as an exact host, which is the narrower v2 meaning.
     #[default]
     Unknown,
 }
@@ -89,7 +89,8 @@ impl Rule {
                 Ok(matcher) => {
                     Self { matchers: vec![matcher], error: check_syntax(&lowercase_name, text, syntax).err() }
                 }
-                // An invalid host must not block its path on all other hosts.
+                // Treat an invalid host as matching no request. Other invalid conditions match every request, which here would make the
+                // failed router reject its path on every host.
                 Err(error) if lowercase_name.starts_with("host") => Self { matchers: Vec::new(), error: Some(error) },
                 Err(error) => Self::unsupported(error),
             }
@@ -103,9 +104,9 @@ impl Rule {
                 "ClientIP expands to more than {NETWORKS_MAX} networks: use fewer addresses"
             ));
         }
-        let matcher =
+        let client_ip_matcher =
             (!networks.is_empty()).then(|| Matcher { clients: without_subnets(networks), ..Matcher::default() });
-        Self { matchers: Vec::from_iter(matcher), error: None }
+        Self { matchers: Vec::from_iter(client_ip_matcher), error: None }
     }
 
     fn other_clients(excluded_networks: &[IpNet]) -> Self {
@@ -170,8 +171,8 @@ fn required(test: RequestTest) -> Condition {
     Condition { test, negated: false }
 }
 
-/// Validates a request condition. A regex that is too large for a route's host or path stays a separate condition, which has a higher size
-/// limit.
+/// Validates one condition of a Traefik rule and converts it to a `Matcher`. A regex that exceeds the size limit of `Matcher::host` or
+/// `Matcher::path` is stored in `Matcher::conditions`, where the limit is higher.
 fn checked_test(test: RequestTest) -> Result<Matcher> {
     let mut matcher = Matcher::default();
     match test {
@@ -257,16 +258,16 @@ fn intersect(a: &Matcher, b: &Matcher, error: &mut Option<Error>) -> Option<Matc
         (HostMatch::Any, host) | (host, HostMatch::Any) => host,
         (a, b) if a == b => a,
         (HostMatch::Exact(_), HostMatch::Exact(_)) => return None,
-        (other, host @ HostMatch::Exact(_)) | (host, other) => {
-            extra_conditions.push(required(RequestTest::Host(other.clone())));
+        (other_pattern, host @ HostMatch::Exact(_)) | (host, other_pattern) => {
+            extra_conditions.push(required(RequestTest::Host(other_pattern.clone())));
             host
         }
     };
     let path = match (&a.path, &b.path) {
         (PathMatch::Any, path) | (path, PathMatch::Any) => path,
         (a, b) if a == b => a,
-        (other @ PathMatch::Regex(_), path) | (path, other @ PathMatch::Regex(_)) => {
-            extra_conditions.push(required(RequestTest::Path(other.clone())));
+        (other_pattern @ PathMatch::Regex(_), path) | (path, other_pattern @ PathMatch::Regex(_)) => {
+            extra_conditions.push(required(RequestTest::Path(other_pattern.clone())));
             path
         }
         (PathMatch::Prefix(prefix), path @ (PathMatch::Prefix(text) | PathMatch::Exact(text)))

@@ -40,7 +40,8 @@ pub(super) fn check_calls(text: &str, syntax: Syntax) -> Result<()> {
     }
 }
 
-/// The name of the rule's first matcher call that is valid only in this syntax.
+/// Returns the name of the first matcher in a Traefik rule, such as `HostRegexp`, that is written in a form valid only in the given
+/// `syntax` version.
 fn first_call(text: &str, syntax: Syntax) -> Option<String> {
     let mut call_name = None;
     let visit_call = |name: &str, arguments: &[String]| {

@@ -29,7 +29,8 @@ impl Transport {
     }
 }
 
-/// Reads `http.services.NAME`, and `skep.services.NAME` in `skep_labels`. `service` is `None` in a file.
+/// Parses a Traefik service (a route's backend) from its `http.services.NAME` labels and skep's own `skep.services.NAME` labels. `service`
+/// is the swarm service that has the labels, or `None` if they come from a Traefik configuration file.
 pub(super) fn backend(
     service: Option<&ServiceInput<'_>>,
     mut labels: Labels,
@@ -49,20 +50,23 @@ pub(super) fn backend(
         }
         (None, None) => return Err(balancer_labels.error("servers", error!("no server has a url: add one"))),
     };
-    let transport =
+    let servers_transport =
         balancer_labels.optional("serverstransport", |name| transport_name(name, service.is_none(), config))?;
     let name = host.as_ref().map(|url| url.host.clone());
-    let tls = scheme.has_tls.then(|| task_tls(config, &transport.unwrap_or_default(), name.clone(), &mut skep_labels));
+    let tls = scheme
+        .has_tls
+        .then(|| task_tls(config, &servers_transport.unwrap_or_default(), name.clone(), &mut skep_labels));
     let tls = tls.transpose().map_err(|error| balancer_labels.error("", error))?;
     let host_header = match (balancer_labels.optional("passhostheader", values::boolean)?, &host) {
         (Some(false), Some(url)) => HostHeader::Fixed(url.text.split('/').nth(2).unwrap_or_default().to_owned()),
         (Some(false), None) => HostHeader::Task,
         _ => HostHeader::Client,
     };
-    let sticky_cookie = sticky(service.map_or(&labels.prefix, |it| it.name), balancer_labels.subtree("sticky"))?;
+    let sticky_cookie =
+        sticky(service.map_or(&labels.prefix, |swarm_service| swarm_service.name), balancer_labels.subtree("sticky"))?;
     balancer_labels.finish()?;
     skep_labels.finish()?;
-    let service_id = service.map_or(FILE_PROVIDER, |it| it.id).to_owned();
+    let service_id = service.map_or(FILE_PROVIDER, |swarm_service| swarm_service.id).to_owned();
     let target = Target { service_id, port: port?, protocol: scheme.protocol, tls };
     Ok(Backend { target, host: name, sticky: sticky_cookie, host_header })
 }
@@ -100,9 +104,9 @@ fn server_url(balancer_labels: &mut Labels) -> Result<Option<(ServerScheme, valu
     })
 }
 
-fn transport_name(text: &str, is_in_file: bool, config: &TraefikConfig) -> Result<String> {
+fn transport_name(text: &str, from_file_provider: bool, config: &TraefikConfig) -> Result<String> {
     let name = text.to_ascii_lowercase();
-    match name.strip_suffix("@file").or(is_in_file.then_some(&name)) {
+    match name.strip_suffix("@file").or(from_file_provider.then_some(&name)) {
         _ if name == "default@internal" => Ok(String::new()),
         Some(name) if config.transports.contains_key(name) => Ok(name.to_owned()),
         _ => bail!("{text:?} is unknown: name it as NAME@file, and give its file to `skep route import`"),
@@ -137,7 +141,7 @@ pub(super) fn task_tls(
 pub(super) fn container_port(service: &ServiceInput<'_>, labels: &mut Labels, key: &str) -> Result<u16> {
     match service.published_targets.split_first() {
         Some((port, other_ports))
-            if !labels.values.contains_key(key) && other_ports.iter().all(|other| other == port) =>
+            if !labels.values.contains_key(key) && other_ports.iter().all(|other_port| other_port == port) =>
         {
             Ok(*port)
         }

@@ -9,7 +9,8 @@ use crate::{HostMatch, Matcher, PathMatch};
 pub(crate) struct SupersededFrontends {
     restricted: Vec<Matcher>,
     open: Vec<Matcher>,
-    /// The error to report for each router that exposes a restricted frontend.
+    /// The error to report for each Traefik 2 or 3 router that would bypass the access restrictions in the service's Traefik 1 `frontend`
+    /// labels.
     pub(crate) error: Error,
 }
 
@@ -28,18 +29,18 @@ impl SupersededFrontends {
         Self { restricted: restricted_matchers, open: unrestricted_matchers, error }
     }
 
-    /// Whether `router`, which has no access restriction, exposes a restricted Traefik 1 frontend that none of `restricted_routers`
-    /// replaces in full.
+    /// Whether the unrestricted `router` would serve requests that the service's Traefik 1 `frontend` labels restrict. A frontend is not
+    /// counted if one of `restricted_routers` covers all of its requests.
     pub(crate) fn are_exposed_by(&self, router: &Matcher, restricted_routers: &[Matcher]) -> bool {
         self.restricted.iter().any(|frontend| {
             let replaces_frontend = |other: &Matcher| {
                 (frontend.host == HostMatch::Any || [&frontend.host, &router.host, &HostMatch::Any].contains(&&other.host))
                     && contains(&other.path, &frontend.path)
             };
-            let is_public_host = matches!((&frontend.host, &router.host), (HostMatch::Exact(a), HostMatch::Exact(b)) if a != b)
+            let is_public_host = matches!((&frontend.host, &router.host), (HostMatch::Exact(frontend_prefix), HostMatch::Exact(router_prefix)) if frontend_prefix != router_prefix)
                 && self.open.iter().any(|unrestricted_matcher| unrestricted_matcher.host == router.host);
-            let (a, b) = (prefix(&frontend.path), prefix(&router.path));
-            (a.starts_with(b) || b.starts_with(a)) && !is_public_host && !restricted_routers.iter().any(replaces_frontend)
+            let (frontend_prefix, router_prefix) = (prefix(&frontend.path), prefix(&router.path));
+            (frontend_prefix.starts_with(router_prefix) || router_prefix.starts_with(frontend_prefix)) && !is_public_host && !restricted_routers.iter().any(replaces_frontend)
         })
     }
 }

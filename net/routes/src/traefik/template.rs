@@ -1,4 +1,4 @@
-//! The part of Go's templates that default rules use.
+//! Implements the subset of Go's `text/template` syntax that is used in Traefik's `defaultRule` option.
 
 use super::expression::check_length;
 use crate::ServiceInput;
@@ -13,14 +13,14 @@ pub(super) fn normalize(name: &str) -> String {
 
 pub(super) fn render(template: &str, service: &ServiceInput<'_>) -> Result<String> {
     check_length(template)?;
-    let mut text = String::new();
-    let mut action = Action { rest: template, service };
-    while let Some((literal, rest)) = action.rest.split_once("{{") {
-        action.rest = rest;
-        text.extend([literal, &action.pipeline("}}", 0)?]);
-        check_length(&text)?;
+    let mut rendered_rule = String::new();
+    let mut action_parser = Action { rest: template, service };
+    while let Some((literal, rest)) = action_parser.rest.split_once("{{") {
+        action_parser.rest = rest;
+        rendered_rule.extend([literal, &action_parser.pipeline("}}", 0)?]);
+        check_length(&rendered_rule)?;
     }
-    Ok(text + action.rest)
+    Ok(rendered_rule + action_parser.rest)
 }
 
 fn unsupported() -> Error {

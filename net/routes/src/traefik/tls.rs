@@ -50,8 +50,9 @@ impl TlsOptions {
         Self(labels.children().into_iter().map(|(name, option_set)| (name, check_set(option_set).err())).collect())
     }
 
-    /// Why the handshakes for the router's hosts may need something that the proxy cannot check. The default options always
-    /// count, because Traefik falls back to them when routers disagree about a host.
+    /// Returns an error if the Traefik TLS options for this router require a check that skep's proxy cannot perform, such as client
+    /// certificates. The `default` options are always checked too, because Traefik falls back to them when routers for one host name
+    /// different options.
     pub(super) fn restriction(&self, tls: &RouterTls) -> Option<&Error> {
         let names = tls.options.iter().map(|name| name.trim_end_matches("@file")).chain(["default"]);
         names.filter_map(|name| self.0.get(name)).flatten().next()
@@ -85,15 +86,15 @@ pub(super) fn report_parameters(option_set: &mut Labels) {
 fn check_set(mut option_set: Labels) -> Result<()> {
     option_set.ignore(&[""]);
     report_parameters(&mut option_set);
-    let mut client = option_set.subtree("clientauth");
-    match client.optional("clientauthtype", TEXT)?.as_deref() {
+    let mut client_auth_options = option_set.subtree("clientauth");
+    match client_auth_options.optional("clientauthtype", TEXT)?.as_deref() {
         Some("NoClientCert") => {}
-        None if client.is_empty() => {}
-        Some("RequestClientCert") => client.warn("", "the proxy asks for no client certificate"),
+        None if client_auth_options.is_empty() => {}
+        Some("RequestClientCert") => client_auth_options.warn("", "the proxy asks for no client certificate"),
         _ => {
             let error =
                 error!("the proxy cannot check client certificates: publish the port, and check them in the service");
-            return Err(client.error("", error));
+            return Err(client_auth_options.error("", error));
         }
     }
     option_set.finish()

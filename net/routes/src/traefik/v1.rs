@@ -49,17 +49,18 @@ fn router(service: &ServiceInput<'_>, name: &str, mut labels: Labels, config: &T
     router.is_v1 = true;
     let passes_host = router.check(frontend_labels.optional("passhostheader", values::boolean)).flatten();
     let host_header = if passes_host == Some(false) { HostHeader::Task } else { HostHeader::Client };
-    for steps in
+    for middlewares_result in
         [frontend_steps(frontend_labels), steps("buffering", labels.subtree("backend.buffering")), Ok(path_modifiers)]
     {
-        let steps = router.check(steps).unwrap_or_default();
-        router.steps.extend(steps);
+        let middlewares_result = router.check(middlewares_result).unwrap_or_default();
+        router.steps.extend(middlewares_result);
     }
     router.backend = router.check(backend(service, labels, host_header, config));
     router
 }
 
-/// `Host:a,b;PathPrefixStrip:/c`: commas separate alternatives, and semicolons conditions. Some of them change the path.
+/// Parses a Traefik 1 frontend rule such as `Host:a,b;PathPrefixStrip:/c`, in which a comma means OR and a semicolon means AND. Conditions
+/// that also rewrite the path add a middleware to `path_modifiers`.
 fn rule(text: &str, path_modifiers: &mut Vec<Middleware>) -> Result<Rule> {
     check_length(text)?;
     if !text.contains(':') {

@@ -69,7 +69,8 @@ impl Reader<'_> {
         let default_rule_result = self.apply_default_rule(&mut labels);
         let rule = labels.values.get("rule").cloned().unwrap_or_default();
         let declared_syntax = labels.optional("rulesyntax", rule_parser::syntax);
-        // Traefik's default syntax does not apply to its default rule.
+        // A rule generated from Traefik's `defaultRule` template does not inherit the `defaultRuleSyntax` setting, so its syntax has to be
+        // detected.
         let inherited_syntax = if default_rule_result == Ok(true) { Syntax::Unknown } else { self.config.syntax };
         let syntax = match declared_syntax.clone().ok().flatten().unwrap_or(inherited_syntax) {
             Syntax::Unknown if self.config.syntax != Syntax::Unknown && default_rule_result != Ok(true) => {
@@ -87,12 +88,12 @@ impl Reader<'_> {
         router.tls = router.check(RouterTls::read(labels.subtree("tls"))).unwrap_or_else(|| Some(RouterTls::default()));
         router.middleware_names = router.check(labels.list("middlewares", reference)).unwrap_or_default();
         labels.not_needed(&["observability"], "the access log and the metrics cover all routes");
-        for result in [
+        for parse_result in [
             self.choose_backend(&mut router, &mut labels, declaration),
             read_extra(&mut router, skep_labels),
             labels.finish(),
         ] {
-            router.check(result);
+            router.check(parse_result);
         }
         router.misspelt_rule = labels.finish().err().filter(|_| !has_rule && !router.middleware_names.is_empty());
         let blocking_router =
@@ -160,8 +161,9 @@ fn read_extra(router: &mut Router, mut skep_labels: Labels) -> Result<()> {
     skep_labels.finish()
 }
 
-/// Blocks the hosts that a rule matches only in Traefik 3. Serving them could bypass another router's authentication, and leaving them to
-/// other routers could bypass this router's.
+/// For a `HostRegexp` rule of unknown Traefik version, returns a router that rejects requests to the hosts that match only under Traefik 3
+/// syntax. Neither alternative is safe: serving those hosts could bypass another router's authentication, and ignoring them could bypass
+/// this router's.
 fn block_ambiguous_hosts(router: &mut Router, rule: &str, labels: &Labels) -> Option<Router> {
     let error = error!(
         "a plain name in HostRegexp is one host in Traefik 2, and every host that contains it in Traefik 3: use Host, or set \
@@ -171,7 +173,8 @@ fn block_ambiguous_hosts(router: &mut Router, rule: &str, labels: &Labels) -> Op
     matchers.retain(|matcher| !router.matchers.contains(matcher));
     let has_host_condition =
         |matcher: &Matcher| matcher.conditions.iter().any(|it| matches!(it.test, RequestTest::Host(_)));
-    // Inside a negation, the narrower interpretation of a host makes the router match more requests.
+    // Reject the whole router if the ambiguous host is in an extra condition, which may be negated. In `!HostRegexp(...)`, the narrower
+    // Traefik 2 meaning would let more requests through.
     if matchers.iter().any(has_host_condition) {
         router.fail(labels.error("rule", error.clone()));
     }

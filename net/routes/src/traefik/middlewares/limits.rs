@@ -8,16 +8,16 @@ use crate::{AllowList, BUFFERED_BODY_BYTES, IpStrategy, Middleware, RateLimit, R
 const FORBIDDEN: u16 = 403;
 
 pub(super) fn allow_list(options: &mut Labels) -> Result<Middleware> {
-    let status = options.or_default("rejectstatuscode", |it, key| {
-        it.optional(key, |text| if text == "0" { Ok(FORBIDDEN) } else { status(text) })
+    let reject_status = options.or_default("rejectstatuscode", |labels, label_key| {
+        labels.optional(label_key, |text| if text == "0" { Ok(FORBIDDEN) } else { status(text) })
     });
-    let status = status.unwrap_or(FORBIDDEN);
+    let reject_status = reject_status.unwrap_or(FORBIDDEN);
     let strategy = ip_strategy(options.subtree("ipstrategy"))?.unwrap_or_default();
     let networks = options.required("sourcerange", |text| list(text, values::network))?;
-    Ok(if status == FORBIDDEN && strategy == IpStrategy::default() {
+    Ok(if reject_status == FORBIDDEN && strategy == IpStrategy::default() {
         Middleware::Allow(networks)
     } else {
-        Middleware::AllowList(AllowList { networks, strategy, status })
+        Middleware::AllowList(AllowList { networks, strategy, status: reject_status })
     })
 }
 

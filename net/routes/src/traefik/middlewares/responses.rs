@@ -28,9 +28,9 @@ pub(super) fn errors(options: &mut Labels) -> Result<Middleware> {
 pub(super) fn compress(options: &mut Labels) -> Result<Option<Middleware>> {
     let is_enabled = options.optional("", values::boolean)?.unwrap_or(true);
     let parse_name = |text: &str| Ok(text.split(';').next().unwrap_or_default().trim().to_ascii_lowercase());
-    let (encodings, default_encoding) =
+    let (content_encodings, default_encoding) =
         (options.list("encodings", parse_name)?, options.list("defaultencoding", parse_name)?);
-    for (key, names) in [("encodings", &encodings), ("defaultencoding", &default_encoding)] {
+    for (key, names) in [("encodings", &content_encodings), ("defaultencoding", &default_encoding)] {
         if names.iter().any(|parse_name| parse_name != "gzip") {
             options.warn(key, "the proxy compresses only with gzip");
         }
@@ -39,11 +39,11 @@ pub(super) fn compress(options: &mut Labels) -> Result<Option<Middleware>> {
         included_types: options.list("includedcontenttypes", parse_name)?,
         excluded_types: options.list("excludedcontenttypes", parse_name)?,
         min_bytes: options
-            .or_default("minresponsebodybytes", |it, key| it.optional(key, values::number))
+            .or_default("minresponsebodybytes", |labels, key| labels.optional(key, values::number))
             .filter(|bytes| *bytes > 0),
         by_default: default_encoding == ["gzip"],
     };
-    let allows_gzip = encodings.is_empty() || encodings.iter().any(|parse_name| parse_name == "gzip");
+    let allows_gzip = content_encodings.is_empty() || content_encodings.iter().any(|parse_name| parse_name == "gzip");
     let middleware = if compression == Compression::default() {
         Middleware::Compress
     } else {
