@@ -28,7 +28,8 @@ pub fn parse(file: &[u8]) -> Result<Vec<StoredCertificate>, String> {
         .map_err(|error| format!("it is not valid JSON ({error}): copy Traefik's acme.json again"))?;
     // Traefik 1 has one certificate store, and later versions have one for each certificate resolver.
     let resolvers = root.as_object().into_iter().flat_map(|root| root.values());
-    let certificate_lists = [&root].into_iter().chain(resolvers).map(|store| field(store, &["Certificates", "Certs"]));
+    let certificate_lists =
+        [&root].into_iter().chain(resolvers).map(|resolver_json| field(resolver_json, &["Certificates", "Certs"]));
     let certificates: Vec<_> = certificate_lists.filter_map(Value::as_array).flatten().map(read_entry).collect();
     if let Some(index) = certificates.iter().position(|certificate| certificate.hosts.is_empty()) {
         return Err(format!("certificate {} has no domain: remove that entry", index + 1));
@@ -59,7 +60,7 @@ fn read_entry(entry: &Value) -> StoredCertificate {
 fn field<'a>(object: &'a Value, names: &[&str]) -> &'a Value {
     let mut fields = object.as_object().into_iter().flatten();
     let entry = fields.find(|(key, _)| names.iter().any(|name| key.eq_ignore_ascii_case(name)));
-    entry.map_or(&Value::Null, |(_, value)| value)
+    entry.map_or(&Value::Null, |(_, field_value)| field_value)
 }
 
 #[cfg(test)]

@@ -4,10 +4,10 @@ use crate::flat::Options;
 use crate::version1;
 
 /// Whether this Traefik option is a list, so that repeating its flag appends to the value.
-fn is_list(key: &str) -> bool {
+fn is_list(option_key: &str) -> bool {
     const ENDS: [&str; 6] = [".trustedips", ".middlewares", ".sans", ".resolvers", ".rootcas", ".cacertificates"];
-    ENDS.iter().any(|suffix| key.ends_with(suffix))
-        || ["defaultentrypoints", "constraints", "docker.constraints"].contains(&key)
+    ENDS.iter().any(|suffix| option_key.ends_with(suffix))
+        || ["defaultentrypoints", "constraints", "docker.constraints"].contains(&option_key)
 }
 
 pub(crate) fn is_traefik_program(path: &str) -> bool {
@@ -23,7 +23,7 @@ pub(crate) fn parse_flags(command: &[String]) -> Result<Options, String> {
     let mut remaining_args = command
         .iter()
         .take(argument_count)
-        .skip_while(|it| is_traefik_program(it) || *it == "/entrypoint.sh")
+        .skip_while(|command_arg| is_traefik_program(command_arg) || *command_arg == "/entrypoint.sh")
         .peekable();
     let mut options = Options::new();
     while let Some(argument) = remaining_args.next() {
@@ -32,16 +32,17 @@ pub(crate) fn parse_flags(command: &[String]) -> Result<Options, String> {
             return Err("its command is not a plain list of flags".to_owned());
         }
         // A boolean flag does not consume the next argument, so `--switch false` does not turn it off.
-        let is_value =
+        let is_flag_value =
             |next_arg: &&String| !next_arg.starts_with('-') && !["true", "false"].contains(&next_arg.as_str());
-        let (key, value) =
-            flag.split_once('=').unwrap_or_else(|| (flag, remaining_args.next_if(is_value).map_or("true", |it| it)));
+        let (key, flag_value) = flag
+            .split_once('=')
+            .unwrap_or_else(|| (flag, remaining_args.next_if(is_flag_value).map_or("true", |command_arg| command_arg)));
         let key = key.to_ascii_lowercase();
         match options.get_mut(&key) {
-            _ if key == "entrypoints" => options.extend(version1::parse_entrypoint(value)?),
-            _ if key == "c" => _ = options.insert("configfile".to_owned(), value.to_owned()),
-            Some(list) if is_list(&key) => list.extend([",", value]),
-            _ => _ = options.insert(key, value.to_owned()),
+            _ if key == "entrypoints" => options.extend(version1::parse_entrypoint(flag_value)?),
+            _ if key == "c" => _ = options.insert("configfile".to_owned(), flag_value.to_owned()),
+            Some(list) if is_list(&key) => list.extend([",", flag_value]),
+            _ => _ = options.insert(key, flag_value.to_owned()),
         }
     }
     Ok(options)
@@ -57,7 +58,9 @@ pub(crate) fn parse_variables(environment: &[String]) -> Options {
         let mut key = String::new();
         for part in name.to_ascii_lowercase().split('_') {
             match part.parse::<usize>() {
-                _ if key.is_empty() => key.push_str(SECTIONS.split(' ').find(|section| *section == part)?),
+                _ if key.is_empty() => {
+                    key.push_str(SECTIONS.split(' ').find(|config_section| *config_section == part)?)
+                }
                 Ok(_) if key.ends_with(".domains") => key.extend(["[", part, "]"]),
                 _ => key.extend([".", part]),
             }

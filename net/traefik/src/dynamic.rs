@@ -21,7 +21,7 @@ pub(crate) fn read(
     reader: Reader<'_>,
     reference_reader: Reader<'_>,
     environment: &[String],
-    report: &mut Report,
+    migration_report: &mut Report,
 ) -> Options {
     let mut merged_config = Merged::default();
     let mut pending_paths = Vec::from_iter(paths.iter().rev().cloned());
@@ -35,20 +35,21 @@ pub(crate) fn read(
                 pending_paths.extend(names.iter().rev().map(|name| format!("{}/{name}", path.trim_end_matches('/'))));
             }
             Ok(_) if !is_config_file => {}
-            // Any other path that cannot be read may be a directory.
+            // Ignore a read error only if the extension shows that the path is not Traefik configuration. Any other unreadable path is
+            // reported, because it may be a directory of configuration files.
             Err(_) if !is_config_file && ["json", "pem", "key", "crt", "log"].contains(&extension.as_str()) => {}
             Ok(Entry::File(bytes)) => match parse(&path, &bytes, environment) {
-                Ok(options) => merged_config.add(&path, options, report),
-                Err(reason) => report.add_unread(&path, reason),
+                Ok(options) => merged_config.add(&path, options, migration_report),
+                Err(reason) => migration_report.add_unread(&path, reason),
             },
-            Ok(Entry::Missing) => report.add_unread(&path, format!("{MISSING}; {fix_hint}")),
-            Err(reason) => report.add_unread(&path, format!("{reason}; {fix_hint}")),
+            Ok(Entry::Missing) => migration_report.add_unread(&path, format!("{MISSING}; {fix_hint}")),
+            Err(reason) => migration_report.add_unread(&path, format!("{reason}; {fix_hint}")),
         }
     }
     if let Some(path) = pending_paths.last() {
-        report.add_unread(path, format!("there are more than {PATHS_MAX} files and directories: name fewer"));
+        migration_report.add_unread(path, format!("there are more than {PATHS_MAX} files and directories: name fewer"));
     }
-    inline_users(&mut merged_config.options, reference_reader, report);
+    inline_users(&mut merged_config.options, reference_reader, migration_report);
     merged_config.options
 }
 

@@ -14,7 +14,7 @@ pub enum Entry {
     Missing,
 }
 
-/// Reads a path, or says why it cannot.
+/// A callback that returns the file content or directory listing at a path, or an error message if the path cannot be read.
 pub type Reader<'a> = &'a dyn Fn(&str) -> Result<Entry, String>;
 
 /// Reads a path in a service's container. A path that is not mounted counts as missing, although the image may have it.
@@ -23,7 +23,7 @@ pub(crate) fn read_in_container(service: &Service, host_reader: Reader<'_>, path
     let path = segments(&absolute_path);
     let mounts = || service.mounts.iter().map(|(target, mount)| (segments(target), mount));
     let closest_mount = mounts().filter(|(target, _)| path.starts_with(target)).max_by_key(|(target, _)| target.len());
-    let entry = match closest_mount {
+    let file_entry = match closest_mount {
         Some((target, Mount::Content(bytes))) if target == path => Entry::File(bytes.clone()),
         Some((_, Mount::Unreadable(reason))) => return Err(reason.clone()),
         Some((target, Mount::Host(source))) => {
@@ -31,7 +31,7 @@ pub(crate) fn read_in_container(service: &Service, host_reader: Reader<'_>, path
                 |path: &str| host_reader(path).map_err(|reason| format!("it is mounted from {path}: {reason}"));
             match read_from_host(source)? {
                 Entry::Missing => return Err(format!("it is mounted from {source}, which is not on this machine")),
-                entry if target == path => entry,
+                file_entry if target == path => file_entry,
                 _ => read_from_host(&format!("{}/{}", source.trim_end_matches('/'), path[target.len()..].join("/")))?,
             }
         }
@@ -39,10 +39,10 @@ pub(crate) fn read_in_container(service: &Service, host_reader: Reader<'_>, path
     };
     let child_mounts: BTreeSet<_> =
         mounts().filter_map(|(target, _)| Some((*target.strip_prefix(&path[..])?.first()?).to_owned())).collect();
-    Ok(match entry {
+    Ok(match file_entry {
         Entry::Directory(names) => Entry::Directory(&names | &child_mounts),
         Entry::Missing if !child_mounts.is_empty() => Entry::Directory(child_mounts),
-        entry => entry,
+        file_entry => file_entry,
     })
 }
 

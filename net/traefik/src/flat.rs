@@ -74,7 +74,8 @@ impl Flattener {
         for (name, value) in merged_entries(mapping)? {
             let name = name.to_ascii_lowercase();
             let full_key = if key.is_empty() { name.clone() } else { format!("{key}.{name}") };
-            // Deeper keys are free text, such as the names of headers.
+            // Reject dots in key names only near the top of the document. More deeply nested keys are user-defined, such as HTTP header
+            // names, and may contain dots.
             if name.contains('.') && key.matches('.').count() < 2 {
                 return Err(format!("the key {name:?} contains a dot: rename it, or nest its parts"));
             }
@@ -86,12 +87,14 @@ impl Flattener {
         if self.options.len() == initial_count { self.insert(key, "true".to_owned()) } else { Ok(()) }
     }
 
-    fn insert(&mut self, key: &str, value: String) -> Result<(), String> {
-        self.bytes += key.len() + value.len();
+    fn insert(&mut self, key: &str, option_value: String) -> Result<(), String> {
+        self.bytes += key.len() + option_value.len();
         if self.bytes > FILE_BYTES_MAX {
             return Err("its options take more than 1 MiB: remove what is unused".to_owned());
         }
-        self.options.insert(key.to_owned(), value).map_or(Ok(()), |_| Err(format!("{key} is set twice: remove one")))
+        self.options
+            .insert(key.to_owned(), option_value)
+            .map_or(Ok(()), |_| Err(format!("{key} is set twice: remove one")))
     }
 }
 
@@ -102,7 +105,9 @@ fn merged_entries(value: &Value) -> Result<BTreeMap<String, &Value>, String> {
     for (key, value) in mapping {
         entries.insert(scalar(key).ok_or("a key is not text: quote values that start with {")?, value);
     }
-    let parents = entries.remove("<<").map(|it| it.as_sequence().map_or(std::slice::from_ref(it), Vec::as_slice));
+    let parents = entries
+        .remove("<<")
+        .map(|merge_value| merge_value.as_sequence().map_or(std::slice::from_ref(merge_value), Vec::as_slice));
     for parent in parents.unwrap_or_default() {
         for (key, value) in merged_entries(parent)? {
             entries.entry(key).or_insert(value);

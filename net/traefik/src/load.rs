@@ -36,18 +36,18 @@ pub struct Sources<'a> {
 /// Reads Traefik's configuration. If the static or dynamic part has no source, it is taken from `stored_config`.
 pub(crate) fn load(
     services: &[Service],
-    sources: &Sources<'_>,
+    config_sources: &Sources<'_>,
     stored_config: &Configuration,
-    report: &mut Report,
+    migration_report: &mut Report,
 ) -> Configuration {
-    let traefik_service = find_traefik(services, sources, report);
+    let traefik_service = find_traefik(services, config_sources, migration_report);
     let read_referenced = |path: &str| match traefik_service {
-        Some(service) => read_in_container(service, sources.host, path),
-        None => (sources.host)(path),
+        Some(service) => read_in_container(service, config_sources.host, path),
+        None => (config_sources.host)(path),
     };
-    let loaded_options = match (sources.static_file, traefik_service) {
-        (Some(path), _) => Some(read_static_file(sources.named, path, report)),
-        (None, Some(service)) => Some(read_service(service, &read_referenced, report)),
+    let loaded_options = match (config_sources.static_file, traefik_service) {
+        (Some(path), _) => Some(read_static_file(config_sources.named, path, migration_report)),
+        (None, Some(service)) => Some(read_service(service, &read_referenced, migration_report)),
         (None, None) => None,
     };
     let loaded_options = loaded_options.map(|options| complete(options, traefik_service));
@@ -56,27 +56,28 @@ pub(crate) fn load(
         keys.iter().find_map(|key| options.get(*key).filter(|path| !path.is_empty()))
     });
     let environment = traefik_service.map(|service| service.environment.as_slice()).unwrap_or_default();
-    let dynamic_options = match (sources.dynamic_paths, provider_path) {
+    let dynamic_options = match (config_sources.dynamic_paths, provider_path) {
         ([], Some(path)) => {
-            dynamic::read(std::slice::from_ref(path), &read_referenced, &read_referenced, environment, report)
+            dynamic::read(std::slice::from_ref(path), &read_referenced, &read_referenced, environment, migration_report)
         }
-        ([], None) => use_stored(&stored_config.dynamic_options, "dynamic", report),
-        (paths, _) => dynamic::read(paths, sources.named, &read_referenced, environment, report),
+        ([], None) => use_stored(&stored_config.dynamic_options, "dynamic", migration_report),
+        (paths, _) => dynamic::read(paths, config_sources.named, &read_referenced, environment, migration_report),
     };
-    let static_options = loaded_options.unwrap_or_else(|| use_stored(&stored_config.static_options, "static", report));
-    if static_options.is_empty() && !report.is_incomplete {
+    let static_options =
+        loaded_options.unwrap_or_else(|| use_stored(&stored_config.static_options, "static", migration_report));
+    if static_options.is_empty() && !migration_report.is_incomplete {
         let message = format!(
             "none was found, so the redirects and middlewares of entrypoints are unknown: include Traefik's service, or \
              {STATIC_REMEDY}"
         );
-        report.add(Severity::Warning, "static configuration", message);
+        migration_report.add(Severity::Warning, "static configuration", message);
     }
     let reads_labels =
         ["providers.swarm", "providers.docker", "docker"].iter().any(|it| flat::is_enabled(&static_options, it));
     if !static_options.is_empty() && !reads_labels {
         let message = "it has no swarm or Docker provider, so Traefik reads no labels, but skep will: to keep their routers \
                        hidden, set providers.swarm.exposedByDefault=false and remove the labels traefik.enable";
-        report.add(Severity::Warning, "static configuration", message);
+        migration_report.add(Severity::Warning, "static configuration", message);
     }
     Configuration { static_options, dynamic_options }
 }
@@ -131,7 +132,7 @@ fn read_service(service: &Service, container_reader: Reader<'_>, report: &mut Re
     let merges_flags =
         service.traefik_version() == Some("1") || [&options, &flags].into_iter().any(version1::is_version1);
     for (kind, extra_options) in
-        [("arguments", flags), ("variables", variables)].into_iter().filter(|it| !it.1.is_empty())
+        [("arguments", flags), ("variables", variables)].into_iter().filter(|named_options| !named_options.1.is_empty())
     {
         if options.is_empty() || merges_flags && kind == "arguments" {
             options.extend(extra_options);

@@ -10,7 +10,7 @@ use crate::flags;
 use crate::load::{Configuration, Sources, load};
 use crate::service::{Service, resolve};
 
-/// The result of [`check`].
+/// The report from [`check`] on how routing would differ if skep's HTTP proxy replaced Traefik.
 #[derive(Debug, Clone, Default, Serialize)]
 #[serde(rename_all = "PascalCase")]
 #[non_exhaustive]
@@ -92,7 +92,7 @@ impl Report {
                 name: route.matcher.to_string(),
                 service: service.service_name.clone(),
                 served: route.error.is_none()
-                    && route.target.iter().all(|it| !unroutable_services.contains(&it.service_id)),
+                    && route.target.iter().all(|route_target| !unroutable_services.contains(&route_target.service_id)),
             }));
         }
         for problem in &resolved_routes.problems {
@@ -123,38 +123,46 @@ impl Report {
                            you need to another service or to a dynamic file";
             self.add_for(&service.name, Severity::Warning, "labels", message);
         }
-        let is_misplaced = |key: &String| {
+        let is_label_misplaced = |key: &String| {
             let lowercase_key = key.to_ascii_lowercase();
             let is_routing_label = lowercase_key.starts_with("traefik.")
                 && (lowercase_key.contains(".routers.") || lowercase_key.contains(".frontend."));
             is_routing_label && !service.labels.contains_key(key)
         };
-        if service.container_labels.keys().any(is_misplaced) {
+        if service.container_labels.keys().any(is_label_misplaced) {
             let message = "the proxy does not read routers from them: move them to deploy.labels";
             self.add_for(&service.name, Severity::Refused, "container labels", message);
         }
     }
 }
 
-/// Reads Traefik's configuration, and resolves the services' routers with it, as if the report's flags were set.
-/// `stored_config` and `context` are the swarm's, or the defaults. Also returns the configuration to import.
+/// Reports how skep's proxy would serve the services' Traefik routers, assuming that the `swarm update` flags suggested in the report are
+/// applied. Also returns the Traefik configuration to import. `stored_config` and `route_context` are the swarm's current settings, or the
+/// defaults.
 pub fn check(
     services: &[Service],
-    sources: &Sources<'_>,
+    config_sources: &Sources<'_>,
     stored_config: &Configuration,
-    mut context: Context,
+    mut route_context: Context,
 ) -> (Report, Configuration) {
-    let mut report = Report::default();
-    let mut configuration = load(services, sources, stored_config, &mut report);
+    let mut migration_report = Report::default();
+    let mut configuration = load(services, config_sources, stored_config, &mut migration_report);
     configuration.remove_unused_values();
     let Configuration { static_options, dynamic_options } = &configuration;
-    flags::suggest(static_options, &mut report);
-    if context.dns_domains.is_empty() && flags::uses_dns_challenge(static_options) {
-        context.dns_domains.push(String::new());
+    flags::suggest(static_options, &mut migration_report);
+    if route_context.dns_domains.is_empty() && flags::uses_dns_challenge(static_options) {
+        route_context.dns_domains.push(String::new());
     }
-    context.traefik = Some(Arc::new(TraefikConfig::parse(static_options, dynamic_options)));
-    let resolved_routes = resolve(services, &context);
-    report.add_routes(&resolved_routes, &services.iter().filter(|it| it.is_unroutable).map(|it| &it.name).collect());
-    services.iter().for_each(|service| report.add_service(service, &resolved_routes));
-    (report, configuration)
+    route_context.traefik = Some(Arc::new(TraefikConfig::parse(static_options, dynamic_options)));
+    let resolved_routes = resolve(services, &route_context);
+    migration_report.add_routes(
+        &resolved_routes,
+        &services
+            .iter()
+            .filter(|service_spec| service_spec.is_unroutable)
+            .map(|service_spec| &service_spec.name)
+            .collect(),
+    );
+    services.iter().for_each(|service| migration_report.add_service(service, &resolved_routes));
+    (migration_report, configuration)
 }

@@ -1,4 +1,4 @@
-//! A service of a swarm or of a stack file, as far as a check needs it.
+//! The parts of a swarm service or stack file service that the Traefik migration check (`skep route check`) needs.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -87,7 +87,7 @@ impl Service {
 }
 
 /// The routes of these services, which are in the order of their creation. Their names take the place of IDs.
-pub fn resolve(services: &[Service], context: &Context) -> Resolved {
-    let declarations = Vec::from_iter(services.iter().map(|service| service.declare(context)));
-    skep_routes::resolve_with(&Vec::from_iter(&declarations), context)
+pub fn resolve(services: &[Service], route_context: &Context) -> Resolved {
+    let declarations = Vec::from_iter(services.iter().map(|service| service.declare(route_context)));
+    skep_routes::resolve_with(&Vec::from_iter(&declarations), route_context)
 }

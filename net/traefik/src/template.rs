@@ -14,22 +14,23 @@ pub(crate) fn render(text: &str, environment: &[String]) -> Result<String, Strin
         let is_comment = rest.trim_start().starts_with('#');
         while let Some((literal, action)) = rest.split_once("{{") {
             let Some((name, after_action)) = parse_action(action) else {
-                // In a comment line, only a template block can affect other lines.
+                // An unsupported template action inside a comment line is harmless, because its output stays in the comment. The exception
+                // is a block closed by `end`, which can span other lines.
                 if is_comment && !action.contains("end") {
                     break;
                 }
                 return Err(format_error("other than {{ env \"NAME\" }}"));
             };
-            let value =
+            let env_value =
                 environment.iter().rev().find_map(|it| it.strip_prefix(name)?.strip_prefix('=')).unwrap_or_default();
-            // The real value is unknown here. Traefik may get it from its image, from the shell that deployed it, or from the swarm's
-            // templates.
-            if !is_comment && (value.is_empty() || value.contains("{{")) {
+            // Fail if the Traefik service has no literal value for the environment variable. The real value may come from the image, from
+            // the shell that deployed the stack, or from a swarm template, and none of these is available here.
+            if !is_comment && (env_value.is_empty() || env_value.contains("{{")) {
                 return Err(format_error(&format!(
                     "that needs {name}, for which Traefik's service has no fixed value"
                 )));
             }
-            output.extend([literal, value]);
+            output.extend([literal, env_value]);
             if output.len() > FILE_BYTES_MAX {
                 return Err("it is larger than 1 MiB with its variables filled in".to_owned());
             }

@@ -158,7 +158,7 @@ fn traefik_check_finds_middlewares_and_users_files_through_mounts() {
 }
 
 #[test]
-fn traefik_check_keeps_imported_options_unless_a_new_config_file_replaces_them() {
+fn route_check_replaces_stored_dynamic_traefik_config_only_when_new_files_are_given() {
     let (_, stored) = run(&[with_directory(&[("/d/a.yml", "http: {middlewares: {old: {compress: {}}}}")])]);
     assert!(check(&[], &SOURCES, &stored, Default::default()).1 == stored);
     let paths = split("/host");
@@ -180,7 +180,7 @@ fn traefik_check_rejects_unroutable_services_and_container_label_routers() {
 }
 
 #[test]
-fn dynamic_files_use_the_variables_of_traefiks_service() {
+fn traefik_config_env_template_expands_from_traefik_service_environment() {
     let mut edge = with_directory(&[("/d/a.yml", &ALLOW.replace("10.0.0.0/8", "{{ env `LAN` }}"))]);
     edge.environment = split("LAN=10.1.0.0/16");
     assert_eq!(run(&[edge]).1.dynamic_options, options("http.middlewares.guard.ipallowlist.sourcerange=10.1.0.0/16"));
