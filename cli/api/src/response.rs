@@ -38,7 +38,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn json_response_helpers_remove_only_listed_fields() {
+    fn remove_fields_and_remove_empty_fields_keep_unlisted_json_keys() {
         let mut response = json!({"a": 0, "b": null, "c": "", "d": [], "e": {}, "f": "f", "g": null});
         remove_empty_fields(&mut response, &["a", "b", "c", "d", "e", "f"]);
         assert_eq!(response.to_string(), r#"{"a":0,"f":"f","g":null}"#);

@@ -73,7 +73,7 @@ pub enum Listening {
 /// Which clients may connect over TCP.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub enum TcpClients {
-    /// No client: TCP is disabled.
+    /// The API server accepts no TCP clients.
     #[default]
     Nobody,
     /// Clients with a valid certificate.
@@ -132,12 +132,12 @@ pub enum ServeError {
 /// A socket cannot be opened, or TCP has no access policy.
 pub async fn serve(
     node: Node,
-    listening: Vec<Listening>,
+    listen_endpoints: Vec<Listening>,
     options: &ServeOptions,
     stop: impl Future<Output = ()>,
 ) -> Result<(), ServeError> {
     let run_root = node.engine.roots().run_root.clone();
-    run_server(crate::build_api_router(node), HttpDialect::Dockers, listening, options, &run_root, stop).await
+    run_server(crate::build_api_router(node), HttpDialect::Dockers, listen_endpoints, options, &run_root, stop).await
 }
 
 /// Serves `router` as plain HTTP, without Docker's API versioning. `run_root` is skep's runtime state directory.
@@ -146,12 +146,12 @@ pub async fn serve(
 /// Same errors as [`serve`].
 pub async fn serve_pages(
     router: Router,
-    listening: Vec<Listening>,
+    listen_endpoints: Vec<Listening>,
     options: &ServeOptions,
     run_root: &Path,
     shutdown_signal: impl Future<Output = ()>,
 ) -> Result<(), ServeError> {
-    run_server(router, HttpDialect::Plain, listening, options, run_root, shutdown_signal).await
+    run_server(router, HttpDialect::Plain, listen_endpoints, options, run_root, shutdown_signal).await
 }
 
 async fn run_server(
@@ -174,7 +174,7 @@ async fn run_server(
         stopping: CancellationToken::new(),
         conversations: TaskTracker::new(),
     };
-    let mut activity = server.present.subscribe();
+    let mut activity_counts_rx = server.present.subscribe();
     let mut shutdown_signal = pin!(shutdown_signal);
     loop {
         let (stop_accepting, mut accept_tasks) = (CancellationToken::new(), JoinSet::new());
@@ -189,14 +189,19 @@ async fn run_server(
         stop_accepting.cancel();
         listeners = accept_tasks.join_all().await;
         // After an idle timeout, check the activity again, because a client may have connected just before accepting stopped.
-        if stop_requested || *activity.borrow() == ActivityCounts::default() {
+        if stop_requested || *activity_counts_rx.borrow() == ActivityCounts::default() {
             break;
         }
     }
     drop(listeners);
     server.stopping.cancel();
     // Connections that do not finish in time are dropped with the runtime.
-    tokio::time::timeout(SHUTDOWN_GRACE, activity.wait_for(|activity| activity.active == 0)).await.ok();
+    tokio::time::timeout(
+        SHUTDOWN_GRACE,
+        activity_counts_rx.wait_for(|activity_counts_rx| activity_counts_rx.active == 0),
+    )
+    .await
+    .ok();
     Ok(())
 }
 
@@ -299,9 +304,13 @@ impl Server {
         let Err(error) = result else { return };
         let hijack_claim = error.source().and_then(|source| source.downcast_ref::<ConnectionClaim>());
         match (hijack_claim, http_connection.into_parts()) {
-            (Some(hijack_claim), Some(parts)) => {
-                let connection = parts.io.into_inner();
-                hijack_claim.transfer_connection(parts.read_buf, connection.duplicate_unix_socket_fd(), connection);
+            (Some(hijack_claim), Some(connection_parts)) => {
+                let connection = connection_parts.io.into_inner();
+                hijack_claim.transfer_connection(
+                    connection_parts.read_buf,
+                    connection.duplicate_unix_socket_fd(),
+                    connection,
+                );
             }
             _ => tracing::debug!(%error, "a connection broke"),
         }

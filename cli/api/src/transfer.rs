@@ -52,7 +52,8 @@ tokio::task_local! {
     pub(crate) static PRESENT: watch::Sender<ActivityCounts>;
 }
 
-/// Counts work as activity until dropped, even after its client has disconnected.
+/// A guard that marks the API server as busy, which prevents its idle shutdown. The guard stays in effect until it is dropped, even if the
+/// client has disconnected.
 pub(crate) struct ActivityGuard {
     present: Option<watch::Sender<ActivityCounts>>,
     count: fn(&mut ActivityCounts) -> &mut usize,
@@ -63,7 +64,7 @@ impl ActivityGuard {
         Self::increment_activity_count(|counts| &mut counts.active)
     }
 
-    /// Counts an exec process as activity.
+    /// Returns a guard that prevents the API server's idle shutdown while an exec process runs.
     pub(crate) fn for_exec() -> Self {
         Self::increment_activity_count(|counts| &mut counts.programs)
     }
@@ -90,11 +91,11 @@ pub(crate) async fn run_for_request<T: Send + 'static, E: Into<Failure> + Send +
     work: impl FnOnce() -> std::result::Result<T, E> + Send + 'static,
 ) -> Result<T> {
     let activity_guard = ActivityGuard::for_request();
-    let result = run_blocking(move || {
+    let work_result = run_blocking(move || {
         let _activity_guard = activity_guard;
         work()
     });
-    result.await.map_err(|_| Failure::from(skep_engine::ErrorKind::Internal))?.map_err(Into::into)
+    work_result.await.map_err(|_| Failure::from(skep_engine::ErrorKind::Internal))?.map_err(Into::into)
 }
 
 /// Streams what `work` writes as the response body. An error before the first byte becomes the response; a later one
@@ -170,10 +171,10 @@ impl Write for ChunkWriter {
 pub(crate) fn send_blocking<T>(
     runtime: &Handle,
     sender: &mpsc::Sender<T>,
-    item: T,
+    message: T,
     stall_timeout: Duration,
 ) -> io::Result<()> {
-    runtime.block_on(sender.send_timeout(item, stall_timeout)).map_err(|error| match error {
+    runtime.block_on(sender.send_timeout(message, stall_timeout)).map_err(|error| match error {
         SendTimeoutError::Timeout(_) => io::Error::new(io::ErrorKind::TimedOut, "the client has stopped reading"),
         SendTimeoutError::Closed(_) => io::ErrorKind::BrokenPipe.into(),
     })
@@ -185,7 +186,8 @@ pub(crate) async fn read_body_blocking<T: Send + 'static, E: Into<Failure> + Sen
     work: impl FnOnce(&mut (dyn Read + Send)) -> std::result::Result<T, E> + Send + 'static,
 ) -> Result<T> {
     let mut bytes = Box::pin(with_stall_timeout(body.into_data_stream(), STALL_TIMEOUT).peekable());
-    // Take an archive transfer permit only once the client has sent data.
+    // Wait for the first bytes of the request body before acquiring `ARCHIVE_PERMITS`, so that an idle client does not occupy one of the
+    // limited archive transfer slots.
     bytes.as_mut().peek().await;
     let permit = ARCHIVE_PERMITS.acquire().await.ok();
     let mut reader = SyncIoBridge::new(StreamReader::new(bytes));
@@ -234,7 +236,7 @@ pub(crate) fn stream_progress_response<T: Serialize>(
 /// Awaits the first item before responding, so that an early error gets its own HTTP status.
 ///
 /// # Errors
-/// The first item is an error.
+/// Fails if the first item of the `progress_events` stream is an error.
 pub(crate) async fn propagate_first_stream_error<T: Send + 'static>(
     progress_events: impl futures::Stream<Item = Result<T>> + Send + 'static,
 ) -> Result<impl futures::Stream<Item = Result<T>> + Send + 'static> {

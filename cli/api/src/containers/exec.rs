@@ -92,7 +92,7 @@ fn stream_exec_output(
     };
     let error_frame =
         move |message: &str| Ok(framing.encode_frame(Channel::Stdout, format!("{message}\r\n").as_bytes()));
-    let session = async move {
+    let output_stream_future = async move {
         let StartedExec { input, outputs } = match started_exec {
             Ok(started_exec) => started_exec,
             Err(failure) => return stream::iter([error_frame(failure.message())]).left_stream(),
@@ -117,7 +117,7 @@ fn stream_exec_output(
         });
         frames.take_until(wait_for_detach).right_stream()
     };
-    stream::once(session).flatten()
+    stream::once(output_stream_future).flatten()
 }
 
 /// `POST /exec/ID/resize`

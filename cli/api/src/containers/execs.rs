@@ -88,8 +88,8 @@ impl Execs {
         request: ExecRequest,
         options: ExecOptions,
     ) -> Result<String> {
-        let id = random_id();
-        let options = ExecOptions { id: Some(id.clone()), ..options };
+        let exec_id = random_id();
+        let options = ExecOptions { id: Some(exec_id.clone()), ..options };
         let mut exec_instances = lock(&self.0.instances);
         if exec_instances.len() >= MAX_EXECS {
             let oldest_idle_index = exec_instances.iter().position(|exec| !exec.is_running());
@@ -102,19 +102,19 @@ impl Execs {
             exec_instances.remove(oldest_idle_index.ok_or_else(exec_limit_error)?);
         }
         exec_instances.push_back(Arc::new(Exec {
-            id: id.clone(),
+            id: exec_id.clone(),
             request,
             container,
             options,
             state: Mutex::default(),
         }));
-        Ok(id)
+        Ok(exec_id)
     }
 
     /// The exec instance with this ID.
     ///
     /// # Errors
-    /// The instance does not exist, or has been dropped.
+    /// No exec instance has this ID, or the instance has been removed from the registry.
     pub(super) fn find_exec(&self, id: &str) -> Result<Arc<Exec>> {
         let matching_exec = lock(&self.0.instances).iter().find(|exec| exec.id == id).cloned();
         matching_exec.ok_or_else(|| Failure::new(StatusCode::NOT_FOUND, format!("No such exec instance: {id}")))
@@ -140,17 +140,18 @@ impl Execs {
         activity_guard: ActivityGuard,
     ) -> Result<StartedExec> {
         let options = exec.mark_starting(size)?;
-        let (started_tx, input) = oneshot::channel();
+        let (started_tx, started_rx) = oneshot::channel();
         let (output_tx, output_rx) = mpsc::channel(OUTPUT_QUEUE_LEN);
         let exec_registry = self.clone();
         drop(self.0.minders.spawn(async move {
             supervise_exec(engine, exec, options, started_tx, output_tx).await;
             exec_registry.delay_idle_shutdown(activity_guard);
         }));
-        Ok(StartedExec { input, outputs: output_rx })
+        Ok(StartedExec { input: started_rx, outputs: output_rx })
     }
 
-    /// Keeps the server up for a while after an exec exits, replacing the timer of the previous one.
+    /// Delays the API server's idle shutdown for `LINGER_AFTER_EXIT` after an exec process exits. Cancels the delay that the previous exec
+    /// process started.
     fn delay_idle_shutdown(&self, activity: ActivityGuard) {
         let linger_task = self.0.minders.spawn(async move {
             sleep(LINGER_AFTER_EXIT).await;
@@ -166,15 +167,15 @@ impl Execs {
 impl Exec {
     /// Marks the exec instance as starting and returns its options. Fails if it was already started.
     fn mark_starting(&self, size: Option<(u16, u16)>) -> Result<ExecOptions> {
-        let mut state = lock(&self.state);
+        let mut exec_state = lock(&self.state);
         let conflict_error =
             |reason| Err(Failure::new(StatusCode::CONFLICT, format!("exec command {} {reason}", self.id)));
-        match state.stage {
-            ExecStage::Asked => state.stage = ExecStage::Starting,
+        match exec_state.stage {
+            ExecStage::Asked => exec_state.stage = ExecStage::Starting,
             ExecStage::Starting | ExecStage::Running { .. } => return conflict_error("is already running"),
             ExecStage::Ended(_) => return conflict_error("has already run"),
         }
-        let terminal_size = state.size.take().or(size).or(self.options.terminal_size);
+        let terminal_size = exec_state.size.take().or(size).or(self.options.terminal_size);
         Ok(ExecOptions { terminal_size, ..self.options.clone() })
     }
 
@@ -191,26 +192,26 @@ impl Exec {
 
     /// Sets the size of the exec's terminal, now or as soon as the terminal exists.
     pub(super) async fn resize_terminal(&self, rows: u16, columns: u16) {
-        let input = {
-            let mut state = lock(&self.state);
-            state.size = Some((rows, columns));
-            match &state.stage {
-                ExecStage::Running { input, .. } => input.clone(),
+        let session_input = {
+            let mut exec_state = lock(&self.state);
+            exec_state.size = Some((rows, columns));
+            match &exec_state.stage {
+                ExecStage::Running { input: session_input, .. } => session_input.clone(),
                 ExecStage::Asked | ExecStage::Starting | ExecStage::Ended(_) => return,
             }
         };
         // A failed send is ignored: the terminal size is irrelevant if the process has exited meanwhile.
-        input.send(Input::Window { rows, columns }).await.ok();
+        session_input.send(Input::Window { rows, columns }).await.ok();
     }
 
     async fn mark_running(&self, session: &AsyncSession) {
         let (pid, input) = (session.pid().unwrap_or_default(), session.input());
-        let size = {
-            let mut state = lock(&self.state);
-            state.stage = ExecStage::Running { pid, input: input.clone() };
-            state.size.take()
+        let terminal_size = {
+            let mut exec_state = lock(&self.state);
+            exec_state.stage = ExecStage::Running { pid, input: input.clone() };
+            exec_state.size.take()
         };
-        if let Some((rows, columns)) = size {
+        if let Some((rows, columns)) = terminal_size {
             input.send(Input::Window { rows, columns }).await.ok();
         }
     }

@@ -54,7 +54,7 @@ pub(super) async fn stream_container_stats(
         (false, false) => 2,
     };
     let mut stats_stream = Box::pin(stats_stream.take(count));
-    let body = match is_streaming {
+    let response_body = match is_streaming {
         true => Body::from_stream(stats_stream.map(move |stats| Ok::<_, Infallible>(stats_json_line(stats, version)))),
         false => {
             let mut latest_stats = stats_stream.next().await.unwrap_or_default();
@@ -65,7 +65,7 @@ pub(super) async fn stream_container_stats(
             Body::from(stats_json_line(latest_stats, version))
         }
     };
-    Ok(([(header::CONTENT_TYPE, "application/json")], body).into_response())
+    Ok(([(header::CONTENT_TYPE, "application/json")], response_body).into_response())
 }
 
 fn stats_json_line(stats: Stats, version: Version) -> Bytes {

@@ -42,8 +42,8 @@ pub(super) async fn pull_image(node: Node, params: &CreateParams, headers: &Head
         };
         let mut up_to_date = true;
         for reference in &image_references {
-            let (version, text) = words::pull_started_message(reference);
-            reporter.announce(Line { id: Some(version), ..Line::status(text) });
+            let (tag_or_digest, text) = words::pull_started_message(reference);
+            reporter.announce(Line { id: Some(tag_or_digest), ..Line::status(text) });
             let pull_result = match node.engine.pull_image(reference, &options, &*reporter).await {
                 Err(error) if all_tags && error.is_no_image() => {
                     reporter.report(Line::status(words::SKIPPED));

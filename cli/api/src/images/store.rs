@@ -49,8 +49,8 @@ pub(super) async fn list_images(
     if with_identity && !params.manifests.0 {
         return Err(Failure::bad_request("conflicting options: identity requires manifests=1"));
     }
-    let (shared_size, manifests, containers) = (params.shared_size.0, params.manifests.0, version >= Version(51));
-    let request = ListImages { name: None, filters, shared_size, manifests, containers };
+    let (shared_size, manifests, count_containers) = (params.shared_size.0, params.manifests.0, version >= Version(51));
+    let request = ListImages { name: None, filters, shared_size, manifests, containers: count_containers };
     let response = run_for_request(move || {
         let mut images = node.engine.list_images(&request)?;
         images.iter_mut().for_each(|image| adapt_summary_to_version(image, version));
@@ -77,12 +77,12 @@ fn summary_to_json(image: &Summary, manifest: Option<&Descriptor>, with_identity
 /// Manifest descriptors by image ID; empty for API versions that lack them.
 pub(crate) fn load_manifest_descriptors<'a>(
     engine: &Engine,
-    ids: impl IntoIterator<Item = &'a str>,
+    image_ids: impl IntoIterator<Item = &'a str>,
     version: Version,
 ) -> Result<BTreeMap<&'a str, Descriptor>, Error> {
     match version < Version(48) {
         true => Ok(BTreeMap::new()),
-        false => engine.image_descriptors(ids),
+        false => engine.image_descriptors(image_ids),
     }
 }
 

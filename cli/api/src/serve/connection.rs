@@ -43,7 +43,8 @@ impl Drop for ConnectionPermit {
     }
 }
 
-/// A connection. Its final owner, for example after an upgrade, releases the permit by dropping it.
+/// A client connection that counts against the server's connection limit until it is dropped, even after an HTTP upgrade has passed it to
+/// another task.
 pub(super) struct Connection {
     stream: Box<dyn Stream>,
     /// The permit that counts against the connection limit. `None` once the connection is dropped.

@@ -54,11 +54,11 @@ impl ListeningSocket {
     /// # Errors
     /// The socket cannot be opened, or TCP has no access policy.
     pub(super) async fn open(
-        listening: Listening,
+        listen_endpoint: Listening,
         options: &ServeOptions,
         run_root: &Path,
     ) -> Result<Self, ServeError> {
-        match listening {
+        match listen_endpoint {
             Listening::Unix(path) => {
                 let bind_result = bind_unix_socket(&path, options, run_root).await;
                 let (listener, name) = bind_result.map_err(listen_error(format!("unix://{}", path.display())))?;

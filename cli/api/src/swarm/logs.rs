@@ -90,13 +90,13 @@ fn framing_for_task(task: &TaskSpec) -> Framing {
 
 async fn stream_merged_logs(
     swarm: Swarm,
-    id: &str,
-    read: &ReadServiceLogs,
+    service_or_task: &str,
+    logs_request: &ReadServiceLogs,
     framing: Framing,
     version: Version,
     params: &LogsParams,
 ) -> Result<Response> {
-    let lines = swarm.service_logs(id, read).await?;
+    let lines = swarm.service_logs(service_or_task, logs_request).await?;
     let prefix_cache = params.details.0.then(BTreeMap::new);
     let formatter = LogFormatter { swarm, framing, timestamps: params.timestamps.0, details: prefix_cache };
     let log_frames = stream::unfold((lines, formatter), async |(mut lines, mut formatter)| {

@@ -84,16 +84,16 @@ pub(super) async fn handle_build_request(
     Ok(transfer::stream_progress_response(transfer::propagate_first_stream_error(progress_lines).await?))
 }
 
-/// Runs the build, writing its output to `output_pipe`. EOF on the `client` pipe cancels the build.
+/// Runs the build, writing its output to `output_pipe`. EOF on `cancel_pipe` cancels the build.
 fn run_buildah_build(
     engine: &Engine,
     request: &BuildImage,
     archive: &mut dyn Read,
-    (output_pipe, client): (PipeWriter, PipeReader),
+    (output_pipe, cancel_pipe): (PipeWriter, PipeReader),
 ) -> Result<ImageId, Error> {
     let stderr = Stdio::from(output_pipe.try_clone().map_err(Error::Pipe)?);
     let output = if request.quiet { Stdio::null() } else { Stdio::from(output_pipe) };
-    let streams = BuildStreams { input: Stdio::null(), output, errors: stderr, wanted: Some(client.into()) };
+    let streams = BuildStreams { input: Stdio::null(), output, errors: stderr, wanted: Some(cancel_pipe.into()) };
     match request.context.is_empty() {
         true => engine.build_archive(request, archive, streams),
         false => engine.build_image(request, streams),
@@ -255,9 +255,9 @@ fn registry_config_to_auth_file(header: &[u8]) -> String {
             false => json!({ "auth": auth, "identitytoken": login.identitytoken }),
         }
     };
-    let entries: BTreeMap<String, _> =
+    let auth_entries: BTreeMap<String, _> =
         logins.into_iter().map(|(registry, login)| (registry, to_auth_entry(login))).collect();
-    json!({ "auths": entries }).to_string()
+    json!({ "auths": auth_entries }).to_string()
 }
 
 #[cfg(test)]

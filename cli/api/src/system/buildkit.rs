@@ -16,12 +16,12 @@ const PROTOCOL: &str = "h2c";
 
 /// The `Builder-Version` ping header: `2` is BuildKit. Clients before Docker 23 get `1`, since they would reach
 /// BuildKit through `/build`, which only runs classic builds.
-pub(super) fn builder_version(builds: &BuildRelay, headers: &HeaderMap) -> &'static str {
+pub(super) fn builder_version(build_relay: &BuildRelay, headers: &HeaderMap) -> &'static str {
     let user_agent =
         headers.get(header::USER_AGENT).and_then(|user_agent| user_agent.to_str().ok()).unwrap_or_default();
     let major_version =
         user_agent.strip_prefix("Docker-Client/").and_then(|rest| rest.split('.').next()?.parse::<u32>().ok());
-    match builds.server().is_ok() && major_version.is_none_or(|major_version| major_version >= 23) {
+    match build_relay.server().is_ok() && major_version.is_none_or(|major_version| major_version >= 23) {
         true => "2",
         false => "1",
     }
