@@ -1,4 +1,4 @@
-//! Blocking work with the engine's error type, and the limit on concurrent reads.
+//! Runs blocking functions from async code, returning the engine's error type. Also limits how many blocking reads run concurrently.
 
 pub use skep_common::blocking::spawn_blocking;
 use tokio::sync::Semaphore;

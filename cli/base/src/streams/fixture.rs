@@ -23,12 +23,12 @@ impl Container {
     /// A container that appears to be running.
     pub(super) fn running() -> Self {
         let directory = tempfile::tempdir().unwrap();
-        let roots = Roots {
+        let root_dirs = Roots {
             root: directory.path().join("root"),
             run_root: directory.path().join("run"),
             cgroup_parent: "/skep-stream-tests".to_owned(),
         };
-        let container = Self { runtime: Runtime::open(roots).unwrap(), id: random_id(), directory };
+        let container = Self { runtime: Runtime::open(root_dirs).unwrap(), id: random_id(), directory };
         make_directory(&container.file("")).unwrap();
         let record = json!({
             "version": 1, "id": container.id, "name": "web", "created": "2026-01-01T00:00:00Z", "mounts": [],
@@ -69,8 +69,9 @@ impl Container {
         self.file(&format!("{}-json.log", self.id))
     }
 
-    fn stands(&self, state: ContainerState) {
-        store(&self.file("state.json"), &ContainerState { version: 1, ..state }, Durability::Volatile).unwrap();
+    fn stands(&self, container_state: ContainerState) {
+        store(&self.file("state.json"), &ContainerState { version: 1, ..container_state }, Durability::Volatile)
+            .unwrap();
     }
 
     fn file(&self, name: &str) -> PathBuf {

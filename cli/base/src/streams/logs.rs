@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn log_follow_stream_is_smaller_than_2_kib() {
+    async fn log_follow_stream_struct_occupies_less_than_2_kib_of_memory() {
         let container = Container::running();
         assert!(size_of_val(&followed(&container)) < 2048);
     }

@@ -129,18 +129,18 @@ impl SessionInput {
     /// Writes until at most `max_pending` bytes are queued.
     async fn flush_pending_input(&self, max_pending: usize) -> Result<()> {
         loop {
-            let written = {
+            let write_result = {
                 let mut pending_input = self.shared.waiting.lock().unwrap_or_else(PoisonError::into_inner);
                 if pending_input.len() <= max_pending {
                     return Ok(());
                 }
-                let written = self.shared.socket.try_write(&pending_input);
-                if let Ok(count) = written {
+                let write_result = self.shared.socket.try_write(&pending_input);
+                if let Ok(count) = write_result {
                     pending_input.drain(..count);
                 }
-                written
+                write_result
             };
-            match written {
+            match write_result {
                 Ok(_) => {}
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                     let writable_result = self.shared.socket.writable().await;
@@ -159,7 +159,7 @@ impl SessionInput {
 /// The container was removed instead, or could not be started.
 pub async fn await_session(attach_state: Ahead) -> Result<AsyncSession> {
     let pending_session = match attach_state {
-        Ahead::Running(session) => return AsyncSession::new(session),
+        Ahead::Running(running_session) => return AsyncSession::new(running_session),
         Ahead::Awaited(pending_session) => pending_session,
     };
     let wait_error = |source| Error::from(skep_runtime::Error::System { call: "wait for a container's start", source });

@@ -185,7 +185,7 @@ async fn attach_session_socket_stays_open_until_the_last_input_handle_is_dropped
 }
 
 #[tokio::test]
-async fn session_uses_recorded_exit_code_when_shim_disconnects() {
+async fn attach_reports_stored_container_exit_code_when_shim_connection_closes() {
     let container = Container::running();
     let (session, mut shim) = attached(&container).await;
     shim.write_all(&frame(b'1', b"last words")).await.unwrap();

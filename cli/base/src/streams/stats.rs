@@ -12,19 +12,19 @@ use crate::error::Result;
 /// Yields a resource usage sample now and after every `sample_interval`; ends with an error once the container is removed.
 pub fn stats(
     runtime: Runtime,
-    id: String,
+    container_id: String,
     sample_interval: Duration,
 ) -> impl Stream<Item = Result<StatsSample>> + Send + use<> {
     let mut ticker = interval(sample_interval);
     // A late sample delays the following ones: two back-to-back samples would be meaningless.
     ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    stream::try_unfold((ticker, runtime, id), async |(mut ticker, runtime, id)| {
+    stream::try_unfold((ticker, runtime, container_id), async |(mut ticker, runtime, container_id)| {
         ticker.tick().await;
-        let sample = {
-            let (runtime, id) = (runtime.clone(), id.clone());
-            blocking_read(move || Ok(runtime.stats(&id)?)).await?
+        let stats_sample = {
+            let (runtime, container_id) = (runtime.clone(), container_id.clone());
+            blocking_read(move || Ok(runtime.stats(&container_id)?)).await?
         };
-        Ok(Some((sample, (ticker, runtime, id))))
+        Ok(Some((stats_sample, (ticker, runtime, container_id))))
     })
 }
 

@@ -13,7 +13,7 @@ pub enum WaitCondition {
     /// The container is not running.
     #[default]
     NotRunning,
-    /// The container's current run exits, or its next run if the container is not running.
+    /// Waits until the container next exits. If the container is not running, waits for it to start and then exit.
     NextExit,
     /// The container has been removed.
     Removed,
