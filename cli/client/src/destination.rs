@@ -28,10 +28,10 @@ pub fn parse_ssh_destination(text: &str) -> Result<Destination, String> {
         None => address.split_once(':').map_or((address, None), |(host, port)| (host, Some(port))),
     };
     let has_valid_chars = |name: &str, extra_chars: &str| {
-        let is_allowed = |character: char| {
+        let is_allowed_char = |character: char| {
             character.is_ascii_alphanumeric() || "._-".contains(character) || extra_chars.contains(character)
         };
-        !name.is_empty() && !name.starts_with('-') && name.chars().all(is_allowed)
+        !name.is_empty() && !name.starts_with('-') && name.chars().all(is_allowed_char)
     };
     if !has_valid_chars(host, ":%") || user.is_some_and(|user| !has_valid_chars(user, "@")) {
         return Err(syntax_error());

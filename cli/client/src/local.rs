@@ -173,7 +173,7 @@ impl Local {
     }
 
     fn serve_images(&self, stream: Stream) -> Result<()> {
-        let _working = lock(&self.image_work);
+        let _image_work_guard = lock(&self.image_work);
         let pushed_image = self.command_line.pushed_image().map(images::Source::Image);
         let image_source =
             self.project.get().map(images::Source::Project).or(pushed_image).context("no project was loaded");

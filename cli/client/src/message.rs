@@ -13,7 +13,7 @@ pub const PROTOCOL: u32 = 1;
 /// The prefix of the first line that `skep remote` prints, followed by the protocol number and skep's version. That line has the same
 /// format in all protocol versions.
 pub const GREETING: &str = "skep-remote-protocol ";
-/// The size limit of a message, and of a file.
+/// The maximum size in bytes of one message or file sent between the remote client and a swarm manager.
 pub const BYTES_MAX: usize = 64 << 20;
 /// The client's environment variables that affect how output is displayed.
 pub const DISPLAY_VARIABLES: [&str; 3] = ["NO_COLOR", "TERM", "TZ"];
@@ -69,7 +69,7 @@ pub enum Request {
         /// The number of bytes that follow.
         size: usize,
     },
-    /// Requests the Compose project of the named stack, as a bundle.
+    /// Asks the client to load the Compose files of the named stack, and to send the project serialized as a `Bundle`.
     Project(StackFiles, String),
     /// Requests the output of `stack config`. If the boolean is true, variables are not interpolated.
     StackConfig(StackFiles, bool),
@@ -132,7 +132,7 @@ pub fn receive<T: DeserializeOwned>(mut stream: impl Read) -> io::Result<T> {
     Ok(serde_json::from_slice(&receive_bytes(stream, u32::from_be_bytes(length) as usize)?)?)
 }
 
-/// Reads the bytes that a message has announced.
+/// Reads a payload of exactly `size` bytes from the stream. The size comes from the preceding protocol message.
 ///
 /// # Errors
 /// `size` exceeds the limit, or the stream ends or fails.

@@ -4,14 +4,15 @@ use std::net::SocketAddr;
 
 use crate::message::{Request, StackFiles};
 
-/// The client's arguments. Only the manager has the flag definitions, so the checks match the syntactic forms in which a value can be
-/// written.
+/// The client's command-line arguments, which decide what the remote swarm manager may request from the client. The client cannot fully
+/// parse them, because only the manager has the flag definitions. The permission checks therefore look for each form in which a flag value
+/// can be written.
 pub(crate) struct CommandLine(pub Vec<String>);
 
 impl CommandLine {
     pub(crate) fn permits(&self, request: &Request) -> bool {
         match request {
-            // A listener exists only after a permitted `Listen`.
+            // `Accept` needs no permission check: a listening socket exists only if an earlier `Listen` request was permitted.
             Request::Stdin | Request::RawTerminal(_) | Request::Accept(_) => true,
             Request::Variable(name) => self.values(&["--env", "--env-add"], Some('e')).any(|value| value == name),
             Request::ReadFile { path, .. } => self.names_input_file(path),
@@ -21,7 +22,7 @@ impl CommandLine {
             }
             Request::Credentials(..) => self.is_set("--with-registry-auth"),
             Request::Listen(address) => {
-                self.has("port-forward") && self.0.iter().any(|it| listens_on(it) == Some(*address))
+                self.has("port-forward") && self.0.iter().any(|argument| listens_on(argument) == Some(*address))
             }
             Request::Images => self.is_set("--build") || self.pushed_image().is_some(),
         }
@@ -71,7 +72,7 @@ impl CommandLine {
         let options = self.values(&["--security-opt", "--security-opt-add", "--security-opt-rm"], None);
         let seccomp_profiles = options.filter_map(|option| option.strip_prefix("seccomp")?.get(1..));
         let files = self.values(&["--env-file", "--apply", "--acme-ca", "--traefik-static", "--traefik-dynamic"], None);
-        takes_payload_file && self.has(path) || files.chain(seccomp_profiles).any(|value| value == path)
+        takes_payload_file && self.has(path) || files.chain(seccomp_profiles).any(|named_path| named_path == path)
     }
 
     fn names_all(&self, StackFiles { files, env_files, profiles }: &StackFiles) -> bool {
@@ -97,7 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn remote_client_permits_only_manager_requests_named_on_command_line() {
+    fn remote_client_denies_access_to_files_env_and_ports_not_in_its_arguments() {
         let read = || Request::ReadFile { path: "f".into(), limit: 1 };
         let listen = |address: &str| Request::Listen(address.parse().unwrap());
         let files = || StackFiles { files: vec!["a".into(), "b".into()], env_files: vec![], profiles: vec![] };

@@ -37,7 +37,7 @@ pub(crate) enum Event {
     Failed(anyhow::Error),
 }
 
-/// A connection, and the four streams that the manager opens first.
+/// A multiplexed connection to a swarm manager, with the four streams that the manager opens first: control, stdin, stdout and stderr.
 pub(crate) struct Link {
     connection: Connection,
     control: Stream,
@@ -99,8 +99,9 @@ impl Session {
     /// because running the command there gives a more precise error.
     fn log_in(&self, destination: &Destination, index: usize, should_probe: bool) -> Result<Login> {
         let (mut ssh, wait_for_greeting) = Ssh::start(destination)?;
-        let connect = move || wait_for_greeting()?.map(|connection| Link::accept(connection, should_probe)).transpose();
-        self.spawn(move || Event::Connected(index, connect()));
+        let establish_link =
+            move || wait_for_greeting()?.map(|connection| Link::accept(connection, should_probe)).transpose();
+        self.spawn(move || Event::Connected(index, establish_link()));
         loop {
             match self.events.recv_timeout(LOGIN_TIMEOUT).ok().context("the login took more than two minutes")? {
                 Event::Connected(host_index, manager_link) if host_index == index => {

@@ -8,7 +8,8 @@ use rustix::termios::{OptionalActions, Termios, tcgetattr, tcgetwinsize, tcsetat
 
 use crate::message::{DISPLAY_VARIABLES, Start};
 
-/// Describes this process's streams and display settings, for a command.
+/// Builds the `Start` message for a remote command from its arguments, the properties of the client's standard streams, and display
+/// variables such as `TERM`.
 pub(crate) fn describe(arguments: Vec<String>) -> Start {
     let read_variable = |name: &str| {
         let value = std::env::var(name).ok().or_else(|| (name == "TZ").then(system_time_zone)?)?;
@@ -31,9 +32,9 @@ fn system_time_zone() -> Option<String> {
 
 /// The terminal's rows and columns, or zeros if there is no terminal.
 pub(crate) fn size() -> (u16, u16) {
-    let size =
+    let window_size =
         tcgetwinsize(io::stdout()).or_else(|_| tcgetwinsize(io::stdin())).or_else(|_| tcgetwinsize(io::stderr()));
-    size.map_or((0, 0), |size| (size.ws_row, size.ws_col))
+    window_size.map_or((0, 0), |window_size| (window_size.ws_row, window_size.ws_col))
 }
 
 /// Keeps stdin in raw mode until it is dropped.
@@ -64,7 +65,7 @@ fn retry(mut syscall: impl FnMut() -> rustix::io::Result<usize>) -> io::Result<u
     loop {
         match syscall() {
             Err(Errno::AGAIN) => std::thread::sleep(std::time::Duration::from_millis(5)),
-            result => return Ok(result?),
+            syscall_result => return Ok(syscall_result?),
         }
     }
 }

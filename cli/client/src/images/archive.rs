@@ -39,7 +39,7 @@ pub(super) fn send_layers(
     diff_ids: &[String],
     mut missing_layers: BTreeSet<String>,
 ) -> Result<Vec<u8>> {
-    let mut spool = Spool::create()?;
+    let mut spool_file = Spool::create()?;
     let mut archive = tar::Archive::new(BufReader::with_capacity(BUFFER_BYTES, archive));
     for entry in archive.entries()? {
         let entry = entry?;
@@ -52,15 +52,15 @@ pub(super) fn send_layers(
         match digest.filter(|digest| diff_ids.contains(digest)) {
             Some(diff_id) if missing_layers.remove(&diff_id) => send_layer(stream, &diff_id, entry)?,
             Some(_) => {}
-            None => spool.add(name, entry)?,
+            None => spool_file.add(name, entry)?,
         }
     }
     // Drain the archive, because the exporting process fails if the trailing padding is not read.
     io::copy(&mut archive.into_inner(), &mut io::sink())?;
-    let (config, layers) = spool.find_image(diff_ids)?;
+    let (config, layers) = spool_file.find_image(diff_ids)?;
     for (diff_id, name) in diff_ids.iter().zip(&layers) {
-        if spool.files.contains_key(name) && missing_layers.remove(diff_id) {
-            send_layer(stream, diff_id, spool.open(name)?)?;
+        if spool_file.files.contains_key(name) && missing_layers.remove(diff_id) {
+            send_layer(stream, diff_id, spool_file.open(name)?)?;
         }
     }
     match missing_layers.first() {

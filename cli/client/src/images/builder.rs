@@ -98,7 +98,10 @@ impl<'a> Builder<'a> {
     fn uses_buildx(self) -> bool {
         let mentions_load_flag = |help_output: &[u8]| String::from_utf8_lossy(help_output).contains("--load ");
         matches!(self, Self::Docker)
-            && self.command(&["build", "--help"]).output().is_ok_and(|it| mentions_load_flag(&it.stdout))
+            && self
+                .command(&["build", "--help"])
+                .output()
+                .is_ok_and(|command_output| mentions_load_flag(&command_output.stdout))
     }
 
     /// Builds an image. Progress goes to standard error.

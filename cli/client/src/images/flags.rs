@@ -104,7 +104,8 @@ pub fn build_flags(
     push_flag("pull", bool_values(build.pull));
     if let Some(file) = &build.dockerfile {
         let context = PathBuf::from(build_context_path(project, build));
-        // A local context is absolute by now; in a remote context the Dockerfile path stays relative.
+        // Resolve the Dockerfile path against a local build context, whose path is already absolute. For a remote build context, the
+        // Dockerfile path stays relative.
         let file = if context.is_absolute() { context.join(file) } else { PathBuf::from(file) };
         push_flag("file", vec![file.display().to_string()]);
     }

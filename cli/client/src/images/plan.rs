@@ -27,15 +27,15 @@ pub fn normalize_platform(platform: &str) -> String {
     format!("{os}/{}", skep_common::to_go_architecture(rest.split('/').next().unwrap_or_default()))
 }
 
-/// Checks that one of the node platforms in `nodes` can run images built for `platform`.
+/// Checks that one of the node platforms in `node_platforms` can run images built for `platform`.
 ///
 /// # Errors
 /// No node's platform can run such images.
-pub fn require_node_platform(platform: &str, nodes: &BTreeSet<String>) -> Result<()> {
+pub fn require_node_platform(platform: &str, node_platforms: &BTreeSet<String>) -> Result<()> {
     ensure!(
-        nodes.contains(&normalize_platform(platform)),
+        node_platforms.contains(&normalize_platform(platform)),
         "the image is for {platform}, but the swarm's nodes are {}: build it for their platform",
-        join(nodes)
+        join(node_platforms)
     );
     Ok(())
 }
@@ -79,8 +79,14 @@ pub(super) fn plan_builds<'a>(
         match builds.iter_mut().find(|other_build| is_same_build(other_build)) {
             Some(same_build) => same_build.names.entry(name).or_default().push(key.to_owned()),
             None => {
-                let names = [(name, vec![key.to_owned()])].into();
-                builds.push(PlannedBuild { names, platform: platform.clone(), flags, context, inline_dockerfile });
+                let services_by_image = [(name, vec![key.to_owned()])].into();
+                builds.push(PlannedBuild {
+                    names: services_by_image,
+                    platform: platform.clone(),
+                    flags,
+                    context,
+                    inline_dockerfile,
+                });
             }
         }
     }

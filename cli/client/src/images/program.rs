@@ -32,9 +32,9 @@ pub fn stop_programs() {
     for _ in (0..CLEANUP_POLLS).take_while(|_| !subprocess_pids.is_empty() && !state().running.is_empty()) {
         std::thread::sleep(POLL_INTERVAL);
     }
-    let state = state();
-    terminate(&descendants(&state.running));
-    terminate(&state.running);
+    let process_registry = state();
+    terminate(&descendants(&process_registry.running));
+    terminate(&process_registry.running);
 }
 
 fn terminate(pids: &[Pid]) {
@@ -75,10 +75,10 @@ pub(super) struct Program {
 impl Program {
     /// Starts the command as a child process. `name` describes the command in errors.
     pub(super) fn start(command: &mut Command, name: String) -> Result<Self> {
-        let mut state = state();
-        ensure!(!state.is_stopped, "the connection has ended");
+        let mut process_registry = state();
+        ensure!(!process_registry.is_stopped, "the connection has ended");
         let child = command.spawn().with_context(|| format!("cannot run `{name}`"))?;
-        state.running.push(Pid::from_child(&child));
+        process_registry.running.push(Pid::from_child(&child));
         Ok(Self { child, name })
     }
 
@@ -89,13 +89,13 @@ impl Program {
     /// Waits for the program, which must succeed.
     pub(super) fn finish(mut self) -> Result<()> {
         loop {
-            let mut state = state();
+            let mut process_registry = state();
             if let Some(status) = self.child.try_wait()? {
-                state.running.retain(|pid| *pid != Pid::from_child(&self.child));
+                process_registry.running.retain(|pid| *pid != Pid::from_child(&self.child));
                 ensure!(status.success(), "`{}` failed ({status})", self.name);
                 return Ok(());
             }
-            drop(state);
+            drop(process_registry);
             std::thread::sleep(POLL_INTERVAL);
         }
     }

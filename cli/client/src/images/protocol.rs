@@ -94,7 +94,7 @@ pub(super) fn send_content(stream: &mut impl Write, mut content: impl Read) -> i
 #[derive(Debug)]
 pub struct ContentReader<R> {
     stream: R,
-    /// The unread bytes of the current chunk; `None` after the end or a failure.
+    /// The number of bytes left to read in the current chunk. `None` once the payload has ended or a read has failed.
     remaining: Option<u64>,
     received: u64,
 }

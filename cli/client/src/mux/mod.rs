@@ -88,8 +88,8 @@ impl State {
     }
 }
 
-fn encode_frame(frame_type: u8, stream_id: u32, number: usize, data: &[u8]) -> Vec<u8> {
-    [&[frame_type][..], &stream_id.to_be_bytes(), &(number as u32).to_be_bytes(), data].concat()
+fn encode_frame(frame_type: u8, stream_id: u32, length_or_credit: usize, data: &[u8]) -> Vec<u8> {
+    [&[frame_type][..], &stream_id.to_be_bytes(), &(length_or_credit as u32).to_be_bytes(), data].concat()
 }
 
 impl Connection {
@@ -127,10 +127,10 @@ impl Connection {
     /// # Errors
     /// The connection has ended, or has too many streams.
     pub fn open(&self) -> io::Result<Stream> {
-        let mut state = self.lock();
-        state.check_open()?;
-        let id = state.add_stream()?;
-        state.send(OPEN, id, 0, &[]);
+        let mut connection_state = self.lock();
+        connection_state.check_open()?;
+        let id = connection_state.add_stream()?;
+        connection_state.send(OPEN, id, 0, &[]);
         Ok(Stream::new(self.clone(), id))
     }
 
@@ -139,22 +139,22 @@ impl Connection {
     /// # Errors
     /// The connection has ended.
     pub fn accept(&self) -> io::Result<Stream> {
-        let mut state = self.lock();
+        let mut connection_state = self.lock();
         loop {
-            state.check_open()?;
-            if let Some(id) = state.unaccepted.pop_front() {
-                return Ok(Stream::new(self.clone(), id));
+            connection_state.check_open()?;
+            if let Some(stream_id) = connection_state.unaccepted.pop_front() {
+                return Ok(Stream::new(self.clone(), stream_id));
             }
-            state = self.0.changed.wait(state).unwrap_or_else(PoisonError::into_inner);
+            connection_state = self.0.changed.wait(connection_state).unwrap_or_else(PoisonError::into_inner);
         }
     }
 
     /// Closes the connection. On both ends, unfinished streams return an error instead of EOF.
     pub fn close(&self, cause: &str) {
-        let mut state = self.lock();
-        state.failure.get_or_insert_with(|| cause.to_owned());
-        state.outgoing = None;
-        state.streams.values().for_each(|stream| stream.changed.notify_all());
+        let mut connection_state = self.lock();
+        connection_state.failure.get_or_insert_with(|| cause.to_owned());
+        connection_state.outgoing = None;
+        connection_state.streams.values().for_each(|stream| stream.changed.notify_all());
         self.0.changed.notify_all();
     }
 
@@ -170,10 +170,10 @@ impl Connection {
     fn watch_heartbeats(&self, heartbeat_interval: Duration) -> io::Result<()> {
         loop {
             thread::sleep(heartbeat_interval);
-            let mut state = self.lock();
-            state.check_open()?;
-            state.missed_heartbeats += 1;
-            if state.missed_heartbeats > MISSED_HEARTBEATS_MAX {
+            let mut connection_state = self.lock();
+            connection_state.check_open()?;
+            connection_state.missed_heartbeats += 1;
+            if connection_state.missed_heartbeats > MISSED_HEARTBEATS_MAX {
                 return Err(io::Error::other(format!(
                     "no answer for {:?}",
                     heartbeat_interval * MISSED_HEARTBEATS_MAX
@@ -188,29 +188,30 @@ impl Connection {
             let mut header = [0; 9];
             input.read_exact(&mut header)?;
             let read_u32 = |offset: usize| u32::from_be_bytes(std::array::from_fn(|index| header[offset + index]));
-            let (frame_type, stream_id, number) = (header[0], read_u32(1), read_u32(5) as usize);
-            let data = buffer.get_mut(..if frame_type == DATA { number } else { 0 }).ok_or_else(invalid_frame)?;
+            let (frame_type, stream_id, length_or_credit) = (header[0], read_u32(1), read_u32(5) as usize);
+            let data =
+                buffer.get_mut(..if frame_type == DATA { length_or_credit } else { 0 }).ok_or_else(invalid_frame)?;
             input.read_exact(data)?;
-            self.apply_frame(frame_type, stream_id, number, data)?;
+            self.apply_frame(frame_type, stream_id, length_or_credit, data)?;
         }
     }
 
-    fn apply_frame(&self, frame_type: u8, stream_id: u32, number: usize, data: &[u8]) -> io::Result<()> {
-        let mut state = self.lock();
-        state.missed_heartbeats = 0;
-        if frame_type > CLOSE || frame_type == OPEN && state.add_stream()? != stream_id {
+    fn apply_frame(&self, frame_type: u8, stream_id: u32, length_or_credit: usize, data: &[u8]) -> io::Result<()> {
+        let mut connection_state = self.lock();
+        connection_state.missed_heartbeats = 0;
+        if frame_type > CLOSE || frame_type == OPEN && connection_state.add_stream()? != stream_id {
             return Err(invalid_frame());
         }
         if frame_type == OPEN {
-            state.unaccepted.push_back(stream_id);
+            connection_state.unaccepted.push_back(stream_id);
             self.0.changed.notify_all();
         }
         // Frames may still arrive for a stream that this end has closed.
-        let Some(stream) = state.streams.get_mut(&stream_id) else { return Ok(()) };
+        let Some(stream) = connection_state.streams.get_mut(&stream_id) else { return Ok(()) };
         match frame_type {
             DATA if stream.received.len() + data.len() > WINDOW => return Err(invalid_frame()),
             DATA => stream.received.extend(data),
-            CREDIT => stream.in_flight = stream.in_flight.checked_sub(number).ok_or_else(invalid_frame)?,
+            CREDIT => stream.in_flight = stream.in_flight.checked_sub(length_or_credit).ok_or_else(invalid_frame)?,
             FINISH => stream.peer_finished = true,
             CLOSE => (stream.peer_finished, stream.peer_closed) = (true, true),
             _ => {}

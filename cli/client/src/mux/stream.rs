@@ -16,8 +16,8 @@ struct Handle {
 }
 
 impl Stream {
-    pub(super) fn new(connection: Connection, id: u32) -> Self {
-        Self(Arc::new(Handle { connection, id }))
+    pub(super) fn new(connection: Connection, stream_id: u32) -> Self {
+        Self(Arc::new(Handle { connection, id: stream_id }))
     }
 
     /// Ends the writing direction.
