@@ -1,7 +1,8 @@
 //! A loaded project in a form that can be sent to another machine.
 //!
-//! The bundle has the merged and interpolated document, not the model. The receiver validates it as it does a file, so a key that
-//! only a newer sender knows is refused with its name and line.
+//! A `Bundle` contains the merged and interpolated Compose document rather than the deserialized structs. The receiving host validates the
+//! document like any Compose file. If a newer skep sends a key that the receiver does not know, the error therefore gives the key's name
+//! and line.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -76,7 +77,8 @@ impl Bundle {
         })
     }
 
-    /// Returns the project and the sender's warnings. Neither unpacking nor deploying the project reads a file or an environment variable.
+    /// Unpacks the Compose project, along with the warnings from the host that packed it. The project is self-contained: unpacking and
+    /// deploying it read no local file or environment variable.
     ///
     /// # Errors
     /// The packed Compose project is damaged, or is not valid for this version of skep.
@@ -111,9 +113,9 @@ impl Bundle {
 }
 
 impl Project {
-    /// The content of a secret or config, if the project came from a [`Bundle`]. `kind` is `secrets` or `configs`.
-    pub fn bundled_content(&self, kind: &str, key: &str) -> Option<&[u8]> {
-        self.bundled_contents.as_ref()?.get(&format!("{kind}.{key}")).map(Vec::as_slice)
+    /// The content of a secret or config, if the project came from a [`Bundle`]. `section_name` is `secrets` or `configs`.
+    pub fn bundled_content(&self, section_name: &str, key: &str) -> Option<&[u8]> {
+        self.bundled_contents.as_ref()?.get(&format!("{section_name}.{key}")).map(Vec::as_slice)
     }
 }
 

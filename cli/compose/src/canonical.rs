@@ -352,7 +352,8 @@ fn normalize_ports(node: Node) -> Result<Node> {
     let Value::List(items) = to_list(node)?.value else { return Err(Error::at(&position, "must be a list")) };
     let mut ports = Vec::new();
     for item in items {
-        // Check the size limit as ranges expand. Each port counts as six tree nodes.
+        // Expanding port ranges grows the YAML tree, so check the tree's size limit before each entry. Each expanded port counts as six
+        // YAML values.
         TreeSize::default()
             .add_within_limits(TreeSize { values: 6 * ports.len(), ..TreeSize::default() }, &item.position)?;
         match item.as_text() {

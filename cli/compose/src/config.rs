@@ -11,7 +11,8 @@ use crate::model::Service;
 use crate::project::{self, LoadContext};
 use crate::{Project, Request, deferred, output};
 
-/// Stands for the stack's name, which `stack config` does not know. It is valid wherever a name is.
+/// A placeholder for the stack name, because `stack config` takes no stack name. The placeholder passes validation wherever a real stack
+/// name would.
 const STACK_PLACEHOLDER: &str = "stack7f3c9a1e5d";
 const LOST_VARIABLE: &str = "this value needs a variable from the env file of an include, which the output cannot refer to: \
                              set the variable in the project's .env or in the environment, or allow interpolation";
@@ -38,11 +39,11 @@ impl Config {
         let document = &mut config.document;
         set_name(document, Some(&context.name));
         for section in RESOURCES {
-            for (key, resource) in
+            for (resource_key, resource) in
                 entries(document, section).filter(|(_, definition)| definition.is_object() || definition.is_null())
             {
                 if resource["name"].is_null() && (resource["external"].is_null() || resource["external"] == false) {
-                    resource["name"] = json!(format!("{}_{key}", context.name));
+                    resource["name"] = json!(format!("{}_{resource_key}", context.name));
                 }
             }
         }
@@ -175,8 +176,8 @@ fn entries<'a>(parent: &'a mut Value, key: &str) -> impl Iterator<Item = (&'a St
     parent.get_mut(key).and_then(Value::as_object_mut).into_iter().flatten()
 }
 
-fn remove(parent: &mut Value, key: &str) -> Option<Value> {
-    parent.as_object_mut()?.shift_remove(key)
+fn remove(parent: &mut Value, field_name: &str) -> Option<Value> {
+    parent.as_object_mut()?.shift_remove(field_name)
 }
 
 /// Filters the mapping at `key`, and removes it if nothing is left.
@@ -227,11 +228,11 @@ fn pin_environment(project: &Project, document: &mut Value, warnings: &mut Vec<W
         });
     }
     for (key, config) in entries(document, "configs").filter(|(_, config)| config["content"].is_null()) {
-        if let Some(text) =
+        if let Some(variable_value) =
             config["environment"].as_str().and_then(|name| project.secret_or_config_variable("configs", key, name))
         {
             remove(config, "environment");
-            config["content"] = escaped(text);
+            config["content"] = escaped(variable_value);
         }
     }
 }
@@ -257,14 +258,15 @@ fn add_referenced_inactive_services(project: &Project, document: &mut Value) -> 
 
 /// Inlines `env_file` and `label_file` in a document that is not interpolated, unless they may refer to variables.
 fn inline_literal_files(service: &mut Value, context: &LoadContext<'_>) -> Result<()> {
-    let is_literal = |path: &String| {
+    let has_no_variables = |path: &String| {
         !path.contains('$') && (context.request.read)(Path::new(path)).is_ok_and(|text| !text.contains('$'))
     };
     for (file_key, inline_key) in [("env_file", "environment"), ("label_file", "labels")] {
-        // Deserialization fails if the `env_file` or `label_file` key is absent, or if a variable stands for a boolean.
+        // Skip inlining if the `env_file` or `label_file` value cannot be deserialized. That happens when the key is absent, or when a
+        // boolean field holds an uninterpolated variable.
         let Ok(mut files) = serde_json::from_value::<Service>(json!({file_key: service[file_key]})) else { continue };
         if service[inline_key].is_array()
-            || !files.env_file.iter().map(|file| &file.path).chain(&files.label_file).all(is_literal)
+            || !files.env_file.iter().map(|file| &file.path).chain(&files.label_file).all(has_no_variables)
         {
             continue;
         }

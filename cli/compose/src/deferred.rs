@@ -43,7 +43,8 @@ pub(crate) fn wrap_short_syntax(node: &mut Node, path: &[&str], path_base: &Path
                 | ["services", _, "command" | "entrypoint"]
                 | ["services", _, "post_start" | "pre_stop", "-", "command"] => wrap_unexpanded(text),
                 [.., "extra_hosts", "-"] => Value::Text(format!("{MARK}={text}")),
-                // These lists become mappings, whose keys are never interpolated.
+                // The loader converts the following Compose lists to mappings. An item with a variable in its name needs a marker, because
+                // mapping keys are never interpolated.
                 [
                     ..,
                     "additional_contexts"
@@ -65,14 +66,15 @@ pub(crate) fn wrap_short_syntax(node: &mut Node, path: &[&str], path_base: &Path
     }
 }
 
-/// The positions of the values that two environments interpolate differently.
+/// Returns the source positions of the YAML values whose interpolated text differs between the two sets of environment variables.
 pub(crate) fn differing_values(node: &Node, environments: [&Environment; 2]) -> Vec<Place> {
     match &node.value {
         Value::Map(map) => map.0.iter().flat_map(|entry| differing_values(&entry.value, environments)).collect(),
         Value::List(items) => items.iter().flat_map(|item| differing_values(item, environments)).collect(),
         Value::Text(text) => {
-            let [a, b] = environments.map(|environment| Interpolation::new(environment).interpolate(text));
-            Vec::from_iter((a != b).then(|| node.position.clone()))
+            let [first_expansion, second_expansion] =
+                environments.map(|environment| Interpolation::new(environment).interpolate(text));
+            Vec::from_iter((first_expansion != second_expansion).then(|| node.position.clone()))
         }
         Value::Null => Vec::new(),
     }
@@ -114,20 +116,21 @@ fn to_json(node: &Node, typed_json: &Json) -> Result<Json> {
     Ok(match &node.value {
         Value::Null => Json::Null,
         Value::Text(text) if text.contains('$') => json!(text),
-        // The typed model has no value here, so this is an extension field.
+        // A YAML scalar with no counterpart in `typed_json` belongs to a Compose extension field (`x-*`), so convert it directly from the
+        // YAML node.
         Value::Text(_) if typed_json.is_null() => read::deserialize_from_node(node)?,
         Value::Text(_) => typed_json.clone(),
         Value::List(items) => {
             items.iter().enumerate().map(|(index, item)| to_json(item, &typed_json[index])).collect::<Result<_>>()?
         }
         Value::Map(map) => {
-            let fields =
+            let json_fields =
                 map.0.iter().map(|entry| Ok((entry.key.clone(), to_json(&entry.value, &typed_json[&entry.key])?)));
-            let fields: Map<_, _> = fields.collect::<Result<_>>()?;
-            if !fields.keys().any(|key| key.starts_with(MARK)) {
-                return Ok(Json::Object(fields));
+            let json_fields: Map<_, _> = json_fields.collect::<Result<_>>()?;
+            if !json_fields.keys().any(|key| key.starts_with(MARK)) {
+                return Ok(Json::Object(json_fields));
             }
-            let pairs = fields.into_iter().map(|(key, value)| match value {
+            let pairs = json_fields.into_iter().map(|(key, value)| match value {
                 Json::String(item) if key.starts_with(MARK) => (item, Json::Null),
                 value => (key.replace('$', "$$"), value),
             });

@@ -25,14 +25,14 @@ impl Loader<'_> {
         document: &mut Node,
         included_resources: &Node,
         path: &Path,
-        base: &PathBase,
+        path_base: &PathBase,
         environment: &Environment,
     ) -> Result<()> {
         let has_extends = |service: &Node| service.get("extends").is_some();
         if !document
             .get("services")
             .and_then(Node::as_map)
-            .is_some_and(|service_map| service_map.0.iter().any(|it| has_extends(&it.value)))
+            .is_some_and(|service_map| service_map.0.iter().any(|service_entry| has_extends(&service_entry.value)))
         {
             return Ok(());
         }
@@ -45,7 +45,7 @@ impl Loader<'_> {
         };
         for entry in services.0.iter_mut().filter(|entry| has_extends(&entry.value)) {
             entry.value =
-                self.resolve_extends_chain(&mut files, (path.to_owned(), entry.key.clone()), base, environment)?;
+                self.resolve_extends_chain(&mut files, (path.to_owned(), entry.key.clone()), path_base, environment)?;
         }
         Ok(())
     }
@@ -54,10 +54,10 @@ impl Loader<'_> {
         &mut self,
         files: &mut ServicesByFile,
         start_service: (PathBuf, String),
-        base: &PathBase,
+        path_base: &PathBase,
         environment: &Environment,
     ) -> Result<Node> {
-        let (mut current_service, mut base) = (start_service, self.path_base_for_directory(&base.directory));
+        let (mut current_service, mut path_base) = (start_service, self.path_base_for_directory(&path_base.directory));
         let (mut extends_chain, mut visited_services) = (Vec::new(), BTreeSet::new());
         // Follow `extends` until a service that extends no other.
         let mut resolved_service = loop {
@@ -78,11 +78,11 @@ impl Loader<'_> {
             }
             let (parent_name, mut file) = (extends.text_at_key("service").to_owned(), current_service.0.clone());
             if !extends.text_at_key("file").is_empty() {
-                file = base.to_absolute_path(extends.text_at_key("file"));
-                base = self.path_base_for_directory(file.parent().unwrap_or(&base.directory));
+                file = path_base.to_absolute_path(extends.text_at_key("file"));
+                path_base = self.path_base_for_directory(file.parent().unwrap_or(&path_base.directory));
             }
             if !files.contains_key(&file) {
-                let mut documents = self.load_documents(&file, &base, environment)?.into_iter();
+                let mut documents = self.load_documents(&file, &path_base, environment)?.into_iter();
                 let merged_document = documents.try_fold(Node::default(), |merged_document, document| {
                     merge::merge_with_override(merged_document, document, &[])
                 })?;
@@ -96,7 +96,8 @@ impl Loader<'_> {
             extends_chain.push((std::mem::replace(&mut current_service, (file, parent_name)), service));
         };
         for ((file, name), service) in extends_chain.into_iter().rev() {
-            // `!reset` in the extended service applies to its own files only.
+            // Resolve the base service's `!reset` tags before merging. They apply only to the files that define the base service, not to
+            // the service that extends it.
             merge::finalize_merged_tree(&mut resolved_service, &["services", &name]);
             self.copied.add_within_limits(resolved_service.tree_size(), &service.position)?;
             resolved_service = merge::merge_with_override(resolved_service, service, &["services", &name])?;

@@ -27,7 +27,7 @@ impl Loader<'_> {
     pub(crate) fn extract_and_load_includes(
         &mut self,
         document: &mut Node,
-        base: &PathBase,
+        path_base: &PathBase,
         environment: &Environment,
     ) -> Result<Node> {
         let mut all_resources = Node::new(&document.position, Value::Map(Map::default()));
@@ -37,7 +37,7 @@ impl Loader<'_> {
         for include_item in
             include_node.as_list().ok_or_else(|| include_node.type_error("a list").prepend_path_key("include"))?
         {
-            let mut included_project = self.load_included_project(include_item, base, environment)?;
+            let mut included_project = self.load_included_project(include_item, path_base, environment)?;
             remove_identical_resources(&mut included_project, &all_resources);
             if let Some((section, entry, earlier_definition)) =
                 resources_defined_in_both(&included_project, &all_resources).next()
@@ -56,12 +56,12 @@ impl Loader<'_> {
     fn load_included_project(
         &mut self,
         include_item: &Node,
-        base: &PathBase,
+        path_base: &PathBase,
         environment: &Environment,
     ) -> Result<Node> {
         let resolve_paths = |node: Option<&Node>| -> Vec<PathBuf> {
             let items = node.map_or(&[][..], |node| node.as_list().unwrap_or(std::slice::from_ref(node)));
-            items.iter().filter_map(Node::as_text).map(|path| base.to_absolute_path(path)).collect()
+            items.iter().filter_map(Node::as_text).map(|path| path_base.to_absolute_path(path)).collect()
         };
         let files = resolve_paths(include_item.get("path").or(Some(include_item)));
         let first_file =
@@ -82,8 +82,8 @@ impl Loader<'_> {
             return Err(Error::at(&include_item.position, format!("includes are nested more than {DEPTH_MAX} deep")));
         }
         let included_base = self.path_base_for_directory(&match include_item.text_at_key("project_directory") {
-            "" => first_file.parent().unwrap_or(&base.directory).to_owned(),
-            directory => base.to_absolute_path(directory),
+            "" => first_file.parent().unwrap_or(&path_base.directory).to_owned(),
+            directory => path_base.to_absolute_path(directory),
         });
         let mut environment = environment.clone();
         read_env_files(
@@ -142,7 +142,8 @@ impl Loader<'_> {
     }
 }
 
-/// Merges a document over what it includes, as an override file would be.
+/// Merges a Compose document with the resources loaded from its `include` section. The document takes precedence, by the same rules as a
+/// Compose override file.
 pub(crate) fn merge_over_included(mut included_resources: Node, document: Node) -> Result<Node> {
     remove_identical_resources(&mut included_resources, &document);
     merge::merge_with_override(included_resources, document, &[])
@@ -154,11 +155,13 @@ fn resources_defined_in_both<'a>(
     included_project: &'a Node,
     other_project: &'a Node,
 ) -> impl Iterator<Item = (&'a str, &'a Entry, &'a Entry)> {
-    RESOURCES.into_iter().flat_map(move |section| {
-        let (included_map, other_map) =
-            (included_project.get(section).and_then(Node::as_map), other_project.get(section).and_then(Node::as_map));
+    RESOURCES.into_iter().flat_map(move |section_name| {
+        let (included_map, other_map) = (
+            included_project.get(section_name).and_then(Node::as_map),
+            other_project.get(section_name).and_then(Node::as_map),
+        );
         let entries = included_map.into_iter().flat_map(|map| &map.0);
-        entries.filter_map(move |entry| Some((section, entry, other_map?.entry(&entry.key)?)))
+        entries.filter_map(move |entry| Some((section_name, entry, other_map?.entry(&entry.key)?)))
     })
 }
 

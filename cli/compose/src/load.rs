@@ -39,7 +39,7 @@ pub struct Request<'a> {
     pub profiles: Vec<String>,
     /// Services that are enabled regardless of their profiles.
     pub services: Vec<String>,
-    /// Skips interpolation.
+    /// If true, variable references such as `${VAR}` in the Compose files are not expanded.
     pub is_raw: bool,
     /// The callback through which the loader reads files.
     pub read: ReadFileFn<'a>,
@@ -79,8 +79,8 @@ fn load_project(request: &Request<'_>, service_files: ServiceFiles<'_>) -> Resul
 }
 
 pub(crate) fn without_repetitions(mut warnings: Vec<Warning>) -> Vec<Warning> {
-    let mut seen = BTreeSet::new();
-    warnings.retain(|warning| seen.insert(warning.message.clone()));
+    let mut seen_messages = BTreeSet::new();
+    warnings.retain(|warning| seen_messages.insert(warning.message.clone()));
     warnings
 }
 
@@ -167,10 +167,10 @@ pub(crate) fn read_env_files(
     for file in files {
         let path = directory.join(file);
         // `.env` may be a directory, because Python virtual environments often have that name.
-        let is_absent =
+        let is_file_missing =
             |error: &io::Error| matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::IsADirectory);
         let text = match read(&path) {
-            Err(error) if env_files.is_empty() && is_absent(&error) => continue,
+            Err(error) if env_files.is_empty() && is_file_missing(&error) => continue,
             text => text.map_err(|error| file_open_error(&path, &error))?,
         };
         dotenv::parse_env_file(&path.display().to_string(), &text, environment, &mut file_variables, warnings)?;
@@ -227,14 +227,14 @@ impl Loader<'_> {
     pub(crate) fn load_and_merge_files(
         &mut self,
         files: &[PathBuf],
-        base: &PathBase,
+        path_base: &PathBase,
         environment: &Environment,
     ) -> Result<Node> {
         let mut merged_tree = None;
         for path in files {
-            for mut document in self.load_documents(path, base, environment)? {
-                let included_resources = self.extract_and_load_includes(&mut document, base, environment)?;
-                self.apply_service_extends(&mut document, &included_resources, path, base, environment)?;
+            for mut document in self.load_documents(path, path_base, environment)? {
+                let included_resources = self.extract_and_load_includes(&mut document, path_base, environment)?;
+                self.apply_service_extends(&mut document, &included_resources, path, path_base, environment)?;
                 let earlier_tree =
                     merged_tree.unwrap_or_else(|| Node::new(&crate::Place::default(), Value::Map(Map::default())));
                 merged_tree = Some(merge::merge_with_override(
@@ -253,7 +253,7 @@ impl Loader<'_> {
     pub(crate) fn load_documents(
         &mut self,
         path: &Path,
-        base: &PathBase,
+        path_base: &PathBase,
         environment: &Environment,
     ) -> Result<Vec<Node>> {
         let file = Arc::from(path.display().to_string());
@@ -266,10 +266,10 @@ impl Loader<'_> {
             if self.defers_variables {
                 self.include_dependent_values
                     .extend(deferred::differing_values(document, [environment, &self.project_environment]));
-                deferred::wrap_short_syntax(document, &[], base);
+                deferred::wrap_short_syntax(document, &[], path_base);
             }
             canonical::normalize_document(document)?;
-            base.resolve_document_paths(document);
+            path_base.resolve_document_paths(document);
         }
         Ok(documents)
     }

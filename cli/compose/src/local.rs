@@ -26,7 +26,7 @@ pub struct LocalProject {
     pub profiles: Vec<String>,
     /// Services to enable regardless of their profiles.
     pub services: Vec<String>,
-    /// Skips interpolation.
+    /// If true, variable references such as `${VAR}` in the Compose files are not expanded.
     pub is_raw: bool,
     /// The caller's environment variables.
     pub environment: Environment,

@@ -22,7 +22,7 @@ pub(crate) fn merge_with_override(base: Node, overlay: Node, path: &[&str]) -> R
         return Ok(base);
     }
     let (position, merge_mark) = (overlay.position, base.mark);
-    let value = match (base.value, overlay.value) {
+    let merged_value = match (base.value, overlay.value) {
         (Value::Null, overlay) => overlay,
         (Value::Map(base), Value::Map(overlay)) if log_drivers_differ(path, &base, &overlay) => Value::Map(overlay),
         (Value::Map(base), Value::Map(overlay)) => Value::Map(merge_maps(base, overlay, path)?),
@@ -43,13 +43,13 @@ pub(crate) fn merge_with_override(base: Node, overlay: Node, path: &[&str]) -> R
         }
         (Value::Text(_), Value::Text(overlay)) => Value::Text(overlay),
         (base, overlay) => {
-            let describe_type = |value| Node::new(&position, value).describe_value_type();
+            let describe_type = |merged_value| Node::new(&position, merged_value).describe_value_type();
             let message =
                 format!("cannot override {}: {} with {}", path.join("."), describe_type(base), describe_type(overlay));
             return Err(Error::at(&position, message));
         }
     };
-    Ok(Node { value, position, mark: merge_mark, origin: overlay.origin })
+    Ok(Node { value: merged_value, position, mark: merge_mark, origin: overlay.origin })
 }
 
 fn merge_maps(mut base: Map, overlay: Map, path: &[&str]) -> Result<Map> {
@@ -100,7 +100,8 @@ pub(crate) fn finalize_merged_tree(node: &mut Node, path: &[&str]) {
         Value::List(list) => {
             list.retain(|item| item.mark != MergeMark::Reset);
             list.iter_mut().for_each(|item| finalize_merged_tree(item, path));
-            // An item with an uninterpolated variable has no known key until the list is loaded again.
+            // Do not deduplicate the list if an item still contains an unexpanded variable. That item's deduplication key is unknown until
+            // the list is loaded again with interpolation.
             if let Some(identity) = dedup_key_for_path(path)
                 && !list.iter().any(|item| deferred::short_syntax(item).is_some())
             {

@@ -18,7 +18,8 @@ pub(crate) enum Origin {
     Plain,
     /// A path that was relative to the file or to the home directory.
     RelativePath,
-    /// The node's text names a variable, which has this value in the env file of an `include`.
+    /// The YAML value is the name of an environment variable that is set in the env file of a Compose `include`. The field holds the
+    /// variable's value.
     IncludeVariable(Box<str>),
 }
 
@@ -86,7 +87,8 @@ pub(crate) struct Entry {
     pub(crate) key: String,
     pub(crate) position: Place,
     pub(crate) value: Node,
-    /// Identifies the mapping of its file in which the key is written, even after `<<` has copied it. 0 if it was not parsed from YAML.
+    /// The ID, within its file, of the YAML mapping in which this key was originally written. Copying the entry through a merge key (`<<`)
+    /// preserves the ID. The ID is 0 for an entry that was not parsed from YAML.
     pub(crate) mapping_id: usize,
 }
 
@@ -138,8 +140,8 @@ impl Map {
 }
 
 impl Node {
-    pub(crate) fn new(position: &Place, value: Value) -> Self {
-        Self { value, position: position.clone(), mark: MergeMark::None, origin: Origin::Plain }
+    pub(crate) fn new(position: &Place, yaml_value: Value) -> Self {
+        Self { value: yaml_value, position: position.clone(), mark: MergeMark::None, origin: Origin::Plain }
     }
 
     pub(crate) fn text(position: &Place, text: impl Into<String>) -> Self {
@@ -198,7 +200,9 @@ impl Node {
 
     /// The entries of the map at a key; none if there is no such map.
     pub(crate) fn entries_mut(&mut self, key: &str) -> &mut [Entry] {
-        self.as_map_mut().and_then(|map| map.get_mut(key)?.as_map_mut()).map_or(&mut [], |map| &mut map.0)
+        self.as_map_mut()
+            .and_then(|yaml_mapping| yaml_mapping.get_mut(key)?.as_map_mut())
+            .map_or(&mut [], |yaml_mapping| &mut yaml_mapping.0)
     }
 
     /// The string at a key, or an empty string.
@@ -209,11 +213,11 @@ impl Node {
     /// The source position of the last key of a nested key path.
     pub(crate) fn position_of_key_path(&self, path: &[&str]) -> Option<&Place> {
         let (key, remaining_path) = path.split_first()?;
-        let (position, value) = match self.as_list() {
+        let (source_position, child_node) = match self.as_list() {
             Some(items) => items.get(key.parse::<usize>().ok()?).map(|item| (&item.position, item))?,
             None => self.as_map()?.entry(key).map(|entry| (&entry.position, &entry.value))?,
         };
-        if remaining_path.is_empty() { Some(position) } else { value.position_of_key_path(remaining_path) }
+        if remaining_path.is_empty() { Some(source_position) } else { child_node.position_of_key_path(remaining_path) }
     }
 
     /// The size of this node and all its descendants.

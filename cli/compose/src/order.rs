@@ -27,26 +27,26 @@ fn visit_dependencies_first<'a>(
     name: &'a str,
     dependencies: &BTreeMap<&'a str, Vec<&'a str>>,
     visit_states: &mut BTreeMap<&'a str, VisitState>,
-    stack: &mut Vec<&'a str>,
+    dependency_chain: &mut Vec<&'a str>,
     sorted_names: &mut Vec<&'a str>,
 ) -> Result<(), Vec<&'a str>> {
-    stack.push(name);
+    dependency_chain.push(name);
     match visit_states.get(name) {
         Some(VisitState::Done) => {}
         Some(VisitState::Open) => {
-            let cycle_start = stack.iter().position(|ancestor| *ancestor == name).unwrap_or(0);
-            return Err(stack.split_off(cycle_start));
+            let cycle_start = dependency_chain.iter().position(|ancestor| *ancestor == name).unwrap_or(0);
+            return Err(dependency_chain.split_off(cycle_start));
         }
         None => {
             visit_states.insert(name, VisitState::Open);
             for &dependency in dependencies.get(name).into_iter().flatten() {
-                visit_dependencies_first(dependency, dependencies, visit_states, stack, sorted_names)?;
+                visit_dependencies_first(dependency, dependencies, visit_states, dependency_chain, sorted_names)?;
             }
             visit_states.insert(name, VisitState::Done);
             sorted_names.push(name);
         }
     }
-    stack.pop();
+    dependency_chain.pop();
     Ok(())
 }
 

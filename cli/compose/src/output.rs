@@ -27,8 +27,8 @@ const VERBATIM_KEYS: [&str; 11] = [
 
 /// The project in long syntax, without unset values.
 pub(crate) fn project_to_json(project: &Project, tree: &Node) -> Result<Value> {
-    let mut root = Map::new();
-    root.insert("name".to_owned(), json!(project.name));
+    let mut project_json = Map::new();
+    project_json.insert("name".to_owned(), json!(project.name));
     let sections = [
         ("services", section_to_json(&project.services, tree.get("services"))?),
         ("networks", section_to_json(&project.networks, tree.get("networks"))?),
@@ -38,13 +38,13 @@ pub(crate) fn project_to_json(project: &Project, tree: &Node) -> Result<Value> {
     ];
     for (name, section) in sections {
         if !section.is_empty() || name == "services" {
-            root.insert(name.to_owned(), Value::Object(section));
+            project_json.insert(name.to_owned(), Value::Object(section));
         }
     }
     for entry in tree.as_map().into_iter().flat_map(|map| &map.0).filter(|entry| entry.key.starts_with("x-")) {
-        root.insert(entry.key.clone(), read::deserialize_from_node(&entry.value)?);
+        project_json.insert(entry.key.clone(), read::deserialize_from_node(&entry.value)?);
     }
-    Ok(Value::Object(root))
+    Ok(Value::Object(project_json))
 }
 
 /// Escapes `$` in values so that it is not interpolated. Keys are never interpolated.
@@ -90,7 +90,8 @@ pub(crate) fn entry_to_json(entry: &impl Serialize, source_node: Option<&Node>) 
     Ok(prune_collection_item(serde_json::to_value(entry).map_err(|error| Error::new(error.to_string()))?, source_node))
 }
 
-/// Prunes an element of a collection, keeping it even if it is empty.
+/// Removes the empty values nested inside one element of a JSON list or map. The element itself stays in its collection even if it is
+/// empty.
 fn prune_collection_item(value: Value, source_node: Option<&Node>) -> Value {
     match value {
         Value::String(text) => Value::String(text),
@@ -107,7 +108,8 @@ fn remove_empty_values(key: &str, value: Value, source_node: Option<&Node>) -> O
         Value::Null => None,
         Value::Bool(false) if !is_explicit => None,
         Value::String(text) if text.is_empty() && !is_explicit => None,
-        // Omit a list that was not empty in the source: the loader empties a list of file names after reading those files.
+        // Print an empty list only if the Compose file also had an empty list. The loader clears lists of file names, such as `env_file`,
+        // after reading those files.
         Value::Array(list) if list.is_empty() && !source_items.is_some_and(<[Node]>::is_empty) => None,
         Value::Array(list) => {
             let prune_item = |(index, value): (usize, Value)| {

@@ -64,8 +64,8 @@ pub enum Source {
 pub(crate) struct LoadContext<'a> {
     pub(crate) request: &'a Request<'a>,
     pub(crate) name: String,
-    /// The value of `COMPOSE_PROJECT_NAME` in the caller's environment or the env files, if it is set. For a bundle, it is the `usual_name`
-    /// of the packed project.
+    /// The project name to use when no name is explicitly requested: `COMPOSE_PROJECT_NAME` from the caller's environment or env files, if
+    /// set. For a project received from another host, this is the sender's `Project::usual_name`.
     pub(crate) usual_name: Option<String>,
     pub(crate) environment: Environment,
     /// The values that were not interpolated, and need a variable from the env file of an `include`.
@@ -78,7 +78,8 @@ pub(crate) struct LoadContext<'a> {
 pub(crate) enum ServiceFiles<'a> {
     Read,
     Skip,
-    /// Another machine has already read the `env_file` and `label_file` of these services, which are the enabled ones.
+    /// The enabled services of a project received from another host. The sending host has already read their `env_file` and `label_file`
+    /// files.
     Resolved(&'a BTreeMap<String, ResolvedService>),
 }
 
@@ -101,7 +102,7 @@ impl Project {
         if !request.is_raw {
             crate::enums::normalize_enum_values(&mut tree)?;
         }
-        let Model { name: declared_name, services, networks, volumes, secrets, configs, models } =
+        let Model { name: declared_name, services, networks, volumes, secrets, configs, models: ai_models } =
             read::deserialize_from_node(&tree)?;
         if !request.is_raw {
             crate::extensions::validate::validate_values(&tree)?;
@@ -135,7 +136,7 @@ impl Project {
             is_raw: request.is_raw,
         };
         let message = "models are not supported: run one as a service";
-        if let Some(model_name) = models.keys().next() {
+        if let Some(model_name) = ai_models.keys().next() {
             return Err(project.key_error(&["models", model_name], message));
         }
         if let Some((name, _)) = project.services.iter().find(|(_, service)| !service.models.is_empty()) {

@@ -159,13 +159,13 @@ impl<'de> SeqAccess<'de> for Items<'de> {
     type Error = Error;
 
     fn next_element_seed<T: DeserializeSeed<'de>>(&mut self, seed: T) -> Result<Option<T::Value>> {
-        let Some((item, remaining_items)) = self.remaining.split_first() else { return Ok(None) };
-        let number = self.number;
-        (self.remaining, self.number) = (remaining_items, number + 1);
-        let element = seed
-            .deserialize(item)
-            .map_err(|error| error.with_default_position(&item.position).prepend_path_key(&number.to_string()));
-        element.map(Some)
+        let Some((item_node, remaining_items)) = self.remaining.split_first() else { return Ok(None) };
+        let item_number = self.number;
+        (self.remaining, self.number) = (remaining_items, item_number + 1);
+        let deserialized_item = seed.deserialize(item_node).map_err(|error| {
+            error.with_default_position(&item_node.position).prepend_path_key(&item_number.to_string())
+        });
+        deserialized_item.map(Some)
     }
 }
 

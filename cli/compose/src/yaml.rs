@@ -18,7 +18,7 @@ const REREAD_MAX: usize = 16 << 20;
 /// The indentation that is added to repair an under-indented line inside brackets or quotes.
 const INDENT: &str = "                ";
 
-/// The key whose value is merged into the map that it is in.
+/// The YAML merge key, which copies the entries of another mapping into the mapping that contains it.
 const MERGE: &str = "<<";
 
 /// Parses the YAML documents of a file.
@@ -32,9 +32,9 @@ pub(crate) fn parse_documents(file: &Arc<str>, text: &str) -> Result<Vec<Node>> 
     reader.read_documents().map_err(|error| {
         // Text copied from a web page may be indented with no-break spaces.
         match text.lines().position(|line| line.trim_start_matches(' ').starts_with('\u{a0}')) {
-            Some(index) => {
+            Some(line_index) => {
                 let message = "yaml: the line is indented with no-break spaces (U+00A0): replace them by spaces";
-                Error::at(&Place { file: Arc::clone(file), line: index + 1 }, message)
+                Error::at(&Place { file: Arc::clone(file), line: line_index + 1 }, message)
             }
             None => error,
         }
@@ -190,11 +190,11 @@ impl<'a> YamlReader<'a> {
     }
 
     fn read_list(&mut self, depth: usize) -> Result<Vec<Node>> {
-        let mut list = Vec::new();
+        let mut item_nodes = Vec::new();
         loop {
             match self.next_event()? {
-                (Event::SequenceEnd, _) => return Ok(list),
-                (event, position) => list.push(self.node_from_event(event, position, depth)?),
+                (Event::SequenceEnd, _) => return Ok(item_nodes),
+                (event, position) => item_nodes.push(self.node_from_event(event, position, depth)?),
             }
         }
     }

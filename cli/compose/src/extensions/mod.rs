@@ -65,7 +65,7 @@ pub struct ServiceExtensions {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename = "x-skep")]
 pub struct Affinity {
-    /// The other service.
+    /// The name of the service that this placement preference refers to.
     pub service: String,
     /// The weight of the placement preference, counted in tasks; 1 by default.
     pub weight: Option<u32>,

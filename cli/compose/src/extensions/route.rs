@@ -15,7 +15,8 @@ use crate::node::Node;
 pub enum Route {
     /// A route written as one string, in the syntax of `--route`.
     Short(String),
-    /// The long syntax, a mapping. A mapping with an option that [`RouteOptions`] lacks is converted to `Short`.
+    /// A route written as a YAML mapping (the long syntax). If the mapping has an option that is not a field of [`RouteOptions`], the route
+    /// is stored as a `Short` string instead.
     Long(Box<RouteOptions>),
 }
 
@@ -116,7 +117,10 @@ impl Mapping {
         }
         match Box::deserialize(&options) {
             Ok(options) => Route::Long(options),
-            Err(_) => Route::Short(Vec::from_iter(pairs(options).iter().map(|it| field(&it.0, &it.1))).join(",")),
+            Err(_) => Route::Short(
+                Vec::from_iter(pairs(options).iter().map(|option_pair| field(&option_pair.0, &option_pair.1)))
+                    .join(","),
+            ),
         }
     }
 }

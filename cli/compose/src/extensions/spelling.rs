@@ -4,8 +4,8 @@ use super::KEY;
 use crate::location::{Error, Result};
 use crate::node::{Entry, Map, Node, Value};
 
-/// The multi-word keys, as the model spells them. `stack config` prints this spelling, which is the only one that skep 0.2.0 reads. Unknown
-/// keys are not renamed, so that their errors quote what the user wrote.
+/// The canonical spellings (hyphen or underscore) of the multi-word `x-skep` keys. `stack config` prints these spellings, because skep
+/// 0.2.0 accepts no others. Unknown keys are not normalized, so that error messages quote what the user wrote.
 const KEYS: &[&str] = &[
     "anti_affinity",
     "endpoint_balance",
@@ -74,16 +74,17 @@ fn normalize_at_path(node: &mut Node, path: &[&str]) -> Result<()> {
 
 fn normalize_key(map: &mut Map, key: &str) -> Result<()> {
     let matches_key = |entry: &Entry| entry.key.split(['-', '_']).eq(key.split(['-', '_']));
-    let mut spellings = map.0.iter().filter(|entry| matches_key(entry));
-    let Some(first_spelling) = spellings.next() else { return Ok(()) };
-    if let Some(duplicate_spelling) = spellings.find(|entry| entry.mapping_id == first_spelling.mapping_id) {
+    let mut matching_entries = map.0.iter().filter(|entry| matches_key(entry));
+    let Some(first_spelling) = matching_entries.next() else { return Ok(()) };
+    if let Some(duplicate_spelling) = matching_entries.find(|entry| entry.mapping_id == first_spelling.mapping_id) {
         let message = format!(
             "'{}' is the same key as '{}' at line {}: remove one",
             duplicate_spelling.key, first_spelling.key, first_spelling.position.line
         );
         return Err(Error::at(&duplicate_spelling.position, message));
     }
-    // Any other spelling was inherited through `<<`, which appends entries in the order of their precedence.
+    // Keep only the first spelling of the key. Any other spelling comes from a YAML merge key (`<<`), and merged entries are appended from
+    // highest to lowest precedence.
     let retained_key = first_spelling.key.clone();
     map.0.retain(|entry| entry.key == retained_key || !matches_key(entry));
     map.0.iter_mut().filter(|entry| entry.key == retained_key).for_each(|entry| key.clone_into(&mut entry.key));

@@ -24,7 +24,7 @@ pub(crate) fn validate_keys(name: &str, fields: &[&str], entries: &[Entry]) -> R
 }
 
 fn suggest(input: &str, candidates: &[&str]) -> String {
-    let find_by_suffix = || candidates.iter().copied().rfind(|it| it.ends_with(&format!("_{input}")));
+    let find_by_suffix = || candidates.iter().copied().rfind(|candidate| candidate.ends_with(&format!("_{input}")));
     match closest_match(input, candidates.iter().copied()).or_else(find_by_suffix) {
         Some(suggestion) => format!("did you mean '{suggestion}'?"),
         None => format!("use one of {}", candidates.join(", ")),

@@ -63,7 +63,7 @@ fn compose_project_packed_for_remote_deploy_round_trips_without_unused_variables
 }
 
 #[test]
-fn packed_compose_project_is_rejected_if_incomplete_or_from_a_newer_release() {
+fn compose_bundle_with_unknown_key_or_missing_content_returns_error() {
     let text = pack(&loaded(&FILES, |_| {}).unwrap());
     let error = unpack(&text.replace("label_file", "novelty")).unwrap_err().to_string();
     assert!(error.starts_with("/p/compose.yaml:4: services.web: additional properties 'novelty'"), "{error}");
