@@ -148,7 +148,8 @@ impl Hub {
     /// The merged streams of objects, usage, volume operations and events from the managers.
     async fn open_watch_streams(&self) -> Result<BoxStream<'static, Result<SwarmUpdate>>> {
         let swarm = self.engine.swarm().await?;
-        // Fail when the object watch ends, because the other streams may continue without it.
+        // Append an error to the stream of swarm object updates, so that its end is noticed. Otherwise the usage and operation streams
+        // could keep the merged stream open.
         let closed_error = Error::new(ErrorKind::Unavailable, "the swarm managers closed the watch connection");
         let object_updates =
             swarm.overview().await?.map_ok(SwarmUpdate::Objects).chain(stream::once(ready(Err(closed_error))));
@@ -178,10 +179,16 @@ impl Hub {
 fn to_event_message(swarm_event: Happened) -> Message {
     match swarm_event {
         Happened::Event(event) => event,
-        Happened::Notice(action) => {
+        Happened::Notice(notice_text) => {
             let now = Timestamp::now();
             let time_nano = i64::try_from(now.as_nanosecond()).unwrap_or_default();
-            Message { kind: "notice".to_owned(), action, time: now.as_second(), time_nano, ..Message::default() }
+            Message {
+                kind: "notice".to_owned(),
+                action: notice_text,
+                time: now.as_second(),
+                time_nano,
+                ..Message::default()
+            }
         }
     }
 }

@@ -57,7 +57,7 @@ use self::hub::Hub;
 pub struct Dashboard {
     /// The engine of a manager node.
     pub engine: Engine,
-    /// Whether pages may change the swarm and run commands in its containers.
+    /// Whether dashboard users may modify the swarm and run commands in its containers (`--allow-changes`).
     pub may_change: bool,
     /// The token that clients must send; `None` if the socket itself restricts access.
     pub token: Option<Token>,
@@ -79,7 +79,7 @@ struct AppState {
 /// The socket cannot be opened.
 pub async fn serve(
     dashboard: Dashboard,
-    listening: Listening,
+    listen_endpoint: Listening,
     options: &ServeOptions,
     shutdown_signal: impl Future<Output = ()>,
 ) -> Result<(), ServeError> {
@@ -100,7 +100,7 @@ pub async fn serve(
         shutdown_token.cancel();
     };
     let router = routes(state).layer(from_fn_with_state(Arc::new(Guard::new(token)), guard::enforce_access_control));
-    let mut server = pin!(skep_api::serve_pages(router, vec![listening], options, &run_root, shutdown_signal));
+    let mut server = pin!(skep_api::serve_pages(router, vec![listen_endpoint], options, &run_root, shutdown_signal));
     // Cancel safe: the loop that watches the swarm never returns, and is not needed once the server has stopped.
     tokio::select! {
         result = &mut server => result,

@@ -103,9 +103,9 @@ impl<T: Line> Table<T> {
     /// The changed rows. The IDs of removed rows are appended to `all_removed_ids`.
     fn pending_changes(&self, all_removed_ids: &mut Vec<String>) -> Vec<&T> {
         let (changed_ids, removed_ids): (Vec<&String>, _) =
-            self.untold.iter().partition(|id| self.lines.contains_key(*id));
+            self.untold.iter().partition(|changed_id| self.lines.contains_key(*changed_id));
         all_removed_ids.extend(removed_ids.into_iter().cloned());
-        changed_ids.into_iter().filter_map(|id| self.lines.get(id)).collect()
+        changed_ids.into_iter().filter_map(|changed_id| self.lines.get(changed_id)).collect()
     }
 }
 
@@ -148,7 +148,7 @@ pub(crate) struct DashboardInfo {
 #[derive(Default)]
 pub(crate) struct Snapshot {
     info: DashboardInfo,
-    /// The full snapshot has not been broadcast since it arrived.
+    /// True if a complete swarm snapshot has been received but not yet broadcast to the dashboard's browser clients.
     is_new: bool,
     is_known: bool,
     nodes: Table<NodeLine>,
@@ -168,12 +168,12 @@ impl Snapshot {
         Self { info, ..Self::default() }
     }
 
-    /// Clears the snapshot.
+    /// Discards the cached swarm state, keeping only the `info` field.
     pub(crate) fn reset(&mut self) {
         *self = Self::new(std::mem::take(&mut self.info));
     }
 
-    /// Whether the full snapshot has yet to be broadcast.
+    /// Whether the dashboard's browser clients still need to be sent the complete swarm state, rather than a delta.
     pub(crate) fn needs_full_broadcast(&self) -> bool {
         self.is_new
     }
@@ -340,7 +340,7 @@ mod tests {
     }
 
     #[test]
-    fn dashboard_sends_polled_operations_only_when_changed() {
+    fn dashboard_update_omits_unchanged_volume_operations() {
         let poll = |operations: &[(&str, u64)]| {
             let line =
                 |&(id, bytes): &(&str, u64)| OperationLine { id: id.to_owned(), bytes, ..OperationLine::default() };

@@ -1,4 +1,5 @@
-//! The leader's problems, service states and disk reports. Pages poll them apart from the feed, which needs a quorum.
+//! Serves the swarm leader's status report to the dashboard: problems, service states and disk reports. Browsers poll the report separately
+//! from the live update stream, because that stream needs a Raft quorum.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! The swarm's volumes, which a page requests, and the volume operations, which the hub polls for all pages.
+//! Volume data for the dashboard. Each browser requests the list of swarm volumes itself, while the server polls the volume operations once
+//! for all browsers.
 
 use std::time::Duration;
 
