@@ -31,7 +31,8 @@ impl<'de> Deserializer<'de> for Lenient {
             Value::Object(fields) => {
                 visitor.visit_map(MapDeserializer::new(fields.into_iter().map(|(name, value)| (name, Self(value)))))
             }
-            // Not delegated to `Value`, which would instantiate every visitor again for its arrays and objects.
+            // Call the visitor directly for scalars, to limit code size. Delegating to `Value::deserialize_any` would make the compiler
+            // generate a second copy of every visitor's array and object handling.
             Value::Null => visitor.visit_unit(),
             Value::Bool(value) => visitor.visit_bool(value),
             Value::Number(number) => number.deserialize_any(visitor),
@@ -67,11 +68,11 @@ impl<'de> Deserializer<'de> for Lenient {
     fn deserialize_struct<V: Visitor<'de>>(
         self,
         _: &'static str,
-        names: &'static [&'static str],
+        field_names: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value, Error> {
         match self.0 {
-            Value::Object(fields) => Fields(fields).take_named_fields(names).deserialize_map(visitor),
+            Value::Object(fields) => Fields(fields).take_named_fields(field_names).deserialize_map(visitor),
             value => Self(value).deserialize_map(visitor),
         }
     }
@@ -135,10 +136,10 @@ impl<'de> Deserializer<'de> for &mut Fields {
     fn deserialize_struct<V: Visitor<'de>>(
         self,
         _: &'static str,
-        names: &'static [&'static str],
+        field_names: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value, Error> {
-        self.take_named_fields(names).deserialize_map(visitor)
+        self.take_named_fields(field_names).deserialize_map(visitor)
     }
 
     forward_to_deserialize_any! {
@@ -158,8 +159,8 @@ pub(crate) fn shared<'de, D: Deserializer<'de>, T>(
 /// Implements serde for types with flattened parts, which are read in the given order. Serde's own flattening would
 /// handle neither `null` nor field names as Docker does.
 ///
-/// Each type names itself as serde's `remote`, so that this macro can implement the traits, and skips its parts when
-/// deserializing.
+/// Each type must name itself in `#[serde(remote = "...")]`, so that the derive generates inherent methods and this macro can implement the
+/// serde traits. The derive must also skip the flattened fields when deserializing, because this macro reads them.
 macro_rules! with_parts {
     ($($kind:ident: $($part:ident)+;)+) => {$(
         impl serde::Serialize for $kind {

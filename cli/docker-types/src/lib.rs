@@ -65,7 +65,7 @@ pub fn parse_json_time(text: &str) -> Option<Timestamp> {
 /// A field that is missing, null, or has a value.
 pub type Maybe<T> = Option<Option<T>>;
 
-/// Reads a [`Maybe`].
+/// Deserializes a [`Maybe`] field, so that an explicit JSON `null` (`Some(None)`) differs from a missing field (`None`).
 pub(crate) fn maybe<'de, T: Deserialize<'de>, D: Deserializer<'de>>(deserializer: D) -> Result<Maybe<T>, D::Error> {
     Option::deserialize(deserializer).map(Some)
 }
@@ -137,8 +137,8 @@ impl<V> Named<V> {
 }
 
 impl<V> FromIterator<(String, V)> for Named<V> {
-    fn from_iter<I: IntoIterator<Item = (String, V)>>(values: I) -> Self {
-        Self(values.into_iter().collect())
+    fn from_iter<I: IntoIterator<Item = (String, V)>>(key_value_pairs: I) -> Self {
+        Self(key_value_pairs.into_iter().collect())
     }
 }
 

@@ -23,7 +23,7 @@ pub struct Line {
     pub aux: Option<Value>,
 }
 
-/// Current and total bytes; empty if nothing is counted.
+/// The progress of an image transfer: bytes so far and total bytes. Serialized as `{}` if the progress message has no byte counts.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Detail {

@@ -15,7 +15,7 @@ const NOT_READ: [(&str, &str, &str); 2] = [
     ("POST /volumes/create", "ClusterVolumeSpec", "Container Storage Interface volumes are not supported"),
 ];
 
-/// A request body or part of one, skep's field names for it, and Docker's published field names.
+/// One Docker API request object to check: its name, the field names that skep parses, and the field names in Docker's API reference.
 type Body = (&'static str, Vec<String>, &'static str);
 
 /// A deserializer that captures a type's field names.
@@ -31,10 +31,10 @@ impl<'de> Deserializer<'de> for FieldNameProbe {
     fn deserialize_struct<V: Visitor<'de>>(
         self,
         _: &'static str,
-        names: &'static [&'static str],
+        field_names: &'static [&'static str],
         _: V,
     ) -> Result<V::Value, Error> {
-        Err(Error::custom(names.join(" ")))
+        Err(Error::custom(field_names.join(" ")))
     }
 
     forward_to_deserialize_any! {
@@ -57,9 +57,9 @@ fn every_documented_api_request_field_is_parsed_or_explicitly_excluded() {
         assert!(!known_fields.is_empty(), "{body_name}");
         for name in documented_fields.split_whitespace() {
             let is_known = known_fields.iter().any(|known_fields| known_fields.eq_ignore_ascii_case(name));
-            let is_excluded =
+            let is_field_excluded =
                 NOT_READ.iter().any(|(excluded_body, field, _)| (*excluded_body, *field) == (body_name, name));
-            assert!(is_known != is_excluded, "{body_name}: {name}");
+            assert!(is_known != is_field_excluded, "{body_name}: {name}");
         }
     }
 }

@@ -33,8 +33,8 @@ pub struct Version {
 }
 
 #[allow(clippy::trivially_copy_pass_by_ref)] // Serde passes the value by reference.
-fn is_nought(number: &u64) -> bool {
-    *number == 0
+fn is_nought(field_value: &u64) -> bool {
+    *field_value == 0
 }
 
 /// A service, with its status and previous spec.

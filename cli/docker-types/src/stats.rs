@@ -50,8 +50,8 @@ impl Default for Stats {
     }
 }
 
-fn is_nought(number: &u64) -> bool {
-    *number == 0
+fn is_nought(field_value: &u64) -> bool {
+    *field_value == 0
 }
 
 /// A container's process and thread count.
