@@ -50,15 +50,15 @@ impl AdvertisedState {
         }
     }
 
-    /// Replaces the settings that `changes` specifies, and keeps the others.
+    /// Replaces the settings that `advertised_update` specifies, and keeps the others.
     ///
     /// # Errors
     /// [`ErrorKind::BadArgument`] for invalid resources.
-    pub(crate) fn apply_changes(&mut self, changes: &Advertised) -> Result<()> {
-        if let Some(labels) = &changes.engine_labels {
+    pub(crate) fn apply_changes(&mut self, advertised_update: &Advertised) -> Result<()> {
+        if let Some(labels) = &advertised_update.engine_labels {
             self.labels.clone_from(labels);
         }
-        if let Some(resources) = &changes.generic_resources {
+        if let Some(resources) = &advertised_update.generic_resources {
             let resources = generic_resources::parse_advertised_resources(resources)?;
             self.counted = resources.generic;
             self.named = resources.named.into_iter().map(|(kind, units)| (kind, units.names)).collect();
@@ -96,7 +96,7 @@ mod tests {
     use crate::docker::service::{DiscreteResource, GenericResource};
 
     #[test]
-    fn advertised_labels_and_resources_are_updated_independently() {
+    fn updating_engine_labels_keeps_generic_resources_and_vice_versa() {
         let mut state = AdvertisedState::default();
         let ssds = DiscreteResource { kind: Some("SSD".to_owned()), value: Some(2) };
         let ssds = GenericResource { discrete_resource_spec: Some(ssds), ..GenericResource::default() };

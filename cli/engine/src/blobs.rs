@@ -268,9 +268,9 @@ pub(crate) fn to_update_request(
 /// Validates a template up front, so that its author sees the error instead of a task failing later.
 fn check_template(kind: BlobKind, data: &[u8]) -> Result<()> {
     let stub_lookups = TEMPLATE_LOOKUPS.map(|name| (name, Box::new(|_: &str| Ok(String::new())) as Lookup));
-    let text =
+    let template_text =
         std::str::from_utf8(data).map_err(|_| Error::bad_argument(format!("a {kind} template must be UTF-8 text")))?;
-    match (template::compile_with_lookups(text, stub_lookups.into()), kind) {
+    match (template::compile_with_lookups(template_text, stub_lookups.into()), kind) {
         (Ok(_), _) => Ok(()),
         (Err(message), BlobKind::Config) => Err(Error::bad_argument(message)),
         // Discard the template error, because its message would quote the secret.
@@ -279,10 +279,10 @@ fn check_template(kind: BlobKind, data: &[u8]) -> Result<()> {
 }
 
 fn to_docker_blob(object: &Blob) -> docker::Blob {
-    let meta = object.meta.unwrap_or_default();
+    let object_metadata = object.meta.unwrap_or_default();
     let annotations = object.annotations.clone().unwrap_or_default();
     let format_time = |nanoseconds| rfc3339(timestamp(nanoseconds));
-    let data =
+    let current_content =
         object.versions.iter().find(|version| version.number == object.version).map(|version| version.data.to_vec());
     let versions = object.versions.iter();
     let versions = versions
@@ -291,13 +291,13 @@ fn to_docker_blob(object: &Blob) -> docker::Blob {
         content_version: Some(object.version),
         content_versions: Some(versions.collect()),
         id: object.id.clone(),
-        version: crate::docker::service::Version { index: meta.version },
-        created_at: format_time(meta.created_at_ns),
-        updated_at: format_time(meta.updated_at_ns),
+        version: crate::docker::service::Version { index: object_metadata.version },
+        created_at: format_time(object_metadata.created_at_ns),
+        updated_at: format_time(object_metadata.updated_at_ns),
         spec: docker::BlobSpec {
             name: Some(annotations.name),
             labels: Some(annotations.labels),
-            data: data.filter(|data| !data.is_empty()).map(Data),
+            data: current_content.filter(|current_content| !current_content.is_empty()).map(Data),
             templating: (!object.template_driver.is_empty())
                 .then(|| Driver { name: Some(object.template_driver.clone()), options: None }),
             ..docker::BlobSpec::default()

@@ -23,9 +23,9 @@ pub struct Engine {
 }
 
 impl Engine {
-    /// Creates an engine whose state is under `roots`. Does no I/O yet.
-    pub fn new(roots: Roots) -> Self {
-        Self { roots, runtime: Arc::default(), last_rule_check: Arc::default(), load_balancer: None }
+    /// Creates an engine whose state is under `root_paths`. Does no I/O yet.
+    pub fn new(root_paths: Roots) -> Self {
+        Self { roots: root_paths, runtime: Arc::default(), last_rule_check: Arc::default(), load_balancer: None }
     }
 
     /// Forces this load balancer for swarm services, regardless of kernel support; `None` selects the best available.

@@ -306,24 +306,24 @@ impl Engine {
                 && !should_keep.is_some_and(|should_keep| should_keep(image))
         };
         // A damaged image has no metadata, so it is pruned only if no filter needs any.
-        let is_unfiltered = should_keep.is_none()
+        let has_no_filters = should_keep.is_none()
             && ["until", "label", "label!"].iter().all(|key| request.filters.values(key).is_empty());
         let matches_filters =
-            |id: &ImageId| is_unfiltered || all_images.iter().any(|image| image.id == *id && matches_filters(image));
+            |id: &ImageId| has_no_filters || all_images.iter().any(|image| image.id == *id && matches_filters(image));
         let image_sizes: Vec<(String, u64)> =
             all_images.iter().map(|image| (image.id.to_string(), image.size)).collect();
-        let removed =
+        let prune_report =
             runtime.images().prune_matching_images(prune_all, &matches_filters, &|image| runtime.image_users(image))?;
-        log_removal_events(&runtime, &all_images, &removed);
-        let reclaimed_size = |removed: &Removed| match removed {
+        log_removal_events(&runtime, &all_images, &prune_report);
+        let reclaimed_size = |prune_report: &Removed| match prune_report {
             Removed::Deleted(id) => {
                 image_sizes.iter().find(|(image_id, _)| image_id == id).map(|(_, reclaimed_size)| *reclaimed_size)
             }
             Removed::Untagged(_) => None,
         };
-        let space_reclaimed = removed.iter().filter_map(reclaimed_size).sum();
+        let space_reclaimed = prune_report.iter().filter_map(reclaimed_size).sum();
         runtime.journal().pruned(Subject::Image, space_reclaimed);
-        Ok(PrunedImages { images_deleted: removed.into_iter().map(to_docker_deleted).collect(), space_reclaimed })
+        Ok(PrunedImages { images_deleted: prune_report.into_iter().map(to_docker_deleted).collect(), space_reclaimed })
     }
 }
 

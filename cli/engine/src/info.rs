@@ -102,7 +102,7 @@ impl Engine {
         }
         let info_future = async { self.swarm().await?.info().await };
         match info_future.await {
-            Ok(info) => info,
+            Ok(info_response) => info_response,
             Err(error) => {
                 SwarmInfo { local_node_state: "error".to_owned(), error: chain_of(&error), ..SwarmInfo::default() }
             }
@@ -174,7 +174,7 @@ pub(crate) fn to_docker_swarm_info(info: &InfoResponse) -> SwarmInfo {
         PlacementStrategy::Spread => "spread",
         PlacementStrategy::Binpack => "binpack",
     };
-    let managers =
+    let manager_peers =
         info.managers.iter().map(|manager| Peer { node_id: manager.node_id.clone(), addr: manager.addr.clone() });
     SwarmInfo {
         node_id: info.node_id.clone(),
@@ -182,7 +182,7 @@ pub(crate) fn to_docker_swarm_info(info: &InfoResponse) -> SwarmInfo {
         local_node_state: state.to_owned(),
         control_available: info.control_available,
         error: info.error.clone(),
-        remote_managers: Some(Some(managers.collect())),
+        remote_managers: Some(Some(manager_peers.collect())),
         nodes: Some(info.node_count.into()),
         managers: Some(info.manager_count.into()),
         is_leader: Some(info.is_leader),

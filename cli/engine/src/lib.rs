@@ -6,8 +6,8 @@
 //! agent ────────┘              └────→ cluster (the swarm)
 //! ```
 //!
-//! Called by the CLI, by the other front ends, and by the swarm agent, whose [`skep_cluster::executor::Executor`] is
-//! in `skep-worker`.
+//! This crate is used by the CLI, by skep's other front ends and by the swarm agent. The agent calls it through the
+//! [`skep_cluster::executor::Executor`] implementation in the `skep-worker` crate.
 //!
 //! Invariants:
 //! - **The library does not print, read environment variables, parse a command line, keep global state or exit the process.** The

@@ -58,7 +58,7 @@ impl Engine {
             local_network.is_some_and(|network| network.name == name && network.resolves_container_names())
         } else {
             let swarm_lookup = tokio::time::timeout(NAME_CHECK_TIMEOUT, self.get_swarm_network(name.to_owned())).await;
-            matches!(swarm_lookup, Ok(Ok(answer)) if answer.network.as_ref().is_some_and(|it| network::swarm_network_to_list_entry(it).name == name))
+            matches!(swarm_lookup, Ok(Ok(answer)) if answer.network.as_ref().is_some_and(|swarm_network| network::swarm_network_to_list_entry(swarm_network).name == name))
         };
         match is_name_taken {
             true => Err(Error::conflict(format!("network with name {name} already exists"))),
@@ -75,7 +75,7 @@ impl Engine {
         self.reject_duplicate_network_name(request).await?;
         let (engine, owned_request) = (self.clone(), request.clone());
         match run_blocking(move || engine.create_network_blocking(&owned_request)).await? {
-            Some(id) => Ok(id),
+            Some(network_id) => Ok(network_id),
             None => self.create_overlay(request).await,
         }
     }
@@ -96,7 +96,7 @@ impl Engine {
     pub(crate) async fn migrate_network(&self, request: &CreateRequest) -> Result<String> {
         let (engine, owned_request) = (self.clone(), request.clone());
         match run_blocking(move || engine.create_local_network(&owned_request, true)).await? {
-            Some(id) => Ok(id),
+            Some(network_id) => Ok(network_id),
             None => self.create_overlay(request).await,
         }
     }
@@ -207,8 +207,11 @@ impl Engine {
         let local_view = match self.local_network_view_async(name).await {
             // The name is a prefix of the IDs of several local networks.
             Err(error) if error.kind() == ErrorKind::BadArgument => {
-                let exact_match =
-                    self.get_swarm_network(name.to_owned()).await.ok().filter(|it| matches_id_or_name(it, name));
+                let exact_match = self
+                    .get_swarm_network(name.to_owned())
+                    .await
+                    .ok()
+                    .filter(|swarm_network| matches_id_or_name(swarm_network, name));
                 return exact_match.map(|response| ResolvedNetwork::Swarms(Box::new(response))).ok_or(error);
             }
             local_view => local_view?.filter(is_local_scope),
@@ -269,9 +272,9 @@ pub(crate) fn to_overlay_request(request: &CreateRequest) -> Result<CreateNetwor
         ));
     }
     let ipv6_subnet = ipv6.map(|pool| match pool.subnet {
-        Some(size) if size.addr().is_unspecified() => {
-            Ipv6Net::new(skep_net::unique_local_subnet().addr(), size.prefix_len())
-                .map_or(size, |subnet| subnet.trunc())
+        Some(requested_subnet) if requested_subnet.addr().is_unspecified() => {
+            Ipv6Net::new(skep_net::unique_local_subnet().addr(), requested_subnet.prefix_len())
+                .map_or(requested_subnet, |subnet| subnet.trunc())
         }
         subnet => subnet.unwrap_or_else(skep_net::unique_local_subnet),
     });

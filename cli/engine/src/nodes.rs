@@ -113,11 +113,11 @@ impl Swarm {
     /// # Errors
     /// [`ErrorKind::NotFound`] if there is no such node, or [`ErrorKind::NotAManager`] if the local node is not a manager.
     pub async fn node(&self, name: &str) -> Result<docker::Node> {
-        let id = match name {
+        let node_id = match name {
             "self" => self.info().await?.node_id,
             name => name.to_owned(),
         };
-        let response = self.client().get_node(GetNodeRequest { r#ref: id }).await?;
+        let response = self.client().get_node(GetNodeRequest { r#ref: node_id }).await?;
         Ok(to_docker_node(&response.node.unwrap_or_default(), &self.root_ca().await?))
     }
 
@@ -171,7 +171,7 @@ impl Swarm {
             attempt += 1;
             match self.update_node(&id, version.index, &spec).await {
                 Err(error) if attempt < UPDATE_ATTEMPTS_MAX && error.kind() == ErrorKind::OutOfSequence => {}
-                result => return result,
+                update_result => return update_result,
             }
         }
     }
@@ -256,9 +256,9 @@ fn to_docker_node(node: &Node, root_ca: &RootCa) -> docker::Node {
 fn builtin_node_plugins() -> Vec<docker::Plugin> {
     let plugins_by_kind = crate::info::builtin_plugins();
     let plugins = ["Log", "Network", "Volume"].into_iter().flat_map(|plugin_kind| {
-        let names =
+        let plugin_names =
             plugins_by_kind.get(plugin_kind).and_then(Value::as_array).into_iter().flatten().filter_map(Value::as_str);
-        names.map(move |name| docker::Plugin { kind: Some(plugin_kind.to_owned()), name: Some(name.to_owned()) })
+        plugin_names.map(move |name| docker::Plugin { kind: Some(plugin_kind.to_owned()), name: Some(name.to_owned()) })
     });
     plugins.collect()
 }

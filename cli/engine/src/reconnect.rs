@@ -20,7 +20,7 @@ pub(crate) async fn retry_request<T, F: Future<Output = Result<T, Error>>>(
         tracing::debug!(%error, "asking again");
         match send_request().await {
             Err(retry_error) if retry_error.is_retryable() => error = retry_error,
-            result => return result,
+            request_result => return request_result,
         }
         tokio::time::sleep(skep_common::waiting::scaled(RETRY_DELAY)).await;
     }

@@ -13,8 +13,9 @@ use crate::engine::Engine;
 use crate::swarm::serve::AgentOptions;
 use crate::{proxy, volume_data};
 
-/// Registers the helpers before `main`. Programs call `skep_runtime::dispatch` before any function of the engine, and
-/// the runtime cannot depend on this crate.
+/// Registers the entry points of the engine's helper processes with `skep_runtime` before `main` runs. Later would be too late, because
+/// programs call `skep_runtime::dispatch` before any engine function. The runtime cannot call the helpers directly, because it cannot
+/// depend on this crate.
 // SAFETY: the C library calls each entry of this section as a C function. This one ignores its arguments, only stores a
 // function pointer, and cannot unwind.
 #[expect(unsafe_code, reason = "Rust has no safe way to run code before main")]
@@ -37,7 +38,7 @@ pub fn dispatch() -> Option<i32> {
         let utf8_args: Vec<&str> = arguments.iter().map(|argument| argument.to_str().unwrap_or_default()).collect();
         let [
             "--log-level",
-            level,
+            log_level,
             "--root",
             _,
             "--run-root",
@@ -51,7 +52,7 @@ pub fn dispatch() -> Option<i32> {
             return None;
         };
         let (root, run_root) = (arguments[3].clone().into(), arguments[5].clone().into());
-        Some(exit_code(run_agent(Roots { root, run_root, cgroup_parent: parent.to_owned() }, level)))
+        Some(exit_code(run_agent(Roots { root, run_root, cgroup_parent: parent.to_owned() }, log_level)))
     })
 }
 

@@ -102,7 +102,7 @@ impl Release {
         Ok(Self { directory: directory.to_owned(), version, tarballs, is_verified: key.is_some() })
     }
 
-    /// The warning for the user if the release was opened without a key.
+    /// Returns a warning if the release's signature was not verified because no OpenPGP public key was available.
     pub fn signature_warning(&self) -> Option<String> {
         (!self.is_verified).then(|| {
             format!("the release's signature was not verified: pass the publisher's key with --key, or save it as {RELEASE_KEY_PATH}")

@@ -49,7 +49,7 @@ impl Engine {
         root.exists().then(|| StoredData {
             containers: sorted_directory_entries(&root.join("containers"))
                 .iter()
-                .filter(|it| it.join("config.json").exists())
+                .filter(|container_dir| container_dir.join("config.json").exists())
                 .count(),
             volumes: volumes.map(|path| (file_name_lossy(&path), measure_disk_bytes(&path))).collect(),
             image_bytes: measure_disk_bytes(&root.join("images")),
@@ -105,14 +105,14 @@ impl Engine {
     }
 }
 
-/// Deletes skep's entries in `root` and returns the others. If `root` is not a default root, or is a symlink or a mount point, it may be
+/// Deletes skep's entries in `skep_dir` and returns the others. If `skep_dir` is not a default root, or is a symlink or a mount point, it may be
 /// shared with other data, so only the names in `entries` count as skep's.
-fn remove_skep_directory_entries(root: &Path, entries: &str) -> Result<Vec<PathBuf>> {
+fn remove_skep_directory_entries(skep_dir: &Path, entries: &str) -> Result<Vec<PathBuf>> {
     // Mount points are listed by their real paths.
-    let Ok(real_root) = fs::canonicalize(root) else { return Ok(Vec::new()) };
+    let Ok(real_root) = fs::canonicalize(skep_dir) else { return Ok(Vec::new()) };
     let default_roots = Roots::default();
-    let is_dedicated_root = (root == default_roots.root || root == default_roots.run_root)
-        && !root.components().as_path().is_symlink()
+    let is_dedicated_root = (skep_dir == default_roots.root || skep_dir == default_roots.run_root)
+        && !skep_dir.components().as_path().is_symlink()
         && mounts_in_tree(&real_root).is_ok_and(|mount_points| !mount_points.contains(&real_root));
     let (removable_entries, foreign_entries): (Vec<PathBuf>, Vec<PathBuf>) = sorted_directory_entries(&real_root)
         .into_iter()
@@ -127,14 +127,17 @@ fn remove_skep_directory_entries(root: &Path, entries: &str) -> Result<Vec<PathB
         }
     }
     // The directory stays if it has other entries, or is a mount point.
-    fs::remove_dir(root).ok();
+    fs::remove_dir(skep_dir).ok();
     Ok(foreign_entries)
 }
 
-/// Whether the path is one of `entries`, or its lock file or temporary file.
-fn is_listed(path: &Path, entries: &str) -> bool {
+/// Whether the path's file name is in the space-separated list `entry_names`, or is the lock file (`NAME.lock`) or temporary file
+/// (`.NAME.tmp`) of a listed name.
+fn is_listed(path: &Path, entry_names: &str) -> bool {
     let name = file_name_lossy(path);
-    entries.split(' ').any(|entry| [entry.to_owned(), format!("{entry}.lock"), format!(".{entry}.tmp")].contains(&name))
+    entry_names
+        .split(' ')
+        .any(|entry| [entry.to_owned(), format!("{entry}.lock"), format!(".{entry}.tmp")].contains(&name))
 }
 
 fn sorted_directory_entries(directory: &Path) -> Vec<PathBuf> {

@@ -14,11 +14,11 @@ use crate::images::ListImages;
 /// A kind of object that uses disk space.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
-    /// Images.
+    /// The disk space used by images.
     Image,
-    /// Containers.
+    /// The disk space used by containers.
     Container,
-    /// Volumes.
+    /// The disk space used by volumes.
     Volume,
     /// The build cache.
     BuildCache,

@@ -176,7 +176,8 @@ impl Engine {
         self.fetch_swarm_snapshot_from(repository, snapshot_selector, "", file, key_file).map(drop)
     }
 
-    /// As [`Self::fetch_swarm_snapshot`], but only considers origins with this prefix. Returns the snapshot that was downloaded.
+    /// Downloads a snapshot of the swarm's state like [`Self::fetch_swarm_snapshot`], but searches only the snapshot chains (origins) whose
+    /// ID starts with `origin_prefix`. Returns the downloaded snapshot.
     ///
     /// # Errors
     /// Same errors as [`Self::fetch_swarm_snapshot`].
@@ -184,10 +185,17 @@ impl Engine {
         &self,
         repository: &RepositoryFiles,
         snapshot_selector: &str,
-        origin: &str,
+        origin_prefix: &str,
         file: &Path,
         key_file: &Path,
     ) -> Result<Selection> {
-        volume_data::fetch_swarm_snapshot_from(&self.runtime()?, repository, snapshot_selector, origin, file, key_file)
+        volume_data::fetch_swarm_snapshot_from(
+            &self.runtime()?,
+            repository,
+            snapshot_selector,
+            origin_prefix,
+            file,
+            key_file,
+        )
     }
 }

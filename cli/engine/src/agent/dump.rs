@@ -1,4 +1,4 @@
-//! The bundle of `skep system dump`, of SIGUSR1 and of a hang.
+//! Builds the agent's diagnostic bundle, for `skep system dump`, on SIGUSR1, and when the agent hangs.
 //!
 //! **The bundle contains only numbers, and names from skep's source and from the kernel.** Logs, error messages, arguments and the
 //! environment are excluded, because no filter recognises every secret in them.
@@ -39,7 +39,7 @@ impl Engine {
         let mut debug_dump = build(pid, agent_report.as_ref().ok().and_then(Option::as_ref));
         debug_dump["summary"] = json!(match (&agent_report, &info) {
             _ if pid.is_none() => "no agent runs",
-            (Ok(Some(agent_report)), _) if agent_report.loops.iter().any(|it| it.is_stalled) =>
+            (Ok(Some(agent_report)), _) if agent_report.loops.iter().any(|loop_status| loop_status.is_stalled) =>
                 "a loop of the agent is stalled",
             (Err(_), _) | (_, None) => "the agent does not answer",
             (Ok(None), _) => "the agent does not report its loops; it may be of an earlier release",

@@ -21,12 +21,12 @@ pub(super) fn read_proc(path: &str) -> String {
 pub(super) fn list_threads(pid: i32) -> Vec<Thread> {
     let entries = fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
     let threads = entries.filter_map(|entry| {
-        let id = entry.file_name().to_str()?.parse().ok()?;
-        let read_thread_file = |name: &str| read_proc(&format!("{pid}/task/{id}/{name}"));
+        let thread_id = entry.file_name().to_str()?.parse().ok()?;
+        let read_thread_file = |name: &str| read_proc(&format!("{pid}/task/{thread_id}/{name}"));
         let stat = ProcessStat::parse(&read_thread_file("stat"))?;
         let cpu_ticks = stat.user_ticks + stat.system_ticks;
         Some(Thread {
-            id,
+            id: thread_id,
             name: read_thread_file("comm"),
             state: stat.state,
             processor_ticks: cpu_ticks,

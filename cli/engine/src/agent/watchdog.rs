@@ -26,14 +26,14 @@ impl Engine {
     /// The thread or the signal handler cannot be set up.
     pub fn start_agent_watchdog(&self, timeout: Duration, feed_watchdog: impl Fn() + Send + 'static) -> io::Result<()> {
         let runtime = tokio::runtime::Builder::new_current_thread().thread_name("dump").enable_all().build()?;
-        let mut signals = {
+        let mut sigusr1_stream = {
             let _runtime_guard = runtime.enter();
             signal(SignalKind::user_defined1())?
         };
         let (engine, since_hang) = (self.clone(), dump::seconds_since_last_hang(self).map(Duration::from_secs));
         let run_watchdog = move || {
             let dump_on_signal = async {
-                while signals.recv().await.is_some() {
+                while sigusr1_stream.recv().await.is_some() {
                     let engine = engine.clone();
                     crate::spawn_blocking(move || dump::save(&engine, dump::SIGNAL_FILE)).await.ok();
                 }
@@ -50,7 +50,8 @@ async fn check_loops(engine: &Engine, timeout: Duration, mut policy: RestartPoli
     let mut previous_verdict = Verdict::Healthy;
     loop {
         sleep(check_interval).await;
-        // Advance the liveness clock by the interval, because the measured time would include any time spent suspended.
+        // Advance the stall detector's clock by the fixed check interval instead of the measured time. The measured time would include any
+        // time that the agent spent suspended, which is not a stall.
         liveness().advance(check_interval, timeout);
         let stalled_loops = liveness().stalls();
         let restart_decision = policy.decide(check_interval, (!stalled_loops.is_empty()).then(|| Stall::observe(pid)));
@@ -125,8 +126,9 @@ impl RestartPolicy {
             return Verdict::Healthy;
         };
         self.stalled_checks = BLOCKED_CHECKS.min(self.stalled_checks + 1);
-        let increment_count =
-            |id| (id, previous_counts.get(&id).map_or(1, |check_count| check_count.saturating_add(1)));
+        let increment_count = |thread_id| {
+            (thread_id, previous_counts.get(&thread_id).map_or(1, |check_count| check_count.saturating_add(1)))
+        };
         self.blocked_checks = stall.uninterruptible_threads.into_iter().map(increment_count).collect();
         if stall.has_storage_error
             || self.blocked_checks.values().any(|check_count| *check_count >= self.stalled_checks)

@@ -22,7 +22,7 @@ pub(crate) fn network_drift_warning(
 ) -> Option<String> {
     // A network gets the bridge and VXLAN driver options automatically if its definition omits them.
     let is_automatic = |name: &str, is_requested: bool| !is_requested && [BRIDGE_OPTION, VXLAN_OPTION].contains(&name);
-    let settings = [
+    let drift_by_setting = [
         ("driver", desired_network.driver != existing_network.driver),
         ("driver_opts", maps_differ(desired_network.options.as_ref(), existing_network.options.as_ref(), is_automatic)),
         ("ipam", desired_network.ipam.as_ref().is_some_and(|ipam| ipam_differs(ipam, &existing_network.ipam))),
@@ -33,7 +33,7 @@ pub(crate) fn network_drift_warning(
         ("attachable", existing_network.scope == "swarm" && desired_network.attachable != existing_network.attachable),
         ("labels", maps_differ(desired_network.labels.as_ref(), existing_network.labels.as_ref(), is_tool_label)),
     ];
-    format_drift_warning("network", &existing_network.name, &settings, remedy)
+    format_drift_warning("network", &existing_network.name, &drift_by_setting, remedy)
 }
 
 /// A warning if an existing volume differs from its definition.
@@ -53,9 +53,14 @@ pub(crate) fn volume_drift_warning(
     format_drift_warning("volume", &existing_volume.name, &setting_differences, remedy)
 }
 
-fn format_drift_warning(object_kind: &str, name: &str, settings: &[(&str, bool)], remedy: &str) -> Option<String> {
+fn format_drift_warning(
+    object_kind: &str,
+    name: &str,
+    drift_by_setting: &[(&str, bool)],
+    remedy: &str,
+) -> Option<String> {
     let differing_settings: Vec<&str> =
-        settings.iter().filter(|(_, differs)| *differs).map(|(setting, _)| *setting).collect();
+        drift_by_setting.iter().filter(|(_, differs)| *differs).map(|(setting, _)| *setting).collect();
     let differing_settings = (!differing_settings.is_empty()).then(|| differing_settings.join(", "))?;
     Some(format!(
         "{object_kind} {name} stays as it is, though its file says otherwise ({differing_settings}): {remedy}"
@@ -70,13 +75,13 @@ fn is_tool_label(label: &str, _: bool) -> bool {
 fn maps_differ(
     desired_map: Option<&Texts>,
     existing_map: Option<&Texts>,
-    is_ignored: impl Fn(&str, bool) -> bool,
+    is_key_ignored: impl Fn(&str, bool) -> bool,
 ) -> bool {
     let value_of = |map: Option<&Texts>, name: &str| map.and_then(|map| map.get(name)).cloned();
     let mut names = desired_map.into_iter().chain(existing_map).flat_map(BTreeMap::keys);
     names.any(|name| {
         let desired_value = value_of(desired_map, name);
-        !is_ignored(name, desired_value.is_some()) && desired_value != value_of(existing_map, name)
+        !is_key_ignored(name, desired_value.is_some()) && desired_value != value_of(existing_map, name)
     })
 }
 

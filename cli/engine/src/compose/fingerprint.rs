@@ -74,7 +74,7 @@ impl Engine {
     pub(super) async fn container_fingerprint(
         &self,
         project: &Project,
-        key: &str,
+        service_key: &str,
         request: &CreateContainer,
         files: &[InlineFile],
     ) -> Result<Fingerprint> {
@@ -86,7 +86,7 @@ impl Engine {
         let file_contents: Vec<_> = files.iter().map(|file| (&file.path, &file.text)).collect();
         let legacy_hash = hash_json(&json!([request.name, hashed_body(request), image, file_contents]));
         let mut mounted_images = Vec::new();
-        for mount in project.services.get(key).map_or(&[][..], |service| &service.volumes) {
+        for mount in project.services.get(service_key).map_or(&[][..], |service| &service.volumes) {
             let Some(source) = mount.source.as_ref().filter(|_| mount.r#type == "image") else { continue };
             match resolve_image_id(source).await {
                 // The not-found error is reported later, when the container is created.
@@ -96,7 +96,7 @@ impl Engine {
         }
         let endpoints = request.body.networking_config.iter().flat_map(|config| &config.endpoints_config);
         Ok(Fingerprint {
-            service: service_config_hash(project, key)?,
+            service: service_config_hash(project, service_key)?,
             instance: hash_json(&json!([legacy_hash, mounted_images])),
             networks: endpoints.flat_map(|endpoints| endpoints.names()).map(str::to_owned).collect(),
             legacy: legacy_hash,

@@ -21,7 +21,7 @@ pub(crate) fn project(text: &str) -> Project {
     loaded(text).unwrap().project
 }
 
-/// The files that [`EVERY_KEY`] refers to.
+/// A fake file reader that returns the contents of the files referenced by the test Compose file [`EVERY_KEY`].
 pub(crate) fn read_neighbour(path: &Path) -> io::Result<String> {
     match path.to_str() {
         Some("/p/base.yaml") => Ok("services:\n  base: {labels: {from: base}}\n".to_owned()),
@@ -30,9 +30,9 @@ pub(crate) fn read_neighbour(path: &Path) -> io::Result<String> {
     }
 }
 
-fn loaded(text: &str) -> Result<Loaded, String> {
+fn loaded(compose_yaml: &str) -> Result<Loaded, String> {
     let read_file = |path: &Path| match path.to_str() {
-        Some("/p/compose.yaml") => Ok(text.to_owned()),
+        Some("/p/compose.yaml") => Ok(compose_yaml.to_owned()),
         _ => read_neighbour(path),
     };
     let request = Request {
@@ -49,13 +49,14 @@ fn loaded(text: &str) -> Result<Loaded, String> {
     load(&request).map_err(|error| error.to_string())
 }
 
-/// The lines of [`EVERY_KEY`] without the keys that `convert` refuses. Each refusal must name its line.
-pub(crate) fn accepted_keys(convert: impl Fn(&Project) -> Result<()>) -> Vec<&'static str> {
+/// Returns the lines of the test Compose file [`EVERY_KEY`], minus the keys that `convert_project` rejects. Each rejection error must
+/// include the key's line number.
+pub(crate) fn accepted_keys(convert_project: impl Fn(&Project) -> Result<()>) -> Vec<&'static str> {
     let mut lines: Vec<&str> = EVERY_KEY.lines().collect();
     // Check that the Compose loader accepts every key of the specification.
     project(EVERY_KEY);
-    while let Err(message) =
-        loaded(&lines.join("\n")).and_then(|it| convert(&it.project).map_err(|error| error.to_string()))
+    while let Err(message) = loaded(&lines.join("\n"))
+        .and_then(|loaded_project| convert_project(&loaded_project.project).map_err(|error| error.to_string()))
     {
         let index = line_in(&message) - 1;
         assert!(!lines[index].is_empty(), "{message}");
@@ -64,31 +65,31 @@ pub(crate) fn accepted_keys(convert: impl Fn(&Project) -> Result<()>) -> Vec<&'s
     lines
 }
 
-/// The specification keys that `convert` silently ignores: removing them changes neither the result nor the warnings.
-pub(crate) fn dropped(convert: impl Fn(&Project) -> Result<RecordedCall>) -> Vec<String> {
-    let lines = accepted_keys(|project| convert(project).map(drop));
-    let convert = |lines: &[&str]| -> Result<RecordedCall, String> {
-        let Loaded { project, warnings } = loaded(&lines.join("\n"))?;
-        let (request, extra_warnings) = convert(&project).map_err(|error| error.to_string())?;
+/// The specification keys that `convert_project` silently ignores: removing them changes neither the result nor the warnings.
+pub(crate) fn dropped(convert_project: impl Fn(&Project) -> Result<RecordedCall>) -> Vec<String> {
+    let accepted_lines = accepted_keys(|project| convert_project(project).map(drop));
+    let convert_project = |accepted_lines: &[&str]| -> Result<RecordedCall, String> {
+        let Loaded { project, warnings } = loaded(&accepted_lines.join("\n"))?;
+        let (request, extra_warnings) = convert_project(&project).map_err(|error| error.to_string())?;
         Ok((request, warnings.iter().map(Warning::to_string).chain(extra_warnings).collect()))
     };
-    let (request, baseline_warnings) = convert(&lines).unwrap();
+    let (request, baseline_warnings) = convert_project(&accepted_lines).unwrap();
     baseline_warnings.iter().for_each(|message| _ = line_in(message));
 
     let (mut handled_keys, mut ignored_keys, mut ancestors) =
         (BTreeSet::new(), BTreeSet::new(), Vec::<(usize, &str)>::new());
     let mut next_index = 0;
-    for (index, line) in lines.iter().enumerate() {
+    for (index, line) in accepted_lines.iter().enumerate() {
         let key = line.split_once(':').map(|(key, _)| key.trim_start()).filter(|key| !key.starts_with(['#', '-']));
         let Some(key) = key.filter(|_| index >= next_index) else { continue };
         ancestors.retain(|(ancestor_depth, _)| *ancestor_depth < depth(line));
         ancestors.push((depth(line), key));
         let path = ancestors.iter().map(|(_, key)| *key).collect::<Vec<_>>().join(".");
-        let child_lines = below(&lines, index);
-        match convert(&without(&lines, index)) {
+        let child_lines = below(&accepted_lines, index);
+        match convert_project(&without(&accepted_lines, index)) {
             Ok((other_request, other_warnings)) if other_request == request && other_warnings == baseline_warnings => {
                 // For a YAML key with nested keys, check the nested keys instead.
-                if lines[child_lines].iter().all(|line| line.is_empty()) {
+                if accepted_lines[child_lines].iter().all(|line| line.is_empty()) {
                     ignored_keys.insert(path);
                 }
             }

@@ -37,9 +37,9 @@ impl Engine {
         }
         let engine = self.clone();
         let runtime = run_blocking(move || engine.runtime()).await?;
-        let result =
+        let hooks_result =
             exec_lifecycle_hooks(&runtime, container, phase, hooks.iter().map(to_exec_options).collect()).await;
-        result.map_err(|error| error.because(format!("container {container}")))
+        hooks_result.map_err(|error| error.because(format!("container {container}")))
     }
 
     /// Runs the `pre_stop` hooks. A hook that fails or exceeds the grace period does not prevent the stop. `timeout_seconds`

@@ -23,7 +23,7 @@ fn load(name: &str, containers: &[Member], with_dependencies: bool) -> skep_comp
     let mut oldest_first: Vec<&Member> = containers.iter().filter(|member| !member.service.is_empty()).collect();
     oldest_first.sort_by_key(|member| (!member.is_one_off, member.container.created));
     let newest_by_service: BTreeMap<&str, &Member> =
-        oldest_first.into_iter().map(|it| (it.service.as_str(), it)).collect();
+        oldest_first.into_iter().map(|container| (container.service.as_str(), container)).collect();
     let to_service_entry = |(key, member): (&&str, &&Member)| {
         let label = member.container.labels.get(DEPENDS_ON).filter(|_| with_dependencies);
         let dependencies = label.into_iter().flat_map(|label| label.split(',')).map(parse_dependency);

@@ -210,7 +210,7 @@ pub(super) fn to_create_container(
 
 fn build_container_labels(
     project: &Project,
-    key: &str,
+    service_key: &str,
     service: &Service,
     instance: ContainerInstance,
 ) -> BTreeMap<String, String> {
@@ -232,7 +232,7 @@ fn build_container_labels(
     };
     let compose_labels = [
         (PROJECT, project.name.as_str()),
-        (SERVICE, key),
+        (SERVICE, service_key),
         (CONTAINER_NUMBER, replica_number.as_str()),
         (ONE_OFF, is_one_off),
         (DEPENDS_ON, dependencies.as_str()),
@@ -417,11 +417,11 @@ fn build_binds_and_mounts(project: &Project, service: &Service) -> (Vec<String>,
             }
         }
     }
-    for (files, definitions, directory) in
+    for (files, file_definitions, directory) in
         [(&service.secrets, &project.secrets, "/run/secrets/"), (&service.configs, &project.configs, "/")]
     {
         for file in files {
-            if let Some(source) = definitions.get(&file.source).and_then(|definition| definition.file.clone()) {
+            if let Some(source) = file_definitions.get(&file.source).and_then(|definition| definition.file.clone()) {
                 mounts.push(Mount {
                     kind: "bind".to_owned(),
                     source,
@@ -475,7 +475,7 @@ fn to_restart_policy(service: &Service) -> RestartPolicy {
 
 fn to_docker_resources(service: &Service) -> Resources {
     let limits = effective_resource_limits(service);
-    let reservations =
+    let reserved_resources =
         service.deploy.as_ref().and_then(|deploy| deploy.resources.reservations.clone()).unwrap_or_default();
     let request = |request: skep_compose::model::DeviceRequest| DeviceRequest {
         driver: request.driver.unwrap_or_default(),
@@ -513,7 +513,7 @@ fn to_docker_resources(service: &Service) -> Resources {
         devices: Some(Some(to_device_mappings(service))),
         device_cgroup_rules: Some(Some(service.device_cgroup_rules.clone())),
         device_requests: Some(Some(collect_device_requests(service).into_iter().map(request).collect())),
-        memory_reservation: reservations.memory.or(service.mem_reservation).map(|memory| memory.0),
+        memory_reservation: reserved_resources.memory.or(service.mem_reservation).map(|memory| memory.0),
         memory_swap: service.memswap_limit.map(|memory| memory.0),
         memory_swappiness: service.mem_swappiness.map(Some),
         oom_kill_disable: service.oom_kill_disable.map(Some),

@@ -81,12 +81,12 @@ fn overridden_key_warnings(project: &Project, service_key: &str, service: &Servi
         let path: Vec<&str> = ["services", service_key].into_iter().chain(field.split('.')).collect();
         project.warning(&path, format!("ignored: {other} has a different value and takes precedence"))
     };
-    key_pairs.into_iter().filter(|(_, _, differs)| *differs).map(to_warning).collect()
+    key_pairs.into_iter().filter(|(_, _, values_differ)| *values_differ).map(to_warning).collect()
 }
 
 /// A service's image name: its `image`, or `PROJECT-SERVICE` if it is only built.
-pub(crate) fn image_name_for_service(project: &str, key: &str, service: &Service) -> String {
-    service.image.clone().unwrap_or_else(|| format!("{project}-{key}"))
+pub(crate) fn image_name_for_service(project: &str, service_key: &str, service: &Service) -> String {
+    service.image.clone().unwrap_or_else(|| format!("{project}-{service_key}"))
 }
 
 /// `labels` with the labels in `extra_labels` added.
@@ -254,10 +254,10 @@ pub(crate) fn to_network_request(network: &Network, labels: Texts, default_drive
 /// [`crate::ErrorKind::BadArgument`] if a secret or config has no source. Also fails if a file cannot be read.
 pub(crate) fn read_secret_or_config_contents(project: &Project, section: &str) -> Result<BTreeMap<String, Data>> {
     let definitions = if section == "secrets" { &project.secrets } else { &project.configs };
-    let mut contents = BTreeMap::new();
+    let mut contents_by_key = BTreeMap::new();
     for (key, definition) in definitions {
         if let Some(bytes) = project.bundled_content(section, key).filter(|_| !definition.external) {
-            contents.insert(key.clone(), Data(bytes.to_vec()));
+            contents_by_key.insert(key.clone(), Data(bytes.to_vec()));
             continue;
         }
         let data = match project.secret_or_config_source(section, key, definition).map_err(invalid_project_error)? {
@@ -265,9 +265,9 @@ pub(crate) fn read_secret_or_config_contents(project: &Project, section: &str) -
             Source::Text(text) => text.into_bytes(),
             Source::File(path) => fs::read(&path).map_err(Error::file("read", &path))?,
         };
-        contents.insert(key.clone(), Data(data));
+        contents_by_key.insert(key.clone(), Data(data));
     }
-    Ok(contents)
+    Ok(contents_by_key)
 }
 
 /// Converts a Compose error to a bad argument.

@@ -82,19 +82,19 @@ impl Engine {
         &self,
         project: &Project,
         service: &str,
-        id: &str,
+        container_id: &str,
         progress: Tell<'_>,
     ) -> Result<()> {
         let hooks = post_start_hooks(project, service);
-        let Err(error) = self.run_container_hooks(id, "post_start", hooks).await else { return Ok(()) };
-        let wait_for_exit = async { self.wait(id, WaitCondition::NotRunning).await?.await };
+        let Err(error) = self.run_container_hooks(container_id, "post_start", hooks).await else { return Ok(()) };
+        let wait_for_exit = async { self.wait(container_id, WaitCondition::NotRunning).await?.await };
         if tokio::time::timeout(EXIT_RECORD_DELAY, wait_for_exit).await.is_ok() {
             let warning = format!("the command ended, and its hooks did not complete: {}", chain_of(&error));
             report_progress(progress, "Warning", &warning, "");
             return Ok(());
         }
-        let (engine, id) = (self.clone(), id.to_owned());
-        run_blocking(move || engine.stop_container(&id, &StopOptions::default())).await.ok();
+        let (engine, container_id) = (self.clone(), container_id.to_owned());
+        run_blocking(move || engine.stop_container(&container_id, &StopOptions::default())).await.ok();
         Err(error)
     }
 
@@ -109,11 +109,11 @@ impl Engine {
     pub(super) async fn wait_for_dependencies(
         &self,
         project: &Project,
-        key: &str,
+        service_key: &str,
         should_wait_for: &(dyn Fn(&str) -> bool + Sync),
         on_progress: Tell<'_>,
     ) -> Result<()> {
-        let Some(service) = project.services.get(key) else { return Ok(()) };
+        let Some(service) = project.services.get(service_key) else { return Ok(()) };
         for (dependency_name, dependency) in &service.depends_on {
             if dependency.condition == Condition::Started || !should_wait_for(dependency_name) {
                 continue;
@@ -123,11 +123,11 @@ impl Engine {
                     report_progress(
                         on_progress,
                         "Warning",
-                        &format!("{key} starts without {dependency_name}: {error}"),
+                        &format!("{service_key} starts without {dependency_name}: {error}"),
                         "",
                     );
                 }
-                result => result?,
+                wait_result => wait_result?,
             }
         }
         Ok(())
@@ -153,27 +153,27 @@ impl Engine {
     pub(super) async fn wait_for_service_condition(
         &self,
         project: &Project,
-        key: &str,
+        service_key: &str,
         condition: Condition,
     ) -> Result<()> {
         let containers = self.load_project_containers(project).await?;
-        let replicas = containers.iter().filter(|member| member.service == key && !member.is_one_off);
+        let replicas = containers.iter().filter(|member| member.service == service_key && !member.is_one_off);
         try_join_all(replicas.map(|member| self.wait_for_container_condition(member, condition))).await?;
         Ok(())
     }
 
-    async fn wait_for_container_condition(&self, member: &Member, condition: Condition) -> Result<()> {
-        let name = member.name();
+    async fn wait_for_container_condition(&self, project_container: &Member, condition: Condition) -> Result<()> {
+        let name = project_container.name();
         let dependency_error =
             |reason: String| Error::conflict(format!("dependency failed to start: container {name} {reason}"));
         if condition == Condition::Completed {
-            return match self.wait(&member.container.id, WaitCondition::NotRunning).await?.await? {
+            return match self.wait(&project_container.container.id, WaitCondition::NotRunning).await?.await? {
                 0 => Ok(()),
                 code => Err(dependency_error(format!("didn't complete successfully: exit {code}"))),
             };
         }
         loop {
-            let (engine, id) = (self.clone(), member.container.id.clone());
+            let (engine, id) = (self.clone(), project_container.container.id.clone());
             let state: State = blocking_read(move || Ok(engine.inspect_container(&id, false)?.state)).await?;
             let health = state.health.as_ref().map(|health| health.status.as_str());
             match (health, condition) {

@@ -50,11 +50,11 @@ impl Engine {
         }
         let mut networks = ListNetworks::default();
         networks.filters.add("label", format!("{PROJECT}={}", project.name));
-        let is_external = |name: &str| {
+        let is_external_network = |name: &str| {
             project.networks.values().any(|declared_network| declared_network.external && declared_network.name == name)
         };
         for network in self.list_networks(&networks).await?.networks {
-            if !is_external(&network.name) {
+            if !is_external_network(&network.name) {
                 report_resource_removal(self.remove_network(&network.id).await, "Network", &network.name, on_progress)?;
             }
         }
@@ -188,10 +188,10 @@ impl Engine {
         filters.add("label", format!("{PROJECT}={}", project.name));
         let engine = self.clone();
         let volume_list = run_blocking(move || engine.list_volumes(&filters)).await?;
-        let is_external = |name: &str| {
+        let is_external_volume = |name: &str| {
             project.volumes.values().any(|declared_volume| declared_volume.external && declared_volume.name == name)
         };
-        for volume in volume_list.volumes.iter().filter(|volume| !is_external(&volume.name)) {
+        for volume in volume_list.volumes.iter().filter(|volume| !is_external_volume(&volume.name)) {
             let (engine, name) = (self.clone(), volume.name.clone());
             let result = run_blocking(move || engine.remove_volume(&name, true)).await;
             match result {
@@ -211,11 +211,11 @@ fn report_resource_removal(
     name: &str,
     on_progress: Tell<'_>,
 ) -> Result<()> {
-    let state = match result {
+    let status_message = match result {
         Err(error) if matches!(error.kind(), ErrorKind::InUse | ErrorKind::Conflict) => "Resource is still in use",
         result => result.map(|()| "Removed")?,
     };
-    report_progress(on_progress, resource_kind, name, state);
+    report_progress(on_progress, resource_kind, name, status_message);
     Ok(())
 }
 

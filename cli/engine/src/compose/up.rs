@@ -174,7 +174,8 @@ impl Engine {
     async fn create_with_inline_files(&self, request: CreateContainer, files: &[InlineFile]) -> Result<CreateResponse> {
         let create_response = self.create_container(request).await?;
         if let Err(error) = self.copy_inline_files(&create_response.id, files).await {
-            // Remove the container, or the next run would treat it as complete. Keep its volumes, which may be inherited.
+            // Copying the secrets and configs failed, so remove the container; otherwise the next `compose up` would treat it as fully
+            // created. Keep its volumes, because they may be inherited from the container that it replaces.
             let options = RemoveContainer { force: true, volumes: false };
             if let Err(failure) = self.remove_container(&create_response.id, options).await {
                 tracing::warn!(
@@ -204,7 +205,7 @@ impl Engine {
     async fn stop_dependent_services(
         &self,
         project: &Project,
-        key: &str,
+        dependency_service: &str,
         services: &[&str],
         timeout: Option<i64>,
         progress: Tell<'_>,
@@ -212,7 +213,9 @@ impl Engine {
         let containers = self.load_project_containers(project).await?;
         let is_dependent = |member: &&Member| {
             let service = project.services.get(&member.service).filter(|_| services.contains(&member.service.as_str()));
-            member.is_running() && !member.is_one_off && service.is_some_and(|service| restarts_with(service, key))
+            member.is_running()
+                && !member.is_one_off
+                && service.is_some_and(|service| restarts_with(service, dependency_service))
         };
         self.stop_members(project, &containers.iter().filter(is_dependent).collect::<Vec<_>>(), timeout, progress).await
     }
@@ -240,9 +243,9 @@ impl Engine {
             let files = collect_inline_secret_files(project, service_key)?;
             let fingerprint = self.container_fingerprint(project, service_key, &request, &files).await?;
             request.body.config.labels.get_or_insert_default().extend(fingerprint.labels());
-            let is_this_replica =
+            let matches_replica_number =
                 |member: &&Member| member.service == service_key && !member.is_one_off && member.number == number;
-            let existing_container = containers.iter().find(is_this_replica);
+            let existing_container = containers.iter().find(matches_replica_number);
             let name = match existing_container {
                 Some(member) if is_container_up_to_date(member, &fingerprint, options) => {
                     if member.is_running() {
@@ -280,11 +283,11 @@ impl Engine {
         let containers = self.load_project_containers(project).await?;
         let replicas: Vec<&Member> =
             containers.iter().filter(|member| member.service == service_key && !member.is_one_off).collect();
-        let is_surplus = |member: &&Member| {
+        let is_surplus_replica = |member: &&Member| {
             !(1..=replica_count).contains(&member.number) || has_replacement_container(member, &replicas)
         };
         let (surplus_containers, retained_containers): (Vec<&Member>, Vec<&Member>) =
-            replicas.iter().copied().partition(is_surplus);
+            replicas.iter().copied().partition(is_surplus_replica);
         self.stop_and_remove_containers(project, &surplus_containers, timeout, on_progress).await?;
         for member in retained_containers {
             // An earlier `up` renamed this container and was killed before creating its replacement.
@@ -428,16 +431,16 @@ impl Engine {
     }
 }
 
-fn is_container_up_to_date(member: &Member, fingerprint: &Fingerprint, options: &Up) -> bool {
+fn is_container_up_to_date(container: &Member, fingerprint: &Fingerprint, options: &Up) -> bool {
     match options.recreate {
         Recreate::Never => true,
-        Recreate::Always if options.services.is_empty() || options.services.contains(&member.service) => false,
-        Recreate::Always | Recreate::Changed => fingerprint.matches(member),
+        Recreate::Always if options.services.is_empty() || options.services.contains(&container.service) => false,
+        Recreate::Always | Recreate::Changed => fingerprint.matches(container),
     }
 }
 
-/// Whether another container has this one's number and original name: an earlier `up` was killed after creating the
-/// replacement and before removing this one.
+/// Returns whether a replacement for `member` exists: a container with the same replica number and the name that `member` had before it was
+/// renamed. This happens if an earlier `compose up` was killed between creating the new container and removing the old one.
 fn has_replacement_container(member: &Member, replicas: &[&Member]) -> bool {
     let has_original_name =
         |other_replica: &Member| member.name().strip_suffix(other_replica.name()).is_some_and(|id| id.ends_with('_'));
@@ -492,21 +495,24 @@ pub(super) fn collect_inline_secret_files(project: &Project, service_key: &str) 
         ("secrets", &service.secrets, &project.secrets, "/run/secrets/"),
         ("configs", &service.configs, &project.configs, "/"),
     ] {
-        for file in references {
-            let Some(definition) = definitions.get(&file.source) else { continue };
-            match project.secret_or_config_source(section, &file.source, definition).map_err(invalid_project_error)? {
+        for file_mount in references {
+            let Some(definition) = definitions.get(&file_mount.source) else { continue };
+            match project
+                .secret_or_config_source(section, &file_mount.source, definition)
+                .map_err(invalid_project_error)?
+            {
                 Source::File(_) => {}
                 Source::Text(text) => files.push(InlineFile {
-                    path: file_mount_target(file, directory),
+                    path: file_mount_target(file_mount, directory),
                     text,
-                    mode: file.mode.map_or(DEFAULT_FILE_MODE, |mode| mode.0),
-                    owner: parse_file_uid_and_gid(project, service_key, section, file)?,
+                    mode: file_mount.mode.map_or(DEFAULT_FILE_MODE, |mode| mode.0),
+                    owner: parse_file_uid_and_gid(project, service_key, section, file_mount)?,
                 }),
                 Source::External => {
                     let message = "external secrets and configs exist only in a swarm: specify a file, a variable or, \
                          for a config, its content";
                     return Err(invalid_project_error(
-                        project.key_error(&[section, &file.source, "external"], message),
+                        project.key_error(&[section, &file_mount.source, "external"], message),
                     ));
                 }
             }
@@ -516,16 +522,15 @@ pub(super) fn collect_inline_secret_files(project: &Project, service_key: &str) 
 }
 
 fn parse_file_uid_and_gid(project: &Project, service_key: &str, section: &str, file: &FileMount) -> Result<(u64, u64)> {
-    let parse_id =
-        |text: &Option<String>| match text.as_deref() {
-            None | Some("") => Ok(0),
-            Some(text) => text.parse::<u64>().map_err(|_| {
-                invalid_project_error(project.key_error(
-                    &["services", service_key, section],
-                    format!("{text:?} is not a numeric user or group ID"),
-                ))
-            }),
-        };
+    let parse_id = |uid_or_gid: &Option<String>| match uid_or_gid.as_deref() {
+        None | Some("") => Ok(0),
+        Some(uid_or_gid) => uid_or_gid.parse::<u64>().map_err(|_| {
+            invalid_project_error(project.key_error(
+                &["services", service_key, section],
+                format!("{uid_or_gid:?} is not a numeric user or group ID"),
+            ))
+        }),
+    };
     Ok((parse_id(&file.uid)?, parse_id(&file.gid)?))
 }
 

@@ -123,10 +123,10 @@ fn effective_apparmor_profile(config: &ContainerConfig) -> String {
 }
 
 fn to_graph_driver_json(files: &ContainerFiles) -> Map<String, Value> {
-    let data = [("UpperDir", &files.upper), ("WorkDir", &files.work), ("MergedDir", &files.rootfs)];
-    let data: Map<String, Value> =
-        data.into_iter().map(|(name, path)| (name.to_owned(), path_to_string(path).into())).collect();
-    Map::from_iter([("Name".to_owned(), "overlay2".into()), ("Data".to_owned(), data.into())])
+    let overlay_dirs = [("UpperDir", &files.upper), ("WorkDir", &files.work), ("MergedDir", &files.rootfs)];
+    let overlay_dirs: Map<String, Value> =
+        overlay_dirs.into_iter().map(|(name, path)| (name.to_owned(), path_to_string(path).into())).collect();
+    Map::from_iter([("Name".to_owned(), "overlay2".into()), ("Data".to_owned(), overlay_dirs.into())])
 }
 
 /// Converts a mount; `volumes` supplies the host path of a volume.

@@ -5,8 +5,9 @@
 //! ROOT/leases/CONTAINER.NETWORK    empty; made before the address is asked for, removed after it is given back
 //! ```
 //!
-//! A lease is taken before the container is created and released when it is removed. If the release is missed (the
-//! command was killed, the container removed itself, no manager answered), the agent's `janitor` does it.
+//! An IP address lease is acquired before its container is created, and released when the container is removed. The release can be missed
+//! if the command is killed, the container is auto-removed or no manager responds. The agent's background task in the `janitor` module then
+//! releases the lease.
 
 mod janitor;
 
@@ -87,7 +88,7 @@ impl Engine {
         for index in overlay_indexes {
             let Some(endpoint) = config.endpoints.get_mut(*index) else { continue };
             match self.acquire_address_lease(runtime, &id, &name, hostname.as_deref(), endpoint).await {
-                Ok(lease) => leases.extend(lease),
+                Ok(address_lease) => leases.extend(address_lease),
                 Err(error) => {
                     self.release_address_leases(&leases).await;
                     return Err(error);
@@ -97,11 +98,12 @@ impl Engine {
         Ok(leases)
     }
 
-    /// Returns `None` if the endpoint turns out to be on a local network.
+    /// Leases an IP address from the swarm for one network endpoint of a container. Returns `None` if the endpoint is on a local network,
+    /// which needs no lease.
     async fn acquire_address_lease(
         &self,
         runtime: &Runtime,
-        id: &str,
+        container_id: &str,
         name: &str,
         hostname: Option<&str>,
         endpoint: &mut EndpointConfig,
@@ -125,16 +127,17 @@ impl Engine {
             }
         }
         let client = self.connect_to_local_agent().await?;
-        let marker_path = Lease { container: id.to_owned(), network: endpoint.network.clone() }.marker_path(self);
+        let marker_path =
+            Lease { container: container_id.to_owned(), network: endpoint.network.clone() }.marker_path(self);
         std::fs::create_dir_all(marker_path.parent().unwrap_or(&marker_path))
             .and_then(|()| std::fs::write(&marker_path, ""))
             .map_err(Error::file("write", &marker_path))?;
         let request = CreateAttachmentRequest {
             network_ref: endpoint.network.clone(),
             node_id: String::new(),
-            container_id: id.to_owned(),
+            container_id: container_id.to_owned(),
             container_name: name.to_owned(),
-            aliases: collect_dns_aliases(id, name, hostname, endpoint),
+            aliases: collect_dns_aliases(container_id, name, hostname, endpoint),
             address: endpoint.address.map(|address| address.to_string()).unwrap_or_default(),
         };
         let response = match client.create_attachment(request).await {
@@ -159,7 +162,7 @@ impl Engine {
         let network = response.network.unwrap_or_default();
         let NetworkSpec { annotations, config_from, driver_options, .. } = network.spec.unwrap_or_default();
         let network_name = annotations.unwrap_or_default().name;
-        let lease = Lease { container: id.to_owned(), network: network.id.clone() };
+        let lease = Lease { container: container_id.to_owned(), network: network.id.clone() };
         // Write the marker instead of renaming it, because another command may hold the same lease and have renamed the marker already.
         std::fs::write(lease.marker_path(self), "").map_err(Error::file("write", &lease.marker_path(self)))?;
         if marker_path != lease.marker_path(self) {
@@ -174,7 +177,7 @@ impl Engine {
             true => {
                 wait_for_overlay(
                     runtime.net(),
-                    id,
+                    container_id,
                     &endpoint.network,
                     *endpoint.address.insert(address?),
                     encrypted_network,
@@ -278,7 +281,8 @@ async fn wait_for_network(net: &Net, network: &str, is_recorded: impl Fn() -> Re
         let mut has_timed_out = || now > *waiting_since.get_or_insert(now) + OUTCOME_TIMEOUT;
         match setup_outcome {
             Some(None) if is_network_recorded => return Ok(()),
-            // A network that is not recorded yet may be waiting for the removal of another network, whose tasks are slow to stop.
+            // If this host has no record of the network yet, report its setup error only after the full deadline. The setup may be waiting
+            // for the removal of another network, whose tasks are slow to stop.
             Some(Some(reason)) if is_network_recorded && has_timed_out() || now > deadline => {
                 return Err(Error::new(ErrorKind::Unavailable, reason));
             }
@@ -305,7 +309,8 @@ pub(super) fn container_leases(record: &ContainerRecord) -> Vec<Lease> {
     endpoint_leases(record, &record.config.endpoints)
 }
 
-/// The leases that a container holds for these endpoints.
+/// Returns the container's IP address leases, one for each entry of `endpoints` that is on a swarm network. Containers of swarm tasks hold
+/// no leases.
 pub(crate) fn endpoint_leases(record: &ContainerRecord, endpoints: &[EndpointConfig]) -> Vec<Lease> {
     if record.is_task() {
         return Vec::new();

@@ -133,8 +133,11 @@ impl<'a> ContainerFilter<'a> {
 
     fn matches(&self, container: &ContainerSummary) -> bool {
         let filters = self.filters;
-        let health =
-            container.state.health.as_ref().map_or("none", |health| health_status_name(&container.state, health));
+        let health_status = container
+            .state
+            .health
+            .as_ref()
+            .map_or("none", |health_status| health_status_name(&container.state, health_status));
         let exited_with =
             |code: &str| container.state.status == Status::Exited && container.state.exit_code.to_string() == code;
         let is_task = container.labels.contains_key(TASK_LABEL);
@@ -153,7 +156,7 @@ impl<'a> ContainerFilter<'a> {
             && filters.any_value_matches("network", |network| self.is_on_network(container, network))
             && filters.any_value_matches("publish", |ports| publishes_port_in_range(container, ports))
             && filters.any_value_matches("expose", |ports| exposes_port_in_range(container, ports))
-            && filters.any_value_matches("health", |value| value == health)
+            && filters.any_value_matches("health", |value| value == health_status)
             && filters.any_value_matches("is-task", |value| parse_go_bool(value) == Some(is_task))
     }
 

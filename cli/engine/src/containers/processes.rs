@@ -200,13 +200,13 @@ fn format_elapsed_time(seconds: u64) -> String {
 /// The host's user name for `uid`, or else the number.
 fn lookup_host_user_name(uid: u32) -> String {
     let passwd = fs::read_to_string("/etc/passwd").unwrap_or_default();
-    let id = uid.to_string();
+    let uid_string = uid.to_string();
     let name = passwd.lines().find_map(|line| {
         let mut fields = line.split(':');
         let name = fields.next()?;
-        (fields.nth(1)? == id).then(|| name.to_owned())
+        (fields.nth(1)? == uid_string).then(|| name.to_owned())
     });
-    name.unwrap_or(id)
+    name.unwrap_or(uid_string)
 }
 
 #[cfg(test)]

@@ -1,8 +1,9 @@
 //! Stores a container's `Config` and `HostConfig` as they were requested, and shows them so.
 //!
-//! Terraform and Ansible compare `inspect` with their request, and Watchtower creates a container from it. So only what Docker
-//! resolves may differ: the image's settings, defaults, IDs of other containers, and what `update` has changed. Tasks, and containers
-//! of 0.1.0, have no stored request; they show what [`super::inspect`] derives from the runtime's record.
+//! `inspect` must return the create request's values, because Terraform and Ansible compare the two and Watchtower recreates containers
+//! from the output. As in Docker, the only differences are image settings, defaults, resolved IDs of other containers and changes by
+//! `update`. Swarm tasks and containers created by skep 0.1.0 have no stored request, so [`super::inspect`] derives their configuration
+//! from the runtime's record.
 
 use skep_common::mount_point::{same_place, target};
 use skep_image::ImageConfig;

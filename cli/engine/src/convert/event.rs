@@ -11,9 +11,11 @@ use crate::docker::event::{Actor, Message};
 
 /// Converts an object change to Docker events.
 pub(crate) fn to_docker_events(event: &SwarmEvent) -> Vec<Message> {
-    let clone_object = |facts: &Option<ObjectFacts>| facts.as_ref().and_then(|facts| facts.object.clone());
+    let clone_object = |object_snapshot: &Option<ObjectFacts>| {
+        object_snapshot.as_ref().and_then(|object_snapshot| object_snapshot.object.clone())
+    };
     let (old_object, new_object) = (clone_object(&event.before), clone_object(&event.now));
-    let name = event.now.as_ref().or(event.before.as_ref()).map_or("", |facts| &facts.name);
+    let name = event.now.as_ref().or(event.before.as_ref()).map_or("", |object_snapshot| &object_snapshot.name);
     let action = match (&event.before, &event.now) {
         (None, _) => "create",
         (Some(_), None) => "remove",
@@ -49,13 +51,13 @@ fn build_event_message(
     event: &SwarmEvent,
     object_type: &str,
     action: &str,
-    id: &str,
+    actor_id: &str,
     attributes: BTreeMap<String, String>,
 ) -> Message {
     Message {
         kind: object_type.to_owned(),
         action: action.to_owned(),
-        actor: Actor { id: id.to_owned(), attributes },
+        actor: Actor { id: actor_id.to_owned(), attributes },
         scope: "swarm".to_owned(),
         time: event.time_ns / 1_000_000_000,
         time_nano: event.time_ns,
@@ -119,7 +121,7 @@ fn task_change_to_events(
         matches!(previous_task, Some(Object::Task(previous_task)) if has_container_started(previous_task));
     let container = current_task.container.clone().unwrap_or_default();
     let mut attributes = BTreeMap::new();
-    for (key, value) in [
+    for (key, attribute_value) in [
         ("name", name),
         ("image", &current_task.image),
         ("service", &current_task.service_name),
@@ -128,8 +130,8 @@ fn task_change_to_events(
         ("error", &current_task.err),
         ("volumeWarning", &current_task.volume_warning),
     ] {
-        if !value.is_empty() {
-            attributes.insert(key.to_owned(), value.to_owned());
+        if !attribute_value.is_empty() {
+            attributes.insert(key.to_owned(), attribute_value.to_owned());
         }
     }
     let id = if container.container_id.is_empty() { &event.id } else { &container.container_id };

@@ -31,8 +31,8 @@ pub(crate) fn to_docker_generic_resources(resources: &Resources) -> Option<Vec<G
 /// # Errors
 /// [`crate::ErrorKind::BadArgument`] for a named unit: the scheduler chooses the units.
 pub(crate) fn parse_reservations(reservations: &[GenericResource]) -> Result<BTreeMap<String, i64>> {
-    let Resources { generic, named, .. } = parse_advertised_resources(reservations)?;
-    match named.first_key_value() {
+    let Resources { generic, named: named_resources, .. } = parse_advertised_resources(reservations)?;
+    match named_resources.first_key_value() {
         Some((kind, units)) => Err(Error::bad_argument(format!(
             "invalid generic-resource request {kind}={}, Named Generic Resources is not supported for service create or \
              update",

@@ -17,11 +17,18 @@ use crate::error::{Error, Result};
 /// [`ErrorKind::BadArgument`] for invalid options, [`ErrorKind::NotSupported`] for those of another operating system.
 pub(crate) fn to_security_options(security_opt: &[String], privileges: Option<&Privileges>) -> Result<Vec<String>> {
     let mut options = security_opt.iter().map(|option| parse_security_option(option)).collect::<Result<Vec<_>>>()?;
-    let Some(Privileges { credential_spec, selinux_context, seccomp, apparmor, no_new_privileges, other }) = privileges
+    let Some(Privileges {
+        credential_spec,
+        selinux_context,
+        seccomp,
+        apparmor,
+        no_new_privileges,
+        other: unknown_fields,
+    }) = privileges
     else {
         return Ok(normalize_security_options(options));
     };
-    reject_unknown_fields(other)?;
+    reject_unknown_fields(unknown_fields)?;
     reject_if_set("CredentialSpec", credential_spec).map_err(|_| {
         let message = "CredentialSpec is not supported: it applies only to Windows containers";
         Error::new(ErrorKind::NotSupported, message)
@@ -148,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn security_option_without_privileges_field_stays_in_security_opt() {
+    fn to_docker_privileges_returns_systempaths_and_builtin_seccomp_options_unconverted() {
         let input = ["systempaths=unconfined", "seccomp=builtin", "label:disable", "no-new-privileges:true"];
         let options = to_security_options(&input.map(str::to_owned), None).unwrap();
         let (privileges, others) = to_docker_privileges(&options);

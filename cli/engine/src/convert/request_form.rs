@@ -1,8 +1,8 @@
 //! Records how an API client wrote a service spec, so that `inspect` returns the spec as it was written.
 //!
-//! The swarm stores a normalised spec, in which an omitted part and its default are the same. Terraform and Ansible compare `inspect`
-//! with their request and would see a change. Each recorded difference applies only while that part still has the value it had, so
-//! a later edit by another client is never hidden.
+//! The swarm normalises service specs and does not distinguish an omitted field from its default, so Terraform and Ansible would see
+//! `inspect` differ from their request. This module records the differences and restores the requested values. A field is restored only if
+//! its stored value has not changed since, so later edits by other clients stay visible.
 
 use std::collections::BTreeSet;
 
@@ -47,20 +47,20 @@ impl Part {
     /// Whether `spec` lacks this optional section. With `remove_if_default`, the section is first removed if it has its default value.
     fn is_absent_from_spec(self, spec: &mut ServiceSpec, remove_if_default: bool) -> bool {
         fn is_unset_or_removed<T: PartialEq>(
-            field: Option<&mut Option<T>>,
+            spec_field: Option<&mut Option<T>>,
             default_value: &T,
             remove_if_default: bool,
         ) -> bool {
-            field.is_none_or(|field| {
-                field.take_if(|value| remove_if_default && value == default_value);
-                field.is_none()
+            spec_field.is_none_or(|spec_field| {
+                spec_field.take_if(|value| remove_if_default && value == default_value);
+                spec_field.is_none()
             })
         }
         fn is_unset_or_removed_empty<T: PartialEq + Default>(
-            field: Option<&mut Option<T>>,
+            spec_field: Option<&mut Option<T>>,
             remove_if_default: bool,
         ) -> bool {
-            is_unset_or_removed(field, &T::default(), remove_if_default)
+            is_unset_or_removed(spec_field, &T::default(), remove_if_default)
         }
         let task = &mut spec.task_template;
         let container = task.container_spec.as_mut();
@@ -96,7 +96,7 @@ impl Part {
     }
 }
 
-/// A value as the swarm stores it, and as it was requested.
+/// A service spec field that normalisation changed: holds both the value that the swarm stores and the value that the client sent.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 struct Rewritten<T> {
     stored: Option<T>,
@@ -108,22 +108,25 @@ impl<T: Clone + PartialEq> Rewritten<T> {
         (stored_value != requested_value).then_some(Self { stored: stored_value, requested: requested_value })
     }
 
-    fn restore_requested_value(self, field: &mut Option<T>) {
-        if *field == self.stored {
-            *field = self.requested;
+    fn restore_requested_value(self, spec_field: &mut Option<T>) {
+        if *spec_field == self.stored {
+            *spec_field = self.requested;
         }
     }
 }
 
-/// The contents of `ServiceSpec.request_form`.
+/// The differences between the service spec that a client sent and the normalised spec that the swarm stores. They are serialised into
+/// `ServiceSpec.request_form`.
 #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 struct RequestForm {
     omitted: BTreeSet<Part>,
-    /// The restart policy, if storing changed it: a policy with only default values is stored as unset, and so is a window of 0.
+    /// The requested and the stored restart policy, if they differ. The swarm stores a policy with only default values as unset, and also
+    /// stores a restart window of 0 as unset.
     #[serde(skip_serializing_if = "Option::is_none")]
     restart_policy: Option<Rewritten<RestartPolicy>>,
-    /// The placement preferences, if storing changed them: preferences without effect are not stored.
+    /// The requested and the stored placement preferences, if they differ. Preferences that have no effect are dropped before the spec is
+    /// stored.
     #[serde(skip_serializing_if = "Option::is_none")]
     preferences: Option<Rewritten<Vec<Preference>>>,
 }
@@ -131,10 +134,11 @@ struct RequestForm {
 impl RequestForm {
     fn new(requested_spec: &ServiceSpec, stored_spec: &ServiceSpec) -> Self {
         let (mut requested_copy, mut stored_copy) = (requested_spec.clone(), stored_spec.clone());
-        let is_omitted = |part: &Part| {
-            part.is_absent_from_spec(&mut requested_copy, false) && !part.is_absent_from_spec(&mut stored_copy, false)
+        let is_omitted_by_client = |spec_section: &Part| {
+            spec_section.is_absent_from_spec(&mut requested_copy, false)
+                && !spec_section.is_absent_from_spec(&mut stored_copy, false)
         };
-        let omitted_parts = PARTS.into_iter().filter(is_omitted).collect();
+        let omitted_parts = PARTS.into_iter().filter(is_omitted_by_client).collect();
         let stored_policy = stored_spec.task_template.restart_policy.clone();
         let policy = requested_spec.task_template.restart_policy.as_ref().map(|policy| {
             let base_policy = stored_policy.clone().unwrap_or_else(self::default_restart_policy);
@@ -167,8 +171,8 @@ impl RequestForm {
         if let (Some(preferences), Some(placement)) = (self.preferences, &mut task.placement) {
             preferences.restore_requested_value(&mut placement.preferences);
         }
-        for part in self.omitted {
-            part.is_absent_from_spec(spec, true);
+        for omitted_section in self.omitted {
+            omitted_section.is_absent_from_spec(spec, true);
         }
     }
 }
@@ -205,7 +209,7 @@ mod tests {
     use crate::convert::service_from_docker;
 
     #[test]
-    fn service_inspect_shows_originally_omitted_field_after_edit() {
+    fn service_inspect_omits_resources_until_an_update_sets_a_limit() {
         let requested: ServiceSpec =
             serde_json::from_value(json!({"TaskTemplate": {"ContainerSpec": {"Image": "a"}}})).unwrap();
         let mut spec = service_from_docker::to_proto_spec(&requested).unwrap();

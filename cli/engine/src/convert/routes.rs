@@ -17,14 +17,14 @@ const CHALLENGES: [(AcmeChallenge, &str); 3] =
 /// # Errors
 /// [`crate::ErrorKind::BadArgument`] for an invalid route, or for two routes with the same host and path.
 pub(crate) fn to_canonical_routes(routes: &[String]) -> Result<Vec<String>> {
-    let mut names = BTreeSet::new();
+    let mut seen_route_names = BTreeSet::new();
     let canonicalize = |text: &String| {
         let route = text.parse::<RouteSpec>().map_err(|error| {
             // The error shows only the route's name, because a route option may hold a password.
             let name = skep_routes::route_name(text).map(|name| format!(" {name}")).unwrap_or_default();
             Error::bad_argument(format!("invalid route{name}: {error}"))
         })?;
-        match names.replace(route.name()) {
+        match seen_route_names.replace(route.name()) {
             Some(name) => Err(Error::bad_argument(format!("duplicate route {name}: remove one"))),
             None => Ok(route.to_string()),
         }

@@ -510,7 +510,7 @@ pub(crate) fn to_docker_attached_network(network: &Network) -> Map<String, Value
             spec[name] = true.into();
         }
     }
-    let fields = [
+    let network_json_fields = [
         ("ID", json!(entry.id)),
         ("Version", json!({ "Index": meta.version })),
         ("CreatedAt", json!(format_time(meta.created_at_ns))),
@@ -519,7 +519,7 @@ pub(crate) fn to_docker_attached_network(network: &Network) -> Map<String, Value
         ("DriverState", json!({ "Name": entry.driver, "Options": entry.options })),
         ("IPAMOptions", json!({ "Driver": driver, "Configs": ipam_configs })),
     ];
-    fields.into_iter().map(|(name, value)| (name.to_owned(), value)).collect()
+    network_json_fields.into_iter().map(|(name, value)| (name.to_owned(), value)).collect()
 }
 
 /// Converts a task to Docker's JSON.

@@ -18,7 +18,7 @@ pub(super) struct SwarmEventWatch {
     request: WatchEventsRequest,
     /// The leader's response stream; `None` before connecting and after the connection is lost.
     responses: Option<Answers<WatchEventsResponse>>,
-    /// Events of a batch that is not complete yet.
+    /// Swarm events that are buffered until the manager ends their batch by sending a response with a nonzero version.
     partial_batch: Vec<SwarmEvent>,
     ready: VecDeque<EventItem>,
     is_caught_up: bool,
@@ -60,8 +60,8 @@ impl SwarmEventWatch {
     /// The managers reject the request, or have no leader for too long. Calling again retries.
     pub(super) async fn next(&mut self) -> Result<Option<EventItem>> {
         loop {
-            if let Some(item) = self.ready.pop_front() {
-                return Ok(Some(item));
+            if let Some(queued_event) = self.ready.pop_front() {
+                return Ok(Some(queued_event));
             }
             if !self.receive_response().await? {
                 return Ok(None);
@@ -85,7 +85,7 @@ impl SwarmEventWatch {
                         retryable_error = Some(error);
                         continue;
                     }
-                    result => result?,
+                    connect_result => connect_result?,
                 }
             }
             let Some(responses) = &mut self.responses else { return Ok(false) };
@@ -105,14 +105,14 @@ impl SwarmEventWatch {
     }
 
     fn apply_response(&mut self, response: WatchEventsResponse) {
-        let WatchEventsResponse { events, version, notice, ids } = response;
+        let WatchEventsResponse { events, version, notice, ids: watched_object_ids } = response;
         self.partial_batch.extend(events);
         if version == 0 {
             return;
         }
         self.is_caught_up = true;
         self.request.after_version = version;
-        self.request.refs = ids;
+        self.request.refs = watched_object_ids;
         if !notice.is_empty() {
             self.ready.push_back(EventItem::Notice(notice));
         }

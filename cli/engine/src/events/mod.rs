@@ -92,7 +92,7 @@ impl Engine {
         })
         .await?;
         let local_events = streams::events(reader).map_ok(|event| EventItem::Event(to_docker_event(event)));
-        let swarm = match self.watch_swarm_events(&request).await {
+        let swarm_event_stream = match self.watch_swarm_events(&request).await {
             Ok(None) => None,
             Ok(Some(mut swarm_watch)) => {
                 match tokio::time::timeout(HISTORY_TIMEOUT, swarm_watch.read_history()).await {
@@ -112,7 +112,7 @@ impl Engine {
             EventItem::Event(event) => event.time_nano,
             EventItem::Notice(_) => 0,
         });
-        let swarm_events = stream::iter(swarm).flat_map(stream_events_with_gap_notices);
+        let swarm_events = stream::iter(swarm_event_stream).flat_map(stream_events_with_gap_notices);
         let live_events = stream::select(local_events, request.take_until_deadline(swarm_events));
         Ok(request.filter_events(stream::iter(past_events.into_iter().map(Ok)).chain(live_events)))
     }
@@ -225,8 +225,8 @@ fn missing_events_notice(error: &Error) -> EventItem {
 
 /// Streams the swarm's events, with a notice for each gap, and resumes when there is a leader again.
 fn stream_events_with_gap_notices(swarm_watch: SwarmEventWatch) -> impl Stream<Item = Result<EventItem>> + Send {
-    stream::unfold(Some((swarm_watch, false)), async |state| {
-        let (mut swarm_watch, mut gap_reported) = state?;
+    stream::unfold(Some((swarm_watch, false)), async |stream_state| {
+        let (mut swarm_watch, mut gap_reported) = stream_state?;
         loop {
             match swarm_watch.next().await {
                 Ok(item) => return Some((Ok(item?), Some((swarm_watch, false)))),

@@ -70,7 +70,7 @@ pub(super) fn find_closed_ports(ruleset: &Ruleset, flows: &[Flow]) -> Vec<Findin
     let mut closed_flows: Vec<&Flow> = flows.iter().filter(|flow| flow.is_required && !is_open(flow)).collect();
     closed_flows.sort_by_key(|flow| (flow.port.protocol(), flow.port.number()));
     let mut findings = Vec::new();
-    for same_port_flows in closed_flows.chunk_by(|a, b| a.port == b.port) {
+    for same_port_flows in closed_flows.chunk_by(|previous_flow, next_flow| previous_flow.port == next_flow.port) {
         findings.extend(same_port_flows.iter().take(LISTED_MAX).map(|flow| describe_closed_port(ruleset, flow)));
         if let Some(unlisted_flows @ [first_flow, ..]) = same_port_flows.get(LISTED_MAX..) {
             let problem = format!("{} is closed to {} more nodes", first_flow.port, unlisted_flows.len());
@@ -98,18 +98,22 @@ fn find_overridden_limits(ruleset: &Ruleset, flows: &[Flow], recorded_rules: &[R
     let to_finding = |flow: &Flow| {
         let rule = Some(ruleset.rule_for(flow)).filter(|rule| recorded_rules.contains(rule) && ruleset.has(rule))?;
         let mut accepting_entries = entries.iter().filter(|entry| entry.accepts && entry.names_port(flow.port));
-        let limit = accepting_entries.find(|entry| !narrow_flow(&rule.scope, flow, entry).is_empty())?;
+        let restricting_rule = accepting_entries.find(|entry| !narrow_flow(&rule.scope, flow, entry).is_empty())?;
         let removal_command = match rule.firewall {
             Firewall::Firewalld => rule.command().replace("--add-rich-rule", "--remove-rich-rule"),
             Firewall::Ufw => format!("ufw delete {}", rule.text()),
         };
         Some(Finding::new(
-            format!("`{}` does not limit {}, which skep has opened to {}", limit.text, flow.port, flow.source),
+            format!(
+                "`{}` does not limit {}, which skep has opened to {}",
+                restricting_rule.text, flow.port, flow.source
+            ),
             format!("remove your rule, or admit all nodes yourself and run: {removal_command}"),
         ))
     };
-    let is_widened = |flow: &&Flow| !flow.is_from_one_node() && ruleset.accepts(flow) && !operator_rules.accepts(flow);
-    flows.iter().filter(is_widened).filter_map(to_finding).collect()
+    let is_opened_by_skep =
+        |flow: &&Flow| !flow.is_from_one_node() && ruleset.accepts(flow) && !operator_rules.accepts(flow);
+    flows.iter().filter(is_opened_by_skep).filter_map(to_finding).collect()
 }
 
 /// Reports deny rules that have no effect because ufw appended them after skep's rules. firewalld is not affected, because it evaluates
@@ -129,14 +133,14 @@ fn find_overridden_denials(ruleset: &Ruleset, flows: &[Flow], recorded_rules: &[
     deny_rules.filter_map(to_finding).take(LISTED_MAX).collect()
 }
 
-/// Returns a copy of `flow` for each source subnet of the firewall rule `entry` that lies within the flow's source. Returns nothing if the
+/// Returns a copy of `traffic_flow` for each source subnet of the firewall rule `entry` that lies within the flow's source. Returns nothing if the
 /// rule applies to any source, or does not match the flow's other fields.
-fn narrow_flow(zone_or_interface: &str, flow: &Flow, entry: &Entry) -> Vec<Flow> {
+fn narrow_flow(zone_or_interface: &str, traffic_flow: &Flow, entry: &Entry) -> Vec<Flow> {
     match &entry.source {
-        Addresses::In(sources) if entry.matches_except_source(zone_or_interface, flow) => {
+        Addresses::In(sources) if entry.matches_except_source(zone_or_interface, traffic_flow) => {
             let contained_sources =
-                sources.iter().filter(|source| source.prefix_len() > 0 && flow.source.contains(*source));
-            contained_sources.map(|source| Flow { source: *source, ..flow.clone() }).collect()
+                sources.iter().filter(|source| source.prefix_len() > 0 && traffic_flow.source.contains(*source));
+            contained_sources.map(|source| Flow { source: *source, ..traffic_flow.clone() }).collect()
         }
         _ => Vec::new(),
     }
@@ -150,11 +154,11 @@ pub(super) fn find_exposed_vxlan(
     uplink_interface: Option<String>,
 ) -> Option<Finding> {
     let (port, interface) = (Port::Udp(member.tunnels.as_ref()?.port), uplink_interface.unwrap_or_default());
-    let flow =
+    let unknown_peer_flow =
         Flow { port, source: anyone(UNKNOWN_PEER), destination: member.data_path, interface, is_required: false };
-    let from_unknown_peer = Flow { source: UNKNOWN_PEER.into(), ..flow.clone() };
+    let from_unknown_peer = Flow { source: UNKNOWN_PEER.into(), ..unknown_peer_flow.clone() };
     let zone_or_interface = ruleset.scope_of(&from_unknown_peer);
-    let entry = ruleset.first_match_in(zone_or_interface, &flow).filter(|entry| entry.accepts)?;
+    let entry = ruleset.first_match_in(zone_or_interface, &unknown_peer_flow).filter(|entry| entry.accepts)?;
     let example_command = ruleset.rule_for(&from_unknown_peer).command().replace(&UNKNOWN_PEER.to_string(), "NODES");
     Some(Finding::new(
         format!("{} opens {port} to everyone, and VXLAN has no authentication", name_scope(ruleset, zone_or_interface)),

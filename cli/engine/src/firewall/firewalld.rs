@@ -181,10 +181,10 @@ impl Client {
         let mut prioritized_entries: Vec<(i32, Entry)> = plain_entries.into_iter().map(|entry| (0, entry)).collect();
         for text in self.query(ZONE, "getRichRules", &[zone], Reply::read_strings)? {
             let fields = parse_rich_rule(&text);
-            let priority =
+            let rich_rule_priority =
                 fields.get("rule priority").and_then(|priority_text| priority_text.parse().ok()).unwrap_or(0);
             prioritized_entries
-                .extend(self.expand_rich_rule(&text, &fields)?.into_iter().map(|entry| (priority, entry)));
+                .extend(self.expand_rich_rule(&text, &fields)?.into_iter().map(|entry| (rich_rule_priority, entry)));
         }
         let read_target = |reply: &mut Reply| {
             skip_description(reply)?;
@@ -194,18 +194,18 @@ impl Client {
         if self.query(MAIN, "getZoneSettings", &[zone], read_target)? == "ACCEPT" {
             prioritized_entries.push((i32::MAX, accept_entry("target ACCEPT".to_owned())));
         }
-        prioritized_entries.sort_by_key(|(priority, entry)| (*priority, entry.accepts));
+        prioritized_entries.sort_by_key(|(rich_rule_priority, entry)| (*rich_rule_priority, entry.accepts));
         Ok(prioritized_entries.into_iter().map(|(_, entry)| entry).collect())
     }
 
-    fn expand_service(&mut self, entry: &Entry, service: &str) -> Result<Vec<Entry>> {
+    fn expand_service(&mut self, rule_template: &Entry, service: &str) -> Result<Vec<Entry>> {
         self.query(MAIN, "getServiceSettings", &[service], |reply| {
             let read_pair = |reply: &mut Reply| Some((reply.read_string()?, reply.read_string()?));
             skip_description(reply)?;
             let mut ports = reply.read_array(8, read_pair)?;
             let (_modules, _destinations) = (reply.read_strings()?, reply.read_array(8, read_pair)?);
             ports.extend(reply.read_strings()?.into_iter().map(|protocol| (String::new(), protocol)));
-            Some(ports.iter().filter_map(|(ports, protocol)| with_port(entry, ports, protocol)).collect())
+            Some(ports.iter().filter_map(|(ports, protocol)| with_port(rule_template, ports, protocol)).collect())
         })
     }
 
@@ -214,7 +214,7 @@ impl Client {
         if !has_any(&["accept", "reject", "drop"]) || has_any(&["icmp-type", "source-port"]) {
             return Ok(Vec::new());
         }
-        let entry = Entry {
+        let parsed_rule = Entry {
             text: text.to_owned(),
             accepts: has_any(&["accept"]),
             is_ipv6: fields.get("rule family").map(|family| *family == "ipv6"),
@@ -224,9 +224,9 @@ impl Client {
             ..Entry::default()
         };
         match (fields.get("service name"), fields.get("port port").zip(fields.get("port protocol"))) {
-            (Some(service), _) => self.expand_service(&entry, service),
-            (None, Some((ports, protocol))) => Ok(Vec::from_iter(with_port(&entry, ports, protocol))),
-            (None, None) => Ok(vec![entry]),
+            (Some(service), _) => self.expand_service(&parsed_rule, service),
+            (None, Some((ports, protocol))) => Ok(Vec::from_iter(with_port(&parsed_rule, ports, protocol))),
+            (None, None) => Ok(vec![parsed_rule]),
         }
     }
 

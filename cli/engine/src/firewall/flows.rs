@@ -38,7 +38,8 @@ pub(super) struct Flow {
     pub source: IpNet,
     pub destination: IpAddr,
     pub interface: String,
-    /// Whether the swarm fails without this flow. Optional flows serve future nodes, or addresses that a peer may never use for this port.
+    /// Whether the swarm fails if the firewall blocks this traffic. It is false for traffic from nodes that may join later, and for
+    /// addresses that a peer may never use for this port.
     pub is_required: bool,
 }
 
@@ -70,8 +71,8 @@ impl LocalAddress {
             IpAddr::V4(address) => address.is_private(),
             IpAddr::V6(address) => address.is_unique_local(),
         };
-        let has_neighbours = subnet.prefix_len() < subnet.max_prefix_len();
-        (has_neighbours && is_private(subnet.network()) && is_private(subnet.broadcast())).then_some(subnet)
+        let has_multiple_addresses = subnet.prefix_len() < subnet.max_prefix_len();
+        (has_multiple_addresses && is_private(subnet.network()) && is_private(subnet.broadcast())).then_some(subnet)
     }
 }
 
@@ -100,11 +101,11 @@ impl Member {
                 || Error::new(ErrorKind::Unavailable, format!("no interface has this node's address {ip}"));
             local.iter().find(|local| local.address.addr() == ip).ok_or_else(missing_address_error)
         };
-        let data = find_local_address(self.data_path)?;
-        let mut ports = vec![(Port::Tcp(self.node_port), data)];
-        ports.extend(
-            self.tunnels.iter().flat_map(|local_address| [(Port::Udp(local_address.port), data), (Port::Esp, data)]),
-        );
+        let data_path_address = find_local_address(self.data_path)?;
+        let mut ports = vec![(Port::Tcp(self.node_port), data_path_address)];
+        ports.extend(self.tunnels.iter().flat_map(|local_address| {
+            [(Port::Udp(local_address.port), data_path_address), (Port::Esp, data_path_address)]
+        }));
         let tunnel_peers = self.tunnels.as_ref().map(|local_address| local_address.peers.clone()).unwrap_or_default();
         let mut peers = &self.control_peers | &tunnel_peers;
         peers.retain(|peer| !peer.is_loopback() && !peer.is_unspecified() && find_local_address(*peer).is_err());
@@ -128,9 +129,13 @@ impl Member {
             for (port, local) in ports.iter().filter(|(_, local)| local.address.addr().is_ipv4() == peer.is_ipv4()) {
                 let has_tunnel = tunnel_peers.contains(&peer);
                 let is_tcp_on_interface = matches!(port, Port::Tcp(_)) && interface == local.interface;
-                let is_required = if local.address == data.address { has_tunnel } else { is_tcp_on_interface };
-                if is_required || is_tcp_on_interface {
-                    flows.push(Flow { interface: interface.clone(), ..local.flow(*port, peer.into(), is_required) });
+                let is_traffic_required =
+                    if local.address == data_path_address.address { has_tunnel } else { is_tcp_on_interface };
+                if is_traffic_required || is_tcp_on_interface {
+                    flows.push(Flow {
+                        interface: interface.clone(),
+                        ..local.flow(*port, peer.into(), is_traffic_required)
+                    });
                 }
             }
         }

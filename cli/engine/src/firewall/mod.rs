@@ -1,7 +1,8 @@
 //! Opens the swarm's ports in firewalld and ufw for the other nodes, while this node is in a swarm.
 //!
-//! The agent's `monitor` follows the membership, `flows` lists the traffic that it needs, `plan` compares that with a firewall's
-//! `rules`, and `record` applies the difference. `check` reports what is still closed.
+//! The `monitor` module runs in the agent and watches the swarm's membership, and `flows` lists the incoming traffic that this node must
+//! accept. The `plan` module compares that list with the firewall's current rules (modelled in `rules`), and `record` adds and removes
+//! rules to match. The `check` module reports ports that are still closed.
 //!
 //! Invariants:
 //! - A firewall rule is written to skep's record before it is added, and only recorded rules are removed.

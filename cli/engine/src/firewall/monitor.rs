@@ -70,8 +70,8 @@ impl FirewallMonitor {
         self.0.send_if_modified(|current_tunnels| std::mem::replace(current_tunnels, tunnels) != *current_tunnels);
     }
 
-    fn member(&self, health: &Vitals) -> Option<Member> {
-        let (addresses, tunnels) = (health.member_addresses()?, self.0.borrow().clone());
+    fn member(&self, agent_health: &Vitals) -> Option<Member> {
+        let (addresses, tunnels) = (agent_health.member_addresses()?, self.0.borrow().clone());
         Some(Member {
             data_path: addresses.data_path,
             manager: addresses.manager,
@@ -90,16 +90,16 @@ impl FirewallMonitor {
         let mut network_changes = self.0.subscribe();
         let (mut status, mut next_check_at) = (Status { pid: std::process::id(), ..Status::default() }, Instant::now());
         loop {
-            let member = self.member(&health);
-            if member == status.member && Instant::now() < next_check_at {
+            let swarm_membership = self.member(&health);
+            if swarm_membership == status.member && Instant::now() < next_check_at {
                 tokio::time::timeout(POLL_INTERVAL, network_changes.changed()).await.ok();
                 continue;
             }
-            status.is_settled &= member == status.member;
-            status.member.clone_from(&member);
+            status.is_settled &= swarm_membership == status.member;
+            status.member.clone_from(&swarm_membership);
             status.publish(&engine);
             let engine_handle = engine.clone();
-            let recheck_delay = run_blocking(move || run_round(&engine_handle, member.as_ref())).await;
+            let recheck_delay = run_blocking(move || run_round(&engine_handle, swarm_membership.as_ref())).await;
             let error = recheck_delay.as_ref().err().map(|error| chain_of(error));
             liveness().set_feature_error(FIREWALL_FEATURE, error.clone());
             let recheck_delay = recheck_delay.unwrap_or(RECHECK_INTERVAL);
@@ -111,10 +111,12 @@ impl FirewallMonitor {
 }
 
 /// Runs one reconciliation pass, and returns the delay until the next one. The delay is zero after a change.
-fn run_round(engine: &Engine, member: Option<&Member>) -> Result<Duration> {
-    let Some(member) = member else { return engine.close_unused_swarm_ports().map(|()| RECHECK_INTERVAL) };
+fn run_round(engine: &Engine, swarm_membership: Option<&Member>) -> Result<Duration> {
+    let Some(swarm_membership) = swarm_membership else {
+        return engine.close_unused_swarm_ports().map(|()| RECHECK_INTERVAL);
+    };
     let firewalls = if record::may_change_firewall()? { Firewall::list_active()? } else { Vec::new() };
-    if !firewalls.is_empty() && !record::reconcile(engine, &firewalls, member)? {
+    if !firewalls.is_empty() && !record::reconcile(engine, &firewalls, swarm_membership)? {
         return Ok(Duration::ZERO);
     }
     Ok(if firewalls.contains(&Firewall::Firewalld) { FIREWALLD_RECHECK_INTERVAL } else { RECHECK_INTERVAL })

@@ -42,11 +42,14 @@ pub(super) fn plan(ruleset: &Ruleset, flows: &[Flow], recorded_rules: &[Rule], a
     to_remove.retain(|rule| to_add.is_empty() && !to_keep.contains(rule));
     // Keep a rule that opens a port to everyone until the remaining rules admit every node.
     let remaining_rules = ruleset.without(&to_remove);
-    let is_needed = |rule: &Rule| {
-        flows
-            .iter()
-            .any(|it| it.port == rule.port && it.is_required && it.is_from_one_node() && !remaining_rules.accepts(it))
+    let is_rule_needed = |rule: &Rule| {
+        flows.iter().any(|traffic_flow| {
+            traffic_flow.port == rule.port
+                && traffic_flow.is_required
+                && traffic_flow.is_from_one_node()
+                && !remaining_rules.accepts(traffic_flow)
+        })
     };
-    to_remove.retain(|rule| !(rule.is_open_to_all() && is_needed(rule)));
+    to_remove.retain(|rule| !(rule.is_open_to_all() && is_rule_needed(rule)));
     Plan { add: to_add, remove: to_remove, exceeds_limit }
 }

@@ -139,14 +139,16 @@ pub(super) fn may_change_firewall() -> Result<bool> {
 }
 
 /// Applies one batch of rule changes. Returns true if nothing had to change.
-pub(super) fn reconcile(engine: &Engine, firewalls: &[Firewall], member: &Member) -> Result<bool> {
+pub(super) fn reconcile(engine: &Engine, host_firewalls: &[Firewall], swarm_membership: &Member) -> Result<bool> {
     let (_lock, mut record) = Record::lock_and_load(engine)?;
     // The node may have left the swarm while this call waited for the lock.
     if !engine.is_in_swarm() || record.is_used_by_other_node(engine) {
         return Ok(true);
     }
     record.run_root = Some(engine.roots().run_root.clone());
-    firewalls.iter().try_fold(true, |is_settled, firewall| Ok(record.reconcile(*firewall, member)? && is_settled))
+    host_firewalls
+        .iter()
+        .try_fold(true, |all_unchanged, firewall| Ok(record.reconcile(*firewall, swarm_membership)? && all_unchanged))
 }
 
 impl Engine {
@@ -158,15 +160,15 @@ impl Engine {
         if !may_change_firewall()? {
             return Ok(());
         }
-        let (_lock, mut record) = Record::lock_and_load(self)?;
+        let (_record_file_lock, mut rule_record) = Record::lock_and_load(self)?;
         if self.is_in_swarm()
-            || record.run_root.as_ref().is_some_and(|owner_run_root| *owner_run_root != self.roots().run_root)
+            || rule_record.run_root.as_ref().is_some_and(|owner_run_root| *owner_run_root != self.roots().run_root)
         {
             return Ok(());
         }
-        record.ceiling = None;
-        record.save()?;
-        record.remove_all()
+        rule_record.ceiling = None;
+        rule_record.save()?;
+        rule_record.remove_all()
     }
 
     /// Removes skep's rules from firewalld and ufw, after [`Self::shut_down`]. Blocks.

@@ -39,7 +39,7 @@ impl Port {
 impl fmt::Display for Port {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.number() {
-            Some(number) => write!(f, "{number}/{}", self.protocol()),
+            Some(port_number) => write!(f, "{port_number}/{}", self.protocol()),
             None => f.write_str("ESP"),
         }
     }
@@ -143,7 +143,8 @@ impl Ruleset {
     /// The firewalld zone or ufw interface that handles this incoming traffic.
     pub(super) fn scope_of<'a>(&'a self, flow: &'a Flow) -> &'a str {
         let Some(zones) = &self.zones else { return &flow.interface };
-        // New nodes are expected in the zone that has this node's address as a source.
+        // Traffic from nodes that have yet to join has no known source address. Assume that it arrives in the firewalld zone whose sources
+        // include this node's address.
         let source = if flow.is_from_anyone() { flow.destination.into() } else { flow.source };
         let by_source = zones.by_source.iter().find(|(subnet, _)| subnet.contains(&source));
         let by_interface = zones.by_interface.iter().find(|(name, _)| matches_interface(name, &flow.interface));
@@ -172,23 +173,29 @@ impl Ruleset {
     }
 
     pub(super) fn accepts(&self, flow: &Flow) -> bool {
-        self.first_match(flow).is_some_and(|entry| entry.accepts)
+        self.first_match(flow).is_some_and(|matching_rule| matching_rule.accepts)
     }
 
-    /// Whether a rule restricts the sources for the flow's port, by naming that port or by admitting one of the swarm's nodes.
+    /// Returns whether the firewall already restricts which source addresses may reach the port of `flow`. An accept rule that covers the
+    /// port counts as a restriction if it lists the port explicitly or if its source includes a swarm node.
     pub(super) fn limits_sources(&self, flow: &Flow, all_flows: &[Flow]) -> bool {
         let zone_or_interface = self.scope_of(flow);
-        let is_source_limit = |entry: &Entry, flows: &[Flow]| {
+        let restricts_source_addresses = |firewall_rule: &Entry, flows: &[Flow]| {
             let mut node_addresses = flows.iter().map(|other_flow| other_flow.source).chain([flow.destination.into()]);
-            entry.accepts
-                && entry.matches_except_source(zone_or_interface, flow)
-                && (entry.names_port(flow.port) || node_addresses.any(|node| entry.source.contains(node)))
+            firewall_rule.accepts
+                && firewall_rule.matches_except_source(zone_or_interface, flow)
+                && (firewall_rule.names_port(flow.port)
+                    || node_addresses.any(|node| firewall_rule.source.contains(node)))
         };
-        // A zone that holds the nodes' addresses on another interface does not restrict the sources on this flow's interface.
+        // Check source-based firewalld zones only against traffic on the same interface as `flow`. A zone that lists the node addresses of
+        // another interface restricts nothing on this interface.
         let interface_flows =
             Vec::from_iter(all_flows.iter().filter(|other_flow| other_flow.interface == flow.interface).cloned());
-        self.entries.iter().any(|entry| is_source_limit(entry, all_flows))
-            || self.entries_of_source_zones().iter().any(|entry| is_source_limit(entry, &interface_flows))
+        self.entries.iter().any(|firewall_rule| restricts_source_addresses(firewall_rule, all_flows))
+            || self
+                .entries_of_source_zones()
+                .iter()
+                .any(|firewall_rule| restricts_source_addresses(firewall_rule, &interface_flows))
     }
 
     /// The rules of firewalld's zones that have sources, each as a rule for those sources on all interfaces.

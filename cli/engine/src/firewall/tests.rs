@@ -86,7 +86,7 @@ fn firewall_rules_track_node_addresses_on_public_subnet() {
 }
 
 #[test]
-fn firewall_plan_respects_operator_limits_and_deny_rules() {
+fn firewall_plan_adds_no_rules_if_existing_ufw_rules_allow_or_deny_the_traffic() {
     let (_, flows) = manager("10.0.0.1/16", &["10.0.0.2"]);
     for tuple in [
         "allow any any 0.0.0.0/0 any 10.0.0.0/24 in",

@@ -57,7 +57,7 @@ fn parse_tuple(tuple: &str) -> Option<Vec<Entry>> {
     let action = action.split('_').next().filter(|action| !action.starts_with("route:"))?;
     let [source_text, destination_text] =
         [source, destination].map(|subnet| if subnet.ends_with("/0") { "any" } else { subnet });
-    let entry = Entry {
+    let parsed_rule = Entry {
         text: format_rule(action, interface, [source_text, destination_text], ports, protocol),
         scope: interface.to_owned(),
         accepts: matches!(action, "allow" | "limit"),
@@ -67,9 +67,9 @@ fn parse_tuple(tuple: &str) -> Option<Vec<Entry>> {
         ..Entry::default()
     };
     if ports == "any" {
-        return Some(vec![entry]);
+        return Some(vec![parsed_rule]);
     }
-    ports.split(',').map(|range| Some(Entry { ports: Some(parse_port_range(range)?), ..entry.clone() })).collect()
+    ports.split(',').map(|range| Some(Entry { ports: Some(parse_port_range(range)?), ..parsed_rule.clone() })).collect()
 }
 
 fn format_rule(action: &str, interface: &str, [source, destination]: [&str; 2], ports: &str, protocol: &str) -> String {
@@ -106,6 +106,6 @@ pub(super) fn remove(rule: &Rule) -> Result<()> {
     if is_operator_rule { Ok(()) } else { run(&format!("delete {}", rule_text(rule))) }
 }
 
-fn run(arguments: &str) -> Result<()> {
-    tool::run("ufw", &Vec::from_iter(arguments.split(' '))).map(drop)
+fn run(ufw_args: &str) -> Result<()> {
+    tool::run("ufw", &Vec::from_iter(ufw_args.split(' '))).map(drop)
 }

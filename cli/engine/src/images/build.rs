@@ -115,9 +115,9 @@ impl Engine {
         request: &BuildImage,
         streams: BuildStreams,
     ) -> Result<ImageId> {
-        let is_user_defined =
+        let is_custom_network =
             |name: &&str| runtime.net().networks().get(name).is_ok_and(|network| !network.is_predefined());
-        if let Some(network) = request.values("network").find(is_user_defined) {
+        if let Some(network) = request.values("network").find(is_custom_network) {
             let message =
                 format!("build steps cannot join the network {network}: use --network host and a published port");
             return Err(Error::new(ErrorKind::NotSupported, message));

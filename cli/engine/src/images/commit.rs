@@ -31,7 +31,7 @@ pub struct CommitContainer {
     pub container: String,
     /// The name to tag the new image with.
     pub reference: Option<Reference>,
-    /// The author.
+    /// The author to record in the new image's metadata.
     pub author: String,
     /// The commit message.
     pub comment: String,
@@ -227,10 +227,10 @@ fn merge_config(edited_config: &mut EditedConfig, overrides: &Config) -> Result<
 }
 
 /// Adds the container's changes as a layer; returns false, and adds no layer, if there are none.
-fn add_diff_layer(runtime: &Runtime, id: &str, should_pause: bool, image_draft: &mut Draft) -> Result<bool> {
+fn add_diff_layer(runtime: &Runtime, container_id: &str, should_pause: bool, image_draft: &mut Draft) -> Result<bool> {
     let (reader, mut writer) = skep_runtime::archive_pipe().map_err(Error::Pipe)?;
     std::thread::scope(|scope| {
-        let pack_diff = move || runtime.pack_changes(id, should_pause, &mut writer);
+        let pack_diff = move || runtime.pack_changes(container_id, should_pause, &mut writer);
         let pack_thread = std::thread::Builder::new().spawn_scoped(scope, pack_diff).map_err(Error::Pipe)?;
         // This call owns the pipe's only read end, so the packing thread gets `EPIPE` if the call returns early.
         let add_result = add_layer_unless_empty(image_draft, reader);
@@ -265,7 +265,7 @@ fn new_history_entry(comment: &str) -> Map<String, Value> {
 }
 
 fn store_image(
-    draft: Draft,
+    pending_image: Draft,
     mut config_json: Map<String, Value>,
     history_entry: Map<String, Value>,
     edited_config: &EditedConfig,
@@ -279,19 +279,19 @@ fn store_image(
         Some(Value::Array(history)) => history.push(history_entry.into()),
         _ => _ = config_json.insert("history".to_owned(), json!([history_entry])),
     }
-    Ok(draft.finish(config_json, name.map(std::slice::from_ref).unwrap_or_default())?.to_string())
+    Ok(pending_image.finish(config_json, name.map(std::slice::from_ref).unwrap_or_default())?.to_string())
 }
 
 fn log_new_image_events(
     runtime: &Runtime,
     action: &str,
-    id: &str,
+    image_id: &str,
     edited_config: &EditedConfig,
     name: Option<&Reference>,
 ) {
-    runtime.journal().record_image_event(action, id, id, &edited_config.config.labels);
+    runtime.journal().record_image_event(action, image_id, image_id, &edited_config.config.labels);
     if let Some(name) = name {
-        runtime.journal().record_image_event("tag", id, &name.familiar_reference(), &edited_config.config.labels);
+        runtime.journal().record_image_event("tag", image_id, &name.familiar_reference(), &edited_config.config.labels);
     }
 }
 

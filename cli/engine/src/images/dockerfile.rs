@@ -47,29 +47,29 @@ impl EditedConfig {
     }
 
     fn apply_instruction(&mut self, name: &str, arguments: &str) -> Result<(), String> {
-        let env = self.config.env.clone();
+        let image_env_vars = self.config.env.clone();
         let config = &mut self.config;
         match name.to_ascii_lowercase().as_str() {
             "cmd" => config.cmd = parse_command(arguments, &config.shell),
             "entrypoint" => config.entrypoint = parse_command(arguments, &config.shell),
-            "env" => parse_key_values("ENV", arguments, &env)?
+            "env" => parse_key_values("ENV", arguments, &image_env_vars)?
                 .into_iter()
                 .for_each(|(name, value)| set_env_var(&mut config.env, &name, &value)),
-            "expose" => add_exposed_ports(&mut config.exposed_ports, arguments, &env)?,
+            "expose" => add_exposed_ports(&mut config.exposed_ports, arguments, &image_env_vars)?,
             "healthcheck" => config.healthcheck = Some(parse_health_check(arguments)?),
-            "label" => config.labels.extend(parse_key_values("LABEL", arguments, &env)?),
+            "label" => config.labels.extend(parse_key_values("LABEL", arguments, &image_env_vars)?),
             "onbuild" => self.on_build.push(parse_onbuild_trigger(arguments)?),
             "stopsignal" => {
-                let name = parse_single_argument("STOPSIGNAL", arguments, &env)?;
+                let name = parse_single_argument("STOPSIGNAL", arguments, &image_env_vars)?;
                 signal::parse(&name).map_err(|error| error.to_string())?;
                 config.stop_signal = Some(name);
             }
-            "user" => config.user = parse_single_argument("USER", arguments, &env)?,
+            "user" => config.user = parse_single_argument("USER", arguments, &image_env_vars)?,
             "volume" => {
                 let entries = parse_json_array(arguments).unwrap_or_else(|| split_words(arguments));
                 require_arguments("VOLUME", &entries)?;
                 for path in entries {
-                    let path = expand_quotes_and_variables(&path, &env, 0)?;
+                    let path = expand_quotes_and_variables(&path, &image_env_vars, 0)?;
                     if path.is_empty() {
                         return Err("VOLUME specified can not be an empty string".to_owned());
                     }
@@ -77,7 +77,7 @@ impl EditedConfig {
                 }
             }
             "workdir" => {
-                let path = expand_quotes_and_variables(arguments, &env, 0)?;
+                let path = expand_quotes_and_variables(arguments, &image_env_vars, 0)?;
                 if path.is_empty() {
                     return Err("WORKDIR requires exactly one argument".to_owned());
                 }
@@ -139,20 +139,20 @@ fn parse_key_values(instruction: &str, text: &str, env: &[String]) -> Result<Vec
     let args = split_words(text);
     require_arguments(instruction, &args)?;
     if !args[0].contains('=') {
-        let (name, value) =
+        let (name, raw_value) =
             text.split_once(char::is_whitespace).ok_or(format!("{instruction} must have two arguments"))?;
         return Ok(vec![(
             expand_quotes_and_variables(name, env, 0)?,
-            expand_quotes_and_variables(value.trim(), env, 0)?,
+            expand_quotes_and_variables(raw_value.trim(), env, 0)?,
         )]);
     }
     let parse_pair = |arg: &String| {
         let missing_equals_error =
             || format!("Syntax error - can't find = in {arg:?}. Must be of the form: name=value");
-        let (name, value) = arg.split_once('=').ok_or_else(missing_equals_error)?;
+        let (name, raw_value) = arg.split_once('=').ok_or_else(missing_equals_error)?;
         match expand_quotes_and_variables(name, env, 0)? {
             name if name.is_empty() => Err(format!("{instruction} names can not be blank")),
-            name => Ok((name, expand_quotes_and_variables(value, env, 0)?)),
+            name => Ok((name, expand_quotes_and_variables(raw_value, env, 0)?)),
         }
     };
     args.iter().map(parse_pair).collect()

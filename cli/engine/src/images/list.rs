@@ -119,16 +119,19 @@ impl NameFilter {
     /// An image's matching tags and digests; `None` if the image does not match.
     fn matching_names(&self, tags: &[Reference], digests: &[Reference]) -> Option<(Vec<String>, Vec<String>)> {
         let matching_tags: Vec<&Reference> = tags.iter().filter(|name| self.matches(name)).collect();
-        // Clients treat a digest as a name of its own if its repository is not shown with a tag.
-        let is_shown =
+        // List a repo digest only if it matches the filter or a tag of the same repository does. Docker clients treat a digest whose
+        // repository has no listed tag as a separate image name.
+        let should_list_digest =
             |digest: &&Reference| self.matches(digest) || matching_tags.iter().any(|name| name.name() == digest.name());
-        let repo_digests: Vec<String> = digests.iter().filter(is_shown).filter_map(format_repo_digest).collect();
+        let repo_digests: Vec<String> =
+            digests.iter().filter(should_list_digest).filter_map(format_repo_digest).collect();
         let is_nameless = tags.is_empty() && digests.is_empty();
-        let is_match = match is_nameless {
+        let image_matches_filter = match is_nameless {
             true => self.name.is_none() && self.patterns.is_empty(),
             false => !matching_tags.is_empty() || !repo_digests.is_empty(),
         };
-        is_match.then(|| (matching_tags.into_iter().map(Reference::familiar_reference).collect(), repo_digests))
+        image_matches_filter
+            .then(|| (matching_tags.into_iter().map(Reference::familiar_reference).collect(), repo_digests))
     }
 }
 
@@ -179,14 +182,14 @@ fn parse_char_class(characters: &mut std::str::Chars<'_>) -> Option<String> {
         regex_class.push('^');
         next_char = characters.next()?;
     }
-    let mut is_first = true;
-    while is_first || next_char != ']' {
+    let mut at_class_start = true;
+    while at_class_start || next_char != ']' {
         match next_char {
             '-' | ']' => return None,
             '\\' => regex_class.push_str(&escape_char(characters.next()?)),
             literal_char => regex_class.push_str(&escape_char(literal_char)),
         }
-        is_first = false;
+        at_class_start = false;
         next_char = characters.next()?;
         if next_char == '-' {
             let range_end = match characters.next()? {

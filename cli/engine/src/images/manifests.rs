@@ -26,11 +26,11 @@ impl Engine {
     /// The images cannot be read.
     pub fn image_descriptors<'a>(
         &self,
-        ids: impl IntoIterator<Item = &'a str>,
+        image_ids: impl IntoIterator<Item = &'a str>,
     ) -> Result<BTreeMap<&'a str, docker::Descriptor>> {
         let runtime = self.runtime()?;
-        let ids: BTreeSet<&str> = ids.into_iter().collect();
-        Ok(ids.into_iter().filter_map(|id| Some((id, find_manifest_descriptor(&runtime, id)?))).collect())
+        let image_ids: BTreeSet<&str> = image_ids.into_iter().collect();
+        Ok(image_ids.into_iter().filter_map(|id| Some((id, find_manifest_descriptor(&runtime, id)?))).collect())
     }
 }
 

@@ -118,10 +118,10 @@ impl Engine {
             Error::bad_argument(format!("limit {} is outside the range of [1, {RESULTS_MAX}]", request.limit))
         })?;
         let mut results = skep_image::search(&request.term, limit, options).await?;
-        results.retain(|result| {
-            result.star_count >= min_stars
-                && official_filter.is_none_or(|official_filter| official_filter == result.is_official)
-                && automated_filter.is_none_or(|automated_filter| automated_filter == result.is_automated)
+        results.retain(|search_result| {
+            search_result.star_count >= min_stars
+                && official_filter.is_none_or(|official_filter| official_filter == search_result.is_official)
+                && automated_filter.is_none_or(|automated_filter| automated_filter == search_result.is_automated)
         });
         Ok(results)
     }

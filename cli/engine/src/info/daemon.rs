@@ -34,27 +34,31 @@ impl Engine {
 /// [`super::version`] as reported by a daemon that serves Docker API versions `min_api_version` to `max_api_version`.
 pub fn daemon_version(min_api_version: &str, max_api_version: &str) -> Version {
     let version = super::version();
-    let text = str::to_owned;
+    let to_owned_string = str::to_owned;
     let version_details = [
-        ("ApiVersion", text(max_api_version)),
+        ("ApiVersion", to_owned_string(max_api_version)),
         ("Arch", version.arch.clone()),
         ("BuildTime", String::new()),
-        ("Experimental", text("false")),
+        ("Experimental", to_owned_string("false")),
         ("GitCommit", String::new()),
-        ("GoVersion", text(NOT_AVAILABLE)),
+        ("GoVersion", to_owned_string(NOT_AVAILABLE)),
         ("KernelVersion", version.kernel_version.clone()),
-        ("MinAPIVersion", text(min_api_version)),
+        ("MinAPIVersion", to_owned_string(min_api_version)),
         ("Os", version.os.clone()),
     ];
-    let version_details = version_details.into_iter().map(|(name, value)| (text(name), value)).collect();
-    let engine = Component { name: text("Engine"), version: text(DOCKER_VERSION), details: Some(version_details) };
+    let version_details = version_details.into_iter().map(|(name, value)| (to_owned_string(name), value)).collect();
+    let engine = Component {
+        name: to_owned_string("Engine"),
+        version: to_owned_string(DOCKER_VERSION),
+        details: Some(version_details),
+    };
     Version {
-        platform: Some(Named { name: text("skep") }),
+        platform: Some(Named { name: to_owned_string("skep") }),
         components: Some([engine].into_iter().chain(version.components.clone().into_iter().flatten()).collect()),
-        api_version: text(max_api_version),
-        min_api_version: Some(text(min_api_version)),
+        api_version: to_owned_string(max_api_version),
+        min_api_version: Some(to_owned_string(min_api_version)),
         git_commit: Some(String::new()),
-        go_version: Some(text(NOT_AVAILABLE)),
+        go_version: Some(to_owned_string(NOT_AVAILABLE)),
         build_time: Some(String::new()),
         ..version
     }

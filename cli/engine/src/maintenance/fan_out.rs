@@ -162,14 +162,14 @@ impl Swarm {
 }
 
 pub(crate) async fn await_unless_down<T>(node: Node, response: impl Future<Output = Result<T>>) -> NodeResult<T> {
-    let result = match node.status.state.as_deref() {
+    let node_result = match node.status.state.as_deref() {
         Some("down") => {
             Err(Error::new(ErrorKind::Unavailable, "it is down: start it or, if it is lost, run `skep node rm`"))
         }
         _ => response.await,
     };
     let hostname = if node.hostname().is_empty() { node.id.clone() } else { node.hostname().to_owned() };
-    NodeResult { node_id: node.id, hostname, result }
+    NodeResult { node_id: node.id, hostname, result: node_result }
 }
 
 /// The volumes that a prune must keep on a node. `mounted_names` has the volume names in services' current and previous mounts.
@@ -183,8 +183,8 @@ fn volumes_to_spare(
         .iter()
         .filter(|volume| !volume.users.is_empty())
         .filter_map(|volume| volume.copy.as_ref());
-    // Start by keeping every copy, because the leader does not know which node has the data of a service that has run no task since the
-    // upgrade.
+    // By default, protect every volume that a service mounts from pruning on all nodes. If a service has run no task since skep was
+    // upgraded, the swarm leader does not know which node holds its data.
     let mut spared_volumes = mounted_names.clone();
     for volume_copy in used_copies.clone() {
         spared_volumes.remove(&volume_copy.name);
@@ -192,8 +192,11 @@ fn volumes_to_spare(
     spared_volumes.extend(
         used_copies.filter(|volume_copy| volume_copy.node_id == node_id).map(|volume_copy| volume_copy.name.clone()),
     );
-    let protected_copies =
-        volume_listing.volumes.iter().filter(|volume| !volume.kept_for.is_empty()).filter_map(|it| it.copy.as_ref());
+    let protected_copies = volume_listing
+        .volumes
+        .iter()
+        .filter(|volume| !volume.kept_for.is_empty())
+        .filter_map(|protected_volume| protected_volume.copy.as_ref());
     spared_volumes.extend(
         protected_copies
             .filter(|volume_copy| volume_copy.node_id == node_id)

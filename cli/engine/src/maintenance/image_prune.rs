@@ -60,7 +60,7 @@ impl Engine {
             let runtime = tokio::runtime::Builder::new_current_thread()
                 .enable_all()
                 .build()
-                .map_err(|it| unavailable_error(&it))?;
+                .map_err(|io_error| unavailable_error(&io_error))?;
             let list_request = async {
                 Ok(self.connect_to_local_agent().await?.list_release_images(ListReleaseImagesRequest {}).await?.images)
             };
@@ -68,22 +68,23 @@ impl Engine {
             response.map_err(|_| unavailable_error(&"the managers do not answer"))?
         };
         std::thread::scope(|scope| {
-            let fetch_thread =
-                std::thread::Builder::new().spawn_scoped(scope, fetch_images).map_err(|it| unavailable_error(&it))?;
+            let fetch_thread = std::thread::Builder::new()
+                .spawn_scoped(scope, fetch_images)
+                .map_err(|io_error| unavailable_error(&io_error))?;
             fetch_thread.join().map_err(|_| unavailable_error(&"the lookup has panicked"))?
         })
     }
 
     /// The IDs of the images whose digest was pinned locally by a deploy instead of coming from a registry.
     fn list_locally_pinned_images(&self) -> Result<Vec<String>> {
-        let (runtime, mut ids) = (self.runtime()?, Vec::new());
+        let (runtime, mut pinned_image_ids) = (self.runtime()?, Vec::new());
         for image in runtime.images().list()? {
             for name in &image.repo_digests {
                 if !runtime.images().is_from_registry(name)? {
-                    ids.push(image.id.to_string());
+                    pinned_image_ids.push(image.id.to_string());
                 }
             }
         }
-        Ok(ids)
+        Ok(pinned_image_ids)
     }
 }

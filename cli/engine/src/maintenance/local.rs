@@ -75,11 +75,15 @@ impl Engine {
         let deadline = Instant::now() + TASK_REMOVAL_TIMEOUT;
         while Instant::now() < deadline {
             let engine = self.clone();
-            let mut tasks = run_blocking(move || Ok(engine.runtime()?.list(true)?)).await?;
-            tasks.retain(|container| container.labels.contains_key(TASK_LABEL));
+            let mut task_containers = run_blocking(move || Ok(engine.runtime()?.list(true)?)).await?;
+            task_containers.retain(|container| container.labels.contains_key(TASK_LABEL));
             let mounts_this_volume =
                 |mount_type: &MountType| matches!(mount_type, MountType::Volume { name, .. } if name == volume);
-            if !tasks.iter().flat_map(|container| &container.mounts).any(|mount| mounts_this_volume(&mount.kind)) {
+            if !task_containers
+                .iter()
+                .flat_map(|container| &container.mounts)
+                .any(|mount| mounts_this_volume(&mount.kind))
+            {
                 break;
             }
             sleep(POLL_INTERVAL).await;

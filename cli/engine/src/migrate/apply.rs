@@ -32,11 +32,11 @@ impl Engine {
             let kind_name = step_items.first().map_or("", |item| item.kind.word());
             error.because(format!("cannot migrate {kind_name} {}", names.join(", ")))
         };
-        let result = match step_items {
+        let migration_result = match step_items {
             [item] if !matches!(item.work, Some(MigrationWork::Image(..))) => self.migrate_item(item).await,
             images => self.migrate_images(docker, images, progress).await,
         };
-        result.map_err(add_step_context)
+        migration_result.map_err(add_step_context)
     }
 
     async fn migrate_images(
@@ -46,8 +46,8 @@ impl Engine {
         progress: Arc<dyn Progress>,
     ) -> Result<Vec<String>> {
         let (mut export_names, mut names) = (Vec::new(), Vec::new());
-        for item in images {
-            if let Some(MigrationWork::Image(docker_references, unclaimed_names)) = &item.work {
+        for planned_image in images {
+            if let Some(MigrationWork::Image(docker_references, unclaimed_names)) = &planned_image.work {
                 export_names.extend(docker_references.iter().cloned());
                 names.extend(unclaimed_names.iter().cloned());
             }
@@ -63,9 +63,9 @@ impl Engine {
     async fn migrate_item(&self, item: &Item) -> Result<Vec<String>> {
         let (engine, name) = (self.clone(), item.name.clone());
         match &item.work {
-            Some(MigrationWork::Names(id, names)) => {
-                let (id, names) = (id.clone(), names.clone());
-                run_blocking(move || names.iter().try_for_each(|name| engine.tag_image(&id, name))).await?;
+            Some(MigrationWork::Names(image_id, names)) => {
+                let (image_id, names) = (image_id.clone(), names.clone());
+                run_blocking(move || names.iter().try_for_each(|name| engine.tag_image(&image_id, name))).await?;
             }
             Some(MigrationWork::Volume(request)) => {
                 let request = request.clone();

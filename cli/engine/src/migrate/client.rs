@@ -82,15 +82,15 @@ impl Docker {
         })
     }
 
-    /// Passes the archive of images to `take`, on a blocking thread. There is no timeout: Docker packs the archive
+    /// Passes the archive of images to `consume_archive`, on a blocking thread. There is no timeout: Docker packs the archive
     /// first, which takes longer the larger it is, and the daemon is local.
     ///
     /// # Errors
-    /// An error from Docker or from `take`.
+    /// An error from Docker or from `consume_archive`.
     pub(super) async fn export_images<T: Send + 'static>(
         &self,
         names: &[String],
-        take: impl FnOnce(&mut dyn Read) -> Result<T> + Send + 'static,
+        consume_archive: impl FnOnce(&mut dyn Read) -> Result<T> + Send + 'static,
     ) -> Result<T> {
         let names: Vec<String> =
             names.iter().map(|name| format!("names={}", utf8_percent_encode(name, NON_ALPHANUMERIC))).collect();
@@ -98,7 +98,7 @@ impl Docker {
             self.send_get_request(&format!("/images/get?{}", names.join("&"))).await?;
         let bytes = response.into_body().into_data_stream().map_err(io::Error::other);
         let mut archive = SyncIoBridge::new(StreamReader::new(Box::pin(bytes)));
-        run_blocking(move || take(&mut archive)).await
+        run_blocking(move || consume_archive(&mut archive)).await
     }
 
     async fn send_get_request(&self, path: &str) -> Result<DaemonResponse> {
@@ -111,14 +111,14 @@ impl Docker {
         let stream = UnixStream::connect(&self.socket).await.map_err(|error| connection_error(&error))?;
         let (mut sender, connection) =
             http1::handshake(TokioIo::new(stream)).await.map_err(|error| connection_error(&error))?;
-        let mut driver = JoinSet::new();
-        driver.spawn(connection);
+        let mut connection_task = JoinSet::new();
+        connection_task.spawn(connection);
         let request = Request::get(format!("{}{path}", self.version))
             .header(header::HOST, "docker")
             .body(Empty::<Bytes>::new())
             .map_err(|error| Error::bad_argument(format!("invalid Docker request path {path}: {error}")))?;
         let response = sender.send_request(request).await.map_err(|error| connection_error(&error))?;
-        let daemon_response = DaemonResponse { response, _connection: (sender, driver) };
+        let daemon_response = DaemonResponse { response, _connection: (sender, connection_task) };
         match daemon_response.response.status() {
             StatusCode::OK => Ok(daemon_response),
             error_status => Err(daemon_response.into_error(error_status).await),

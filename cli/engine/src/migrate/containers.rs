@@ -120,7 +120,7 @@ fn to_migrated_config(container: &Container, docker: &DockerInventory) -> Config
     }
     // An empty list would select the image's entrypoint, which the user has cleared.
     config.entrypoint = Some(config.entrypoint.filter(|args| !args.is_empty()).unwrap_or_else(|| vec![String::new()]));
-    // The host configuration mounts each of these volumes by name.
+    // Clear `Config.Volumes`, because the migrated `HostConfig` already mounts each of the container's volumes by name.
     config.volumes = None;
     config
 }
@@ -177,8 +177,8 @@ fn format_bind_spec(mount: &MountPoint) -> String {
 }
 
 /// Replaces the container or network ID in a namespace mode, such as `container:ID`, with its name, because IDs differ after the migration.
-fn replace_id_with_name(mode: &str, docker: &DockerInventory) -> String {
-    if let Some(id) = mode.strip_prefix(CONTAINER_MODE_PREFIX) {
+fn replace_id_with_name(namespace_mode: &str, docker: &DockerInventory) -> String {
+    if let Some(id) = namespace_mode.strip_prefix(CONTAINER_MODE_PREFIX) {
         let referenced_object =
             docker.containers.iter().find(|candidate| !id.is_empty() && candidate.id.starts_with(id));
         return format!(
@@ -186,8 +186,8 @@ fn replace_id_with_name(mode: &str, docker: &DockerInventory) -> String {
             referenced_object.map_or(id.trim_start_matches('/'), container_name)
         );
     }
-    let referenced_object = docker.networks.iter().find(|network| network.id == mode);
-    referenced_object.map_or_else(|| mode.to_owned(), |network| network.name.clone())
+    let referenced_object = docker.networks.iter().find(|network| network.id == namespace_mode);
+    referenced_object.map_or_else(|| namespace_mode.to_owned(), |network| network.name.clone())
 }
 
 /// The endpoint settings that the user requested. The rest was assigned by Docker: the old addresses, and the

@@ -79,7 +79,8 @@ pub(super) struct DockerSwarmInventory {
 #[derive(Debug, Default)]
 pub(super) struct LocalInventory {
     pub(super) images: Vec<Image>,
-    /// When each volume got its files; `None` if they are stored elsewhere.
+    /// The creation time of each local volume, by name. It is `None` for a volume with driver options, whose files are stored outside the
+    /// volume's directory.
     pub(super) volumes: BTreeMap<String, Option<Timestamp>>,
     pub(super) networks: Vec<Network>,
     /// The state of each container, by name.

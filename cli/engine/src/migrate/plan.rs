@@ -29,9 +29,9 @@ const IMAGE_BATCH_SIZE: usize = 16;
 /// A category of objects to migrate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Part {
-    /// Images.
+    /// Migrate Docker's images.
     Images,
-    /// Volumes.
+    /// Migrate Docker's volumes.
     Volumes,
     /// Local networks.
     Networks,
@@ -65,7 +65,7 @@ impl Part {
 /// How volumes are migrated.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum VolumeMode {
-    /// The volumes' files are copied.
+    /// Each Docker volume's files are copied into a new skep volume.
     #[default]
     Copy,
     /// The volumes' files stay in Docker's data root, and are bind-mounted from there.
@@ -181,7 +181,7 @@ pub(super) enum MigrationWork {
     Names(String, Vec<Reference>),
     /// Creates a volume that mounts existing files, without copying them.
     Volume(Box<volume::CreateRequest>),
-    /// A volume with files that are copied.
+    /// Create a local volume and copy the Docker volume's files into it.
     Files(VolumeCopy),
     Network(Box<network::CreateRequest>),
     Container(ContainerCreation),
@@ -193,7 +193,7 @@ pub(super) enum MigrationWork {
     Service(Box<ServiceSpec>, Vec<String>),
 }
 
-/// A volume that is copied.
+/// The source directory and the metadata of a Docker volume that the migration copies into skep.
 #[derive(Debug)]
 pub(super) struct VolumeCopy {
     pub(super) from: PathBuf,
@@ -216,7 +216,7 @@ pub(super) struct ContainerCreation {
 /// The planned actions for all Docker objects, in execution order.
 #[derive(Debug, Default)]
 pub struct Plan {
-    /// The objects and their actions.
+    /// One entry for each Docker object in the plan, with the action that the migration takes for it.
     pub items: Vec<Item>,
 }
 
@@ -230,7 +230,7 @@ impl Plan {
                 Some(last_step)
                     if last_step.len() < IMAGE_BATCH_SIZE
                         && is_image(item)
-                        && last_step.iter().all(|other| is_image(other)) =>
+                        && last_step.iter().all(|step_item| is_image(step_item)) =>
                 {
                     last_step.push(item);
                 }
@@ -332,7 +332,8 @@ pub(super) struct Planner<'a> {
 }
 
 impl Planner<'_> {
-    /// Whether an object exists locally or will be migrated. Returns `exists_locally` if the object is not part of the plan.
+    /// Returns whether skep will have the named object (such as a volume or network) after the migration. If the migration plan has no
+    /// entry for the object, returns the `exists_locally` argument.
     fn will_exist_after_migration(&self, kind: Kind, name: &str, exists_locally: bool) -> bool {
         let planned_item = self.items.iter().find(|item| item.kind == kind && item.name == name);
         planned_item.map_or(exists_locally, |item| item.fate != MigrationAction::Stays)
@@ -386,9 +387,10 @@ impl Planner<'_> {
         };
         match conflicting_names.as_slice() {
             [] => plan_item,
-            names => {
-                let names = names.iter().map(Reference::familiar_reference).collect::<Vec<_>>().join(", ");
-                plan_item.with_note(format!("another image is called {names} here, and keeps the name"))
+            names_in_use => {
+                let names_in_use =
+                    names_in_use.iter().map(Reference::familiar_reference).collect::<Vec<_>>().join(", ");
+                plan_item.with_note(format!("another image is called {names_in_use} here, and keeps the name"))
             }
         }
     }
@@ -445,10 +447,14 @@ impl Planner<'_> {
             return Item::to_create(kind, name, build_request(options)).with_note(format!("its files stay at {path}"));
         }
         match mounting_containers.find(|container| container.state.running) {
-            Some(user) if !self.options.live => {
-                let (user, stop_command) = (containers::container_name(user), containers::docker_stop_command(user));
-                let reason =
-                    format!("container {user} writes into it: {stop_command}, or copy it as it is with --live");
+            Some(mounting_container) if !self.options.live => {
+                let (mounting_container, stop_command) = (
+                    containers::container_name(mounting_container),
+                    containers::docker_stop_command(mounting_container),
+                );
+                let reason = format!(
+                    "container {mounting_container} writes into it: {stop_command}, or copy it as it is with --live"
+                );
                 Item::not_migrated(kind, name, reason)
             }
             _ => Item::to_create(
@@ -575,9 +581,9 @@ impl Planner<'_> {
     /// Whether a volume has, or will get, a local copy of its files.
     fn is_volume_copied(&self, volume: &str) -> bool {
         let has_options = |candidate: &Volume| candidate.options.as_ref().is_some_and(|options| !options.is_empty());
-        let is_stored_elsewhere =
+        let has_driver_options =
             self.docker.volumes.iter().any(|candidate| candidate.name == volume && has_options(candidate));
-        let will_be_copied = self.options.volumes == VolumeMode::Copy && !is_stored_elsewhere;
+        let will_be_copied = self.options.volumes == VolumeMode::Copy && !has_driver_options;
         self.local.volumes.get(volume).map_or(will_be_copied, Option::is_some)
     }
 

@@ -167,15 +167,16 @@ impl Planner<'_> {
         };
         // If the user scaled the service down for the migration, use its previous replica count.
         let previous = service.previous_spec.as_ref().and_then(|previous| previous.mode.replicated.as_ref()?.replicas);
-        let desired = mode.replicas.filter(|replicas| *replicas > 0).or(previous).or(mode.replicas).unwrap_or(1);
-        if desired == 0 || self.options.start && !runs_in_docker {
-            mode.replicas = Some(desired);
+        let desired_replicas =
+            mode.replicas.filter(|replicas| *replicas > 0).or(previous).or(mode.replicas).unwrap_or(1);
+        if desired_replicas == 0 || self.options.start && !runs_in_docker {
+            mode.replicas = Some(desired_replicas);
             return Ok(String::new());
         }
         mode.replicas = Some(0);
         let scale_down_hint =
             if runs_in_docker { format!("docker service scale {name}=0, then ") } else { String::new() };
-        Ok(format!("without tasks: {scale_down_hint}skep service scale {name}={desired}"))
+        Ok(format!("without tasks: {scale_down_hint}skep service scale {name}={desired_replicas}"))
     }
 }
 

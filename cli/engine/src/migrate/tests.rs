@@ -104,7 +104,7 @@ fn migration_skips_volumes_in_use_and_their_containers_by_default() {
 }
 
 #[test]
-fn migration_leaves_existing_local_objects_unchanged() {
+fn migration_plan_skips_images_volumes_networks_and_containers_that_already_exist() {
     let docker = docker_inventory();
     let local = LocalInventory {
         images: docker.images.clone(),
@@ -125,7 +125,7 @@ fn migration_leaves_existing_local_objects_unchanged() {
 }
 
 #[test]
-fn migration_starts_no_container_on_a_stale_volume_copy() {
+fn migration_does_not_start_container_whose_volume_was_copied_before_it_exited() {
     let docker = docker_inventory();
     // The volume of container c4, which exited at 19:17.
     let volume = "7689310210e1bd0bb527c079efff8a41bcd52823b5f934e9affd19260a11d10b";

@@ -73,10 +73,10 @@ impl Swarm {
         let nodes = self.client().list_nodes(ListNodesRequest {}).await?.nodes;
         let nodes: Vec<Node> = nodes.into_iter().map(Node::from).collect();
         let mut diagnoses = join_all(nodes.iter().map(async |node| {
-            let response =
+            let diagnosis_result =
                 tokio::time::timeout(NODE_DIAGNOSIS_TIMEOUT, self.diagnose_node_network(&node.id, repair)).await;
             let timeout_error = || Error::new(ErrorKind::Unavailable, "it did not answer in time");
-            let findings = response.unwrap_or_else(|_| Err(timeout_error())).unwrap_or_else(|error| {
+            let findings = diagnosis_result.unwrap_or_else(|_| Err(timeout_error())).unwrap_or_else(|error| {
                 vec![Finding::new(
                     format!("cannot diagnose this node: {}", chain_of(&error)),
                     "see `skep node ls`, and run `skep network doctor` on the node itself",

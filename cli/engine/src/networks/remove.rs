@@ -48,13 +48,13 @@ impl PruneNetworks {
         self.filters.values("until").first().map(|text| parse_time_arg(text, now)).transpose()
     }
 
-    fn matches(&self, entry: &Entry, until: Option<Timestamp>) -> bool {
-        let (network, no_labels) = (&entry.network, BTreeMap::new());
+    fn matches(&self, network_entry: &Entry, until: Option<Timestamp>) -> bool {
+        let (network, no_labels) = (&network_entry.network, BTreeMap::new());
         !is_builtin(network)
             && !network.config_only
             && !network.ingress
             && !matches!(network.name.as_str(), "ingress" | skep_net::GATEWAY_BRIDGE)
-            && until.is_none_or(|until| entry.created.is_some_and(|created_at| created_at < until))
+            && until.is_none_or(|until| network_entry.created.is_some_and(|created_at| created_at < until))
             && self.filters.matches_label_filters(network.labels.as_ref().unwrap_or(&no_labels))
     }
 }

@@ -138,8 +138,8 @@ fn decode_public_keys(content: &[u8]) -> Option<Vec<u8>> {
     is_public_key_packet(&keyring).then_some(keyring)
 }
 
-/// Whether an update was appended to a key. gpgv would miss it: it reads only the first copy of a key, and only a revocation that directly
-/// follows it. `None` if a packet is malformed.
+/// Returns whether the OpenPGP keyring contains a second copy of a key, or a revocation that does not directly follow its key. gpgv ignores
+/// both, so it would miss such a key update. Returns `None` if a packet is malformed.
 fn has_appended_update(mut keyring: &[u8]) -> Option<bool> {
     let (mut keys, mut follows_key) = (BTreeSet::new(), false);
     while !keyring.is_empty() {

@@ -87,14 +87,15 @@ impl Swarm {
     pub(crate) async fn preview_service_edit(
         &self,
         name: &str,
-        edit: &Edit,
+        service_edit: &Edit,
         load_pull_options: impl Fn() -> Result<PullOptions, PullError>,
         pinning: Pinning,
     ) -> Result<(String, Comparison, Vec<String>)> {
         let service = self.find_service(name).await?;
         let current_spec = service.spec.clone().unwrap_or_default();
         let mut desired = current_spec.clone();
-        let warnings = self.edit_spec_and_pin_image(&service, &mut desired, edit, &load_pull_options, pinning).await?;
+        let warnings =
+            self.edit_spec_and_pin_image(&service, &mut desired, service_edit, &load_pull_options, pinning).await?;
         Ok((service.id, Comparison::from_specs(&current_spec, &desired), warnings))
     }
 
@@ -151,7 +152,7 @@ impl Swarm {
         let label_preview =
             if proxy.enabled { self.preview_labels(&Vec::from_iter(desired.values()), &[]).await? } else { None };
         let mut label_preview = label_preview.unwrap_or_default();
-        for (id, spec) in desired {
+        for (service_id, spec) in desired {
             // Adding a service's first route replaces its tasks that are not on the ingress network.
             let served_name = spec.name.as_ref().filter(|name| label_preview.served_targets.contains(*name));
             let route_ports = resolve_own_routes(spec, false)
@@ -164,10 +165,15 @@ impl Swarm {
             let endpoint = Some(api::Endpoint { route_ports, ..api::Endpoint::default() });
             // Use a spec version newer than that of every task.
             let (spec_version, new_spec) = (u64::MAX, Some(service_from_docker::to_proto_spec(spec)?));
-            let service: model::Service =
-                api::Service { id: id.clone(), spec: new_spec, spec_version, endpoint, ..api::Service::default() }
-                    .into();
-            let service_tasks = by_service.remove(id.as_str()).unwrap_or_default();
+            let service: model::Service = api::Service {
+                id: service_id.clone(),
+                spec: new_spec,
+                spec_version,
+                endpoint,
+                ..api::Service::default()
+            }
+            .into();
+            let service_tasks = by_service.remove(service_id.as_str()).unwrap_or_default();
             let model_tasks =
                 service_tasks.iter().map(|task| with_defaults_filled_in(task, spec)).collect::<Result<Vec<_>>>()?;
             let retained_tasks = model::within_new_limit(&service, &Vec::from_iter(&model_tasks), |task| {

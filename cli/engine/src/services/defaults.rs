@@ -39,11 +39,11 @@ pub fn drop_ignored_settings(spec: &mut ServiceSpec) -> Vec<String> {
         if is_global && placement.max_replicas.take().is_some_and(|max| max > 0) {
             warnings.push("max_replicas_per_node is left out: each node has one task of a global service".to_owned());
         }
-        let is_invalid_spread =
+        let is_invalid_preference =
             |spread: &&Spread| check_spread(std::slice::from_ref(&spread.spread_descriptor)).is_err();
         if let Some(preferences) = &mut placement.preferences {
             preferences.retain(|preference| {
-                let Some(spread) = preference.spread.as_ref().filter(is_invalid_spread) else { return true };
+                let Some(spread) = preference.spread.as_ref().filter(is_invalid_preference) else { return true };
                 warnings.push(format!(
                     "the preference spread={} has no effect: use node.labels.NAME or engine.labels.NAME",
                     spread.spread_descriptor

@@ -103,7 +103,7 @@ impl Swarm {
         };
         let (error_kind, cause) = match tokio::time::timeout(timeout.unwrap_or(Duration::MAX), poll_loop).await {
             Ok(Ok(())) if !lines.is_empty() => (ErrorKind::Conflict, "some tasks cannot move"),
-            Ok(outcome) => return outcome,
+            Ok(drain_result) => return drain_result,
             Err(_) => (ErrorKind::Timeout, "the drain did not finish within --timeout"),
         };
         lines.insert(0, format!("{cause}; the node stays drained"));
@@ -157,11 +157,11 @@ impl DrainWatch {
                 remaining_tasks.can_progress = true;
             }
         }
-        let moves = snapshot
+        let active_volume_moves = snapshot
             .operations
             .iter()
             .filter(|volume_op| volume_op.kind() == VolumeOperationKind::Move && !volume_op.has_ended());
-        for operation in moves.filter(|operation| operation.nodes().any(|node| node == self.node_id)) {
+        for operation in active_volume_moves.filter(|operation| operation.nodes().any(|node| node == self.node_id)) {
             remaining_tasks.lines.push(format!("volume {}: moving", operation.volumes.join(", ")));
             (remaining_tasks.can_progress, remaining_tasks.is_moving_volumes) = (true, true);
         }
@@ -189,8 +189,9 @@ impl DrainWatch {
             // If the node was already drained, only the task history and the volume locations show that the slot was on it.
             let is_failing = |task: &Task| task.failures > 0 || task.state() == TaskState::Failed;
             let mut started_tasks = tasks.iter().filter(|task| task.status.running_at_ns != 0);
-            let ran_here =
-                started_tasks.rfind(|it| self.is_here(it) || !is_failing(it)).is_some_and(|it| self.is_here(it));
+            let ran_here = started_tasks
+                .rfind(|started_task| self.is_here(started_task) || !is_failing(started_task))
+                .is_some_and(|started_task| self.is_here(started_task));
             let has_volume_on_node = service.volume_nodes.get(slot).is_some_and(|node| node.as_str() == self.node_id);
             if ran_here || has_volume_on_node || tasks.iter().any(|task| self.is_here(task) && task.is_desired_to_run())
             {

@@ -129,17 +129,18 @@ impl Swarm {
     /// if a network to remove does not exist.
     pub(super) async fn apply_edit(
         &self,
-        edit: &Edit,
+        service_edit: &Edit,
         service: &Service,
         spec: &mut ServiceSpec,
     ) -> Result<Vec<String>> {
         if let (Some(endpoint_spec), Some(allocated_endpoint)) = (&mut spec.endpoint, &service.endpoint) {
-            edit.resolve_removed_ports(&mut endpoint_spec.ports, &allocated_endpoint.ports)?;
+            service_edit.resolve_removed_ports(&mut endpoint_spec.ports, &allocated_endpoint.ports)?;
         }
-        let mut edit = edit.clone();
+        let mut service_edit = service_edit.clone();
         let mut unmatched_removals = Vec::new();
-        for name in edit.networks.removed.clone() {
-            // The specification refers to networks by ID, except for the predefined networks of every node.
+        for name in service_edit.networks.removed.clone() {
+            // Resolve the network name to the ID that the service spec stores. Predefined networks, such as `host`, exist on every node and
+            // are stored by name.
             let id = if PREDEFINED_NETWORKS.contains(&name.as_str()) {
                 name.clone()
             } else {
@@ -154,9 +155,9 @@ impl Swarm {
             {
                 unmatched_removals.push(format!("network {name}"));
             }
-            edit.networks.removed.push(id);
+            service_edit.networks.removed.push(id);
         }
-        unmatched_removals.extend(edit.apply_edit(spec)?);
+        unmatched_removals.extend(service_edit.apply_edit(spec)?);
         Ok(unmatched_removals.iter().map(|item| format!("not removed: the service has no {item}")).collect())
     }
 }
@@ -167,7 +168,7 @@ impl Edit {
         self.replicas.is_some() || self.set.mode.replicated.as_ref().is_some_and(|mode| mode.replicas.is_some())
     }
 
-    /// The image that the edit sets, which must be resolved.
+    /// Returns the new image reference, if this service update sets one. The caller must still resolve the reference to a digest.
     pub(super) fn image(&self) -> Option<&str> {
         self.set.task_template.container_spec.as_ref()?.image.as_deref()
     }
@@ -281,13 +282,13 @@ impl Edit {
     }
 
     fn apply_to_container(&self, container: &mut ContainerSpec, editor: &mut Editor) -> Result<()> {
-        relabel::remove_labels(container, |old| {
+        relabel::remove_labels(container, |existing_entry| {
             let mut targets = self.mounts.removed.iter().chain(self.mounts.added.iter().map(|new| &new.target));
-            targets.any(|target| same_place(target, &old.target))
+            targets.any(|mount_target| same_place(mount_target, &existing_entry.target))
         });
         editor.edit_map("container label", &mut container.labels, &self.container_labels);
-        editor.remove_by_key("variable called", &mut container.env, &self.env.removed, |key, old| {
-            env_var_name(old) == key
+        editor.remove_by_key("variable called", &mut container.env, &self.env.removed, |key, existing_entry| {
+            env_var_name(existing_entry) == key
         });
         container.env = dedup_env(container.env.drain(..).chain(self.env.added.iter().cloned()));
         editor.edit_list("group", &mut container.groups, &self.groups);
@@ -297,16 +298,20 @@ impl Edit {
         editor.edit_hosts(&mut container.hosts, &self.hosts);
         editor.edit_map("sysctl", &mut container.sysctls, &self.sysctls);
         let ulimits: Vec<_> = self.ulimits.added.iter().map(service_from_docker::to_proto_ulimit).collect();
-        editor.remove_by_key("ulimit", &mut container.ulimits, &self.ulimits.removed, |key, old| old.name == key);
-        upsert_in_place(&mut container.ulimits, ulimits, |old, new| old.name == new.name);
+        editor.remove_by_key("ulimit", &mut container.ulimits, &self.ulimits.removed, |key, existing_entry| {
+            existing_entry.name == key
+        });
+        upsert_in_place(&mut container.ulimits, ulimits, |existing_entry, new| existing_entry.name == new.name);
         self.apply_capabilities(container);
         self.apply_devices_and_security_options(container, editor)?;
         let mounts = self.mounts.added.iter().map(service_from_docker::to_proto_mount).collect::<Result<Vec<_>>>()?;
         check::reject_duplicate_mounts(&mounts)?;
-        editor.remove_by_key("mount at", &mut container.mounts, &self.mounts.removed, |key, old| {
-            same_place(key, &old.target)
+        editor.remove_by_key("mount at", &mut container.mounts, &self.mounts.removed, |key, existing_entry| {
+            same_place(key, &existing_entry.target)
         });
-        upsert_in_place(&mut container.mounts, mounts, |old, new| same_place(&old.target, &new.target));
+        upsert_in_place(&mut container.mounts, mounts, |existing_entry, new| {
+            same_place(&existing_entry.target, &new.target)
+        });
         editor.edit_file_references(
             "secret called",
             &mut container.secrets,
@@ -379,43 +384,49 @@ impl Editor {
     fn remove_by_key<T>(
         &mut self,
         item_kind: &str,
-        list: &mut Vec<T>,
+        spec_entries: &mut Vec<T>,
         keys: &[String],
         is_match: impl Fn(&str, &T) -> bool,
     ) {
         self.remove_matching_items(
-            list,
+            spec_entries,
             keys,
-            |key, old| is_match(key.as_str(), old),
+            |key, existing_entry| is_match(key.as_str(), existing_entry),
             |key| format!("{item_kind} {key}"),
         );
     }
 
     fn remove_matching_items<K, T>(
         &mut self,
-        list: &mut Vec<T>,
+        spec_entries: &mut Vec<T>,
         keys: &[K],
         is_match: impl Fn(&K, &T) -> bool,
         describe_key: impl Fn(&K) -> String,
     ) {
-        self.missing.extend(keys.iter().filter(|&key| !list.iter().any(|old| is_match(key, old))).map(describe_key));
-        list.retain(|old| !keys.iter().any(|key| is_match(key, old)));
+        self.missing.extend(
+            keys.iter()
+                .filter(|&key| !spec_entries.iter().any(|existing_entry| is_match(key, existing_entry)))
+                .map(describe_key),
+        );
+        spec_entries.retain(|existing_entry| !keys.iter().any(|key| is_match(key, existing_entry)));
     }
 
     fn edit_list(&mut self, item_kind: &str, list: &mut Vec<String>, change: &Change<String, String>) {
-        self.remove_by_key(item_kind, list, &change.removed, |key, old| old == key);
+        self.remove_by_key(item_kind, list, &change.removed, |key, existing_entry| existing_entry == key);
         append_missing_items(list, change.added.iter().cloned());
     }
 
     fn edit_map(
         &mut self,
         item_kind: &str,
-        pairs: &mut BTreeMap<String, String>,
+        spec_map: &mut BTreeMap<String, String>,
         change: &Change<String, (String, String)>,
     ) {
-        let mut remaining_pairs: Vec<(String, String)> = mem::take(pairs).into_iter().collect();
-        self.remove_by_key(item_kind, &mut remaining_pairs, &change.removed, |key, old| old.0 == key);
-        pairs.extend(remaining_pairs.into_iter().chain(change.added.iter().cloned()));
+        let mut remaining_pairs: Vec<(String, String)> = mem::take(spec_map).into_iter().collect();
+        self.remove_by_key(item_kind, &mut remaining_pairs, &change.removed, |key, existing_entry| {
+            existing_entry.0 == key
+        });
+        spec_map.extend(remaining_pairs.into_iter().chain(change.added.iter().cloned()));
     }
 
     fn edit_file_references(
@@ -429,7 +440,9 @@ impl Editor {
         let added_files = change.added.iter().map(to_proto).collect::<Result<Vec<_>>>()?;
         // Adding the same secret or config reference again updates its owner and permissions. Two different references with one target are
         // rejected.
-        upsert_in_place(files, added_files, |old, new| old.name == new.name && old.target == new.target);
+        upsert_in_place(files, added_files, |old, added_file| {
+            old.name == added_file.name && old.target == added_file.target
+        });
         Ok(())
     }
 
@@ -496,7 +509,7 @@ fn matches_security_option(removed_option: &str, option: &str) -> bool {
         privileges::normalize_security_options(parse_security_option(removed_option).into_iter().collect());
     removed_option == option
         || removed_option == security_option_key(option)
-        || normalized_options.iter().any(|it| it == option)
+        || normalized_options.iter().any(|normalized_option| normalized_option == option)
 }
 
 /// A security option's key: the part before `=`.

@@ -197,26 +197,27 @@ impl Swarm {
 /// otherwise run its code on all nodes. An image named by digest is the same on any node.
 fn choose_peer_image(reference: &Reference, candidates: Vec<ImagePlaces>) -> (Option<PeerImage>, String) {
     let name = reference.familiar_reference();
-    let pinned = |locations: ImagePlaces| Some((reference.with_digest(locations.digest.parse().ok()?), locations));
-    let mut candidates: Vec<(Reference, ImagePlaces)> = candidates.into_iter().filter_map(pinned).collect();
+    let pin_to_digest =
+        |locations: ImagePlaces| Some((reference.with_digest(locations.digest.parse().ok()?), locations));
+    let mut candidates: Vec<(Reference, ImagePlaces)> = candidates.into_iter().filter_map(pin_to_digest).collect();
     candidates.sort_by_key(|(_, locations)| Reverse((locations.managers.len(), locations.here.len())));
     let is_trusted = |locations: &ImagePlaces| reference.digest().is_some() || !locations.managers.is_empty();
     let trusted_count = candidates.iter().filter(|(_, locations)| is_trusted(locations)).count();
     let warning = match candidates.as_slice() {
         [] => return (None, unpinned_image_warning(&name)),
-        [(pinned, locations), other_candidates @ ..] if trusted_count == 1 => {
+        [(pin_to_digest, locations), other_candidates @ ..] if trusted_count == 1 => {
             let mut warning = shared_image_warning(&name, &holder_node_name(locations));
             if !other_candidates.is_empty() {
                 warning +=
                     &format!("Other nodes have other images of that name:\n{}", format_image_choices(other_candidates));
             }
-            return (Some((pinned.clone(), locations.platforms.clone())), warning);
+            return (Some((pin_to_digest.clone(), locations.platforms.clone())), warning);
         }
-        [(pinned, locations)] => format!(
+        [(pin_to_digest, locations)] => format!(
             "image {name} could not be accessed on a registry, and\nno manager has it. Node {} has an image of that name:\nto \
              run that one on all nodes, name it as\n{}\n",
             holder_node_name(locations),
-            pinned.familiar_reference()
+            pin_to_digest.familiar_reference()
         ),
         all_candidates => format!(
             "image {name} could not be accessed on a registry, and\nnodes have different images of that name: to run one of \

@@ -51,7 +51,8 @@ pub enum LogTarget<'a> {
 pub struct SearchLogs {
     /// Follow new output until the service or stack is removed.
     pub follow: bool,
-    /// Only the last matching lines of each task. The removed tasks of one slot on one node count as one task.
+    /// Return only this many of the newest matching log lines for each task. Removed tasks that ran in the same replica slot on the same
+    /// node share one limit.
     pub tail: Option<u64>,
     /// Omit lines older than this.
     pub since: Option<Timestamp>,
@@ -159,7 +160,7 @@ impl Swarm {
             Err(error) if error.kind() == ErrorKind::NotFound && matches!(target, LogTarget::Stack(_)) => {
                 Err(old_leader_error())
             }
-            result => result,
+            search_result => search_result,
         }
     }
 
@@ -279,9 +280,9 @@ impl ServiceLogReader {
             && (message.service_id.starts_with(reference) || message.task_id.starts_with(reference))
         {
             let remedy = "for a removed service of that name, use its ID from `skep system log-archive ls --all-nodes`";
-            let notice =
+            let prefix_match_notice =
                 format!("{reference} is taken as the start of an ID of service {}; {remedy}", origin.service_name);
-            self.queue_notice(notice);
+            self.queue_notice(prefix_match_notice);
         }
     }
 
@@ -292,9 +293,9 @@ impl ServiceLogReader {
 
 /// Returns the line that this message completes, if any: the log splits long lines.
 fn reassemble_line(partial_lines: &mut BTreeMap<(String, u32), LogMessage>, message: LogMessage) -> Option<LogMessage> {
-    let key = (message.task_id.clone(), message.stream);
+    let task_stream_key = (message.task_id.clone(), message.stream);
     let goes_on = message.data.len() >= PART_BYTES_MIN && !message.data.ends_with(b"\n");
-    let line = match partial_lines.remove(&key) {
+    let line = match partial_lines.remove(&task_stream_key) {
         Some(mut line) => {
             line.data.extend(message.data);
             line
@@ -302,7 +303,7 @@ fn reassemble_line(partial_lines: &mut BTreeMap<(String, u32), LogMessage>, mess
         None => message,
     };
     if goes_on && line.data.len() < LINE_BYTES_MAX {
-        partial_lines.insert(key, line);
+        partial_lines.insert(task_stream_key, line);
         return None;
     }
     Some(line)

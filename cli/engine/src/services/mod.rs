@@ -311,14 +311,15 @@ impl Swarm {
     pub async fn edit_service(
         &self,
         name: &str,
-        edit: &Edit,
+        service_edit: &Edit,
         load_pull_options: impl Fn() -> Result<PullOptions, PullError>,
         digest_pinning: Pinning,
     ) -> Result<Changed> {
         let mut warnings = Vec::new();
-        let purpose = if edit.sets_replica_count() { UpdatePurpose::Scale } else { UpdatePurpose::Edit };
+        let purpose = if service_edit.sets_replica_count() { UpdatePurpose::Scale } else { UpdatePurpose::Edit };
         let update = self.update_service_with_retry(name, purpose, async |service, spec| {
-            warnings = self.edit_spec_and_pin_image(service, spec, edit, &load_pull_options, digest_pinning).await?;
+            warnings =
+                self.edit_spec_and_pin_image(service, spec, service_edit, &load_pull_options, digest_pinning).await?;
             Ok(())
         });
         let id = update.await?.id;
@@ -338,15 +339,15 @@ impl Swarm {
         &self,
         service: &Service,
         spec: &mut ServiceSpec,
-        edit: &Edit,
+        service_edit: &Edit,
         load_pull_options: &impl Fn() -> Result<PullOptions, PullError>,
         digest_pinning: Pinning,
     ) -> Result<Vec<String>> {
         let current_spec = spec.clone();
-        let removal_warnings = self.apply_edit(edit, service, spec).await?;
+        let removal_warnings = self.apply_edit(service_edit, service, spec).await?;
         if let Some(service_spec::Mode::Replicated(mode)) = &mut spec.mode
             && spec.autoscale.is_none()
-            && !edit.sets_replica_count()
+            && !service_edit.sets_replica_count()
         {
             // A service that stops autoscaling keeps its current number of tasks.
             mode.replicas = skep_cluster::model::Service::from(service.clone()).effective_replicas(mode.replicas);
@@ -360,18 +361,18 @@ impl Swarm {
             copy_registry_auth(spec, require_previous_spec(service, &name)?);
         }
         let (task, mut warning) = (spec.task.get_or_insert_default(), None);
-        if edit.image().is_some() {
+        if service_edit.image().is_some() {
             let image_warning = self.pin_service_image(task, &load_pull_options()?, digest_pinning).await?;
             warning = image_warning
                 .map(|warning| image::keep_previous_image_digest(task, current_spec.task.as_ref(), warning));
         } else if digest_pinning.with_auth {
             warning = self.attach_and_verify_credentials(task, &load_pull_options()?).await?;
         }
-        let volumes = self.volume_warnings_for_change(Some(service), spec).await?;
+        let volume_warnings = self.volume_warnings_for_change(Some(service), spec).await?;
         let label_warnings = self.changed_label_warnings(Some(&current_spec), spec).await?;
         Ok(removal_warnings
             .into_iter()
-            .chain(volumes)
+            .chain(volume_warnings)
             .chain(label_warnings)
             .chain(turned_round)
             .chain(check::cpu_limit_warning(spec))
@@ -428,10 +429,12 @@ impl Swarm {
                 ))),
             });
         let scaled_service = scaled_service.await?;
-        let limits =
-            scaled_service.spec.and_then(|spec| spec.autoscale).map(|limits| limits.min_replicas..=limits.max_replicas);
-        let warning = limits.filter(|limits| !limits.contains(&replicas)).map(|limits| {
-            let (min_replicas, max_replicas) = limits.into_inner();
+        let autoscale_limits = scaled_service
+            .spec
+            .and_then(|spec| spec.autoscale)
+            .map(|autoscale_limits| autoscale_limits.min_replicas..=autoscale_limits.max_replicas);
+        let warning = autoscale_limits.filter(|autoscale_limits| !autoscale_limits.contains(&replicas)).map(|autoscale_limits| {
+            let (min_replicas, max_replicas) = autoscale_limits.into_inner();
             format!("{name} keeps between {min_replicas} and {max_replicas} tasks: change that by --autoscale-min and --autoscale-max")
         });
         Ok(Changed { id: scaled_service.id, warnings: warning.into_iter().collect() })
@@ -467,8 +470,8 @@ impl Swarm {
     pub async fn rebalance_service(&self, name: &str, parallelism: u64) -> Result<Changed> {
         let request = RebalanceServiceRequest { r#ref: name.to_owned(), parallelism };
         let response = self.client().rebalance_service(request).await;
-        let id = response.map_err(|error| replace_not_found_message(error, || not_found_message(name)))?.id;
-        Ok(Changed { id, warnings: Vec::new() })
+        let service_id = response.map_err(|error| replace_not_found_message(error, || not_found_message(name)))?.id;
+        Ok(Changed { id: service_id, warnings: Vec::new() })
     }
 
     /// Waits for the rebalance requested by [`Swarm::rebalance_service`] to finish; returns how many tasks were moved.

@@ -29,7 +29,7 @@ pub enum VolumeAccess {
     ReadOnly,
     /// The task can also write to the volumes that the service writes to.
     ReadWrite,
-    /// The task does not mount the volumes.
+    /// The one-off task does not mount the service's volumes.
     None,
 }
 
@@ -154,7 +154,7 @@ impl Swarm {
     pub async fn remove_one_off_job(&self, id: &str) -> Result<()> {
         match self.remove_service(id).await {
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
-            outcome => outcome,
+            removal_result => removal_result,
         }
     }
 

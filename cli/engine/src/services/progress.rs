@@ -60,7 +60,7 @@ pub enum Event {
     Unstable,
     /// The canary is running and the update awaits a decision, with the managers' message. The last event.
     Canary(String),
-    /// The job runs on a schedule, with its next start time (RFC 3339). The last event.
+    /// The service is a scheduled job. The value is its next start time in RFC 3339 format. This event ends the progress stream.
     Scheduled(String),
     /// A job's progress.
     Job(JobProgress),
@@ -153,17 +153,17 @@ impl Swarm {
         let initial_stream = self.client().watch_service(request.clone()).await?;
         let stream_state = Some((self.client().clone(), request, initial_stream));
         let messages = stream::unfold(stream_state, async |stream_state| {
-            let (client, request, mut responses) = stream_state?;
+            let (client, request, mut watch_stream) = stream_state?;
             loop {
-                let reconnect_result = match responses.next().await? {
-                    Ok(message) => return Some((Ok(message), Some((client, request, responses)))),
+                let reconnect_result = match watch_stream.next().await? {
+                    Ok(message) => return Some((Ok(message), Some((client, request, watch_stream)))),
                     Err(error) if error.is_retryable() => {
                         retry_request(error, || client.watch_service(request.clone())).await
                     }
                     Err(error) => Err(error),
                 };
                 match reconnect_result {
-                    Ok(new_stream) => responses = new_stream,
+                    Ok(new_stream) => watch_stream = new_stream,
                     Err(error) => return Some((Err(error.into()), None)),
                 }
             }
@@ -231,7 +231,7 @@ impl ServiceSnapshot {
                 .is_some_and(|applied_at| now.duration_since(applied_at).unsigned_abs() >= monitor_duration)
         };
         let may_end = service.spec.task.restart.is_some_and(|policy| policy.condition != RestartCondition::Any);
-        let is_stable = |task: &&Task| match task.state() {
+        let is_task_stable = |task: &&Task| match task.state() {
             TaskState::Running => task.is_desired_to_run() && has_run_long_enough(task),
             state => state == TaskState::Complete && may_end,
         };
@@ -244,7 +244,7 @@ impl ServiceSnapshot {
         has_ended
             || is_idle_service
                 && has_all_replicas
-                && newest_tasks.values().all(is_stable)
+                && newest_tasks.values().all(is_task_stable)
                 && !self.tasks_of(service).are_all_outdated()
     }
 }
@@ -283,8 +283,8 @@ impl ProgressStream {
         }
     }
 
-    /// Asks the leader whether a global job's run is skipped. Only the leader knows whether the job has no tasks yet, or will get none
-    /// because a rollback has restored its spec.
+    /// Asks the swarm leader whether a global job without tasks will not run at all. A rollback restores a job's spec without running the
+    /// job. Only the leader can distinguish that case from a job whose tasks are not created yet.
     async fn is_global_run_skipped(&mut self) -> Result<bool> {
         let Some(service) = self.newest.service.as_ref().filter(|it| it.spec.mode == Mode::GlobalJob) else {
             return Ok(false);
@@ -433,7 +433,8 @@ impl Convergence {
             Mode::Replicated(replicas) => Some(service.effective_replicas(replicas)),
             _ => None,
         };
-        // Only the orchestrator knows which nodes should have a task; it creates all of them at once.
+        // For a global service, expect as many tasks as currently exist. Only the orchestrator knows which nodes should have a task, and it
+        // creates all of those tasks at once.
         let expected_count =
             replicas.map_or(newest_tasks.len(), |replicas| usize::try_from(replicas).unwrap_or(usize::MAX));
         let running_count =
@@ -473,7 +474,7 @@ fn report_job_progress(service: &Service, snapshot: &ServiceSnapshot, events: &m
     // A stack's rollback restores a job's spec without running it.
     let is_run_skipped = by_slot.is_empty()
         && service.job_iteration().is_some()
-        && service.job_status.is_some_and(|it| it.completions == 0);
+        && service.job_status.is_some_and(|job_status| job_status.completions == 0);
     let (expected_count, active_max) = match service.spec.mode {
         Mode::ReplicatedJob(_) if is_run_skipped => (0, Some(0)),
         Mode::ReplicatedJob(job) => (to_usize(job.total_completions), Some(to_usize(job.max_concurrent))),

@@ -60,8 +60,9 @@ impl Swarm {
         );
         let task = spec.task.get_or_insert_default();
         let image_warning = self.pin_service_image(task, pull_options, pinning).await?;
-        let warning = image_warning
-            .map(|warning| super::image::keep_previous_image_digest(task, current_spec.task.as_ref(), warning));
+        let digest_warning = image_warning.map(|digest_warning| {
+            super::image::keep_previous_image_digest(task, current_spec.task.as_ref(), digest_warning)
+        });
         let turned_round =
             check::start_first_warning(&spec).filter(|_| check::start_first_warning(&current_spec).is_none());
         let balancing_warning = self.load_balancing_warning(&current_spec, &spec).await?;
@@ -72,7 +73,7 @@ impl Swarm {
                 .chain(check::cpu_limit_warning(&spec))
                 .chain(balancing_warning)
                 .chain(unserved_route_warning)
-                .chain(warning),
+                .chain(digest_warning),
         );
         Ok((spec, warnings))
     }
@@ -181,7 +182,8 @@ fn keep_task_extension_fields(requested: &mut docker::TaskSpec, current: &docker
         keep_secret_and_config_versions(&mut requested.secrets, &current.secrets);
         keep_secret_and_config_versions(&mut requested.configs, &current.configs);
     }
-    // A client that sends the swappiness field also supports the swap field.
+    // Keep the current swap settings if the request omits `memory_swappiness`, because the client may not support them. A client that sends
+    // `memory_swappiness` also supports `swap_bytes`.
     if let (Some(requested), Some(current)) = (&mut requested.resources, &current.resources)
         && requested.memory_swappiness.is_none()
     {
@@ -192,7 +194,8 @@ fn keep_task_extension_fields(requested: &mut docker::TaskSpec, current: &docker
     }
     let preferences = requested.placement.as_mut().and_then(|placement| placement.preferences.as_mut());
     if let (Some(requested), Some(current)) = (preferences, &current.placement) {
-        // A Docker client sends an affinity back as an empty preference.
+        // Docker clients do not know skep's affinity placement preferences and send them back as empty preferences. Replace the empty ones
+        // with the service's current affinities.
         let empty_preference = docker::Preference::default();
         if requested.contains(&empty_preference) {
             requested.retain(|preference| *preference != empty_preference);
@@ -205,21 +208,22 @@ fn keep_task_extension_fields(requested: &mut docker::TaskSpec, current: &docker
 /// Preserves `content_version` and `on_change` of secret and config references.
 fn keep_secret_and_config_versions(
     requested_files: &mut Option<Vec<docker::FileReference>>,
-    current: &Option<Vec<docker::FileReference>>,
+    current_references: &Option<Vec<docker::FileReference>>,
 ) {
     for file in requested_files.iter_mut().flatten() {
-        let is_same_reference = |current: &&docker::FileReference| {
-            (&current.secret_id, &current.config_id, &current.file) == (&file.secret_id, &file.config_id, &file.file)
+        let is_same_reference = |current_references: &&docker::FileReference| {
+            (&current_references.secret_id, &current_references.config_id, &current_references.file)
+                == (&file.secret_id, &file.config_id, &file.file)
         };
-        if let Some(current) = current.iter().flatten().find(is_same_reference) {
-            keep!(file, current, content_version on_change);
+        if let Some(current_references) = current_references.iter().flatten().find(is_same_reference) {
+            keep!(file, current_references, content_version on_change);
         }
         // A secret that is exposed as an environment variable stays one when a secret of another name replaces it.
         let target_name = |reference: &docker::FileReference| reference.file.as_ref().and_then(|it| it.name.clone());
-        if let Some(current) =
-            current.iter().flatten().find(|current| current.kind.is_some() && target_name(current) == target_name(file))
-        {
-            keep!(file, current, kind);
+        if let Some(current_references) = current_references.iter().flatten().find(|current_references| {
+            current_references.kind.is_some() && target_name(current_references) == target_name(file)
+        }) {
+            keep!(file, current_references, kind);
         }
     }
 }
@@ -245,7 +249,8 @@ fn keep_unchanged_parts(spec: &mut ServiceSpec, stored_spec: &ServiceSpec, curre
 }
 
 impl Swarm {
-    /// Records in `spec` the form in which the client wrote `requested_spec`, once every manager can store that form.
+    /// Records in `spec.request_form` how the client's `requested_spec` differs from the normalised spec, so that `inspect` can return the
+    /// spec as written. Records nothing until every manager supports that field.
     pub(super) async fn record_request_form(
         &self,
         spec: &mut ServiceSpec,

@@ -63,8 +63,9 @@ impl Swarm {
     ) -> Result<Vec<String>> {
         let differences = self.preview_labels(specs, pruned_services).await?.unwrap_or_default().differences;
         let is_requested = |name: &String| specs.iter().any(|spec| spec.name.as_ref() == Some(name));
-        let relevant_differences =
-            differences.iter().filter(|it| it.severity > Severity::Note && is_requested(&it.service_id));
+        let relevant_differences = differences.iter().filter(|route_difference| {
+            route_difference.severity > Severity::Note && is_requested(&route_difference.service_id)
+        });
         let warnings = relevant_differences.map(|difference| {
             let effect_suffix = if difference.severity == Severity::Refused { " is not served" } else { "" };
             format!("service {}: {}{effect_suffix}: {}", difference.service_id, difference.subject, difference.message)

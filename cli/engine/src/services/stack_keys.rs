@@ -1,7 +1,8 @@
 //! Tracks which of skep's own settings a stack file has made, so that removing a key from the file resets its setting.
 //!
-//! If a request omits such a setting, it keeps its value, because Docker's clients do not know it and `service update` may have set it. A
-//! deploy therefore lists the file's `x-skep` keys in a label, and only the keys that disappear from this list are reset.
+//! A service update that omits a skep-specific setting leaves the setting unchanged, because Docker clients do not know it and `service
+//! update` may have set it. To detect removals, `stack deploy` lists the file's `x-skep` keys in a service label. The next deploy resets
+//! only the settings whose keys have disappeared from that list.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +11,8 @@ use skep_cluster::model::RESTART_DELAY_MAX_DEFAULT_NS;
 
 use crate::docker::service as docker;
 
-/// The service label that lists the keys, separated by commas. If a request omits the label, it is preserved. An empty value removes it.
+/// The service label that lists the `x-skep` keys set by the stack file, separated by commas. A service update that omits this label
+/// preserves it, and an empty value removes it.
 pub(crate) const LABEL: &str = "skep.stack.keys";
 
 /// The `x-skep` keys listed in the `skep.stack.keys` label.

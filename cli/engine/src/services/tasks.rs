@@ -129,8 +129,8 @@ impl Swarm {
             }
         }
         // No name lookup is needed: the tasks carry their service's name.
-        let listed = request.build_task_listing(&tasks, &NamesById::default());
-        let mut result: Vec<Task> = listed.into_iter().map(|listed| listed.task).collect();
+        let task_listing = request.build_task_listing(&tasks, &NamesById::default());
+        let mut result: Vec<Task> = task_listing.into_iter().map(|task_listing| task_listing.task).collect();
         self.expand_task_networks(&mut result).await?;
         Ok(result)
     }

@@ -83,7 +83,7 @@ impl Swarm {
     }
 
     /// Copies files into a task's container: `pack_archive` writes a tar archive. Its first entry is extracted as `path`; with
-    /// `within`, everything is extracted into that directory.
+    /// `into_directory`, everything is extracted into that directory.
     ///
     /// # Errors
     /// The errors of [`Swarm::exec_in_task`] and of `pack_archive`.
@@ -91,10 +91,10 @@ impl Swarm {
         &self,
         task: &str,
         path: &str,
-        within: bool,
+        into_directory: bool,
         pack_archive: impl FnOnce(UnixStream) -> std::io::Result<T> + Send + 'static,
     ) -> Result<T> {
-        let remote_end = TunnelEnd::CopyIn { path: path.to_owned(), within };
+        let remote_end = TunnelEnd::CopyIn { path: path.to_owned(), within: into_directory };
         copy_over_tunnel(self.client().open_tunnel(task, remote_end).await?, pack_archive).await
     }
 }
@@ -153,7 +153,7 @@ fn session_over_tunnel(tunnel: Tunnel) -> Result<TaskSession> {
     let (error_sender, error_receiver) = channel();
     let remote_end = RemoteTaskEnd { signals: tunnel.signals(), broken: Mutex::new(error_receiver) };
     let open_response = tunnel.opened.clone();
-    let session =
+    let remote_session =
         Session::remote(blocking_socket, Arc::new(remote_end), open_response.terminal, open_response.takes_input)?;
     let relay_future = async move {
         if let Err(error) = tunnel.relay_bytes(async_socket).await {
@@ -161,7 +161,7 @@ fn session_over_tunnel(tunnel: Tunnel) -> Result<TaskSession> {
             let _ = error_sender.send(error.to_string());
         }
     };
-    Ok(TaskSession { session, warnings: open_response.warnings, carrying: relay_future.boxed() })
+    Ok(TaskSession { session: remote_session, warnings: open_response.warnings, carrying: relay_future.boxed() })
 }
 
 /// The session's remote end, on the task's node.

@@ -25,13 +25,13 @@ impl Swarm {
         let old_service = current_service.cloned().map(Service::from);
         let mut warnings = self.backup_target_warnings(new_backup_targets(old_service.as_ref(), &new_service)).await?;
         warnings.extend(old_service.iter().flat_map(|old_service| removed_policy_warnings(old_service, &new_service)));
-        let is_unaffected = old_service.as_ref().is_some_and(|old_service| {
+        let can_skip_warnings = old_service.as_ref().is_some_and(|old_service| {
             writable_volumes(old_service) == writable_volumes(&new_service)
                 && old_service.has_volume_affinity() == new_service.has_volume_affinity()
                 && old_service.spec.no_volume_affinity == new_service.spec.no_volume_affinity
                 && old_service.spec.task.placement.constraints == new_service.spec.task.placement.constraints
         });
-        if (is_unaffected || writable_volumes(&new_service).is_empty()) && overlap_warning(&new_service).is_none() {
+        if (can_skip_warnings || writable_volumes(&new_service).is_empty()) && overlap_warning(&new_service).is_none() {
             return Ok(warnings);
         }
         let data_locations = self.fetch_data_locations().await?;
@@ -158,7 +158,7 @@ struct SlotVolume {
     node_id: String,
 }
 
-/// The swarm's nodes, and where each slot has its data.
+/// The swarm's nodes, and the records of which node holds the volumes of each service replica (slot).
 struct DataLocations {
     default_affinity: bool,
     nodes: BTreeMap<String, Node>,

@@ -1,8 +1,8 @@
 //! Validates and reserves the static addresses that a Compose file gives its services. Each becomes the service's
 //! virtual IP. No I/O.
 //!
-//! A network created by the stack reserves them as auxiliary addresses, named after their services. Otherwise tasks and
-//! nodes that come first would be assigned them.
+//! When the stack creates a network, it reserves the services' static IP addresses as auxiliary addresses, each named after its service.
+//! Otherwise those addresses could be assigned to tasks or nodes that join the network earlier.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

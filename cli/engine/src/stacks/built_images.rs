@@ -37,7 +37,8 @@ pub(super) fn earlier_builds(project: &Project, state: &State) -> BTreeMap<Strin
         .collect()
 }
 
-/// Marks the built services, and returns their images under each spelling that the file uses, such as `app` and `app:latest`.
+/// Adds the `BUILT` label to each built service that has no `image` key. Returns the built images, keyed by every name that the Compose
+/// file uses for them, such as `app` and `app:latest`.
 pub(super) fn assign(
     project: &Project,
     images: &BTreeMap<String, BuiltImage>,
@@ -66,7 +67,8 @@ pub(super) fn assign(
     pinned_images
 }
 
-/// Warns of each service with `build` that was not built now, and whose unchanged image name refers to another image.
+/// Warns if a service's image tag is unchanged but now resolves to a different digest than the deployed one. Only checks services that have
+/// a `build` key and were not built by this deploy.
 pub(super) fn warn_of_moved_tags(
     project: &Project,
     images: &BTreeMap<String, BuiltImage>,

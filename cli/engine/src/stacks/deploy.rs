@@ -61,8 +61,8 @@ pub struct Deployed {
 #[derive(Debug, Clone, Default)]
 #[non_exhaustive]
 pub struct StartedRelease {
-    /// The stack release that the leader carries out. `None`, with a warning, if the swarm cannot store a release and all changes were made
-    /// directly.
+    /// The release (the stored record of this deployment) that the swarm leader executes. `None` if the swarm cannot store releases. In
+    /// that case the client has applied all changes itself and added a warning.
     pub release: Option<Release>,
     /// The deployment's services and warnings.
     pub deployed: Deployed,
@@ -90,8 +90,9 @@ impl Swarm {
     /// once its dependencies are met. The plan, not `options`, determines whether the release is a rollback.
     ///
     /// # Errors
-    /// [`ErrorKind::BadArgument`] if the swarm rejects a step, [`ErrorKind::OutOfSequence`] if the stack has changed
-    /// since it was planned, [`ErrorKind::NotSupported`] if an option needs a release that the swarm cannot store.
+    /// [`ErrorKind::BadArgument`] if the managers reject a step of the plan. [`ErrorKind::OutOfSequence`] if the stack has changed since
+    /// the plan was computed. [`ErrorKind::NotSupported`] if a deploy option requires a stored stack release and the swarm cannot store
+    /// one.
     pub async fn release_stack(
         &self,
         plan: Plan,
@@ -131,25 +132,27 @@ impl Swarm {
     /// Tries to start the deployment plan as a stack release. The inner error says why the swarm cannot store the release.
     async fn try_release(
         &self,
-        plan: &Plan,
+        deploy_plan: &Plan,
         deploy_options: DeployStack,
         options: &ReleaseOptions,
         pull_options: &PullOptions,
     ) -> Result<Result<StartedRelease, &'static str>> {
-        let Some(stack_document) = &plan.document else { return Ok(Err("its plan does not describe a whole stack")) };
-        let release_history = match self.list_releases(&plan.stack).await {
+        let Some(stack_document) = &deploy_plan.document else {
+            return Ok(Err("its plan does not describe a whole stack"));
+        };
+        let release_history = match self.list_releases(&deploy_plan.stack).await {
             Err(error) if error.kind() == ErrorKind::NotSupported => return Ok(Err(OLD_MANAGERS)),
             list_result => list_result?,
         };
         // Renew registry credentials before the release starts, or it would mistake these service updates for another client's.
-        for name in plan.unchanged.iter().filter(|_| deploy_options.with_registry_auth) {
+        for name in deploy_plan.unchanged.iter().filter(|_| deploy_options.with_registry_auth) {
             self.renew_credentials(name, pull_options).await?;
         }
         let (mut request, warnings) =
-            self.build_release_request(plan, options, deploy_options.with_registry_auth, pull_options).await?;
+            self.build_release_request(deploy_plan, options, deploy_options.with_registry_auth, pull_options).await?;
         request.document = stack_document.encode()?;
         if release_history.is_empty() {
-            let stack_state = self.fetch_stack_state(&plan.stack).await?;
+            let stack_state = self.fetch_stack_state(&deploy_plan.stack).await?;
             if !stack_state.services.is_empty() {
                 request.baseline_document = Document::new(&DesiredStack::default(), &stack_state, &[]).encode()?;
             }
@@ -157,11 +160,13 @@ impl Swarm {
         if request.encoded_len() > REQUEST_BYTES_MAX {
             return Ok(Err(TOO_LARGE));
         }
-        let release = self.submit_release(request, plan.steps.iter().any(|step| step.kind == Kind::Network)).await?;
-        let changed_services =
-            release.services.iter().filter(|it| matches!(it.action(), ReleaseAction::Create | ReleaseAction::Update));
+        let release =
+            self.submit_release(request, deploy_plan.steps.iter().any(|step| step.kind == Kind::Network)).await?;
+        let changed_services = release.services.iter().filter(|release_service| {
+            matches!(release_service.action(), ReleaseAction::Create | ReleaseAction::Update)
+        });
         let services = changed_services.map(|service| service.service_id.clone()).collect();
-        let deployed_stack = Deployed { services, unchanged: plan.unchanged.clone(), warnings };
+        let deployed_stack = Deployed { services, unchanged: deploy_plan.unchanged.clone(), warnings };
         Ok(Ok(StartedRelease { release: Some(release), deployed: deployed_stack }))
     }
 
@@ -173,7 +178,7 @@ impl Swarm {
                 Err(error) if creates_networks && error.kind() == ErrorKind::InUse && Instant::now() < deadline => {
                     tokio::time::sleep(NETWORK_RETRY_INTERVAL).await;
                 }
-                result => return Ok(result?),
+                start_result => return Ok(start_result?),
             }
         }
     }

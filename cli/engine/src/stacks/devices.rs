@@ -15,11 +15,11 @@ const GPU_COUNT_MAX: i64 = 1024;
 /// Warns about the options of a device request that swarm tasks do not support: everything except device names.
 pub(super) fn warn_unsupported_device_options(
     project: &Project,
-    key: &str,
+    service_key: &str,
     service: &Service,
     warnings: &mut Vec<Warning>,
 ) {
-    for (path, requests) in device_requests(key, service) {
+    for (path, requests) in device_requests(service_key, service) {
         for request in requests {
             let options =
                 request.options.keys().map(|option| format!("not in a swarm: devices have no option {option:?}"));
@@ -38,9 +38,13 @@ pub(super) fn warn_unsupported_device_options(
 ///
 /// # Errors
 /// [`crate::ErrorKind::BadArgument`], with the line in the Compose file, for a device request that no node can satisfy.
-pub(super) fn to_device_mappings(project: &Project, key: &str, service: &Service) -> Result<Vec<DeviceMapping>> {
+pub(super) fn to_device_mappings(
+    project: &Project,
+    service_key: &str,
+    service: &Service,
+) -> Result<Vec<DeviceMapping>> {
     let mut devices = shared::to_device_mappings(service);
-    for (path, requests) in device_requests(key, service) {
+    for (path, requests) in device_requests(service_key, service) {
         for request in requests {
             let names = to_cdi_device_names(request)
                 .map_err(|message| invalid_project_error(project.key_error(&path, message)))?;

@@ -49,8 +49,8 @@ pub(super) fn diff(old_release: &Described, new_release: &Described) -> Result<P
     let mut plan = build_stack_plan(&new_release.0.stack, desired, &state, true)?;
     let mut steps = diff_secrets_and_configs(old_release, new_release);
     for mut step in std::mem::take(&mut plan.steps) {
-        if let (StepRequest::Service(_, Some(old)), Some(new)) = (&step.request, plan.changed.get(&step.name))
-            && replaces_tasks(&old.spec, new)?
+        if let (StepRequest::Service(_, Some(old)), Some(new_spec)) = (&step.request, plan.changed.get(&step.name))
+            && replaces_tasks(&old.spec, new_spec)?
         {
             step.action = Action::Replace;
         }
@@ -119,8 +119,8 @@ fn diff_content(old_content: &Content<'_>, new_content: &Content<'_>) -> Vec<Cha
             return changes;
         }
     }
-    let version_json = |it: &Content<'_>| -> Value {
-        json!({ "ID": it.version.map(|(id, _)| id), "Version": it.version.map(|(_, number)| number) })
+    let version_json = |content: &Content<'_>| -> Value {
+        json!({ "ID": content.version.map(|(id, _)| id), "Version": content.version.map(|(_, number)| number) })
     };
     diff_json("", &version_json(old_content), &version_json(new_content), &mut changes);
     changes

@@ -22,7 +22,8 @@ use crate::services::drop_ignored_settings;
 /// format.
 const FORMAT: u32 = 1;
 
-/// The limit on the total size of config contents in a document. Configs that do not fit are restored from their stored versions.
+/// The maximum total size of config data embedded in the stack description that a release stores. For configs that do not fit, a rollback
+/// uses the config versions stored in the swarm instead.
 const CONTENT_BYTES_MAX: usize = 512 << 10;
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]

@@ -43,8 +43,8 @@ impl Swarm {
         let changes: Vec<Result<Option<Change>>> =
             plan.steps.iter().map(|step| step_to_change(&changed_specs, &route_secrets, step)).collect();
         let route_releases = early_releases(plan);
-        // Only a service step can produce several trials. Secret and config steps come earlier, so their trial indexes equal their step
-        // indexes.
+        // Convert the plan's steps to dry-run changes, and record in `step_indexes` which step each change came from. Only a service step
+        // can produce several changes. Secret and config steps precede service steps, so they have the same index in both lists.
         let (mut dry_run_changes, mut step_indexes) = (Vec::new(), Vec::new());
         for (index, (step, change)) in plan.steps.iter_mut().zip(changes).enumerate() {
             for route_release in
@@ -125,14 +125,16 @@ pub(super) fn blob_update_request(
     spec: &BlobSpec,
 ) -> Result<UpdateBlobRequest> {
     let request = blobs::to_update_request(kind, existing_object, existing_object.version.index, spec)?;
-    // Empty data would mean "keep the current content", which only a rollback requests.
+    // Reject an empty secret or config. The managers would interpret empty data as "keep the current content", which only a rollback
+    // intends.
     match request.data.is_empty() && spec.data.is_some() {
         true => Err(Error::bad_argument(format!("{kind} data must be larger than 0 bytes"))),
         false => Ok(request),
     }
 }
 
-/// The change that a step requests from the managers, if it is one that they can reject.
+/// Converts a plan step to the change that the managers validate in a dry run. Returns `None` if the step contains nothing that they could
+/// reject.
 fn step_to_change(
     changed_specs: &BTreeMap<&str, (&str, &ServiceSpec)>,
     route_secrets: &BTreeSet<String>,

@@ -108,14 +108,16 @@ fn apply_settings(extensions: &ServiceExtensions, spec: &mut ServiceSpec) {
         overlap: cron.overlap,
         history: cron.history,
     });
-    spec.autoscale = extensions.autoscale.as_ref().map(|it| Autoscale {
-        min_replicas: it.min,
-        max_replicas: Some(it.max),
-        cpu_percent: it.cpu,
-        memory_percent: it.memory,
+    spec.autoscale = extensions.autoscale.as_ref().map(|extension| Autoscale {
+        min_replicas: extension.min,
+        max_replicas: Some(extension.max),
+        cpu_percent: extension.cpu,
+        memory_percent: extension.memory,
     });
-    let dependencies =
-        extensions.after.iter().map(|it| Dependency { service: it.service.clone(), condition: it.condition.clone() });
+    let dependencies = extensions
+        .after
+        .iter()
+        .map(|extension| Dependency { service: extension.service.clone(), condition: extension.condition.clone() });
     spec.after.get_or_insert_default().extend(dependencies);
     let endpoint = spec.endpoint_spec.get_or_insert_default();
     endpoint.balance.clone_from(&extensions.endpoint_balance);

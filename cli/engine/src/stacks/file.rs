@@ -70,23 +70,23 @@ impl Prepared {
     /// # Errors
     /// The plan cannot be serialized as JSON.
     pub fn to_plan_file(&self, plan: &Plan) -> Result<String> {
-        let desired = &self.desired;
-        let content = Content {
+        let desired_stack = &self.desired;
+        let file_content = Content {
             stack: self.stack.clone(),
             index: plan.index.clone(),
             prune: self.prune,
-            networks: desired.networks.clone(),
-            secrets: filter_by_blob_kind(&desired.secrets_and_configs, BlobKind::Secret),
-            configs: filter_by_blob_kind(&desired.secrets_and_configs, BlobKind::Config),
-            services: desired.services.clone(),
-            external_networks: desired.external_networks.clone(),
-            external_secrets: filter_by_blob_kind(&desired.external_blobs, BlobKind::Secret),
-            external_configs: filter_by_blob_kind(&desired.external_blobs, BlobKind::Config),
-            warnings: desired.warnings.clone(),
+            networks: desired_stack.networks.clone(),
+            secrets: filter_by_blob_kind(&desired_stack.secrets_and_configs, BlobKind::Secret),
+            configs: filter_by_blob_kind(&desired_stack.secrets_and_configs, BlobKind::Config),
+            services: desired_stack.services.clone(),
+            external_networks: desired_stack.external_networks.clone(),
+            external_secrets: filter_by_blob_kind(&desired_stack.external_blobs, BlobKind::Secret),
+            external_configs: filter_by_blob_kind(&desired_stack.external_blobs, BlobKind::Config),
+            warnings: desired_stack.warnings.clone(),
         };
-        let text = to_raw_value(&content).and_then(|content| {
-            let digest = Digest::of(content.get().as_bytes()).to_string();
-            serde_json::to_string(&Document { format: FORMAT, digest, content })
+        let text = to_raw_value(&file_content).and_then(|file_content| {
+            let digest = Digest::of(file_content.get().as_bytes()).to_string();
+            serde_json::to_string(&Document { format: FORMAT, digest, content: file_content })
         });
         text.map_err(|error| Error::bad_argument(format!("the plan cannot be written: {error}")))
     }
@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn corrupt_or_newer_format_plan_file_is_rejected() {
+    fn reading_saved_stack_plan_rejects_corrupt_file_and_newer_format_version() {
         let prepared = Prepared {
             stack: "app".to_owned(),
             prune: false,

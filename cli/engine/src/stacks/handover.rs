@@ -1,4 +1,5 @@
-//! Finds the routes that a deploy must take from a service before that service's own step. No I/O.
+//! Finds the proxy routes that a deploy must remove from one service early, so that another service can take them over before the first is
+//! updated. No I/O.
 //!
 //! The managers refuse a route that another service has. Usually the order of the steps avoids that, but no order does
 //! if two services swap routes, or if the old owner depends on the new one.
@@ -13,11 +14,12 @@ use crate::docker::service::{Service, ServiceSpec};
 pub(super) struct Release {
     /// The names of the routes.
     pub(super) routes: Vec<String>,
-    /// The service after this route removal and the earlier ones.
+    /// The service that gives up the proxy routes, as it will be after this update and any earlier route removals of the same deploy.
     pub(super) service: Service,
 }
 
-/// Returns the route removals, keyed by the name of the service whose step they must precede.
+/// Returns the extra service updates that remove proxy routes from their old owners. Each key names the service that takes the routes over;
+/// the removals must run before that service is deployed.
 pub(super) fn early_releases(plan: &Plan) -> BTreeMap<String, Vec<Release>> {
     let route_names =
         |spec: &ServiceSpec| spec.routes.iter().flatten().map(|route| route_name(route)).collect::<Vec<_>>();

@@ -72,20 +72,20 @@ impl Swarm {
             .collect())
     }
 
-    /// A release, and the stack that it describes.
+    /// Fetches a stack release by number, and returns it with the desired stack state that it stores.
     pub(super) async fn read_release(&self, stack: &str, release_number: u64) -> Result<(Release, DesiredStack)> {
         let missing_message =
             || format!("stack {stack} has no release {release_number}: see `skep stack history {stack}`");
         let request = GetReleaseRequest { stack: stack.to_owned(), number: release_number, with_document: true };
-        let response = self
+        let release_response = self
             .client()
             .get_release(request)
             .await
             .map_err(|error| replace_not_found_message(error, missing_message))?;
-        let desired = Document::decode(&response.document);
+        let desired = Document::decode(&release_response.document);
         let desired =
             desired.map_err(|error| error.because(format!("cannot read release {release_number} of {stack}")))?;
-        Ok((response.release.unwrap_or_default(), desired))
+        Ok((release_response.release.unwrap_or_default(), desired))
     }
 }
 
@@ -123,8 +123,9 @@ fn find_changed_services(latest_release: &Release, services: &BTreeMap<String, S
     }
     let mut changed_names = Vec::new();
     for entry in latest_release.services.iter().filter(|entry| !entry.is_external) {
-        let is_changed = match services.get(&entry.name) {
-            // A failed service does not count as changed, because the swarm itself rolls back a failed update.
+        let changed_since_release = match services.get(&entry.name) {
+            // Do not report a service whose update failed in this release as changed afterwards. The swarm itself rolls back a failed
+            // update, so a different spec is expected.
             Some(_) if entry.stage() == ReleaseStage::Failed => false,
             Some(service) => service.id != entry.service_id || service.spec_version != entry.spec_version,
             None => match entry.action() {
@@ -133,7 +134,7 @@ fn find_changed_services(latest_release: &Release, services: &BTreeMap<String, S
                 ReleaseAction::Remove => false,
             },
         };
-        changed_names.extend(is_changed.then(|| entry.name.clone()));
+        changed_names.extend(changed_since_release.then(|| entry.name.clone()));
     }
     let unlisted_services =
         services.iter().filter(|(name, _)| latest_release.services.iter().all(|entry| entry.name != **name));

@@ -91,7 +91,7 @@ pub enum ResolveImage {
     Always,
     /// Resolve an image tag only when the Compose file names a different image than the service has.
     Changed,
-    /// Never: each node resolves the tag itself.
+    /// Do not resolve image tags to digests at deploy time. Each node resolves the tag itself.
     Never,
 }
 
@@ -312,8 +312,8 @@ impl Swarm {
                 plan.changed.get(&current_service.id).unwrap_or(&current_service.spec)
             }));
         }
-        let volumes = self.volume_warnings_for_specs(&deployed_specs).await?;
-        plan.warnings.extend(volumes);
+        let volume_warnings = self.volume_warnings_for_specs(&deployed_specs).await?;
+        plan.warnings.extend(volume_warnings);
         Ok(plan)
     }
 }

@@ -45,10 +45,10 @@ pub(super) fn warn_unresolvable_links(
 }
 
 /// A service's aliases, excluding those from links.
-pub(super) fn aliases_without_links(key: &str, service: &Service, network: &str) -> Vec<String> {
+pub(super) fn aliases_without_links(service_key: &str, service: &Service, network: &str) -> Vec<String> {
     let attachment = service.networks.get(network).and_then(Option::as_ref);
     let mut names = attachment.map(|attachment| attachment.aliases.clone()).unwrap_or_default();
-    for name in [Some(key), service.container_name.as_deref()].into_iter().flatten() {
+    for name in [Some(service_key), service.container_name.as_deref()].into_iter().flatten() {
         if !contains_name(&names, name) {
             names.push(name.to_owned());
         }

@@ -35,14 +35,14 @@ fn exclusive_ports_and_addresses(spec: &ServiceSpec) -> BTreeSet<ExclusiveResour
 /// The routes that a service holds. Routes from Traefik labels are included even if the swarm ignores those labels, because the result only
 /// affects the order of steps.
 fn exclusive_routes(spec: &ServiceSpec) -> BTreeSet<ExclusiveResource<'_>> {
-    let resolved = resolve_own_routes(spec, true);
-    let routes = resolved.services.iter().flat_map(|service| &service.routes);
+    let resolved_routes = resolve_own_routes(spec, true);
+    let routes = resolved_routes.services.iter().flat_map(|service| &service.routes);
     routes.map(|route| ExclusiveResource::Route(route.matcher.to_string())).collect()
 }
 
-/// Networks, secrets, configs and removals have no dependencies and stay first. If resource handovers form a cycle, as
-/// when two services swap ports, only dependencies decide the order, and the managers' dry run reports the rejection.
-/// A cycle of routes is left to [`super::handover`].
+/// Network, secret, config and removal steps have no dependencies and stay first. If services take resources from each other in a cycle, as
+/// when two swap ports, only service dependencies decide the order, and the managers' dry run reports the conflict. Services that swap
+/// proxy routes are handled by [`super::handover`].
 pub(super) fn sort_plan_steps(plan: &mut Plan) {
     let runs_first = |step: &Step| step.kind != Kind::Service || step.action == Action::Remove;
     let (leading_steps, services): (Vec<Step>, Vec<Step>) =

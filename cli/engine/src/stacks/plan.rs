@@ -26,7 +26,7 @@ const IMAGE_FIELD: &str = "TaskTemplate.ContainerSpec.Image";
 /// The content field of a secret or config.
 pub(super) const DATA_FIELD: &str = "Data";
 
-/// The number of hex digits in a plan's index hash, enough to make collisions negligible.
+/// The number of hex digits kept of the hash that identifies a stack plan (`Plan::index`). This length makes collisions negligible.
 const INDEX_LENGTH: usize = 16;
 
 /// The plan for deploying a stack or updating one service.
@@ -41,14 +41,15 @@ pub struct Plan {
     pub index: String,
     /// The steps, in execution order.
     pub steps: Vec<Step>,
-    /// Services that stay as they are.
+    /// The names of the services that the plan does not modify.
     pub unchanged: Vec<String>,
     /// Warnings for the user.
     pub warnings: Vec<String>,
     /// The new specs of the changed services, by service ID.
     #[serde(skip)]
     pub(super) changed: BTreeMap<String, ServiceSpec>,
-    /// The requests for the `unchanged` services, in case a secret or a config changes them after all.
+    /// Update requests for the services listed in `unchanged`, by service name. They are needed if a change to a mounted secret or config
+    /// forces an update of such a service.
     #[serde(skip)]
     pub(super) dormant: BTreeMap<String, StepRequest>,
     /// The document that is stored with the release. `None` unless the plan is for a whole stack.
@@ -124,9 +125,9 @@ pub enum Action {
     Create,
     /// The object is updated, and its tasks keep running.
     Update,
-    /// The object changes, and tasks are replaced.
+    /// The step updates the object in a way that replaces running tasks with new ones.
     Replace,
-    /// The object is removed.
+    /// The step removes its object, such as a service, from the swarm.
     Remove,
     /// It is unknown whether the secret changes, because only managers can read its content and they have not compared it.
     Compare,
@@ -144,8 +145,8 @@ pub struct Change {
     pub after: Value,
 }
 
-/// The request of a step, with the object as it was at planning time, so that later changes by others are not
-/// overwritten.
+/// The request that applies one step of a stack plan. An update includes the service, secret or config as it was at planning time, so that
+/// the deploy does not overwrite another client's later changes.
 #[derive(Debug, Clone)]
 pub(super) enum StepRequest {
     Nothing,
@@ -199,8 +200,8 @@ impl Plan {
         self.steps.iter().filter(|step| step.refused.is_some()).count()
     }
 
-    /// The stack's unchanged services that mount a fixed version of a secret or config whose content changes. The managers' list of
-    /// affected services omits jobs.
+    /// Returns the otherwise unchanged services that need an update because they mount a pinned version of a secret or config whose content
+    /// the plan changes. This is computed here because the managers' list of affected services omits jobs.
     pub(super) fn unchanged_services_to_update(&self) -> Vec<Service> {
         let changed_objects =
             self.steps.iter().filter(|step| step.changes.iter().any(|change| change.field == DATA_FIELD));
@@ -307,19 +308,20 @@ pub(super) fn is_job(spec: &ServiceSpec) -> bool {
 }
 
 /// Plans a deploy or a rollback, including the stack description that its release will store.
-pub(super) fn build_release_plan(prepared_stack: &Prepared, state: &mut State) -> Result<Plan> {
+pub(super) fn build_release_plan(prepared_stack: &Prepared, stack_state: &mut State) -> Result<Plan> {
     let restore_steps =
-        prepared_stack.rollback.as_ref().map(|rollback| rollback.restore_versions(state)).unwrap_or_default();
-    let mut plan =
-        build_stack_plan(&prepared_stack.stack, prepared_stack.desired.clone(), state, prepared_stack.prune)?;
+        prepared_stack.rollback.as_ref().map(|rollback| rollback.restore_versions(stack_state)).unwrap_or_default();
+    let mut release_plan =
+        build_stack_plan(&prepared_stack.stack, prepared_stack.desired.clone(), stack_state, prepared_stack.prune)?;
     if let Some(rollback) = &prepared_stack.rollback {
-        plan.steps.retain(|step| step.action != Action::Remove || rollback.removable.contains(&step.name));
-        plan.steps.splice(..0, restore_steps);
+        release_plan.steps.retain(|step| step.action != Action::Remove || rollback.removable.contains(&step.name));
+        release_plan.steps.splice(..0, restore_steps);
     }
-    plan.warnings.extend(lost_setting_warnings(&plan, state));
-    let removed_services = plan.steps.iter().filter(|step| step.action == Action::Remove).map(|step| step.name.clone());
-    let stack_document = Document::new(&prepared_stack.desired, state, &Vec::from_iter(removed_services));
-    Ok(Plan { document: Some(stack_document), rollback: prepared_stack.rollback.clone(), ..plan })
+    release_plan.warnings.extend(lost_setting_warnings(&release_plan, stack_state));
+    let removed_services =
+        release_plan.steps.iter().filter(|step| step.action == Action::Remove).map(|step| step.name.clone());
+    let stack_document = Document::new(&prepared_stack.desired, stack_state, &Vec::from_iter(removed_services));
+    Ok(Plan { document: Some(stack_document), rollback: prepared_stack.rollback.clone(), ..release_plan })
 }
 
 /// Warns if the deploy removes a route protection or a backup policy that `service update` added, because the Compose file does not show
@@ -421,8 +423,8 @@ pub(super) fn build_stack_plan(
                 plan.steps.push(Step { changes, grants: gained_privileges, ..create_step });
             }
             Some(existing_object) => match plan_existing_service(name.clone(), spec.clone(), existing_object)? {
-                Some((step, new_spec)) => {
-                    plan.steps.push(step);
+                Some((plan_step, new_spec)) => {
+                    plan.steps.push(plan_step);
                     plan.changed.insert(existing_object.id.clone(), new_spec);
                 }
                 None => {
@@ -478,8 +480,8 @@ pub(super) fn single_service_plan(id: String, comparison: Comparison, warnings: 
     let mut plan = Plan { warnings, ..Plan::default() };
     plan.warnings.extend(job_rerun_warning(&comparison.after));
     match build_service_update_step(name.clone(), comparison, StepRequest::Nothing) {
-        Some((step, new_spec)) => {
-            plan.steps.push(step);
+        Some((update_step, new_spec)) => {
+            plan.steps.push(update_step);
             plan.changed.insert(id, new_spec);
         }
         None => plan.unchanged.push(name),
@@ -503,19 +505,19 @@ fn plan_existing_service(
 /// The update step and the resulting service; `None` if the service is unchanged.
 fn build_service_update_step(
     name: String,
-    Comparison { before: old_spec, after }: Comparison,
+    Comparison { before: old_spec, after: updated_spec }: Comparison,
     request: StepRequest,
 ) -> Option<(Step, ServiceSpec)> {
-    if old_spec == after {
+    if old_spec == updated_spec {
         return None;
     }
     let mut changes = Vec::new();
-    diff_json("", &json!(old_spec), &json!(after), &mut changes);
-    let (old_mode, new_mode) = (old_spec.mode_word(), after.mode_word());
+    diff_json("", &json!(old_spec), &json!(updated_spec), &mut changes);
+    let (old_mode, new_mode) = (old_spec.mode_word(), updated_spec.mode_word());
     let rejection = (old_mode != new_mode).then(|| {
         format!("service mode change is not allowed: {name} is {old_mode}, and {new_mode} in the file: remove the service first")
     });
-    let gained_privileges = privileges::gained_host_privileges(Some(&old_spec), &after);
+    let gained_privileges = privileges::gained_host_privileges(Some(&old_spec), &updated_spec);
     Some((
         Step {
             changes,
@@ -523,7 +525,7 @@ fn build_service_update_step(
             refused: rejection,
             ..new_step(Kind::Service, name, Action::Update, request)
         },
-        after,
+        updated_spec,
     ))
 }
 
@@ -566,9 +568,9 @@ fn compute_plan_hash(stack: &str, desired_stack: &DesiredStack, pruned_services:
         desired_objects,
         pruned_services
     ]);
-    let mut index = Digest::of(hash_input.to_string().as_bytes()).hex();
-    index.truncate(INDEX_LENGTH);
-    index
+    let mut plan_hash = Digest::of(hash_input.to_string().as_bytes()).hex();
+    plan_hash.truncate(INDEX_LENGTH);
+    plan_hash
 }
 
 #[cfg(test)]

@@ -8,7 +8,8 @@ pub(super) fn gained_host_privileges(old_spec: Option<&ServiceSpec>, new_spec: &
     list_host_privileges(new_spec).into_iter().filter(|privilege| !old_privileges.contains(privilege)).collect()
 }
 
-/// The keys that `docker stack deploy` ignores, so that a file may have had them without effect.
+/// The privilege-related Compose keys that `docker stack deploy` ignores. A file written for Docker may contain them although they never
+/// took effect there.
 pub(super) const IGNORED_BY_DOCKER: [&str; 6] = ["privileged", "pid", "ipc", "userns_mode", "security_opt", "devices"];
 
 /// Lists host privileges in Compose syntax.
@@ -16,10 +17,10 @@ fn list_host_privileges(spec: &ServiceSpec) -> Vec<String> {
     let mut host_privileges = Vec::new();
     let Some(container) = &spec.task_template.container_spec else { return host_privileges };
     host_privileges.extend((container.privileged == Some(true)).then(|| "privileged: true".to_owned()));
-    for (key, mode) in
+    for (compose_key, mode) in
         [("pid", &container.pid_mode), ("ipc", &container.ipc_mode), ("userns_mode", &container.userns_mode)]
     {
-        host_privileges.extend((mode.as_deref() == Some("host")).then(|| format!("{key}: host")));
+        host_privileges.extend((mode.as_deref() == Some("host")).then(|| format!("{compose_key}: host")));
     }
     let mut networks = spec.task_template.networks.iter().flatten();
     host_privileges

@@ -21,24 +21,25 @@ use crate::services::image::Pinning;
 use crate::{blobs, networks};
 
 impl Swarm {
-    /// Builds the request that starts a release, without the stack descriptions. Also returns the warnings about the release's services.
+    /// Converts `deploy_plan` to the request that starts a stack release, and returns it with any warnings about the services. The caller fills in
+    /// the request's `document` and `baseline_document` fields.
     pub(super) async fn build_release_request(
         &self,
-        plan: &Plan,
+        deploy_plan: &Plan,
         options: &ReleaseOptions,
         with_auth: bool,
         pull_options: &PullOptions,
     ) -> Result<(StartReleaseRequest, Vec<String>)> {
-        let stored_services = self.list_stored_services(&plan.stack).await?;
-        let rollback = plan.rollback.clone().unwrap_or_default();
+        let stored_services = self.list_stored_services(&deploy_plan.stack).await?;
+        let rollback = deploy_plan.rollback.clone().unwrap_or_default();
         let mut request = StartReleaseRequest {
-            stack: plan.stack.clone(),
+            stack: deploy_plan.stack.clone(),
             options: Some(ReleaseOptions { rollback_to: rollback.to, run_jobs: rollback.run_jobs, ..options.clone() }),
             restored_blobs: rollback.versions,
             ..StartReleaseRequest::default()
         };
-        for name in &plan.unchanged {
-            let Some(StepRequest::Service(_, Some(planned_service))) = plan.dormant.get(name) else { continue };
+        for name in &deploy_plan.unchanged {
+            let Some(StepRequest::Service(_, Some(planned_service))) = deploy_plan.dormant.get(name) else { continue };
             let current_service = stored_services.get(name).map(|service| to_docker_service(service, None));
             request.unchanged_service_ids.push(planned_service.id.clone());
             request.unchanged_versions.insert(
@@ -50,16 +51,16 @@ impl Swarm {
             swarm: self,
             registries: pull_options,
             pinning: Pinning { as_named: true, with_auth, ..Pinning::default() },
-            updated_services: updated_service_ids(&plan.steps),
-            updated_blobs: plan.steps.iter().filter_map(blob_with_new_content).collect(),
-            logins: if plan.rollback.is_some() {
+            updated_services: updated_service_ids(&deploy_plan.steps),
+            updated_blobs: deploy_plan.steps.iter().filter_map(blob_with_new_content).collect(),
+            logins: if deploy_plan.rollback.is_some() {
                 RegistryLogins::of(stored_services.values())
             } else {
                 RegistryLogins::default()
             },
             warnings: Vec::new(),
         };
-        for step in &plan.steps {
+        for step in &deploy_plan.steps {
             let change = builder.build(step).await.map_err(|error| add_step_context_to_error(error, step))?;
             request.changes.extend(change.map(|change| Trial { change: Some(change) }));
         }

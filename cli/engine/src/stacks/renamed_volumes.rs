@@ -61,7 +61,8 @@ impl Mount<'_> {
         self.service.name.as_deref().unwrap_or_default()
     }
 
-    /// The template data of the task of this mount's service that last used `copy`. `None` if the service was not the copy's last user.
+    /// Returns the context for expanding volume name templates as the task that last used the volume `copy` would. Returns `None` if that
+    /// task did not belong to this mount's service.
     fn last_task_on(&self, copy: &VolumeCopy) -> Option<TemplateContext> {
         let name = self.service_name().to_owned();
         let slot = copy.slots.iter().find_map(|slot| slot.strip_prefix(&name)?.strip_prefix('.')?.parse().ok())?;
@@ -113,8 +114,8 @@ fn compare_mounts(
                 ));
             }
             let Some(project) = project else { continue };
-            // If the service and target are unchanged, do not assume that only the volume's Compose key changed: `shop_prod_data` may be
-            // the key `data` of the directory `shop_prod`.
+            // Skip volumes whose names differ only in the Compose volume key, unless both the service and the mount target are the same.
+            // Such names are ambiguous: `shop_prod_data` may also be the volume `data` of a project directory named `shop_prod`.
             let only_key_differs =
                 !(same_service && same_target) && differ_only_in_key(project, old_mount.source, new_mount.source);
             if !(same_service || same_target) || only_key_differs {
@@ -136,7 +137,8 @@ fn differ_only_in_key(project: &Project, old_volume: &str, new_volume: &str) -> 
     [old_volume, new_volume].iter().all(|name| name.starts_with(&format!("{}_", project.name)))
 }
 
-/// Compares the mounts of new services with the volumes that the managers remember for them after `stack rm`.
+/// Detects renamed volumes when a stack is deployed again after `stack rm`. Compares each new service's mounts with the managers' records
+/// of the volumes that a service of that name last used.
 fn compare_copies(project: &Project, volume_copies: &[VolumeCopy], new_mounts: &[Mount<'_>]) -> Result<()> {
     // Ignore a volume name template that cannot be expanded: the task reports that error.
     let expand_template = |task: &TemplateContext, name: &str| task.expand(name).unwrap_or_else(|_| name.to_owned());
@@ -152,8 +154,8 @@ fn compare_copies(project: &Project, volume_copies: &[VolumeCopy], new_mounts: &
     Ok(())
 }
 
-/// Fails if the names differ only in a project name, and the file does not declare `old_volume`. `expand_template` gives a name the form of
-/// `old_volume`.
+/// Fails if `old_volume` and `new_volume` differ only in the Compose project name, and the Compose file does not declare `old_volume`.
+/// `expand_template` expands placeholders in a volume name so that it can be compared with `old_volume`.
 fn refuse_rename(
     project: &Project,
     old_volume: &str,
@@ -189,8 +191,8 @@ fn refuse_rename(
 /// The text before and after each occurrence of a whole word.
 fn around_word<'a>(text: &'a str, word: &'a str) -> impl Iterator<Item = (&'a str, &'a str)> {
     let splits = text.match_indices(word).map(move |(offset, _)| (&text[..offset], &text[offset + word.len()..]));
-    splits.filter(|(prefix, suffix)| {
-        !prefix.ends_with(char::is_alphanumeric) && !suffix.starts_with(char::is_alphanumeric)
+    splits.filter(|(text_before, suffix)| {
+        !text_before.ends_with(char::is_alphanumeric) && !suffix.starts_with(char::is_alphanumeric)
     })
 }
 

@@ -14,19 +14,19 @@ impl Swarm {
     /// Adds steps that retry failed services. A rolled-back update needs no such step, because its service differs from the Compose file
     /// again.
     pub(super) async fn plan_retries(&self, plan: &mut Plan) -> Result<()> {
-        let mut names = BTreeMap::new();
+        let mut names_by_id = BTreeMap::new();
         for (name, request) in &plan.dormant {
             // Skip cron jobs, because their next scheduled run serves as the retry.
             if let StepRequest::Service(_, Some(service)) = request
                 && service.spec.schedule.is_none()
             {
-                names.insert(service.id.clone(), name.clone());
+                names_by_id.insert(service.id.clone(), name.clone());
             }
         }
-        if names.is_empty() {
+        if names_by_id.is_empty() {
             return Ok(());
         }
-        let request = CheckServicesRequest { service_ids: names.keys().cloned().collect(), ..Default::default() };
+        let request = CheckServicesRequest { service_ids: names_by_id.keys().cloned().collect(), ..Default::default() };
         let service_checks = match self.client().check_services(request).await {
             Err(error) if error.kind() == ErrorKind::NotSupported => return Ok(()),
             response => response?.checks,
@@ -34,7 +34,7 @@ impl Swarm {
         for service_check in
             service_checks.into_iter().filter(|service_check| service_check.outcome() == ServiceOutcome::Failed)
         {
-            let (Some(name), Some(failure)) = (names.get(&service_check.service_id), service_check.detail) else {
+            let (Some(name), Some(failure)) = (names_by_id.get(&service_check.service_id), service_check.detail) else {
                 continue;
             };
             if failure.kind() != ReleaseFailureKind::RolledBack && failure.kind() != ReleaseFailureKind::RouteRefused {

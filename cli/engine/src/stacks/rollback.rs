@@ -29,7 +29,7 @@ pub struct RollBackStack {
     pub with_secrets: bool,
 }
 
-/// What distinguishes the plan of a rollback from that of a deploy.
+/// The extra data that a `stack rollback` plan needs, such as the target release and the secret and config versions to restore.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Rollback {
     pub(super) to: u64,
@@ -41,16 +41,20 @@ pub(super) struct Rollback {
 }
 
 impl Rollback {
-    /// Makes the restored versions current in `state`, so that services are planned with them. Returns their steps.
+    /// Sets each secret and config in `state` to the version that the rollback restores, so that services are planned against those
+    /// versions. Returns the plan steps that describe the version changes.
     pub(super) fn restore_versions(&self, state: &mut State) -> Vec<Step> {
         let restore_version = |version: &ReleaseBlob| {
-            let (kind, blobs) =
+            let (object_kind, blobs) =
                 if version.is_secret { (Kind::Secret, &mut state.secrets) } else { (Kind::Config, &mut state.configs) };
             let previous_version =
                 blobs.get_mut(&version.name).and_then(|blob| blob.content_version.replace(version.version));
-            let change =
+            let version_change =
                 Change { field: "Version".to_owned(), before: json!(previous_version), after: json!(version.version) };
-            Step { changes: vec![change], ..new_step(kind, version.name.clone(), Action::Update, StepRequest::Nothing) }
+            Step {
+                changes: vec![version_change],
+                ..new_step(object_kind, version.name.clone(), Action::Update, StepRequest::Nothing)
+            }
         };
         self.versions.iter().map(restore_version).collect()
     }
@@ -76,19 +80,20 @@ impl Swarm {
         pull_options: &PullOptions,
     ) -> Result<Plan> {
         let release_history = self.stack_history(stack).await?;
-        let mut plan = match options.to {
+        let mut rollback_plan = match options.to {
             Some(number) => self.plan_return(stack, number, &release_history, options).await?,
             None => self.plan_return_to_last_good(stack, &release_history, options).await?,
         };
-        // A rollback has no Compose file against which the plan's hash (`index`) could be checked.
-        plan.index.clear();
-        self.check_rollback_images(&mut plan, pull_options).await?;
-        if let Some(next_release) = release_history.iter().find(|release| Some(release.number) > plan.rollback_target())
+        // Clear the plan's hash (`index`). Verifying that hash requires a Compose file, and a rollback has none.
+        rollback_plan.index.clear();
+        self.check_rollback_images(&mut rollback_plan, pull_options).await?;
+        if let Some(next_release) =
+            release_history.iter().find(|release| Some(release.number) > rollback_plan.rollback_target())
         {
-            let backup_notes = self.describe_backups_before(next_release, &plan).await;
-            plan.warnings.extend(backup_notes);
+            let backup_notes = self.describe_backups_before(next_release, &rollback_plan).await;
+            rollback_plan.warnings.extend(backup_notes);
         }
-        Ok(plan)
+        Ok(rollback_plan)
     }
 
     async fn plan_return_to_last_good(
@@ -151,10 +156,10 @@ pub(super) fn prepare_rollback(
     }
     let restored_versions = select_versions(release, &mut desired, state, options.with_secrets)?;
     let later_releases = history.iter().filter(|other| other.number > release.number);
-    let entries = later_releases
+    let later_services = later_releases
         .flat_map(|other| &other.services)
         .filter(|entry| !entry.is_external && entry.action() != ReleaseAction::Remove);
-    let removable_services: BTreeSet<String> = entries.map(|it| it.name.clone()).collect();
+    let removable_services: BTreeSet<String> = later_services.map(|it| it.name.clone()).collect();
     let desired_names: BTreeSet<&String> = desired.services.iter().flat_map(|spec| &spec.name).collect();
     for name in
         state.services.keys().filter(|name| !desired_names.contains(name) && !removable_services.contains(*name))
@@ -175,12 +180,16 @@ pub(super) fn prepare_rollback(
 /// migration never ran.
 fn find_unfinished_job<'a>(release: &Release, desired: &'a DesiredStack) -> Option<&'a String> {
     let jobs = desired.services.iter().filter(|spec| is_job(spec) && spec.schedule.is_none());
-    jobs.flat_map(|spec| &spec.name)
-        .find(|name| release.services.iter().any(|it| it.name == **name && it.stage() != ReleaseStage::Done))
+    jobs.flat_map(|spec| &spec.name).find(|name| {
+        release
+            .services
+            .iter()
+            .any(|release_service| release_service.name == **name && release_service.stage() != ReleaseStage::Done)
+    })
 }
 
-/// Selects the versions to restore for secrets and configs whose content is not stored in the release's stack description, and removes
-/// those secrets and configs from `desired`.
+/// Selects the stored secret and config versions that a rollback to `release` restores. This applies only to secrets and configs whose
+/// content the release does not contain. They are removed from `desired`.
 fn select_versions(
     release: &Release,
     desired: &mut DesiredStack,
@@ -190,11 +199,12 @@ fn select_versions(
     let mut versions = Vec::new();
     for (is_secret, name) in used_secrets_and_configs(desired) {
         let kind = if is_secret { BlobKind::Secret } else { BlobKind::Config };
-        let index = desired
+        let declaration_index = desired
             .secrets_and_configs
             .iter()
             .position(|(other_kind, spec)| *other_kind == kind && spec.name.as_ref() == Some(&name));
-        let has_content = index.is_some_and(|index| desired.secrets_and_configs[index].1.data.is_some());
+        let has_content = declaration_index
+            .is_some_and(|declaration_index| desired.secrets_and_configs[declaration_index].1.data.is_some());
         if has_content || desired.external_blobs.contains(&(kind, name.clone())) {
             continue;
         }
@@ -219,8 +229,8 @@ fn select_versions(
             && current_object.content_versions.iter().flatten().any(|it| it.number == release_version.version)
         {
             versions.push(release_version.clone());
-            if let Some(index) = index {
-                desired.secrets_and_configs.remove(index);
+            if let Some(declaration_index) = declaration_index {
+                desired.secrets_and_configs.remove(declaration_index);
             }
         } else {
             let remedy = if is_secret { "omit --with-secrets" } else { "deploy that release's file" };
@@ -230,14 +240,14 @@ fn select_versions(
     Ok(versions)
 }
 
-/// The secrets and configs that the stack uses, as `(is_secret, name)` pairs.
-fn used_secrets_and_configs(desired: &DesiredStack) -> BTreeSet<(bool, String)> {
-    let declared_objects = desired
+/// Returns every secret and config that the desired stack uses, as `(is_secret, name)` pairs. `is_secret` is false for a config.
+fn used_secrets_and_configs(desired_stack: &DesiredStack) -> BTreeSet<(bool, String)> {
+    let declared_objects = desired_stack
         .secrets_and_configs
         .iter()
         .filter_map(|(kind, spec)| Some((*kind == BlobKind::Secret, spec.name.clone()?)));
     let mut used_objects: BTreeSet<_> = declared_objects.collect();
-    for spec in &desired.services {
+    for spec in &desired_stack.services {
         used_objects.extend(route_secrets(spec).into_iter().map(|name| (true, name)));
         let Some(container) = &spec.task_template.container_spec else { continue };
         used_objects

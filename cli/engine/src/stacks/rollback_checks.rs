@@ -1,4 +1,5 @@
-//! What a rollback looks up before it changes anything: its images, their registry logins, and backups.
+//! Checks that run before `stack rollback` changes anything: whether the older images and their registry credentials are available, and
+//! which volume backups exist.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -95,14 +96,17 @@ impl Swarm {
         for (target, volumes) in volumes_by_target {
             let list_result = tokio::time::timeout(BACKUP_LOOKUP_TIMEOUT, self.list_backup_snapshots(target)).await;
             let mut snapshots = list_result.ok().and_then(Result::ok).unwrap_or_default();
-            snapshots.retain(|it| it.time < release_start_time && !(it.is_damaged || it.is_incomplete || it.is_drill));
+            snapshots.retain(|snapshot| {
+                snapshot.time < release_start_time
+                    && !(snapshot.is_damaged || snapshot.is_incomplete || snapshot.is_drill)
+            });
             for volume in volumes {
-                let volume_snapshots = Vec::from_iter(snapshots.iter().filter(|it| it.volume == volume));
+                let volume_snapshots = Vec::from_iter(snapshots.iter().filter(|snapshot| snapshot.volume == volume));
                 // Volumes of other slots or swarms can have the same name. Only the operator can choose among them.
-                let latest_snapshot = volume_snapshots.iter().max_by_key(|it| it.time);
-                let advice = match latest_snapshot
-                    .filter(|latest_snapshot| volume_snapshots.iter().all(|it| it.data_id == latest_snapshot.data_id))
-                {
+                let latest_snapshot = volume_snapshots.iter().max_by_key(|snapshot| snapshot.time);
+                let restore_advice = match latest_snapshot.filter(|latest_snapshot| {
+                    volume_snapshots.iter().all(|snapshot| snapshot.data_id == latest_snapshot.data_id)
+                }) {
                     Some(latest_snapshot) => {
                         format!(
                             "its last backup in {target} before that is {:.8} of {:.0}",
@@ -113,7 +117,7 @@ impl Swarm {
                 };
                 let number = undone_release.number;
                 backup_notes.push(format!(
-                    "volume {volume} is not rolled back. Release {number} started at {release_start_time:.0}; {advice}"
+                    "volume {volume} is not rolled back. Release {number} started at {release_start_time:.0}; {restore_advice}"
                 ));
             }
         }
@@ -121,7 +125,7 @@ impl Swarm {
     }
 }
 
-/// The images that a step's service does not use yet.
+/// Returns the images that this plan step adds to its service: those in the new spec but not in the current one.
 fn added_images(step: &Step) -> BTreeSet<String> {
     let images_of = |spec: &ServiceSpec| {
         let Some(container) = &spec.task_template.container_spec else { return BTreeSet::new() };

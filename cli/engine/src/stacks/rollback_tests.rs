@@ -273,7 +273,7 @@ fn stack_rollback_warns_of_volume_left_behind() {
 }
 
 #[test]
-fn release_diff_distinguishes_scaling_from_replacing() {
+fn stack_diff_reports_update_for_scaling_and_replace_for_image_change() {
     let mut model = Model::default();
     model.deploy(&stack("services: {a: {image: a}, b: {image: b}, c: {image: c}}"), true);
     model.deploy(&stack("services: {a: {image: a, scale: 2}, b: {image: new}, d: {image: d}}"), true);

@@ -29,21 +29,22 @@ pub fn services_to_check(project: &Project) -> Result<Vec<Service>> {
 }
 
 fn to_mount(project: &Project, kind: BlobKind, name: &str) -> Mount {
-    let (section, definitions) =
+    let (compose_section, definitions) =
         if kind == BlobKind::Secret { ("secrets", &project.secrets) } else { ("configs", &project.configs) };
     let external_mount = || Mount::Unreadable(format!("{name} is external to the stack file"));
-    let Some((key, definition)) =
-        definitions.iter().find(|(_, definition)| definition.name == name && !definition.external)
+    let Some((compose_key, compose_definition)) = definitions
+        .iter()
+        .find(|(_, compose_definition)| compose_definition.name == name && !compose_definition.external)
     else {
         return external_mount();
     };
-    if definition.template_driver.is_some() {
+    if compose_definition.template_driver.is_some() {
         return template_mount(name);
     }
-    if let Some(bytes) = project.bundled_content(section, key) {
+    if let Some(bytes) = project.bundled_content(compose_section, compose_key) {
         return Mount::Content(bytes.to_vec());
     }
-    match project.secret_or_config_source(section, key, definition) {
+    match project.secret_or_config_source(compose_section, compose_key, compose_definition) {
         Ok(Source::External) => external_mount(),
         Ok(Source::Text(text)) => Mount::Content(text.into_bytes()),
         Ok(Source::File(path)) => Mount::Host(path.display().to_string()),

@@ -67,14 +67,15 @@ pub(super) fn opened_route_warnings(before_deploy: &[&ServiceSpec], after_deploy
         .collect()
 }
 
-/// The name of each route with a final slash, and whether the route is protected.
+/// Returns a `(name, is_protected)` pair for each proxy route of `services`, with the name normalised to end in a slash. A route is
+/// protected if it has an `allow`, `basic-auth` or `forward-auth` option.
 fn route_protection(services: &[&ServiceSpec]) -> Vec<(String, bool)> {
     const PROTECTING_OPTIONS: [&str; 3] = ["allow", "basic-auth", "forward-auth"];
-    let routes =
+    let route_specs =
         services.iter().flat_map(|spec| &spec.routes).flatten().filter_map(|option| option.parse::<RouteSpec>().ok());
-    let is_protected =
+    let has_access_control =
         |route: &RouteSpec| route.options().iter().any(|option| PROTECTING_OPTIONS.contains(&option.0.as_str()));
-    routes.map(|route| (format!("{}/", route.name().trim_end_matches('/')), is_protected(&route))).collect()
+    route_specs.map(|route| (format!("{}/", route.name().trim_end_matches('/')), has_access_control(&route))).collect()
 }
 
 /// One warning for each service with Traefik labels that only its containers get.

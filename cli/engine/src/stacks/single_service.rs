@@ -17,13 +17,13 @@ impl Swarm {
     pub async fn plan_edit(
         &self,
         name: &str,
-        edit: &Edit,
+        service_edit: &Edit,
         load_pull_options: impl Fn() -> Result<PullOptions, PullError>,
         digest_pinning: Pinning,
     ) -> Result<Plan> {
-        let (id, spec_comparison, warnings) =
-            self.preview_service_edit(name, edit, load_pull_options, digest_pinning).await?;
-        self.plan_single_service_change(id, spec_comparison, warnings).await
+        let (service_id, spec_comparison, warnings) =
+            self.preview_service_edit(name, service_edit, load_pull_options, digest_pinning).await?;
+        self.plan_single_service_change(service_id, spec_comparison, warnings).await
     }
 
     /// Plans a service's rollback to its previous specification.
@@ -37,11 +37,11 @@ impl Swarm {
 
     async fn plan_single_service_change(
         &self,
-        id: String,
+        service_id: String,
         spec_comparison: Comparison,
         warnings: Vec<String>,
     ) -> Result<Plan> {
-        let mut plan = plan::single_service_plan(id, spec_comparison, warnings);
+        let mut plan = plan::single_service_plan(service_id, spec_comparison, warnings);
         plan.set_replaced_tasks(self.tasks_replaced_by(&plan.changed).await?);
         self.dry_run_plan(&mut plan).await?;
         Ok(plan)

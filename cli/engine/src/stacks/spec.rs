@@ -87,8 +87,8 @@ impl<'a> References<'a> {
 }
 
 /// Whether a service is deployed as a job.
-pub(super) fn is_job(project: &Project, references: &References<'_>, key: &str, service: &Service) -> bool {
-    to_service_mode(project, key, service, references.awaited.contains(key)).is_ok_and(|mode| mode.is_job())
+pub(super) fn is_job(compose_project: &Project, references: &References<'_>, key: &str, service: &Service) -> bool {
+    to_service_mode(compose_project, key, service, references.awaited.contains(key)).is_ok_and(|mode| mode.is_job())
 }
 
 /// Converts a Compose service to a service specification.
@@ -97,30 +97,35 @@ pub(super) fn is_job(project: &Project, references: &References<'_>, key: &str, 
 /// [`crate::ErrorKind::BadArgument`], with the line of the setting that a swarm does not support.
 pub(super) fn to_service_spec(
     project: &Project,
-    references: &References<'_>,
-    key: &str,
+    service_references: &References<'_>,
+    service_key: &str,
     service: &Service,
     warnings: &mut Vec<Warning>,
 ) -> Result<ServiceSpec> {
-    check_unsupported_keys(project, key, service, warnings)?;
+    check_unsupported_keys(project, service_key, service, warnings)?;
     let deploy_section = service.deploy.clone().unwrap_or_default();
-    let image = image_name(project, key, service);
+    let image = image_name(project, service_key, service);
     let namespace = (NAMESPACE, project.name.as_str());
-    let qualify_name = |key: &str| format!("{}_{key}", project.name);
+    let qualify_name = |service_key: &str| format!("{}_{service_key}", project.name);
     let dependencies = service.depends_on.iter().map(|(dependency_key, dependency)| Dependency {
         service: qualify_name(dependency_key),
         condition: Some(condition_name(dependency.condition).to_owned()),
     });
-    let mode = to_service_mode(project, key, service, references.awaited.contains(key))?;
+    let mode = to_service_mode(project, service_key, service, service_references.awaited.contains(service_key))?;
     let mut spec = ServiceSpec {
-        name: Some(qualify_name(key)),
+        name: Some(qualify_name(service_key)),
         labels: Some(with_labels(&deploy_section.labels, [namespace, (IMAGE, image.as_str())])),
         task_template: TaskSpec {
-            container_spec: Some(to_container_spec(project, key, service, warnings)?),
+            container_spec: Some(to_container_spec(project, service_key, service, warnings)?),
             resources: Some(to_resource_requirements(service)),
             restart_policy: to_restart_policy(service),
-            placement: Some(to_placement(project, key, service, &deploy_section.placement)?),
-            networks: Some(to_network_attachments(project, key, service, references.linked.contains(key))?),
+            placement: Some(to_placement(project, service_key, service, &deploy_section.placement)?),
+            networks: Some(to_network_attachments(
+                project,
+                service_key,
+                service,
+                service_references.linked.contains(service_key),
+            )?),
             log_driver: service
                 .logging
                 .as_ref()
@@ -132,21 +137,21 @@ pub(super) fn to_service_spec(
         rollback_config: deploy_section.rollback_config.as_ref().map(to_update_config).transpose()?,
         endpoint_spec: Some(EndpointSpec {
             mode: deploy_section.endpoint_mode.clone(),
-            ports: Some(to_published_ports(project, key, service, warnings)?),
+            ports: Some(to_published_ports(project, service_key, service, warnings)?),
             ..EndpointSpec::default()
         }),
         after: Some(dependencies.collect()),
         ..ServiceSpec::default()
     };
     for message in drop_ignored_settings(&mut spec) {
-        warnings.push(project.warning(&["services", key, "deploy"], message));
+        warnings.push(project.warning(&["services", service_key, "deploy"], message));
     }
     Ok(spec)
 }
 
 /// The image name. A build-only service uses the name that `compose build` assigns when no project name is given.
-pub(super) fn image_name(project: &Project, key: &str, service: &Service) -> String {
-    shared::image_name_for_service(&project.usual_name, key, service)
+pub(super) fn image_name(project: &Project, service_key: &str, service: &Service) -> String {
+    shared::image_name_for_service(&project.usual_name, service_key, service)
 }
 
 /// Warns about keys that `deploy` overrides.
@@ -235,21 +240,21 @@ fn check_unsupported_keys(
 }
 
 pub(super) fn unbuilt_image_warning(project: &Project, key: &str) -> Warning {
-    let text =
+    let warning_message =
         "a swarm builds nothing: the image has to be at its registry or on this node, unless you deploy with --build";
-    project.warning(&["services", key, "build"], text)
+    project.warning(&["services", key, "build"], warning_message)
 }
 
 fn to_container_spec(
     project: &Project,
-    key: &str,
+    service_key: &str,
     service: &Service,
     warnings: &mut Vec<Warning>,
 ) -> Result<ContainerSpec> {
     let validate_namespace_mode = |field: &str, mode: &Option<String>| match mode.as_deref() {
         Some(mode) if mode.starts_with("service:") || mode.starts_with("container:") => {
             let message = "tasks may be on different nodes, and share nothing with others";
-            Err(invalid_project_error(project.key_error(&["services", key, field], message)))
+            Err(invalid_project_error(project.key_error(&["services", service_key, field], message)))
         }
         mode => Ok(Some(mode.unwrap_or_default().to_owned())),
     };
@@ -260,12 +265,13 @@ fn to_container_spec(
     };
     let mounts =
         service.volumes.iter().map(|volume| to_docker_mount(project, volume, (NAMESPACE, project.name.as_str())));
-    let mounts =
-        mounts.chain(service.tmpfs.iter().filter_map(|text| parse_tmpfs(project, key, text, warnings))).collect();
+    let mounts = mounts
+        .chain(service.tmpfs.iter().filter_map(|text| parse_tmpfs(project, service_key, text, warnings)))
+        .collect();
     let mut labels = with_labels(&service.labels, [(NAMESPACE, project.name.as_str())]);
     labels.extend(service.volumes.iter().filter_map(to_relabel_label));
     Ok(ContainerSpec {
-        image: Some(image_name(project, key, service)),
+        image: Some(image_name(project, service_key, service)),
         labels: Some(labels),
         command: service.entrypoint.clone(),
         args: service.command.clone(),
@@ -296,9 +302,10 @@ fn to_container_spec(
         capability_drop: Some(capabilities(&service.cap_drop)),
         ulimits: Some(service.ulimits.iter().map(to_ulimit).collect()),
         oom_score_adj: service.oom_score_adj.map(i64::from),
-        // skep's own fields are preserved on update unless set, so always set them from the file.
+        // Always set the skep-specific fields below, even if the Compose file omits them. A service update keeps the old value of any such
+        // field that is unset.
         privileged: Some(service.privileged.unwrap_or_default()),
-        devices: Some(devices::to_device_mappings(project, key, service)?),
+        devices: Some(devices::to_device_mappings(project, service_key, service)?),
         pid_mode: validate_namespace_mode("pid", &service.pid)?,
         ipc_mode: validate_namespace_mode("ipc", &service.ipc)?,
         userns_mode: Some(service.userns_mode.clone().unwrap_or_default()),
@@ -417,10 +424,10 @@ fn to_service_mode(
 
 fn to_resource_requirements(service: &Service) -> ResourceRequirements {
     let limits = effective_resource_limits(service);
-    let reservations =
+    let resource_reservations =
         service.deploy.as_ref().and_then(|deploy| deploy.resources.reservations.clone()).unwrap_or_default();
     let discrete_resources =
-        reservations.generic_resources.iter().filter_map(|resource| resource.discrete_resource_spec.as_ref());
+        resource_reservations.generic_resources.iter().filter_map(|resource| resource.discrete_resource_spec.as_ref());
     let discrete_resources: Vec<GenericResource> = discrete_resources
         .map(|resource| GenericResource {
             discrete_resource_spec: Some(DiscreteResource {
@@ -438,8 +445,8 @@ fn to_resource_requirements(service: &Service) -> ResourceRequirements {
             ..Amounts::default()
         }),
         reservations: Some(Amounts {
-            nano_cpus: reservations.cpus.map(|cpus| cpus.0),
-            memory_bytes: reservations.memory.or(service.mem_reservation).map(|memory| memory.0),
+            nano_cpus: resource_reservations.cpus.map(|cpus| cpus.0),
+            memory_bytes: resource_reservations.memory.or(service.mem_reservation).map(|memory| memory.0),
             generic_resources: Some(discrete_resources).filter(|discrete_resources| !discrete_resources.is_empty()),
             ..Amounts::default()
         }),
@@ -457,11 +464,11 @@ fn to_resource_requirements(service: &Service) -> ResourceRequirements {
 fn to_restart_policy(service: &Service) -> Option<RestartPolicy> {
     if let Some(policy) = service.deploy.as_ref().and_then(|deploy| deploy.restart_policy.as_ref()) {
         return Some(RestartPolicy {
-            condition: policy.condition.as_deref().map(|it| {
-                match it {
+            condition: policy.condition.as_deref().map(|condition_name| {
+                match condition_name {
                     "no" => "none",
                     "always" | "unless-stopped" => "any",
-                    other => other,
+                    other_condition => other_condition,
                 }
                 .to_owned()
             }),
@@ -527,14 +534,14 @@ fn to_update_config(update: &Update) -> Result<UpdateConfig> {
 
 fn to_network_attachments(
     project: &Project,
-    key: &str,
+    service_key: &str,
     service: &Service,
-    is_linked: bool,
+    is_link_target: bool,
 ) -> Result<Vec<NetworkAttachmentConfig>> {
     if let Some(mode) = &service.network_mode {
         if !PREDEFINED_NETWORKS.contains(&mode.as_str()) {
             let message = "tasks may be on different nodes: use networks";
-            return Err(invalid_project_error(project.key_error(&["services", key, "network_mode"], message)));
+            return Err(invalid_project_error(project.key_error(&["services", service_key, "network_mode"], message)));
         }
         return Ok(vec![NetworkAttachmentConfig { target: Some(mode.clone()), ..NetworkAttachmentConfig::default() }]);
     }
@@ -551,7 +558,7 @@ fn to_network_attachments(
             let message =
                 "tasks get their addresses from the swarm: reach the service by its name, or by an ipv4_address";
             return Err(invalid_project_error(
-                project.key_error(&["services", key, "networks", network_key, field], message),
+                project.key_error(&["services", service_key, "networks", network_key, field], message),
             ));
         }
         let Some(network) = project.networks.get(network_key) else { continue };
@@ -559,10 +566,10 @@ fn to_network_attachments(
         attachments.push(NetworkAttachmentConfig {
             target: Some(network.name.clone()),
             aliases: is_user_defined.then(|| {
-                if is_linked {
-                    names::service_aliases_on_network(project, key, network_key)
+                if is_link_target {
+                    names::service_aliases_on_network(project, service_key, network_key)
                 } else {
-                    names::aliases_without_links(key, service, network_key)
+                    names::aliases_without_links(service_key, service, network_key)
                 }
             }),
             driver_opts: Some(attachment_options.driver_opts).filter(|options| !options.is_empty()),
@@ -575,11 +582,11 @@ fn to_network_attachments(
 /// As in `docker stack`, a range publishes each of its ports, and a later file replaces what an earlier one publishes at a port.
 fn to_published_ports(
     project: &Project,
-    key: &str,
+    service_key: &str,
     service: &Service,
     warnings: &mut Vec<Warning>,
 ) -> Result<Vec<PortConfig>> {
-    let (mut ports, path) = (Vec::<PortConfig>::new(), ["services", key, "ports"]);
+    let (mut ports, path) = (Vec::<PortConfig>::new(), ["services", service_key, "ports"]);
     for port in &service.ports {
         let Some(text) = port.published.as_deref().filter(|text| !text.is_empty()) else {
             ports.push(to_port_config(port, None));
@@ -594,8 +601,8 @@ fn to_published_ports(
         for new_port in (first_port..=last_port).map(|number| to_port_config(port, Some(number.into()))) {
             let binding_key =
                 |it: &PortConfig| (it.published_port, it.protocol.clone().unwrap_or("tcp".into()), it.host_ip.clone());
-            let is_override = project.files.len() > 1 && first_port > 0;
-            match ports.iter_mut().filter(|_| is_override).find(|existing_port| {
+            let may_override_port = project.files.len() > 1 && first_port > 0;
+            match ports.iter_mut().filter(|_| may_override_port).find(|existing_port| {
                 existing_port.published_port == new_port.published_port
                     && binding_key(existing_port) == binding_key(&new_port)
             }) {

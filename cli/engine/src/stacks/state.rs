@@ -121,7 +121,7 @@ fn pending_content_version(service: &Service, secret_or_config: &Blob) -> Option
     let files = container.secrets.iter().chain(&container.configs).flatten();
     let file_references =
         files.filter(|file| file.secret_id.as_ref().or(file.config_id.as_ref()) == Some(&secret_or_config.id));
-    // A reference whose file is updated in place has no version.
+    // Skip secret and config references whose mounted file is updated in place. They do not pin a content version.
     let mut content_versions = file_references.filter_map(|file| file.content_version);
     secret_or_config
         .content_version
@@ -171,8 +171,8 @@ impl Swarm {
         mut pinned_images: BTreeMap<String, PinnedImage>,
         pull_options: &PullOptions,
     ) -> Result<()> {
-        // Each distinct image is resolved once. If a service's image name is unchanged and is not resolved, the service keeps its current
-        // pin.
+        // Resolve each distinct image name to a digest only once. If a service's image name is unchanged and this deploy does not resolve
+        // it, the service keeps the digest that it is currently pinned to.
         let current_with_same_image = |spec: &ServiceSpec| {
             let current_spec = &state.services.get(spec.name.as_deref().unwrap_or_default())?.spec;
             (unpinned_image_name(current_spec) == unpinned_image_name(spec)).then_some(current_spec)

@@ -38,8 +38,8 @@ impl Swarm {
             plan.steps.into_iter().partition(|step| step.kind != Kind::Service);
         let mut deploy_result = Deployed { unchanged: plan.unchanged.clone(), ..Deployed::default() };
         for step in resource_steps {
-            let changed = self.apply_resource_step(&step, &services, report_step).await;
-            deploy_result.services.extend(changed.map_err(|error| add_step_context_to_error(error, &step))?);
+            let affected_services = self.apply_resource_step(&step, &services, report_step).await;
+            deploy_result.services.extend(affected_services.map_err(|error| add_step_context_to_error(error, &step))?);
         }
         if services.is_empty() && !options.with_registry_auth {
             return Ok(deploy_result);
@@ -47,16 +47,16 @@ impl Swarm {
         // Fetch the state again to get the IDs of the objects that were just created.
         let stack_state = self.fetch_stack_state(&stack).await?;
         let digest_pinning = Pinning { as_named: true, with_auth: options.with_registry_auth, ..Pinning::default() };
-        let mut released = BTreeMap::new();
+        let mut trimmed_route_specs = BTreeMap::new();
         for mut step in services {
             for route_release in route_releases.remove(&step.name).unwrap_or_default() {
                 report_step(StepNotice::new("Moving routes from", Kind::Service, route_release.service.name()));
                 let release_result = self.release_routes(&route_release.service.id, &route_release.routes).await;
                 release_result.map_err(|error| add_step_context_to_error(error, &step))?;
-                released.insert(route_release.service.id, route_release.service.spec);
+                trimmed_route_specs.insert(route_release.service.id, route_release.service.spec);
             }
             if let StepRequest::Service(_, Some(planned_service)) = &mut step.request
-                && let Some(spec) = released.remove(&planned_service.id)
+                && let Some(spec) = trimmed_route_specs.remove(&planned_service.id)
             {
                 planned_service.spec = spec;
             }
@@ -74,9 +74,9 @@ impl Swarm {
         Ok(deploy_result)
     }
 
-    /// Applies a network, secret or config step; returns the services that get a new version of it. Services changed
-    /// `later_steps` get it in that same update, so that a rollback returns to the previous deployment and not to half of
-    /// this one.
+    /// Applies a network, secret or config step, and returns the services that receive a new secret or config version. A service that
+    /// `later_steps` updates receives the version in that later update instead. A service rollback then returns to the previous deployment,
+    /// not to a half-applied one.
     async fn apply_resource_step(
         &self,
         step: &Step,
@@ -123,9 +123,9 @@ impl Swarm {
     ) -> Result<(Option<String>, Vec<String>)> {
         let (desired_spec, planned_service) = match &step.request {
             StepRequest::Service(desired_spec, planned_service) => (desired_spec, planned_service),
-            StepRequest::Removal(id) => {
+            StepRequest::Removal(service_id) => {
                 report_step(StepNotice::new("Removing", Kind::Service, &step.name));
-                return match self.remove_service(id).await {
+                return match self.remove_service(service_id).await {
                     // Another client may have removed the service meanwhile.
                     Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
                     _ => Ok((None, Vec::new())),
@@ -155,7 +155,7 @@ impl Swarm {
                 // Retry on a version conflict, because the managers write to a service after an earlier plan step has changed a route to
                 // it.
                 Err(error) if attempt < UPDATE_ATTEMPTS_MAX && error.kind() == ErrorKind::OutOfSequence => {}
-                result => return result.map(|()| (Some(service.id), warnings)),
+                update_result => return update_result.map(|()| (Some(service.id), warnings)),
             }
         }
     }
@@ -209,7 +209,7 @@ mod tests {
     use crate::docker::service::Version;
 
     #[test]
-    fn stepwise_deploy_does_not_overwrite_concurrent_service_change() {
+    fn stack_deploy_sends_planned_service_version_if_spec_changed_after_planning() {
         let service = |index: u64, image: &str, content: u64| {
             let config = json!({ "ConfigID": "c", "ContentVersion": content });
             let container = json!({ "Image": image, "Configs": [config] });

@@ -47,7 +47,8 @@ pub struct StackVolumes {
 }
 
 impl StackVolumes {
-    /// Whether `volume`, which comes from a later listing, is in this list as removable or as retained.
+    /// Whether a volume with the same name and node ID as `volume` is in `removable` or `kept`. Used to compare a newer volume listing with
+    /// this one.
     pub fn has_listed(&self, volume: &StackVolume) -> bool {
         let mut listed_volumes =
             self.removable.iter().chain(self.kept.iter().map(|(retained_volume, _)| retained_volume));
@@ -130,7 +131,8 @@ struct VolumeUsage {
 }
 
 impl VolumeUsage {
-    /// Why a volume stays when these stacks are removed.
+    /// Returns the reason why `stack rm --volumes` must keep `volume` when it removes `stacks`, for example that another service uses it.
+    /// Returns `None` if no service prevents the removal.
     fn reason_to_keep(&self, volume: &StackVolume, stacks: &[String]) -> Option<String> {
         // The managers' volume records also cover volume names that were expanded from a template.
         let volume_copies = self
@@ -141,7 +143,7 @@ impl VolumeUsage {
         let using_services: Vec<&str> =
             volume_copies.flat_map(|copy| &copy.users).map(|user| user.service.as_str()).collect();
         let is_in_removed_stack = |labels| stacks.iter().any(|stack| belongs_to_stack(labels, stack));
-        let (mut is_declared, mut external_user) = (false, None);
+        let (mut declared_by_stack, mut external_user) = (false, None);
         for spec in &self.services {
             let name = spec.name.as_deref().unwrap_or_default();
             let mut mounts = spec.task_template.container_spec.iter().flat_map(|record| &record.mounts).flatten();
@@ -152,33 +154,36 @@ impl VolumeUsage {
             match mount.map(|mount| {
                 is_in_removed_stack(mount.volume_options.as_ref().and_then(|record| record.labels.as_ref()))
             }) {
-                Some(true) => is_declared = true,
+                Some(true) => declared_by_stack = true,
                 Some(false) => external_user = Some(name),
                 None => {}
             }
         }
-        external_user.filter(|_| !is_declared).map(|name| format!("service {name} mounts it as an external volume"))
+        external_user
+            .filter(|_| !declared_by_stack)
+            .map(|name| format!("service {name} mounts it as an external volume"))
     }
 
     /// The reason to keep a volume that no service mounts any more. `external_volumes` is `None` if the managers keep no list of external
     /// volumes.
     fn former_external_use(&self, volume: &StackVolume, external_volumes: Option<&[String]>) -> Option<String> {
-        let reason = match external_volumes {
+        let keep_reason = match external_volumes {
             Some(names) if names.contains(&volume.name) => "it was last mounted as an external volume",
             Some(_) => return None,
             None => "the managers are too old to know whether it was external",
         };
         let containers = self.services.iter().flat_map(|spec| &spec.task_template.container_spec);
-        let is_mounted =
+        let mounted_by_service =
             containers.flat_map(|container| &container.mounts).flatten().any(|mount| mount.source == volume.name);
-        (!is_mounted).then(|| format!("{reason}: use `skep volume rm` on its node"))
+        (!mounted_by_service).then(|| format!("{keep_reason}: use `skep volume rm` on its node"))
     }
 
     fn running_operation(&self, volume: &StackVolume) -> Option<String> {
         let mut operations =
             self.records.operations.iter().filter(|operation| operation.volumes.contains(&volume.name));
-        let is_busy =
+        let has_running_operation =
             operations.any(|operation| !matches!(operation.phase(), VolumePhase::Complete | VolumePhase::Failed));
-        is_busy.then(|| "it is being moved, backed up or restored: run the command again afterwards".to_owned())
+        has_running_operation
+            .then(|| "it is being moved, backed up or restored: run the command again afterwards".to_owned())
     }
 }

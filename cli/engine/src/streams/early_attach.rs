@@ -24,15 +24,15 @@ impl Engine {
     ///
     /// # Errors
     /// [`crate::ErrorKind::NotFound`], or [`crate::ErrorKind::Conflict`] if the container is paused or about to be restarted.
-    pub async fn attach_ahead(&self, container: &str, attach: Attach) -> Result<Attachment> {
+    pub async fn attach_ahead(&self, container: &str, attach_options: Attach) -> Result<Attachment> {
         let container = container.to_owned();
         self.run_with_runtime(move |runtime| {
             let (record, _) = runtime.record(&container)?;
             Ok(Attachment {
                 has_terminal: record.config.tty,
-                takes_input: attach.stdin && record.config.stdin_open,
+                takes_input: attach_options.stdin && record.config.stdin_open,
                 ends_input: record.config.stdin_once && !record.config.tty,
-                state: runtime.attach_ahead(&record.id, attach)?,
+                state: runtime.attach_ahead(&record.id, attach_options)?,
             })
         })
         .await

@@ -74,7 +74,8 @@ struct LineQueue {
 }
 
 impl ProgressReporter {
-    /// Queues a heading that is sent only when another line follows, because a pull counts as started only once the registry has responded.
+    /// Holds back `heading_line` until the next progress line is reported. The client must not see an image pull as started before the
+    /// registry has responded.
     pub fn announce(&self, heading_line: Line) {
         self.lock_queue().heading = Some(heading_line);
     }

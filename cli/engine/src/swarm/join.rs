@@ -173,14 +173,15 @@ impl Engine {
         timeout: Option<Duration>,
     ) -> Result<ConnectivityReport> {
         let join_result = self.request_membership(request, program).await;
-        // The agent keeps trying to join after the request times out, so run the check to find out why the join is slow.
-        let is_member =
+        // Treat a timed-out join as membership if this node is in the swarm, because the agent keeps trying to join. The connectivity check
+        // below can then explain why the join is slow.
+        let joined_or_joining =
             join_result.as_ref().err().is_none_or(|error| error.kind() == ErrorKind::Timeout && self.is_in_swarm());
-        if is_member {
+        if joined_or_joining {
             self.wait_for_firewall().await;
         }
         let unchecked_report = |role, warnings| ConnectivityReport { role, problems: Vec::new(), warnings };
-        let Some(timeout) = timeout.filter(|_| is_member) else {
+        let Some(timeout) = timeout.filter(|_| joined_or_joining) else {
             return Ok(unchecked_report(join_result?, Vec::new()));
         };
         match self.check_connectivity(timeout).await {
@@ -257,12 +258,12 @@ impl Engine {
         }
         // Start the agent if necessary: leaving must also work while it is not running.
         let agent = Agent::connect_or_spawn(self, agent_program).await?;
-        // The agent cannot remove the snapshots when it leaves. A restore, also from an older client, sends the same leave request and then
-        // reads a snapshot.
+        // The client removes the pre-upgrade swarm snapshots, because the agent cannot safely do so on a leave request. A snapshot restore,
+        // including one by an older client, sends the same leave request and then still needs to read its snapshot.
         let upgrade_snapshots = skep_cluster::backup::UpgradeSnapshots::new(&self.roots().root);
         if force {
-            // Remove the snapshots before leaving, in case this process is killed. A failure is reported below, and does not prevent
-            // leaving.
+            // Remove the pre-upgrade snapshots before leaving the swarm, so that none remain if this process is killed. An error must not
+            // prevent leaving; the second removal attempt below reports it.
             upgrade_snapshots.remove_all().ok();
         }
         let response = agent.client.leave(LeaveRequest { force }).await?;
@@ -289,7 +290,7 @@ fn failed_check_error(role: Role, problems: &str) -> Error {
     Error::new(ErrorKind::Unavailable, message)
 }
 
-/// The user's value, unless it is empty.
+/// Returns `Some(text)`, or `None` if `text` is empty.
 pub(super) fn non_empty(text: &str) -> Option<&str> {
     (!text.is_empty()).then_some(text)
 }

@@ -42,7 +42,7 @@ fn rotate_log_if_too_large(log: &Path, bytes_max: u64) -> io::Result<()> {
         clippy::disallowed_methods,
         reason = "stderr is only locked, so that no line is logged between the copy and the truncation"
     )]
-    let _silence = io::stderr().lock();
+    let _stderr_lock = io::stderr().lock();
     let mut file = File::options().read(true).write(true).open(log)?;
     file.seek(SeekFrom::Start(length - bytes_max))?;
     let copy_result =

@@ -210,9 +210,9 @@ impl Metrics {
         if let Some(proxy) = proxy {
             registry.register_collector(Box::new(proxy));
         }
-        let mut text = String::new();
-        encode(&mut text, &registry)?;
-        Ok(text)
+        let mut metrics_text = String::new();
+        encode(&mut metrics_text, &registry)?;
+        Ok(metrics_text)
     }
 }
 

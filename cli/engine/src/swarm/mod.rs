@@ -157,7 +157,8 @@ impl Swarm {
     /// Updates the swarm like [`Self::change`], and changes the proxy's options in the same transaction.
     ///
     /// # Errors
-    /// As for [`Self::change`]; [`crate::ErrorKind::Conflict`] if a node or a secret's other uses prevent an option.
+    /// The same errors as [`Self::change`]. Also [`crate::ErrorKind::Conflict`] if a proxy option cannot be set because of one of the
+    /// nodes, or because the secret that it names has other uses.
     pub async fn change_with_proxy_options(
         &self,
         change: SwarmChange,
@@ -209,9 +210,10 @@ impl Swarm {
         let for_managers = role == Role::Manager;
         let mut cluster = self.fetch_cluster_object().await?;
         if rotate_token {
-            let rotation =
+            let token_rotation =
                 if for_managers { CredentialRotation::ManagerToken } else { CredentialRotation::WorkerToken };
-            cluster = self.update_cluster_spec(&cluster, cluster.spec.clone().unwrap_or_default(), rotation).await?;
+            cluster =
+                self.update_cluster_spec(&cluster, cluster.spec.clone().unwrap_or_default(), token_rotation).await?;
         }
         let tokens = cluster.root_ca.unwrap_or_default().join_tokens.unwrap_or_default();
         let token = if for_managers { tokens.manager } else { tokens.worker };

@@ -1,4 +1,4 @@
-//! The proxy's options for fronts, DNS-01 and external account binding.
+//! Swarm-wide options of the HTTP proxy: trusted proxies in front of it, ACME DNS-01 challenges, and ACME external account binding.
 
 use serde_json::{Value, json};
 use skep_cluster::api::GetProxyOptionsRequest;
@@ -16,9 +16,10 @@ impl Swarm {
     /// [`ErrorKind::NotAManager`] if this node is not a manager.
     pub async fn proxy_options(&self) -> Result<ProxyOptions> {
         match self.client().get_proxy_options(GetProxyOptionsRequest {}).await {
-            // No option can be set while a manager runs a release without proxy options, so the defaults apply.
+            // A manager runs an older skep version that does not support proxy options. None can be set in that case, so return the
+            // defaults.
             Err(error) if error.kind() == ErrorKind::NotSupported => Ok(ProxyOptions::default()),
-            result => Ok(result?),
+            options_result => Ok(options_result?),
         }
     }
 }

@@ -42,7 +42,7 @@ pub struct Entry {
     leader: u64,
     /// The log index.
     pub index: u64,
-    /// The time of the latest change up to this entry.
+    /// The time of the most recent swarm state change at or before this Raft log entry.
     pub changed_at: Option<Timestamp>,
 }
 
@@ -120,7 +120,8 @@ impl Quorum {
     }
 
     fn require_no_refusal(&self) -> Result<()> {
-        let Some((name, reason)) = self.others.iter().find_map(|it| Some((&it.name, it.refusal()?))) else {
+        let Some((name, reason)) = self.others.iter().find_map(|manager| Some((&manager.name, manager.refusal()?)))
+        else {
             return Ok(());
         };
         Err(Error::conflict(format!(

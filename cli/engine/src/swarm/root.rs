@@ -63,7 +63,7 @@ pub(super) fn to_proto_external_cas(
 pub struct Rotation {
     /// The digest of the new root certificate, including the algorithm.
     pub digest: String,
-    /// The number of nodes to wait for.
+    /// The total number of nodes that must switch to the new root CA before the rotation is complete.
     pub nodes: usize,
     /// The number of nodes with a certificate signed by the new root.
     pub certificates: usize,
@@ -131,7 +131,7 @@ impl Swarm {
         Ok(self.fetch_cluster_object().await?.root_ca.unwrap_or_default())
     }
 
-    /// The TLS info that every node should have under the swarm's CA.
+    /// Returns the TLS information (trusted root CA and certificate issuer) that an up-to-date node of this swarm should report.
     ///
     /// # Errors
     /// [`ErrorKind::NotAManager`] if this node is not a manager.
@@ -163,9 +163,9 @@ impl Swarm {
             spec.external_cas = to_proto_external_cas(requested_value, next_root.certificate.as_deref())?;
         }
         let to_pem_bytes = |requested_value: &Option<String>| requested_value.clone().unwrap_or_default().into_bytes();
-        let rotation =
+        let rotation_request =
             RotateRoot { cert_pem: to_pem_bytes(&next_root.certificate), key_pem: to_pem_bytes(&next_root.key) };
-        self.update_cluster_spec(&cluster, spec, CredentialRotation::Root(rotation)).await?;
+        self.update_cluster_spec(&cluster, spec, CredentialRotation::Root(rotation_request)).await?;
         Ok(())
     }
 
@@ -175,15 +175,15 @@ impl Swarm {
     pub fn follow_root_rotation(&self) -> BoxStream<'static, Result<Rotation>> {
         let swarm = self.clone();
         stream::unfold((swarm, None), |(swarm, previous_was_last)| async move {
-            if let Some(is_last) = previous_was_last {
-                if is_last {
+            if let Some(is_final_update) = previous_was_last {
+                if is_final_update {
                     return None;
                 }
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
             let rotation_progress = swarm.fetch_rotation_progress_with_retry().await;
-            let is_last = rotation_progress.as_ref().map_or(true, Rotation::is_done);
-            Some((rotation_progress, (swarm, Some(is_last))))
+            let is_final_update = rotation_progress.as_ref().map_or(true, Rotation::is_done);
+            Some((rotation_progress, (swarm, Some(is_final_update))))
         })
         .boxed()
     }
@@ -195,7 +195,7 @@ impl Swarm {
                 Err(error) if error.is_retryable() && Instant::now() < deadline => {
                     tokio::time::sleep(POLL_INTERVAL).await
                 }
-                result => return result,
+                progress_result => return progress_result,
             }
         }
     }

@@ -36,7 +36,7 @@ pub struct ListedRoutes {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct ListedRoute {
-    /// The host and path.
+    /// The route's name, which consists of the host name and URL path that it matches.
     pub name: String,
     /// The host name that the route matches.
     pub host: String,

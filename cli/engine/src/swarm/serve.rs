@@ -92,7 +92,8 @@ impl Engine {
         self.serve_swarm_with_image_gc(agent_options, binary, None).await
     }
 
-    /// As [`Self::serve_swarm_from`]. With a policy, the agent also removes unused images when the disk is nearly full.
+    /// Runs the swarm agent like [`Self::serve_swarm_from`]. If an image garbage collection policy is passed, the agent also removes unused
+    /// images when the disk is nearly full.
     ///
     /// # Errors
     /// As [`Self::serve_swarm`].

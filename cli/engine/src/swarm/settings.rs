@@ -140,11 +140,11 @@ pub(super) fn validate_swarm_spec(requested: &docker::SwarmSpec) -> Result<()> {
 /// # Errors
 /// [`ErrorKind::BadArgument`] for a log configuration that no node supports.
 pub(super) fn parse_default_log_driver(requested_driver: Option<&Driver>) -> Result<Option<LogDriver>> {
-    let is_specified = |driver: &&Driver| {
+    let is_driver_specified = |driver: &&Driver| {
         driver.name.as_ref().is_some_and(|name| !name.is_empty())
             || driver.options.as_ref().is_some_and(|options| !options.is_empty())
     };
-    let Some(driver) = requested_driver.filter(is_specified).map(services::to_proto_log_driver) else {
+    let Some(driver) = requested_driver.filter(is_driver_specified).map(services::to_proto_log_driver) else {
         return Ok(None);
     };
     let task = TaskSpec { log_driver: Some(driver.clone()), ..TaskSpec::default() };
@@ -195,9 +195,9 @@ pub(super) fn requested_root_rotation(ca_config: &docker::CaConfig, last_force_r
         cert_pem: to_pem_bytes(&ca_config.signing_ca_cert),
         key_pem: to_pem_bytes(&ca_config.signing_ca_key),
     };
-    let is_forced =
+    let is_rotation_forced =
         ca_config.force_rotate.is_some_and(|force_counter| force_counter != 0 && force_counter != last_force_rotate);
-    (is_forced || root_rotation != RotateRoot::default()).then_some(root_rotation)
+    (is_rotation_forced || root_rotation != RotateRoot::default()).then_some(root_rotation)
 }
 
 fn to_docker_swarm(cluster: Cluster) -> docker::Swarm {

@@ -137,18 +137,19 @@ impl Swarm {
         Ok(description)
     }
 
-    /// Saves the swarm's current state among the upgrade snapshots below `root`, and returns its path. In an autolocked
+    /// Saves the swarm's current state among the upgrade snapshots below `data_root`, and returns its path. In an autolocked
     /// swarm, its key is encrypted with the unlock key.
     ///
     /// # Errors
     /// The manager returns an error, or a file cannot be written.
-    pub async fn save_upgrade_snapshot(&self, root: &Path) -> Result<PathBuf> {
-        let (snapshots, snapshot_key) = (backup::UpgradeSnapshots::new(root), backup::new_key());
+    pub async fn save_upgrade_snapshot(&self, data_root: &Path) -> Result<PathBuf> {
+        let (snapshots, snapshot_key) = (backup::UpgradeSnapshots::new(data_root), backup::new_key());
         let (content, _) = self.download_snapshot(&snapshot_key).await?;
         let mut unlock_key = self.own_unlock_key().await?;
         let path = snapshots.add(&content, &snapshot_key, unlock_key.as_deref())?;
-        // The agent re-encrypts the snapshot's key only for unlock key changes after the write, so handle a concurrent change here. The
-        // first pass also encrypts the keys of earlier snapshots, which a 0.2.0 agent does not do.
+        // If the swarm's unlock key changed while the snapshot was being written, re-encrypt the snapshot's key with the new unlock key.
+        // The agent does so only for changes after the write. The first iteration also encrypts the keys of older snapshots, which a 0.2.0
+        // agent does not do.
         loop {
             let current_unlock_key = self.own_unlock_key().await?;
             snapshots.change_unlock_key(unlock_key.as_deref(), current_unlock_key.as_deref())?;
@@ -185,18 +186,18 @@ impl Engine {
     /// As [`Engine::swarm_restore`]; also if the unlock key is needed, and is missing or wrong.
     pub async fn swarm_restore_with_unlock_key(
         &self,
-        restore: &Restore,
+        restore_options: &Restore,
         unlock_key: Option<&str>,
         program: &AgentProgram,
     ) -> Result<Founded> {
         self.require_root()?;
         // Validate the snapshot before leaving the current swarm.
-        let key = read_key(&restore.key, unlock_key)?;
-        describe_file(&restore.file, Some(&key))?;
+        let key = read_key(&restore_options.key, unlock_key)?;
+        describe_file(&restore_options.file, Some(&key))?;
         let node_addresses = resolve_node_addresses(
-            &restore.listen_addr,
-            non_empty(&restore.advertise_addr),
-            non_empty(&restore.data_path_addr),
+            &restore_options.listen_addr,
+            non_empty(&restore_options.advertise_addr),
+            non_empty(&restore_options.data_path_addr),
             &addresses::interfaces()?,
         )?;
         // Test only the IP address: the running agent may hold the port.
@@ -205,7 +206,7 @@ impl Engine {
         }
         let must_leave = self.is_in_swarm();
         if must_leave {
-            if !restore.force {
+            if !restore_options.force {
                 return Err(Error::conflict(
                     "This node is already part of a swarm. Use --force to leave that swarm, its state included, and to go on \
                      with the saved one.",
@@ -215,8 +216,8 @@ impl Engine {
             Agent::connect_or_spawn(self, program).await?.client.leave(LeaveRequest { force: true }).await?;
             self.wait_for_agent_exit().await;
         }
-        let path = std::path::absolute(&restore.file)
-            .map_err(|error| Error::bad_argument(format!("cannot read {}: {error}", restore.file.display())))?;
+        let path = std::path::absolute(&restore_options.file)
+            .map_err(|error| Error::bad_argument(format!("cannot read {}: {error}", restore_options.file.display())))?;
         let request = InitRequest {
             listen_addr: node_addresses.listen.to_string(),
             advertise_addr: node_addresses.advertise.to_string(),

@@ -56,11 +56,13 @@ impl Agent {
             if let Ok(client) = Client::connect(&socket).await {
                 return Ok(Self { client, started: Some(child) });
             }
-            if let Some(status) =
+            if let Some(exit_status) =
                 child.try_wait().map_err(|failure| internal_error("cannot wait for the agent", &failure))?
             {
                 let log_tail = read_last_log_lines(&log, log_offset);
-                return Err(unavailable_error(format!("the swarm agent exited during startup ({status}): {log_tail}")));
+                return Err(unavailable_error(format!(
+                    "the swarm agent exited during startup ({exit_status}): {log_tail}"
+                )));
             }
             if Instant::now() > deadline {
                 terminate_agent_process(&mut child).await;
@@ -90,7 +92,7 @@ async fn terminate_agent_process(child: &mut Child) {
 }
 
 fn spawn_agent_process(engine: &Engine, agent: &AgentProgram, log_path: &Path) -> Result<Child> {
-    let roots = engine.roots();
+    let engine_roots = engine.roots();
     if let Some(directory) = log_path.parent() {
         std::fs::create_dir_all(directory)
             .map_err(|failure| internal_error(&format!("cannot create {}", directory.display()), &failure))?;
@@ -101,17 +103,17 @@ fn spawn_agent_process(engine: &Engine, agent: &AgentProgram, log_path: &Path) -
             internal_error(&format!("cannot open the agent's log {}", log_path.display()), &failure)
         })?;
     let log_level = if agent.log_level == "error" { "info" } else { &agent.log_level };
-    // `dispatch` recognises exactly these arguments.
+    // Keep this command line in sync with `reexec::dispatch`, which recognises an agent process by exactly these arguments.
     let mut command = Command::new(&agent.path);
     command
         .arg("--log-level")
         .arg(log_level)
         .arg("--root")
-        .arg(&roots.root)
+        .arg(&engine_roots.root)
         .arg("--run-root")
-        .arg(&roots.run_root)
+        .arg(&engine_roots.run_root)
         .arg("--cgroup-parent")
-        .arg(&roots.cgroup_parent)
+        .arg(&engine_roots.cgroup_parent)
         .args(["agent", "--exit-when-idle"])
         .stdin(Stdio::null())
         .stdout(

@@ -19,7 +19,7 @@ const PENDING_INTERVAL: Duration = Duration::from_millis(250);
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ProblemFilter {
-    /// Kinds of problems.
+    /// The kinds of swarm problems that this filter matches.
     pub kinds: Vec<Kind>,
     /// Names of stacks.
     pub stacks: Vec<String>,

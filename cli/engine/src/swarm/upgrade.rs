@@ -114,7 +114,8 @@ impl Swarm {
                     "its version cannot be upgraded remotely; install the release there and restart its agent"
                         .to_owned(),
                 ),
-                // An agent without rollback support would recreate the removed binary, shadowing the package's.
+                // Skip a node whose skep binary was removed, for example by a package installation, if its agent has no upgrade rollback
+                // support. That agent would recreate the removed file, which would shadow the package's binary.
                 Some(Some((status, Rollback::Unsupported))) if status.installed_sha256.is_empty() => Action::Skip(
                     "its binary was removed, as by a package; run `systemctl restart skep-agent` there".to_owned(),
                 ),
@@ -204,7 +205,7 @@ impl Swarm {
         while started_at.elapsed() < STATUS_TIMEOUT {
             match self.fetch_upgrade_status(&node.id).await {
                 Ok(Some((_, Rollback::Armed))) => sleep(POLL_INTERVAL).await,
-                Ok(status) => return Ok(status),
+                Ok(upgrade_status) => return Ok(upgrade_status),
                 Err(error) => {
                     return Err(
                         error.because(format!("cannot reach node {name} on port 7946/tcp; nothing was changed"))
@@ -338,7 +339,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn upgrade_action_depends_on_running_and_installed_binary() {
+    fn swarm_upgrade_chooses_install_restart_or_skip_from_node_binary_status() {
         let binary = Binary { content: bytes::Bytes::new(), sha256: "new".into() };
         let action = |version: &str, running: &str, installed: &str, is_packaged, needs_unlock| {
             let (version, running_sha256, installed_sha256) = (version.into(), running.into(), installed.into());

@@ -51,20 +51,20 @@ pub struct TasksUsage {
 }
 
 impl From<UsageSum> for TasksUsage {
-    fn from(sum: UsageSum) -> Self {
+    fn from(usage_sum: UsageSum) -> Self {
         Self {
-            id: sum.id,
-            name: sum.name,
-            running: sum.running,
-            measured: sum.measured,
-            nano_cpus: sum.nano_cpus,
-            memory_bytes: sum.memory_bytes,
-            memory_limit_bytes: sum.memory_limit_bytes,
-            received_bytes: sum.received_bytes,
-            sent_bytes: sum.sent_bytes,
-            read_bytes: sum.read_bytes,
-            written_bytes: sum.written_bytes,
-            restarts: sum.restarts,
+            id: usage_sum.id,
+            name: usage_sum.name,
+            running: usage_sum.running,
+            measured: usage_sum.measured,
+            nano_cpus: usage_sum.nano_cpus,
+            memory_bytes: usage_sum.memory_bytes,
+            memory_limit_bytes: usage_sum.memory_limit_bytes,
+            received_bytes: usage_sum.received_bytes,
+            sent_bytes: usage_sum.sent_bytes,
+            read_bytes: usage_sum.read_bytes,
+            written_bytes: usage_sum.written_bytes,
+            restarts: usage_sum.restarts,
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Assigns the backup problems that the leader reports to volumes and to operations.
+//! Matches each backup problem reported by the swarm leader with the volume and the volume operation that it concerns.
 
 use std::collections::BTreeMap;
 
@@ -9,8 +9,8 @@ pub(super) fn backups_of_copy(volume_listing: &ListVolumesResponse, copy: &Volum
     if reports_health(volume_listing) {
         let backup_health = volume_listing.health.iter().filter(|backup_health| backup_health.copy_id == copy.id);
         return (
-            backup_health.clone().map(|it| it.last_good_ns).max(),
-            backup_health.map(|it| it.problem.clone()).collect(),
+            backup_health.clone().map(|target_health| target_health.last_good_ns).max(),
+            backup_health.map(|target_health| target_health.problem.clone()).collect(),
         );
     }
     let backup_series = copy.series();
@@ -47,27 +47,32 @@ fn reports_health(volume_listing: &ListVolumesResponse) -> bool {
     volume_listing.role.is_some()
 }
 
-/// The ID of the operation that found the problem, or else of the next or last run that the problem affects.
+/// Returns the ID of the volume operation to show a backup problem on. This is the operation that detected the problem, if known, and
+/// otherwise the next or most recent run that the problem affects.
 fn operation_for<'a>(health: &'a BackupHealth, operations: &'a [VolumeOperation]) -> Option<&'a str> {
     if !health.operation_id.is_empty() {
         return Some(&health.operation_id);
     }
-    let is_affected = |operation: &&VolumeOperation| {
-        operation.target() == health.target
+    let is_operation_affected = |volume_operation: &&VolumeOperation| {
+        volume_operation.target() == health.target
             && if health.volume.is_empty() {
-                operation.volumes.is_empty()
+                volume_operation.volumes.is_empty()
             } else {
-                operation.volumes.contains(&health.volume)
+                volume_operation.volumes.contains(&health.volume)
             }
     };
-    let rank_operation = |operation: &&VolumeOperation| {
-        let is_on_node = VolumeCopy::id_of(&health.volume, &operation.source) == health.copy_id;
-        (operation.is_backup(), is_on_node, !operation.has_ended(), operation.ended_ns)
+    let rank_operation = |volume_operation: &&VolumeOperation| {
+        let is_on_node = VolumeCopy::id_of(&health.volume, &volume_operation.source) == health.copy_id;
+        (volume_operation.is_backup(), is_on_node, !volume_operation.has_ended(), volume_operation.ended_ns)
     };
-    operations.iter().filter(is_affected).max_by_key(rank_operation).map(|operation| &*operation.id)
+    operations
+        .iter()
+        .filter(is_operation_affected)
+        .max_by_key(rank_operation)
+        .map(|volume_operation| &*volume_operation.id)
 }
 
-/// The failed backups after which no other run of the same backup has ended.
+/// Returns the failed backup operations that are still the most recent finished run of their backup.
 fn last_failures(operations: &[VolumeOperation]) -> impl Iterator<Item = &VolumeOperation> {
     operations.iter().filter(|operation| {
         operation.is_backup()
@@ -86,7 +91,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn backup_health_comes_from_the_leader_or_from_operation_history_on_older_releases() {
+    fn volume_backup_health_uses_leader_report_and_falls_back_to_operation_history() {
         let copy = |node| VolumeCopy { id: VolumeCopy::id_of("data", node), name: "data".into(), ..Default::default() };
         let run = |(phase, time_ns): (VolumePhase, i64)| VolumeOperation {
             id: format!("{phase:?}"),

@@ -48,7 +48,7 @@ pub struct NodeVolume {
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct IdentifiedVolume {
-    /// The volume.
+    /// The volume's details, as listed by `volume ls --all-nodes`.
     pub volume: NodeVolume,
     /// The ID of the volume's data; empty if the managers do not know it.
     pub data_id: String,
@@ -75,7 +75,8 @@ impl Swarm {
         let volume_listing = self.client().list_volumes(ListVolumesRequest {}).await?;
         let nodes = self.volume_usage_of_all_nodes(filters).await?;
         let recorded_copies = volume_listing.volumes.iter().filter_map(|status| Some((status.copy.as_ref()?, status)));
-        let mut recorded_copies: BTreeMap<&str, _> = recorded_copies.map(|pair| (&*pair.0.id, pair)).collect();
+        let mut recorded_copies: BTreeMap<&str, _> =
+            recorded_copies.map(|copy_and_status| (&*copy_and_status.0.id, copy_and_status)).collect();
         let (mut volumes, default_status) = (Vec::new(), VolumeStatus::default());
         for node in &nodes {
             for volume in node.result.iter().flatten() {
@@ -94,11 +95,15 @@ impl Swarm {
                 volumes.push(volume_row);
             }
         }
-        // The managers' records lack the fields that filters need, so these copies are listed only without filters.
+        // List the volume copies that only the managers know about, but only if no filter is set. The managers' records lack the fields
+        // that the filters match on.
         for (volume_copy, status) in recorded_copies.into_values().filter(|_| *filters == Filters::default()) {
-            let problem =
+            let absence_reason =
                 explain_absence(volume_copy, status, nodes.iter().find(|node| node.node_id == volume_copy.node_id));
-            volumes.extend(problem.map(|problem| describe_copy(&volume_listing, volume_copy, status, problem)));
+            volumes.extend(
+                absence_reason
+                    .map(|absence_reason| describe_copy(&volume_listing, volume_copy, status, absence_reason)),
+            );
         }
         volumes.sort_by(|a, b| (&a.volume.name, &a.volume.node).cmp(&(&b.volume.name, &b.volume.node)));
         Ok((volumes, nodes.iter().filter_map(|node| warn_of_silent_node(node, &nodes)).collect()))
@@ -140,7 +145,7 @@ fn describe_copy(
     let volume = NodeVolume {
         node: copy.hostname.clone(),
         name: copy.name.clone(),
-        slots: status.users.iter().map(|user| slot(&user.service, user.slot)).collect(),
+        slots: status.users.iter().map(|volume_user| slot(&volume_user.service, volume_user.slot)).collect(),
         last_backup: last_success_ns.and_then(timestamp),
         problem: problems.join("; "),
         ..NodeVolume::default()

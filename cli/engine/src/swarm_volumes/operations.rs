@@ -38,7 +38,7 @@ pub struct Operation {
     pub destination: String,
     /// The operation's phase: `scheduled`, `copying`, `stopping`, `finalizing`, `verifying`, `uploading`, `complete` or `failed`.
     pub state: String,
-    /// The operation's error and notes.
+    /// The volume operation's error message and informational notes, combined for display.
     pub message: String,
     /// Bytes processed.
     pub bytes: u64,
@@ -84,7 +84,7 @@ impl Swarm {
         let needs_source = request.from.is_empty() && request.kind() != VolumeOperationKind::Restore;
         let error = match self.client().start_operation(request.clone()).await {
             Err(error) if error.kind() == ErrorKind::NotFound && needs_source => error,
-            result => return Ok(result?.ids),
+            start_result => return Ok(start_result?.ids),
         };
         // The managers know only the volumes that tasks have used.
         let mut filters = Filters::default();
@@ -124,7 +124,7 @@ impl Swarm {
         loop {
             let stored_operation = match fetch_operation().await {
                 Err(error) if error.is_retryable() => retry_request(error, fetch_operation).await,
-                response => response,
+                fetch_result => fetch_result,
             };
             let stored_operation = stored_operation
                 .map_err(|error| Error::from(error).because("the operation may still run: see `skep volume ps`"))?;
@@ -209,13 +209,13 @@ fn describe_operation(operation: &VolumeOperation, hostnames: &BTreeMap<String, 
         target if operation.destination.is_empty() => (hostname_of(&operation.source), target.to_owned()),
         target => (target.to_owned(), hostname_of(&operation.destination)),
     };
-    let pending = operation
+    let pending_cleanup_notes = operation
         .cleanup_nodes
         .iter()
         .filter(|_| operation.has_ended())
         .map(|id| format!("{} has yet to clean up", hostname_of(id)));
     let mut messages: Vec<String> =
-        [operation.error.clone(), operation.note.clone()].into_iter().chain(pending).collect();
+        [operation.error.clone(), operation.note.clone()].into_iter().chain(pending_cleanup_notes).collect();
     messages.retain(|message| !message.is_empty());
     Operation {
         id: operation.id.clone(),

@@ -1,4 +1,5 @@
-//! Starts restores, checks and verifications, and passes on the operator's decisions after a loss.
+//! Starts volume restores, backup repository checks and backup verifications. Also sends the managers the operator's recovery requests:
+//! resuming backups, and accepting the loss of a volume's data.
 
 use skep_cluster::api::{
     AcceptLossRequest, ResumeBackupsRequest, StartCheckRequest, StartRestoreRequest, StartRestoreResponse,
@@ -51,8 +52,8 @@ impl Swarm {
     ///
     /// # Errors
     /// The swarm was neither restored from a snapshot nor recovered.
-    pub async fn resume_backups(&self, is_drill: bool) -> Result<()> {
-        self.client().resume_backups(ResumeBackupsRequest { is_drill }).await?;
+    pub async fn resume_backups(&self, is_recovery_drill: bool) -> Result<()> {
+        self.client().resume_backups(ResumeBackupsRequest { is_drill: is_recovery_drill }).await?;
         Ok(())
     }
 

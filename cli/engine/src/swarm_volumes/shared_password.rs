@@ -42,8 +42,9 @@ fn warning_for_volumes(volume_listing: &ListVolumesResponse, target: &str) -> Op
 fn opened_with<'a>(volume_listing: &'a ListVolumesResponse, name: &str) -> impl Iterator<Item = &'a BackupTarget> {
     let target = volume_listing.targets.iter().find(|target| target.name == name);
     volume_listing.targets.iter().filter(move |other_target| {
-        target.is_some_and(|it| {
-            it.url == other_target.url || it.password_secret.eq_ignore_ascii_case(&other_target.password_secret)
+        target.is_some_and(|named_target| {
+            named_target.url == other_target.url
+                || named_target.password_secret.eq_ignore_ascii_case(&other_target.password_secret)
         })
     })
 }

@@ -115,7 +115,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn backup_ls_marks_damaged_snapshots_and_incomplete_sets() {
+    fn backup_ls_flags_damaged_snapshots_and_backups_missing_a_volume() {
         let entry = |(set, volume): (&str, &str)| CatalogEntry {
             id: format!("{volume}{set}"),
             tags: format!("set={set} volume={volume} member=data member=wal").split(' ').map(Into::into).collect(),

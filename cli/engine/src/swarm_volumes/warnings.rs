@@ -25,7 +25,7 @@ impl Swarm {
         let volumes = match self.client().list_volumes(ListVolumesRequest {}).await {
             // Managers of 0.1.0 keep no records of volumes.
             Err(error) if error.kind() == ErrorKind::NotSupported => return Ok(Vec::new()),
-            result => result?.volumes,
+            list_result => list_result?.volumes,
         };
         // The drain or removal itself reports an unknown node, with Docker's message.
         let Ok(node) = self.node(node).await else { return Ok(Vec::new()) };

@@ -127,8 +127,8 @@ impl Sum {
     }
 
     fn add(&mut self, series: &NodeSeries) {
-        for (index, usage) in series {
-            let Some((point, is_measured)) = self.0.get_mut(usize::from(*index)) else { continue };
+        for (point_index, usage) in series {
+            let Some((point, is_measured)) = self.0.get_mut(usize::from(*point_index)) else { continue };
             let (milli_cpus, memory_kib) = usage.unwrap_or_default();
             point.nano_cpus = point.nano_cpus.saturating_add(milli_cpus.saturating_mul(1_000_000));
             point.memory_bytes = point.memory_bytes.saturating_add(memory_kib.saturating_mul(1024));
@@ -138,6 +138,6 @@ impl Sum {
     }
 
     fn points(&self) -> Vec<Option<UsagePoint>> {
-        self.0.iter().map(|(point, is_measured)| is_measured.then_some(*point)).collect()
+        self.0.iter().map(|(usage_point, is_measured)| is_measured.then_some(*usage_point)).collect()
     }
 }

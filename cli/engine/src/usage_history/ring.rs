@@ -11,7 +11,8 @@ use serde::{Deserialize, Serialize};
 pub(super) const FILES_MAX: usize = 25;
 const FILE_SPAN_MS: u64 = 3_600_000;
 const FILE_BYTES_MAX: u64 = 1 << 20;
-/// An hour of samples with this many services fits into a file.
+/// The maximum number of services recorded in one usage sample. With this limit, an hour of samples fits into one history file of
+/// `FILE_BYTES_MAX` bytes.
 pub(super) const SERVICES_MAX: usize = 300;
 
 /// Thousandths of a CPU, and KiB of memory.
@@ -42,8 +43,8 @@ pub(super) struct Ring {
 }
 
 impl Ring {
-    pub(super) fn in_root(root: &Path) -> Self {
-        Self { directory: root.join("swarm/usage") }
+    pub(super) fn in_root(data_root: &Path) -> Self {
+        Self { directory: data_root.join("swarm/usage") }
     }
 
     pub(super) fn append(&self, sample: &Sample) -> io::Result<()> {

@@ -100,8 +100,8 @@ impl Reading {
     }
 
     pub(super) fn sample_since(&self, previous_reading: &Self) -> Option<Sample> {
-        let span_ms =
-            Some(self.time.uptime_ms - previous_reading.time.uptime_ms).filter(|it| (1..=SPAN_MAX_MS).contains(it))?;
+        let span_ms = Some(self.time.uptime_ms - previous_reading.time.uptime_ms)
+            .filter(|elapsed_ms| (1..=SPAN_MAX_MS).contains(elapsed_ms))?;
         let span_ms = u32::try_from(span_ms).ok()?;
         let mut services = BTreeMap::new();
         for (key, counters) in &self.tasks {

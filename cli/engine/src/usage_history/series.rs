@@ -11,7 +11,8 @@ use crate::error::{Error, Result};
 /// How long the newest sample counts as the current usage: until the next sample is overdue.
 const FRESH_MS: i64 = STEP_MS + 10_000;
 
-/// Points by index. `None` is a gap, and times at which the node did not run the service are left out.
+/// One node's CPU and memory usage over time, as pairs of time index and usage. `None` means that no measurement exists for that time.
+/// Times at which the node did not run the service are omitted.
 pub(crate) type NodeSeries = Vec<(u16, Option<Usage>)>;
 
 #[derive(Clone, Copy, PartialEq)]
@@ -30,32 +31,32 @@ struct Interval {
 
 /// Reads the usage time series of a service, or of the whole host if `service_id` is `None`. The last data point is `end_age_ms` in the
 /// past.
-pub(crate) fn read_local_series(root: &Path, service_id: Option<&str>, end_age_ms: u32) -> Result<NodeSeries> {
-    let ring = Ring::in_root(root);
-    sampler::now()
-        .and_then(|now| read_series(&ring, service_id, &now, end_age_ms))
-        .map_err(|error| Error::new(ErrorKind::Internal, format!("cannot read {}: {error}", ring.directory.display())))
+pub(crate) fn read_local_series(data_root: &Path, service_id: Option<&str>, end_age_ms: u32) -> Result<NodeSeries> {
+    let sample_store = Ring::in_root(data_root);
+    sampler::now().and_then(|now| read_series(&sample_store, service_id, &now, end_age_ms)).map_err(|error| {
+        Error::new(ErrorKind::Internal, format!("cannot read {}: {error}", sample_store.directory.display()))
+    })
 }
 
 pub(super) fn read_series(
-    ring: &Ring,
+    sample_store: &Ring,
     service_id: Option<&str>,
     now: &Moment,
     end_age_ms: u32,
 ) -> io::Result<NodeSeries> {
-    let intervals = read_intervals(ring, service_id, now)?;
+    let intervals = read_intervals(sample_store, service_id, now)?;
     let point_at = |index: u16| {
         let age_ms = i64::from(end_age_ms) + i64::from(POINT_COUNT - 1 - index) * STEP_MS;
         let interval_index = intervals.partition_point(|interval| interval.start_age_ms <= age_ms);
         let interval = intervals.get(interval_index)?;
         let interval_covers_point =
             interval.end_age_ms <= age_ms || interval_index == 0 && interval.end_age_ms <= FRESH_MS;
-        let is_running_later = || {
+        let service_runs_later = || {
             intervals[..interval_index].last().is_some_and(|later_interval| later_interval.value != Value::NotRunning)
         };
         match interval.value {
             Value::Measured(usage) if interval_covers_point => Some((index, Some(usage))),
-            Value::NotRunning if interval_covers_point || !is_running_later() => None,
+            Value::NotRunning if interval_covers_point || !service_runs_later() => None,
             _ => Some((index, None)),
         }
     };
@@ -64,9 +65,9 @@ pub(super) fn read_series(
 
 /// Returns the newest interval first. Ages come from the uptime, which clock steps do not affect. The wall clock only determines when an
 /// earlier boot ended.
-fn read_intervals(ring: &Ring, service_id: Option<&str>, now: &Moment) -> io::Result<Vec<Interval>> {
+fn read_intervals(sample_store: &Ring, service_id: Option<&str>, now: &Moment) -> io::Result<Vec<Interval>> {
     let mut samples = Vec::new();
-    ring.read(|sample| {
+    sample_store.read(|sample| {
         let value = match service_id.map(|id| sample.services.get(id)) {
             None => Value::Measured(sample.machine),
             Some(Some(Some(usage))) => Value::Measured(*usage),

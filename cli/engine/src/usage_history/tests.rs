@@ -46,7 +46,7 @@ fn usage_history_ignores_clock_steps_and_preserves_gaps() {
 }
 
 #[test]
-fn usage_history_dates_samples_from_before_a_reboot_by_their_last_timestamp() {
+fn usage_history_positions_pre_reboot_samples_using_last_wall_clock_time() {
     let ends = [moment("a", 1, 0), moment("a", 2, 500), moment("b", 1, 0)];
     let (_directory, ring) = ring_with(ends.into_iter().zip(1..).map(|(end, cpu)| sample(end, cpu)));
     assert_eq!(chart(&[(&ring, moment("b", 1, 0))]), "3");
@@ -54,7 +54,7 @@ fn usage_history_dates_samples_from_before_a_reboot_by_their_last_timestamp() {
 }
 
 #[test]
-fn service_usage_total_is_marked_partial_only_where_one_of_its_nodes_has_no_sample() {
+fn service_usage_history_marks_total_incomplete_when_a_node_misses_a_sample() {
     let (_first, steady) = ring_with((1..=5).map(|minute| sample(moment("a", minute, minute), 1)));
     let (_second, late) = ring_with([12, 14, 15].map(|minute| sample(moment("b", minute, 900), 10)));
     let (_third, unrelated) = ring_with([Sample { services: [].into(), ..sample(moment("c", 1, 1), 0) }]);
@@ -99,7 +99,7 @@ fn usage_sample_sums_tasks_per_service_without_guessing_missing_data() {
 }
 
 #[test]
-fn usage_history_has_no_value_for_services_beyond_the_per_sample_limit() {
+fn usage_history_reports_gap_for_service_when_node_exceeds_max_service_count() {
     let names = Vec::from_iter((0..SERVICES_MAX).map(|number| number.to_string()).chain(["web".to_owned()]));
     let tasks = Vec::from_iter(names.iter().map(|name| (name.as_str(), "c", Some(1))));
     let (_directory, ring) = ring_with(reading(2, &tasks).sample_since(&reading(1, &[])));

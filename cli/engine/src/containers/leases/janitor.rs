@@ -1,7 +1,8 @@
 //! Reconciles the swarm's attachment records with this host's containers: their names, whether they are running, and
 //! their removal. Runs in the agent.
 //!
-//! The lease markers and the container records are the source of truth. Journal events only trigger an earlier pass.
+//! Each reconciliation pass reads the current state from the container records and from the marker files that record IP address leases.
+//! Events from the container journal only make the next pass start sooner.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -42,7 +43,7 @@ enum ContainerChange {
     Other(String),
 }
 
-/// The state of a lease's container.
+/// The state of the container that holds an IP address lease. It determines whether the lease is released, updated or acquired again.
 enum LeaseState {
     /// The container was removed or has left the network.
     Gone,
@@ -53,8 +54,8 @@ enum LeaseState {
     Forgotten(UpdateAttachmentRequest, Option<Ipv4Addr>),
 }
 
-/// The update to send to the swarm, and the time when the lease was taken. The time is included so that the update is sent again for a
-/// renewed lease.
+/// A request that updates a container's network attachment in the swarm, paired with the time when its IP address was leased. Renewing the
+/// lease changes the time, which causes an otherwise identical request to be sent again.
 type AttachmentUpdate = (UpdateAttachmentRequest, SystemTime);
 
 /// Reconciles address leases for as long as the agent runs. `containers_changed` is notified whenever containers may have been added or
@@ -68,7 +69,8 @@ pub(crate) async fn run_lease_reconciler(engine: Engine, runtime: Runtime, conta
             () = sleep_until(next_scan) => None,
             Some(change) = container_changes.next() => match change {
                 ContainerChange::Other(container) => Some(container),
-                // The lease scan is delayed, so that a container that restarts at once never disappears from other nodes.
+                // Wait briefly before scanning the IP address leases after a container exits. A container that restarts immediately is then
+                // never reported to other nodes as stopped.
                 ContainerChange::Ended => {
                     containers_changed.notify_one();
                     next_scan = next_scan.min(Instant::now() + RESCAN_DELAY);
@@ -130,24 +132,27 @@ async fn reconcile_leases(
     });
     let mut overall_result = Ok(());
     for (lease, state) in lease_states {
-        let result = match state {
+        let lease_result = match state {
             LeaseState::Gone => engine.try_release_leases(&[lease]).await,
-            LeaseState::Forgotten(update, address) => {
+            LeaseState::Forgotten(attachment_update, address) => {
                 reported_updates.remove(&lease);
-                let reacquire_result = reacquire_lease(engine, runtime, update, address).await;
+                let reacquire_result = reacquire_lease(engine, runtime, attachment_update, address).await;
                 release_if_detached(engine, runtime, lease).await.and(reacquire_result)
             }
-            LeaseState::There(update) if reported_updates.get(&lease) == Some(&update) => continue,
-            LeaseState::There(update) => {
+            LeaseState::There(attachment_update) if reported_updates.get(&lease) == Some(&attachment_update) => {
+                continue;
+            }
+            LeaseState::There(attachment_update) => {
                 // Without a response, it is unknown whether the managers have the old or the new state of the network attachment.
                 reported_updates.remove(&lease);
-                let response = engine.connect_to_local_agent().await?.update_attachment(update.0.clone()).await;
-                response.map(|_| drop(reported_updates.insert(lease, update))).map_err(Into::into)
+                let response =
+                    engine.connect_to_local_agent().await?.update_attachment(attachment_update.0.clone()).await;
+                response.map(|_| drop(reported_updates.insert(lease, attachment_update))).map_err(Into::into)
             }
         };
-        match result {
+        match lease_result {
             Err(error) if error.kind().is_retryable() => return Err(error),
-            result => overall_result = overall_result.and(result),
+            lease_result => overall_result = overall_result.and(lease_result),
         }
     }
     overall_result
@@ -201,8 +206,9 @@ fn differs_from_attachment(update: &UpdateAttachmentRequest, attachment: &Attach
         || update.resting != attachment.resting
 }
 
-/// Releases the lease if the container has left the network meanwhile, because the container's own release may have preceded the new lease.
-/// The container's record is updated before its leases are released, so one of the two releases always follows the new lease.
+/// Releases a reacquired IP address lease if its container has left the network in the meantime. The disconnect's release may have run
+/// before the lease was reacquired, which would leak the address. A disconnect updates the container record before it releases leases, so
+/// either the disconnect or this function always releases the new lease.
 async fn release_if_detached(engine: &Engine, runtime: &Runtime, lease: Lease) -> Result<()> {
     let (runtime, Lease { container, network }) = (runtime.clone(), lease.clone());
     let is_attached = run_blocking(move || match runtime.record(&container) {
@@ -222,26 +228,28 @@ async fn release_if_detached(engine: &Engine, runtime: &Runtime, lease: Lease) -
 /// the clock caught up.
 fn marker_age(path: &Path, modified_at: SystemTime) -> Duration {
     modified_at.elapsed().unwrap_or_else(|_| {
-        // A failure to reset the marker file's modification time is ignored, because the next lease scan tries again.
+        // The lease's marker file has an mtime in the future, so reset it to the current time. Errors are ignored, because the next scan of
+        // the IP address leases retries.
         let _ =
             std::fs::File::open(path).and_then(|marker_file| marker_file.set_modified(jiff::Timestamp::now().into()));
         Duration::ZERO
     })
 }
 
-/// The state of each lease, except those whose container is still being created.
+/// Reads the marker files in `marker_dir` and returns the state of each IP address lease. Skips leases whose container is still being
+/// created.
 fn scan_leases(marker_dir: &Path, runtime: &Runtime, container_filter: Option<&str>) -> BTreeMap<Lease, LeaseState> {
     let read_lease_state = |entry: std::fs::DirEntry| {
         let name = entry.file_name().into_string().ok()?;
-        let (container, network) = name
-            .split_once('.')
-            .filter(|(id, _)| container_filter.is_none_or(|container_filter| container_filter == *id))?;
+        let (container, network) = name.split_once('.').filter(|(container_id, _)| {
+            container_filter.is_none_or(|container_filter| container_filter == *container_id)
+        })?;
         let leased_at = entry.metadata().and_then(|metadata| metadata.modified()).ok()?;
         let age = marker_age(&entry.path(), leased_at);
-        let is_past_creation = container_filter.is_some() || age > SCAN_INTERVAL;
+        let assume_creation_finished = container_filter.is_some() || age > SCAN_INTERVAL;
         let read_lease_state = match runtime.record(container) {
             Ok((record, state)) => match find_swarm_endpoint(&record, network) {
-                Some(endpoint) if is_past_creation || state.started_at.is_some() => {
+                Some(endpoint) if assume_creation_finished || state.started_at.is_some() => {
                     let update = UpdateAttachmentRequest {
                         container_id: record.id.clone(),
                         network_id: endpoint.network.clone(),
@@ -256,7 +264,9 @@ fn scan_leases(marker_dir: &Path, runtime: &Runtime, container_filter: Option<&s
                     };
                     let is_leased = |address: &Ipv4Addr| {
                         NetworkId::new(&endpoint.network)
-                            .and_then(|id| runtime.net().is_address_leased(&id, *address, short_id(container)))
+                            .and_then(|container_id| {
+                                runtime.net().is_address_leased(&container_id, *address, short_id(container))
+                            })
                             .unwrap_or(true)
                     };
                     match endpoint.address.filter(|address| !is_leased(address)) {
@@ -268,7 +278,7 @@ fn scan_leases(marker_dir: &Path, runtime: &Runtime, container_filter: Option<&s
                 None if age > SCAN_INTERVAL + NETWORK_READY_TIMEOUT => LeaseState::Gone,
                 _ => return None,
             },
-            Err(error) if error.is_not_found() && is_past_creation => LeaseState::Gone,
+            Err(error) if error.is_not_found() && assume_creation_finished => LeaseState::Gone,
             Err(_) => return None,
         };
         Some((Lease { container: container.to_owned(), network: network.to_owned() }, read_lease_state))
@@ -281,7 +291,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn network_lease_file_with_a_future_mtime_is_reset_to_the_current_time() -> std::io::Result<()> {
+    fn marker_age_resets_future_file_mtime_and_returns_zero() -> std::io::Result<()> {
         let (marker, future) =
             (tempfile::NamedTempFile::new()?, SystemTime::from(jiff::Timestamp::now()) + Duration::from_hours(24));
         marker.as_file().set_modified(future)?;
@@ -291,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn attachment_needs_update_only_if_name_aliases_or_run_state_differ() {
+    fn network_attachment_comparison_detects_changed_container_name_aliases_or_run_state() {
         let update = UpdateAttachmentRequest { container_name: "a".into(), ..UpdateAttachmentRequest::default() };
         let existing = Attachment { container_name: "a".into(), ..Attachment::default() };
         assert!(!differs_from_attachment(&update, &existing));

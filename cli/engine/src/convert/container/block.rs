@@ -22,10 +22,10 @@ pub(crate) fn validate_blkio_weight(weight: u16) -> Result<()> {
 /// # Errors
 /// [`crate::ErrorKind::BadArgument`] for an invalid weight.
 pub(crate) fn parse_block_device_limits(resources: &Resources) -> Result<Vec<BlockLimit>> {
-    let mut limits = Vec::new();
+    let mut block_io_limits = Vec::new();
     for WeightDevice { path, weight } in resources.blkio_weight_device.iter().flatten().flatten() {
         validate_blkio_weight(*weight)?;
-        limits.push(BlockLimit { device: path.into(), kind: BlockLimitKind::Weight, value: (*weight).into() });
+        block_io_limits.push(BlockLimit { device: path.into(), kind: BlockLimitKind::Weight, value: (*weight).into() });
     }
     for (limit_kind, devices) in throttle_lists_by_kind(resources) {
         let to_limit = |device: &ThrottleDevice| BlockLimit {
@@ -33,9 +33,9 @@ pub(crate) fn parse_block_device_limits(resources: &Resources) -> Result<Vec<Blo
             kind: limit_kind,
             value: device.rate,
         };
-        limits.extend(devices.iter().flatten().flatten().map(to_limit));
+        block_io_limits.extend(devices.iter().flatten().flatten().map(to_limit));
     }
-    Ok(limits)
+    Ok(block_io_limits)
 }
 
 /// The kinds of block I/O limit that the request clears with an empty device list.

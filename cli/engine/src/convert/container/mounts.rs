@@ -93,9 +93,9 @@ pub(crate) fn to_task_host_config(mounts: &[RuntimeMount]) -> HostConfig {
 
 /// The mount targets for `Config.Volumes`: anonymous volumes that `host_config` does not list in `Mounts`.
 pub(crate) fn anonymous_volume_targets(mount_points: &[MountPoint], host_config: &HostConfig) -> Vec<String> {
-    let is_in_mounts =
+    let has_explicit_mount =
         |target: &str| host_config.mounts.iter().flatten().any(|mount| mount_point::same_place(&mount.target, target));
-    let unlisted_volumes = mount_points.iter().filter(|point| point.anonymous && !is_in_mounts(&point.target));
+    let unlisted_volumes = mount_points.iter().filter(|point| point.anonymous && !has_explicit_mount(&point.target));
     unlisted_volumes.map(|point| point.target.clone()).collect()
 }
 
@@ -171,22 +171,22 @@ pub(crate) fn parse_docker_mount(docker_mount: &Mount) -> Result<MountSpec> {
     let volume_options = docker_mount.volume_options.clone().unwrap_or_default();
     let image_options = docker_mount.image_options.clone().unwrap_or_default();
     let tmpfs_options = docker_mount.tmpfs_options.clone().unwrap_or_default();
-    for other in [&bind_options.other, &volume_options.other, &image_options.other, &tmpfs_options.other] {
-        reject_unknown_fields(other)?;
+    for unknown_fields in [&bind_options.other, &volume_options.other, &image_options.other, &tmpfs_options.other] {
+        reject_unknown_fields(unknown_fields)?;
     }
-    for (options_field, other) in [
+    for (options_field, unknown_fields) in [
         ("BindOptions", Kind::Bind),
         ("VolumeOptions", Kind::Volume),
         ("ImageOptions", Kind::Image),
         ("TmpfsOptions", Kind::Tmpfs),
     ] {
-        let unset_check = match other {
+        let unset_check = match unknown_fields {
             Kind::Bind => reject_if_set(options_field, &docker_mount.bind_options),
             Kind::Volume => reject_if_set(options_field, &docker_mount.volume_options),
             Kind::Image => reject_if_set(options_field, &docker_mount.image_options),
             Kind::Tmpfs => reject_if_set(options_field, &docker_mount.tmpfs_options),
         };
-        if other != mount_kind && unset_check.is_err() {
+        if unknown_fields != mount_kind && unset_check.is_err() {
             let message = format!(
                 "invalid mount config for type \"{}\": field {options_field} must not be specified",
                 mount_kind.name()

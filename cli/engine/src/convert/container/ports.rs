@@ -63,7 +63,7 @@ fn parse_port_requests(port_bindings: &Named<Option<Vec<PortBinding>>>) -> Resul
 
 fn parse_port_request(port_spec: &str, binding: &PortBinding) -> Result<PortRequest> {
     let (container, _, protocol) = parse_exposed(port_spec)
-        .filter(|(first, last, _)| first == last)
+        .filter(|(first, last_port, _)| first == last_port)
         .ok_or_else(|| Error::bad_argument(format!("invalid containerPort: {port_spec}")))?;
     let address = match binding.host_ip.as_str() {
         "" => None,

@@ -14,8 +14,10 @@ const MILLISECOND: i64 = 1_000_000;
 
 /// Validates the parts of a create request that do not depend on this host.
 pub(crate) fn validate_request(request: &CreateRequest) -> Result<()> {
-    let host = request.host_config.as_ref().map_or(Ok(()), validate_host_config);
-    host.and(request.config.healthcheck.as_ref().map_or(Ok(()), validate_health_check)).map_err(Error::bad_argument)
+    let host_config_result = request.host_config.as_ref().map_or(Ok(()), validate_host_config);
+    host_config_result
+        .and(request.config.healthcheck.as_ref().map_or(Ok(()), validate_health_check))
+        .map_err(Error::bad_argument)
 }
 
 fn validate_host_config(host_config: &HostConfig) -> Result<(), String> {
@@ -105,10 +107,10 @@ fn require_unmount_propagation(root: &Path, source: &Path, propagation: &mut Str
     match propagation.as_str() {
         "" => "rslave".clone_into(propagation),
         "rslave" | "rshared" => {}
-        other => {
+        invalid_propagation => {
             return Err(Error::bad_argument(format!(
                 "invalid mount config: must use either propagation mode \"rslave\" or \"rshared\" when mount source is within the \
-                 daemon root, daemon root: {root:?}, bind mount source: {source:?}, propagation: {other:?}"
+                 daemon root, daemon root: {root:?}, bind mount source: {source:?}, propagation: {invalid_propagation:?}"
             )));
         }
     }

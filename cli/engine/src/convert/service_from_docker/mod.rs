@@ -41,7 +41,7 @@ fn parse_enum<T: EnumName>(input: Option<&str>, error_message: impl FnOnce(&str)
     match input {
         None | Some("") => Ok(None),
         Some(name) => match T::of_word(name) {
-            Some(value) => Ok(Some(value)),
+            Some(enum_variant) => Ok(Some(enum_variant)),
             None => Err(Error::bad_argument(error_message(name))),
         },
     }
@@ -312,8 +312,10 @@ pub(crate) fn to_proto_port(port: &docker::PortConfig) -> Result<PortConfig> {
         Some(MASQUERADE) => {
             return Err(Error::bad_argument("source=masquerade is for ports of the routing mesh, not for mode=host"));
         }
-        Some(other) => {
-            return Err(Error::bad_argument(format!("invalid source value {other}: use client or masquerade")));
+        Some(invalid_source) => {
+            return Err(Error::bad_argument(format!(
+                "invalid source value {invalid_source}: use client or masquerade"
+            )));
         }
     };
     Ok(proto_port)
@@ -353,7 +355,7 @@ pub(crate) fn to_proto_config(reference: &docker::FileReference) -> Result<BlobR
 
 fn to_blob_reference(
     docker_reference: &docker::FileReference,
-    id: Option<&String>,
+    referenced_id: Option<&String>,
     name: Option<&String>,
 ) -> Result<BlobReference> {
     let file = docker_reference.file.clone().unwrap_or_default();
@@ -370,7 +372,7 @@ fn to_blob_reference(
         Some(other) => return Err(Error::bad_argument(format!("invalid type {other:?} of {name}: use mount or env"))),
     };
     Ok(BlobReference {
-        blob_id: id.cloned().unwrap_or_default(),
+        blob_id: referenced_id.cloned().unwrap_or_default(),
         target: file.name.unwrap_or_else(|| name.clone()),
         uid: parse_id("uid", file.uid)?,
         gid: parse_id("gid", file.gid)?,

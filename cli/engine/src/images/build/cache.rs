@@ -38,7 +38,7 @@ impl Engine {
         self.require_root()?;
         let build_cache = Cache::new(self.roots());
         let matches_filters = matches_prune_filters(filters, build_cache.last_used_at(), Timestamp::now())?;
-        let Some(_lock) =
+        let Some(_build_cache_lock) =
             FileLock::attempt_existing(&build_cache.lock_path()).ok().flatten().filter(|_| matches_filters)
         else {
             return Ok(0);
@@ -88,7 +88,7 @@ impl Cache {
     /// Takes a shared lock on the cache for one build.
     pub(super) fn lock_shared(&self) -> Result<FileLock> {
         make_directory(&self.directory)?;
-        if let Some(_alone) = FileLock::try_exclusive(&self.lock_path())? {
+        if let Some(_exclusive_lock) = FileLock::try_exclusive(&self.lock_path())? {
             self.remove_stale_entries();
         }
         let lock = FileLock::shared(&self.lock_path())?;
@@ -154,9 +154,9 @@ impl Cache {
 fn matches_prune_filters(filters: &Filters, used_at: Timestamp, now: Timestamp) -> Result<bool> {
     filters.reject_unknown_keys(&FILTERS)?;
     let age_filters = ["until", "unused-for"].into_iter().flat_map(|key| filters.values(key));
-    let limits = age_filters.map(|text| parse_time_arg(text, now)).collect::<Result<Vec<_>>>()?;
+    let cutoff_times = age_filters.map(|text| parse_time_arg(text, now)).collect::<Result<Vec<_>>>()?;
     let [in_use_filter, shared_filter, private_filter] = ["inuse", "shared", "private"].map(|key| filters.flag(key));
-    Ok(limits.iter().all(|limit| used_at <= *limit)
+    Ok(cutoff_times.iter().all(|cutoff_time| used_at <= *cutoff_time)
         && in_use_filter? != Some(true)
         && shared_filter? != Some(true)
         && private_filter? != Some(false)
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn build_cache_cleanup_selects_tagged_images_but_not_base_images_cached_by_id() {
+    fn mutable_image_names_skips_untagged_images_and_cached_base_images() {
         let cached_name = cached_base_image_name(&ImageId(Digest::of(b"{}")));
         let listed =
             format!("<none>:<none>\n{cached_name}:latest\ndocker.io/library/alpine:latest\nquay.io/x:<none>\n");

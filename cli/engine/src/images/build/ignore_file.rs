@@ -34,7 +34,7 @@ fn trim_patterns(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn dockerignore_rewrite_trims_spaces_and_byte_order_mark() {
+    fn dockerignore_patterns_are_stripped_of_surrounding_whitespace_and_utf8_bom() {
         assert_eq!(super::trim_patterns("\u{feff}a b\r\n c \n! d/e  \n"), "a b\nc\n!d/e\n");
     }
 }

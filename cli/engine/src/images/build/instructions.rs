@@ -23,9 +23,9 @@ pub(super) fn reject_unknown(request: &BuildImage) -> Result<()> {
 
 /// The line number and name of the first unknown instruction. Text after a here-document or an `escape` directive is left for buildah to
 /// check.
-fn first_unknown(text: &str) -> Option<(usize, &str)> {
+fn first_unknown(dockerfile: &str) -> Option<(usize, &str)> {
     let mut is_continuation = false;
-    for (index, line) in text.trim_start_matches('\u{feff}').lines().map(str::trim).enumerate() {
+    for (index, line) in dockerfile.trim_start_matches('\u{feff}').lines().map(str::trim).enumerate() {
         if let Some(comment) = line.strip_prefix('#') {
             if comment.trim_start().to_ascii_lowercase().starts_with("escape") {
                 return None;

@@ -13,11 +13,12 @@ pub(super) struct Version(pub(super) u32, pub(super) u32);
 impl Version {
     pub(super) fn detect_installed() -> Result<Self> {
         let output = Command::new(BUILDAH).arg("--version").stdin(Stdio::null()).output();
-        let text =
+        let version_output =
             output.as_ref().map(|output| String::from_utf8_lossy(&output.stdout).into_owned()).unwrap_or_default();
         check_exit_status("version check", output.map(|output| output.status))?;
-        let parse_error_message = || format!("cannot find the version in the output of `buildah --version`: {text:?}");
-        Self::parse(&text).ok_or_else(|| Error::new(ErrorKind::NotSupported, parse_error_message()))
+        let parse_error_message =
+            || format!("cannot find the version in the output of `buildah --version`: {version_output:?}");
+        Self::parse(&version_output).ok_or_else(|| Error::new(ErrorKind::NotSupported, parse_error_message()))
     }
 
     fn parse(text: &str) -> Option<Self> {

@@ -127,9 +127,9 @@ impl Source {
             task.status.running_at_ns != 0 || matches!(task.state(), TaskState::Complete | TaskState::Failed)
         };
         let last_task = self.tasks.iter().filter(has_run).max_by_key(|task| task.made_at_version);
-        let (slot, id) =
+        let (slot, data_node_id) =
             running_location.or(volume_locations.min()).or(last_task.map(|task| (task.slot, task.node_id.as_str())))?;
-        Some((self.nodes.iter().find(|node| node.id.as_str() == id)?, slot))
+        Some((self.nodes.iter().find(|node| node.id.as_str() == data_node_id)?, slot))
     }
 
     /// The template values of a task of the original service, rather than of the one-off job.
@@ -229,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn one_off_task_uses_the_previous_spec_while_a_service_update_is_held_back() {
+    fn service_run_uses_previous_spec_while_update_waits_for_a_dependency() {
         let mut source = Source { is_spec_withheld: true, ..source() };
         source.service.previous_spec.get_or_insert_default().task.container.image = "old".into();
         assert_eq!(source.admitted_task_spec().container.image, "old");

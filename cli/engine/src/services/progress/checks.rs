@@ -42,7 +42,8 @@ impl Swarm {
         }
     }
 
-    /// The events with which [`Swarm::follow_service`] ends, for services that are known to have settled.
+    /// Returns the last progress events that [`Swarm::follow_service`] would emit for each service in `ids`, without waiting. The caller
+    /// must already know that these services need no more waiting.
     ///
     /// # Errors
     /// [`ErrorKind::Unavailable`] if there is no leader for a long time.
@@ -61,7 +62,7 @@ impl Swarm {
         };
         Ok(ids
             .iter()
-            .filter_map(|id| services.iter().find(|it| it.id == id.as_str()))
+            .filter_map(|id| services.iter().find(|candidate_service| candidate_service.id == id.as_str()))
             .flat_map(events_for_service)
             .collect())
     }
@@ -104,7 +105,7 @@ where
     let request_with_retries = async {
         match send_request().await {
             Err(error) if error.is_retryable() => retry_request(error, &send_request).await,
-            response => response,
+            final_result => final_result,
         }
     };
     let timeout_error = |_| Error::new(ErrorKind::Unavailable, "the managers do not answer: see `skep node ls`");

@@ -138,7 +138,7 @@ fn service_progress_ignores_tasks_of_older_spec() {
 }
 
 #[test]
-fn service_with_zero_replicas_enters_the_convergence_check_immediately() {
+fn service_progress_reports_verifying_immediately_for_zero_replicas() {
     let mut tracker = Poller::default();
     tracker.at(&message(service(0), Vec::new()), Instant::now());
     assert_eq!(tracker.1.back(), Some(&Event::Verifying(5)));

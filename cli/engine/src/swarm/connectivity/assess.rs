@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn connectivity_check_only_warns_of_an_unreachable_peer_unless_the_leader_reaches_no_node() {
+    fn connectivity_check_warns_of_silent_tunnel_but_fails_on_isolated_leader() {
         assert_eq!(counts(|_| ()), (0, 0));
         let silence = |it: &mut Observation| it.tunnels.extend([(Ipv4Addr::new(10, 0, 0, 3), TunnelState::Silent)]);
         assert_eq!(counts(silence), (0, 1));

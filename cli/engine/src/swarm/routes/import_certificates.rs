@@ -14,7 +14,7 @@ pub const ACME_JSON_BYTES_MAX: usize = acme_json::FILE_BYTES_MAX;
 pub enum CertificateOutcome {
     /// The certificate was stored.
     Imported,
-    /// The swarm already has this certificate, or a better one.
+    /// The certificate was not imported, because the swarm already has the same certificate for this host, or one that it prefers.
     Unchanged,
     /// Clients would not accept the certificate, for this reason.
     Skipped(String),
@@ -41,13 +41,13 @@ impl Swarm {
                     );
                     continue;
                 };
-                let response =
+                let import_response =
                     self.client().import_certificate(ImportCertificateRequest { host: host.clone(), pem }).await?;
-                let import_outcome = match response.outcome() {
+                let import_outcome = match import_response.outcome() {
                     CertificateImport::Imported => CertificateOutcome::Imported,
                     CertificateImport::Unchanged => CertificateOutcome::Unchanged,
-                    CertificateImport::Skipped => CertificateOutcome::Skipped(response.reason),
-                    CertificateImport::Refused => CertificateOutcome::Refused(response.reason),
+                    CertificateImport::Skipped => CertificateOutcome::Skipped(import_response.reason),
+                    CertificateImport::Refused => CertificateOutcome::Refused(import_response.reason),
                 };
                 report_outcome(host, import_outcome);
             }

@@ -81,13 +81,13 @@ impl Swarm {
             key_listing.keys
         };
         if options.new_account && !key_listing.acme_account_url.is_empty() {
-            let outcome = match keys.len() == count {
+            let deactivation_outcome = match keys.len() == count {
                 true => self.deactivate_account(&key_listing.acme_account_url).await,
                 false => {
                     KeyOutcome::Failed("the account stays active, because the remaining revocations need it".into())
                 }
             };
-            report_outcome(&key_listing.acme_account_url, outcome);
+            report_outcome(&key_listing.acme_account_url, deactivation_outcome);
         }
         for key in &keys {
             self.client().renew_route_key(request_for(key)).await?;

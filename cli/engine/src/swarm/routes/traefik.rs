@@ -37,9 +37,11 @@ impl RouteContext {
 pub enum ImportMode {
     /// Never store the imported Traefik configuration.
     DryRun,
-    /// Only if the configuration is complete, and no route would be exposed more widely or stop being served.
+    /// Store the imported Traefik configuration only if it is complete, and no route would become more widely accessible or stop being
+    /// served.
     IfSafe,
-    /// Always store the imported Traefik configuration.
+    /// Store the imported Traefik configuration even if it is incomplete, or if a route would become more widely accessible or stop being
+    /// served.
     Force,
 }
 
@@ -51,7 +53,7 @@ impl Swarm {
     pub async fn route_context(&self) -> Result<RouteContext> {
         let stored_context = match self.client().get_route_context(GetRouteContextRequest {}).await {
             Err(error) if error.kind() == ErrorKind::NotSupported => api::RouteContext::default(),
-            result => result?,
+            fetch_result => fetch_result?,
         };
         let api::TraefikConfig { static_options, dynamic_options } = stored_context.config.unwrap_or_default();
         let context = Context {
@@ -109,7 +111,8 @@ impl Swarm {
         Ok(services.iter().map(convert_service).collect())
     }
 
-    /// Replaces the imported configuration, and returns whether it was replaced. Adds the routes that regress to the report.
+    /// Replaces the Traefik configuration stored in the swarm, and returns whether the new one was stored. Adds an entry to `import_report`
+    /// for each route that would become more widely accessible or stop being served.
     ///
     /// # Errors
     /// The configuration is too large, another import has finished since `observed_context` was read, or a manager is too old.
@@ -118,23 +121,24 @@ impl Swarm {
         observed_context: &RouteContext,
         Configuration { static_options, dynamic_options }: Configuration,
         mode: ImportMode,
-        report: &mut Report,
+        import_report: &mut Report,
     ) -> Result<bool> {
         let request = SetTraefikConfigRequest {
             config: Some(api::TraefikConfig { static_options, dynamic_options }),
             seen_version: observed_context.version,
             force: mode == ImportMode::Force,
-            dry_run: mode == ImportMode::DryRun || mode == ImportMode::IfSafe && report.is_incomplete,
+            dry_run: mode == ImportMode::DryRun || mode == ImportMode::IfSafe && import_report.is_incomplete,
         };
         let response = self.client().set_traefik_config(request).await?;
         for (route, effect) in response.regressions {
-            report.add(Severity::Refused, &route, format!("compared with the swarm's current routes, {effect}"));
+            import_report.add(Severity::Refused, &route, format!("compared with the swarm's current routes, {effect}"));
         }
         Ok(response.is_stored)
     }
 
-    /// The routes that the swarm will have with these specs, with the services' names as their IDs. `None` unless a spec has Traefik labels
-    /// and the swarm is configured to read such labels. The services in `pruned_services` are included only if they have a spec.
+    /// Previews the swarm's proxy routes after deploying `specs`, using service names in place of service IDs. Services in
+    /// `pruned_services` are left out unless they are also in `specs`. Returns `None` if no spec has Traefik labels, or if the swarm is not
+    /// configured to read them.
     pub(crate) async fn preview_labels(
         &self,
         specs: &[&ServiceSpec],
