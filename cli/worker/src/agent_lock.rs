@@ -9,7 +9,7 @@ pub fn agent_lock_path(root: &Path) -> PathBuf {
     root.join("swarm.lock")
 }
 
-/// The process ID of the agent of the data root `root`, if one is running.
-pub fn agent_pid(root: &Path) -> Option<i32> {
-    FileLock::holder(&agent_lock_path(root)).and_then(|pid| i32::try_from(pid).ok())
+/// The process ID of the agent of the data root `data_root`, if one is running.
+pub fn agent_pid(data_root: &Path) -> Option<i32> {
+    FileLock::holder(&agent_lock_path(data_root)).and_then(|pid| i32::try_from(pid).ok())
 }

@@ -21,7 +21,8 @@ pub fn prefix_of(binary: &Path) -> Option<&Path> {
     (package_marker(prefix).exists() || manifest(prefix).exists()).then_some(prefix)
 }
 
-/// The file that a restart executes, for a process that was started from `started_from`. A package supersedes /usr/local.
+/// Returns the path of the skep binary to execute when restarting a process that was started from `started_from`. This is normally the same
+/// path, but a packaged `/usr/bin/skep` takes precedence over `/usr/local/bin/skep`.
 pub fn installed_binary(started_from: &Path) -> PathBuf {
     let has_packaged_binary =
         started_from == Path::new("/usr/local/bin/skep") && package_marker(Path::new("/usr")).exists();

@@ -46,13 +46,13 @@ impl TemplateContext {
     pub(crate) fn render_secrets_and_configs(
         &self,
         task: &Task,
-        assigned: &[Arc<AssignedBlob>],
+        secrets_and_configs: &[Arc<AssignedBlob>],
     ) -> Vec<Result<Vec<u8>, ExecutorError>> {
-        assigned
+        secrets_and_configs
             .iter()
             .map(|secret_or_config| {
                 if secret_or_config.is_template {
-                    self.render_secret_or_config(task, secret_or_config, assigned)
+                    self.render_secret_or_config(task, secret_or_config, secrets_and_configs)
                 } else {
                     Ok(secret_or_config.data.to_vec())
                 }
@@ -80,7 +80,7 @@ impl TemplateContext {
         let build_lookup = |name: &'static str, entries: Vec<(String, String)>| {
             let missing_target = Arc::clone(&missing_target);
             let find_value = move |lookup_key: &str| match entries.iter().find(|(key, _)| key == lookup_key) {
-                Some((_, value)) => Ok(value.clone()),
+                Some((_, env_value)) => Ok(env_value.clone()),
                 // As in Docker, an unset variable expands to an empty string.
                 None if name == "env" => Ok(String::new()),
                 None => {
@@ -91,12 +91,13 @@ impl TemplateContext {
             (name, Box::new(find_value) as Lookup)
         };
         let [secret, config, env] = TEMPLATE_LOOKUPS;
-        let lookups = vec![
+        let template_functions = vec![
             build_lookup(secret, text_blobs_by_target(task, secrets_and_configs, BlobKind::Secret)),
             build_lookup(config, text_blobs_by_target(task, secrets_and_configs, BlobKind::Config)),
             build_lookup(env, self.expand_env_vars(task)?),
         ];
-        let template = template::compile_with_lookups(text, lookups).map_err(|message| render_error(Some(&message)))?;
+        let template =
+            template::compile_with_lookups(text, template_functions).map_err(|message| render_error(Some(&message)))?;
         let rendered_text = self.render(&template).map_err(|message| {
             let cost_error = message.contains(template::TOO_COSTLY).then_some(template::TOO_COSTLY);
             let missing_target =

@@ -49,8 +49,8 @@ impl Client {
         Ok(Account::builder_with_http(Box::new(Transport::new(server, self.settings.clone(), self.pacer.clone())?)))
     }
 
-    /// Runs `send_requests` with the account's session. Only the last request may change anything, because all are repeated if the server
-    /// rejects a nonce.
+    /// Calls `send_requests` with a session for the ACME account. The whole callback is retried if the ACME server rejects a nonce, so only
+    /// its last request may have side effects.
     async fn with_account<T, F>(
         &self,
         account: &AcmeAccount,
@@ -125,11 +125,11 @@ impl Client {
         let identifiers = &[host.parse().map_or_else(|_| Identifier::Dns(host.to_owned()), Identifier::Ip)];
         let replaced_certificate = &replaced_certificate;
         self.with_account(account, |session| async move {
-            let order = match replaced_certificate {
+            let order_request = match replaced_certificate {
                 Some(certificate) => NewOrder::new(identifiers).replaces(certificate.clone()),
                 None => NewOrder::new(identifiers),
             };
-            Ok(session.new_order(&order).await?.url().to_owned())
+            Ok(session.new_order(&order_request).await?.url().to_owned())
         })
         .await
     }
@@ -171,7 +171,7 @@ impl AcmeClient for Client {
                     if problem.retry_after.is_none()
                         && !matches!(problem.status, 429 | 503)
                         && problem.kind != "accountDoesNotExist" => {}
-                result => return result,
+                order_result => return order_result,
             }
         }
         self.create_order(account, host, None).await
@@ -199,9 +199,10 @@ impl AcmeClient for Client {
                 return Ok(());
             }
             match challenge.set_ready().await {
-                // The request succeeded and the validation failed at once, which the order's state reports.
+                // The ACME server accepted the request, but the challenge failed immediately. Return success here, because the caller sees
+                // the failure in the status of the certificate order.
                 Err(Error::Api(problem)) if convert_problem(&problem).kind != BAD_NONCE => Ok(()),
-                result => result,
+                challenge_result => challenge_result,
             }
         })
         .await
@@ -226,7 +227,7 @@ impl AcmeClient for Client {
         self.with_account(account, |session| async move {
             let (info, retry_after) = match session.renewal_info(certificate).await {
                 Err(Error::Unsupported(_)) => return Ok(None),
-                result => result?,
+                renewal_info_result => renewal_info_result?,
             };
             let renewal_window = [info.suggested_window.start, info.suggested_window.end];
             let [window_start, window_end] =
@@ -249,7 +250,7 @@ impl AcmeClient for Client {
         for _ in 0..NONCE_ROUNDS {
             match self.with_account(account, Account::deactivate).await {
                 Err(AcmeError::Problem(problem)) if problem.kind == "unauthorized" => return Ok(()),
-                result => result?,
+                deactivation_result => deactivation_result?,
             }
         }
         Err(AcmeError::Protocol("the server still accepts the account after its deactivation".to_owned()))
@@ -262,7 +263,7 @@ async fn retry_bad_nonce<T, F: Future<Output = Result<T, AcmeError>>>(
     for _ in 1..NONCE_ROUNDS {
         match send_request().await {
             Err(AcmeError::Problem(problem)) if problem.kind == BAD_NONCE => {}
-            result => return result,
+            request_result => return request_result,
         }
     }
     send_request().await

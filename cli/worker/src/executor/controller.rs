@@ -45,8 +45,8 @@ pub(super) struct TaskController {
     /// The watch on the container's directory. It is kept between waits, so that no change in between is missed.
     watched: tokio::sync::Mutex<Option<Arc<DirectoryWatch>>>,
     shim: Arc<Mutex<Shim>>,
-    /// Held while the container is created or removed, so that a removal waits for a creation whose future was dropped.
-    /// True once the container must not be created.
+    /// True once the task's container must no longer be created. The mutex is held during container creation and removal, so a removal
+    /// waits for a creation that is still running after its future was dropped.
     removed: Arc<Mutex<bool>>,
     failure_cause: Arc<Mutex<Option<TaskCause>>>,
 }
@@ -123,9 +123,9 @@ impl TaskController {
             return Ok(None);
         }
         let running_lookup = self.with_container(|executor, id| {
-            let is_running =
+            let is_container_running =
                 |id: &String| executor.runtime.record(id).is_ok_and(|(_, state)| state.status == Status::Running);
-            Ok(id.filter(is_running))
+            Ok(id.filter(is_container_running))
         });
         match running_lookup.await? {
             Some(id) => Ok(Some(hooks::run_pre_stop_hooks(&self.executor, &id, container).await)),
@@ -198,27 +198,33 @@ impl Controller for TaskController {
     }
 
     async fn adjust(&self, task: &Task) -> Result<(), ExecutorError> {
-        let desired = task.clone();
-        self.with_container(move |executor, id| {
+        let updated_task = task.clone();
+        self.with_container(move |executor_state, id| {
             let Some(id) = id else { return Ok(()) };
-            let (record, state) = executor.runtime.record(&id).map_err(from_runtime_error)?;
-            if state.leased && !desired.spec.single {
-                ignore_if_stopped(executor.runtime.lease(&id, None))?;
+            let (record, state) = executor_state.runtime.record(&id).map_err(from_runtime_error)?;
+            if state.leased && !updated_task.spec.single {
+                ignore_if_stopped(executor_state.runtime.lease(&id, None))?;
             }
-            if let Some(limits) = task_to_container::compute_limits_update(&record.config.limits, &desired.spec) {
-                executor.runtime.update(&id, &Update { limits, ..Update::default() }).map_err(from_runtime_error)?;
+            if let Some(limits) = task_to_container::compute_limits_update(&record.config.limits, &updated_task.spec) {
+                executor_state
+                    .runtime
+                    .update(&id, &Update { limits, ..Update::default() })
+                    .map_err(from_runtime_error)?;
             }
-            let ports = task_to_container::ingress_published_ports(&desired);
-            let is_ingress = |network: &str| executor.assigned_network(network).is_some_and(|info| info.ingress);
+            let ports = task_to_container::ingress_published_ports(&updated_task);
+            let is_ingress = |network: &str| executor_state.assigned_network(network).is_some_and(|info| info.ingress);
             let endpoint =
                 record.config.endpoints.iter().find(|endpoint| endpoint.overlay && is_ingress(&endpoint.network));
-            let route_ports = task_to_container::route_ports(&desired);
+            let route_ports = task_to_container::route_ports(&updated_task);
             if let Some(endpoint) = endpoint.filter(|endpoint| endpoint.route_ports != route_ports) {
-                executor.runtime.set_route_ports(&id, &endpoint.network, &route_ports).map_err(from_runtime_error)?;
+                executor_state
+                    .runtime
+                    .set_route_ports(&id, &endpoint.network, &route_ports)
+                    .map_err(from_runtime_error)?;
             }
             match endpoint.filter(|endpoint| endpoint.published != ports) {
                 Some(endpoint) => {
-                    executor.runtime.set_ingress_ports(&id, &endpoint.network, &ports).map_err(from_runtime_error)
+                    executor_state.runtime.set_ingress_ports(&id, &endpoint.network, &ports).map_err(from_runtime_error)
                 }
                 None => Ok(()),
             }
@@ -246,9 +252,11 @@ impl Controller for TaskController {
             if state.status.is_active() || state.started_at.is_some() {
                 return Ok(());
             }
-            // The container may have been created long ago, even before a reboot.
+            // Check again that the volumes hold the data that the task expects. The container may have been created long ago, even before a
+            // reboot.
             probe::check_task_data(&executor.runtime, &task, &set_cause)?;
-            // Deduct the time spent waiting on a busy host from the lease.
+            // The lease limits how long the container may run without renewal. Subtract the time since `start` was called, because on a
+            // busy host the start may have been queued.
             let remaining_lease =
                 || lease_duration.map(|lease_duration| lease_duration.saturating_sub(called_at.elapsed()));
             let options = StartOptions { contents: &rendered_contents, lease: remaining_lease() };
@@ -310,9 +318,9 @@ impl Controller for TaskController {
                 reference.reload_signal(new_content).filter(|_| sends_reload_signal).map(str::to_owned)
             })
             .collect();
-        self.with_container(move |executor, id| {
+        self.with_container(move |executor_state, id| {
             let Some(id) = id else { return Ok(()) };
-            match executor.runtime.replace_files(&id, &rendered_contents, &reload_signals) {
+            match executor_state.runtime.replace_files(&id, &rendered_contents, &reload_signals) {
                 // The container exited in the meantime.
                 Err(Error::NotRunning(_)) => Ok(()),
                 Err(error) if error.is_not_found() => Ok(()),
@@ -338,9 +346,9 @@ impl Controller for TaskController {
             }
             let has_health_check = record.resolved.health.is_some();
             let hooks_left = hooks::is_post_start_pending(&executor.container_directory(&id), &task.spec.container);
-            let ports =
+            let published_ports =
                 if record.resolved.ports.is_empty() { Vec::new() } else { bound_host_ports(&executor.runtime, &id) };
-            let mut observation = to_container_observation(&id, &state, has_health_check, ports);
+            let mut observation = to_container_observation(&id, &state, has_health_check, published_ports);
             let first_denial = || executor.runtime.selinux_denials(&record).into_iter().next();
             if has_exited && state.exit_code != 0 && !state.stopped_by_user {
                 observation.error = observation.error.or_else(first_denial);
@@ -379,18 +387,18 @@ impl Controller for TaskController {
     }
 
     async fn connections(&self) -> Result<usize, ExecutorError> {
-        self.with_container(|executor, id| {
+        self.with_container(|executor_state, id| {
             let Some(id) = id else { return Ok(0) };
-            let (_, state) = executor.runtime.record(&id).map_err(from_runtime_error)?;
+            let (_, state) = executor_state.runtime.record(&id).map_err(from_runtime_error)?;
             Ok(state.init.map_or(0, |init_process| sockets::inbound_connection_count(init_process.pid)))
         })
         .await
     }
 
     async fn close_ports(&self) -> Result<(), ExecutorError> {
-        self.with_container(|executor, id| {
+        self.with_container(|executor_state, id| {
             let Some(id) = id else { return Ok(()) };
-            SandboxId::new(id).and_then(|id| executor.runtime.net().close_ports(&id)).map_err(from_net_error)
+            SandboxId::new(id).and_then(|id| executor_state.runtime.net().close_ports(&id)).map_err(from_net_error)
         })
         .await
     }
@@ -476,7 +484,7 @@ fn ignore_if_stopped(result: skep_runtime::Result<()>) -> Result<(), ExecutorErr
 const HEALTH_OUTPUT_MAX: usize = 200;
 
 fn to_container_observation(
-    id: &str,
+    container_id: &str,
     state: &ContainerState,
     has_health_check: bool,
     ports: Vec<PortConfig>,
@@ -509,7 +517,7 @@ fn to_container_observation(
         healthy,
         has_health_check,
         container: ContainerStatus {
-            container_id: id.to_owned(),
+            container_id: container_id.to_owned(),
             pid: state.init.map_or(0, |init_process| init_process.pid.into()),
             exit_code: state.exit_code,
             oom_killed: state.oom_killed,

@@ -11,7 +11,8 @@ use skep_net::Finding;
 
 use crate::images::ServiceImages;
 
-/// The parts of an agent's work that belong to the engine, because its commands use the same code and files.
+/// Callbacks from the swarm agent's executor into the engine crate. The engine implements these operations because its commands share the
+/// same code and state files.
 #[async_trait]
 pub trait EngineHooks: Send + Sync {
     /// The engine labels and the generic resources that this node advertises. Blocks.

@@ -23,7 +23,8 @@ use super::{ExecutorState, run_on_own_thread};
 const TIMEOUT: Duration = Duration::from_secs(10);
 const PING_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A blocking call that may hang. It is not started again before it has returned, so it holds one thread at most.
+/// Runs a blocking health measurement, such as reading disk usage, on a dedicated thread. A new call starts only after the previous one has
+/// returned, so a hung call occupies at most one thread.
 #[derive(Default)]
 struct Measurement<T>(Option<BoxFuture<'static, Result<T, ExecutorError>>>);
 
@@ -54,7 +55,7 @@ impl HealthSampler {
     pub(super) async fn measure(&mut self, executor: &Arc<ExecutorState>) -> NodeHealth {
         let roots = executor.runtime.roots();
         let paths = [roots.root.clone(), roots.root.join("volumes"), roots.run_root.clone()];
-        let disks = join_all(self.disks.iter_mut().zip(paths).map(|(measurement, path)| async move {
+        let disk_measurements = join_all(self.disks.iter_mut().zip(paths).map(|(measurement, path)| async move {
             let disk_path = path.clone();
             let disk = measurement.take(TIMEOUT, move || measure_disk(&disk_path)).await;
             disk.unwrap_or_else(|error| Some(unmeasured_disk(&path, error)))
@@ -64,10 +65,10 @@ impl HealthSampler {
         let peers = executor.lock_endpoint_cache().tunnel_peers();
         let (ping_targets, executor) = (self.tunnels.next_targets(peers), Arc::clone(executor));
         let ping_future = self.pings.take(TIMEOUT, move || ping(&executor, &ping_targets));
-        let (disks, routes, ping_replies) = tokio::join!(disks, routes, ping_future);
+        let (disk_measurements, routes, ping_replies) = tokio::join!(disk_measurements, routes, ping_future);
 
         let mut seen_devices = BTreeSet::new();
-        let disks = disks
+        let disk_measurements = disk_measurements
             .into_iter()
             .flatten()
             .filter(|(device, _)| device.is_none_or(|device_number| seen_devices.insert(device_number)));
@@ -80,7 +81,7 @@ impl HealthSampler {
         };
         self.tunnels.record(&ping_replies.unwrap_or_default());
         NodeHealth {
-            disks: disks.map(|(_, usage)| usage).collect(),
+            disks: disk_measurements.map(|(_, usage)| usage).collect(),
             routes_incomplete: routes.is_none(),
             failing_routes: routes.into_iter().flatten().map(to_api).collect(),
             ..self.tunnels.report()

@@ -41,44 +41,48 @@ pub(super) fn is_post_start_pending(directory: &Path, container: &ContainerSpec)
 /// Runs the `post_start` hooks, or returns their recorded outcome.
 pub(super) async fn run_post_start_hooks(
     executor: &ExecutorState,
-    id: &str,
+    container_id: &str,
     container: &ContainerSpec,
 ) -> Result<(), ExecutorError> {
-    let path = executor.container_directory(id).join(POST_START);
+    let path = executor.container_directory(container_id).join(POST_START);
     match create_marker_if_absent(path.clone(), INTERRUPTED).await? {
         Some(reason) if reason.is_empty() => return Ok(()),
         Some(reason) => return Err(ExecutorError::Fatal(reason)),
         None => {}
     }
     let hook_result =
-        exec_lifecycle_hooks(&executor.runtime, id, "post_start", to_exec_options(&container.post_start)).await;
+        exec_lifecycle_hooks(&executor.runtime, container_id, "post_start", to_exec_options(&container.post_start))
+            .await;
     let reason = hook_result.err().map(|error| chain_of(&error)).unwrap_or_default();
-    let outcome = run_on_blocking_pool(move || {
+    let post_start_result = run_on_blocking_pool(move || {
         write_marker_file(&path, &reason)?;
         if reason.is_empty() { Ok(()) } else { Err(ExecutorError::Fatal(reason)) }
     });
-    let outcome = outcome.await;
-    if outcome.is_err() {
+    let post_start_result = post_start_result.await;
+    if post_start_result.is_err() {
         tokio::time::sleep(EXIT_REPORT_DELAY).await;
     }
-    outcome
+    post_start_result
 }
 
 /// Runs the `pre_stop` hooks; none can prevent the stop. Returns the seconds left of the grace period.
-pub(super) async fn run_pre_stop_hooks(executor: &ExecutorState, id: &str, container: &ContainerSpec) -> i64 {
+pub(super) async fn run_pre_stop_hooks(executor: &ExecutorState, container_id: &str, container: &ContainerSpec) -> i64 {
     let grace_seconds = stop_grace_period_seconds(container);
-    match create_marker_if_absent(executor.container_directory(id).join(PRE_STOP), "").await {
+    match create_marker_if_absent(executor.container_directory(container_id).join(PRE_STOP), "").await {
         Ok(Some(_)) => return grace_seconds,
         Ok(None) => {}
-        Err(error) => tracing::warn!(container.id = %id, %error, "cannot record the pre_stop hooks; a restarted \
-                         agent would run them again"),
+        Err(error) => {
+            tracing::warn!(container.id = %container_id, %error, "cannot record the pre_stop hooks; a restarted \
+                         agent would run them again")
+        }
     }
     let started_at = Instant::now();
-    let hooks_future = exec_lifecycle_hooks(&executor.runtime, id, "pre_stop", to_exec_options(&container.pre_stop));
+    let hooks_future =
+        exec_lifecycle_hooks(&executor.runtime, container_id, "pre_stop", to_exec_options(&container.pre_stop));
     match tokio::time::timeout(Duration::from_secs(grace_seconds.unsigned_abs()), hooks_future).await {
         Ok(Ok(())) => {}
-        Ok(Err(error)) => tracing::warn!(container.id = %id, error = chain_of(&error), "a hook failed"),
-        Err(_) => tracing::warn!(container.id = %id, "the pre_stop hooks took the whole grace period"),
+        Ok(Err(error)) => tracing::warn!(container.id = %container_id, error = chain_of(&error), "a hook failed"),
+        Err(_) => tracing::warn!(container.id = %container_id, "the pre_stop hooks took the whole grace period"),
     }
     grace_seconds.saturating_sub_unsigned(started_at.elapsed().as_secs()).max(0)
 }
@@ -117,7 +121,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn post_start_hook_marker_records_progress_for_restarted_agent() {
+    async fn post_start_hook_stays_pending_until_its_marker_file_records_success() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join(POST_START);
         let container = ContainerSpec { post_start: vec![Hook::default()], ..ContainerSpec::default() };

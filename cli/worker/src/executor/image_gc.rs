@@ -51,18 +51,19 @@ pub(crate) struct ImageCollector {
 struct RepositoryState {
     /// The `X-Registry-Auth` header of the latest task that had one: a worker often has no credentials of its own.
     registry_auth: String,
-    /// The images that the repository did not confirm with these credentials, and when.
+    /// The local images that the registry did not confirm as pullable with the stored credentials, each with the time of the failed check.
+    /// Garbage collection keeps these images.
     denied: BTreeMap<ImageId, Instant>,
 }
 
 impl ImageCollector {
     pub(super) fn new(runtime: Runtime, image_sharing: ImageSharing, registries: Arc<Registries>) -> Self {
-        let (policy, repositories, collection_lock, removal_count) = Default::default();
+        let (gc_policy, repositories, collection_lock, removal_count) = Default::default();
         Self {
             runtime,
             sharing: image_sharing,
             registries,
-            policy,
+            policy: gc_policy,
             repositories,
             collecting: collection_lock,
             removal_count,
@@ -123,9 +124,10 @@ impl ImageCollector {
         if registry_auth.is_empty() || self.policy.get().is_none() {
             return;
         }
-        self.with_repository(reference, |state| {
-            if state.registry_auth != registry_auth {
-                *state = RepositoryState { registry_auth: registry_auth.to_owned(), denied: BTreeMap::new() };
+        self.with_repository(reference, |repository_state| {
+            if repository_state.registry_auth != registry_auth {
+                *repository_state =
+                    RepositoryState { registry_auth: registry_auth.to_owned(), denied: BTreeMap::new() };
             }
         });
     }
@@ -140,7 +142,8 @@ impl ImageCollector {
             if used_percent <= policy.low_percent {
                 break;
             }
-            // The leader is asked again, as a service may have been created while the registry was answering.
+            // Fetch the images that services use from the swarm leader again before removing this image. A service that needs it may have
+            // been created during the registry check.
             if self.is_retrievable(&candidate.image, &mut unreachable_registries).await
                 && !self.sharing.fetch_service_images().await?.contains(&candidate.image)
             {
@@ -157,8 +160,8 @@ impl ImageCollector {
         let path = self.runtime.images().directory().to_owned();
         run_blocking(move || {
             let fs_stats = rustix::fs::statvfs(&path).map_err(|errno| Error::file("measure", &path)(errno.into()))?;
-            let bytes = used_percent(fs_stats.f_blocks, fs_stats.f_bfree, fs_stats.f_bavail);
-            Ok(bytes.max(used_percent(fs_stats.f_files, fs_stats.f_ffree, fs_stats.f_ffree)))
+            let space_used_percent = used_percent(fs_stats.f_blocks, fs_stats.f_bfree, fs_stats.f_bavail);
+            Ok(space_used_percent.max(used_percent(fs_stats.f_files, fs_stats.f_ffree, fs_stats.f_ffree)))
         })
         .await
     }
@@ -208,7 +211,7 @@ impl ImageCollector {
             if error.is_retryable() {
                 unreachable_registries.insert(name.domain().to_owned());
             } else {
-                self.with_repository(name, |state| state.denied.insert(image.id, Instant::now()));
+                self.with_repository(name, |repository_state| repository_state.denied.insert(image.id, Instant::now()));
             }
             let (image, reason) = (name.familiar_reference(), chain_of(&error));
             tracing::info!(image, reason, "keeping an unused image that its registry does not confirm");
@@ -219,7 +222,7 @@ impl ImageCollector {
 
     async fn resolve_at_registry(&self, name: &Reference) -> Result<Digest> {
         let mut options = (self.registries)()?;
-        let registry_auth = self.with_repository(name, |state| state.registry_auth.clone());
+        let registry_auth = self.with_repository(name, |repository_state| repository_state.registry_auth.clone());
         // A malformed header can be ignored here, because it has already made its task fail.
         options.credentials = Credentials::from_registry_auth_header(&registry_auth).ok().flatten();
         let digest_lookup = async {
@@ -240,9 +243,9 @@ impl ImageCollector {
     }
 
     fn was_denied(&self, name: &Reference, id: &ImageId) -> bool {
-        self.with_repository(name, |state| {
-            state.denied.retain(|_, denied_at| denied_at.elapsed() < DENIAL_TTL);
-            state.denied.contains_key(id)
+        self.with_repository(name, |repository_state| {
+            repository_state.denied.retain(|_, denied_at| denied_at.elapsed() < DENIAL_TTL);
+            repository_state.denied.contains_key(id)
         })
     }
 

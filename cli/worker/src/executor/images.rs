@@ -114,11 +114,11 @@ impl ImageSharing {
         &self,
         image: &Digest,
         active_pull: &Arc<ActivePull>,
-        effort: Effort,
+        retry_policy: Effort,
     ) -> (Vec<Arc<dyn Neighbour>>, Vec<String>) {
         let peers = self.0.peers.read().unwrap_or_else(PoisonError::into_inner).clone();
         let Some(peers) = peers else { return Default::default() };
-        let peer_sources = peers.sources(&image.to_string(), effort).await;
+        let peer_sources = peers.sources(&image.to_string(), retry_policy).await;
         let to_neighbour = |peer| Arc::new(Peer { peer, active_pull: Arc::clone(active_pull) }) as Arc<dyn Neighbour>;
         (peer_sources.peers.into_iter().map(to_neighbour).collect(), peer_sources.unreachable)
     }
@@ -206,7 +206,7 @@ fn to_image_location(OwnImage { tag, digest, platforms, .. }: OwnImage) -> Image
     }
 }
 
-/// A blob of an image, by their digests.
+/// Identifies the image blob that a peer node requests: the digest of the image and the digest of the blob.
 #[derive(Debug, Clone, Copy)]
 struct BlobRequest {
     image: Digest,
@@ -220,7 +220,7 @@ enum BlobStatus {
 
 /// The state of a blob transfer to a peer.
 enum TransferState {
-    /// Waiting for the blob, with the pull's last observed progress.
+    /// This node is still pulling the requested image blob. The value is the pull's progress when it was last checked.
     Waiting(u64),
     Sending(File),
     Over,
@@ -234,7 +234,7 @@ async fn next_blob_chunk(
     match state {
         TransferState::Waiting(last_progress) => Some(match sharing.wait_for_blob(request, last_progress).await {
             Ok(BlobStatus::Here(file)) => (Ok(Bytes::new()), TransferState::Sending(file)),
-            Ok(BlobStatus::Coming(progress)) => (Ok(Bytes::new()), TransferState::Waiting(progress)),
+            Ok(BlobStatus::Coming(pull_progress)) => (Ok(Bytes::new()), TransferState::Waiting(pull_progress)),
             Err(error) => (Err(error), TransferState::Over),
         }),
         TransferState::Sending(file) => match run_on_blocking_pool(move || Ok((read_blob_chunk(&file)?, file))).await {

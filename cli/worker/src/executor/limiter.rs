@@ -9,8 +9,8 @@ use tokio::sync::Semaphore;
 
 use super::run_on_blocking_pool;
 
-/// Work that holds a permit for longer than this is waiting for something other than a CPU, such as a volume's server, and releases the
-/// permit.
+/// The longest time that an operation may hold a concurrency permit before it continues without one. A slower operation is assumed to be
+/// waiting for something other than the CPU, such as a network volume's server.
 const MAX_PERMIT_HOLD: Duration = Duration::from_millis(500);
 
 /// Runs a limited number of operations at a time, in FIFO order.
@@ -32,7 +32,7 @@ impl Limiter {
         let early_result = tokio::time::timeout(MAX_PERMIT_HOLD, work.as_mut()).await;
         drop(permit);
         match early_result {
-            Ok(result) => result,
+            Ok(operation_result) => operation_result,
             Err(_) => work.await,
         }
     }

@@ -16,7 +16,7 @@ pub(super) type Port = (PortProtocol, u16);
 
 /// Higher ports are ephemeral client ports (`net.ipv4.ip_local_port_range`).
 const MAX_SERVER_PORT: u16 = 32767;
-/// DNS clients use any UDP port above this.
+/// The highest UDP port on which a bound socket is assumed to be a server. DNS clients may use any higher port as a temporary source port.
 const MAX_UDP_SERVER_PORT: u16 = 1023;
 /// The number of ports reported is limited because every manager stores them.
 const MAX_REPORTED_PORTS: usize = 200;
@@ -26,11 +26,13 @@ const MAX_REPORTED_PORTS: usize = 200;
 pub(super) fn reserve_mesh_ports(executor: &ExecutorState, intent: &mut NodeIntent) -> BTreeSet<Port> {
     let previous_intent = {
         let mut cached_state = executor.lock_networks();
-        // A port left to a local process is retried each time, since the process may have exited.
+        // If a host process occupied a published port last time, ignore the previous state so that all ports are reserved again. That
+        // process may have exited since.
         cached_state.reserved_intent.replace(intent.clone()).filter(|_| cached_state.listened.is_empty())
     };
     let ports_in_use = reserve_changed_ports(&mut executor.lock_mesh_ports(), intent, previous_intent.as_ref());
-    // A port published only on loopback would take all the clients of a process that listens only on loopback.
+    // Find the busy ports that a service publishes on a loopback address. For these, even a host process that listens only on loopback is a
+    // conflict, because the service would take all of its traffic.
     let on_loopback = ports_in_use.iter().filter(|(address, ..)| address.is_loopback());
     let on_loopback: BTreeSet<Port> = on_loopback.map(|(_, port, protocol)| (*protocol, *port)).collect();
     let mut ports_in_use: BTreeSet<Port> =
@@ -39,9 +41,10 @@ pub(super) fn reserve_mesh_ports(executor: &ExecutorState, intent: &mut NodeInte
         let used_by_containers = container_ports(executor);
         ports_in_use.retain(|port| !used_by_containers.contains(port));
     }
-    let (conflicting_ports, loopback_only_ports): (BTreeSet<Port>, BTreeSet<Port>) = ports_in_use
-        .into_iter()
-        .partition(|it @ (protocol, port)| is_listened_on(*port, *protocol, on_loopback.contains(it)));
+    let (conflicting_ports, loopback_only_ports): (BTreeSet<Port>, BTreeSet<Port>) =
+        ports_in_use.into_iter().partition(|protocol_and_port @ (protocol, port)| {
+            is_listened_on(*port, *protocol, on_loopback.contains(protocol_and_port))
+        });
     remove_conflicting_ports(intent, &conflicting_ports);
     let cached_state = std::mem::replace(&mut executor.lock_networks().listened, conflicting_ports.clone());
     for (protocol, port) in conflicting_ports.difference(&cached_state) {
@@ -78,9 +81,10 @@ fn reserve_changed_ports(
 fn remove_conflicting_ports(intent: &mut NodeIntent, conflicting_ports: &BTreeSet<Port>) {
     let is_conflicting = |port: &PublishedPort| conflicting_ports.contains(&(port.protocol, port.published));
     if !conflicting_ports.is_empty() {
-        intent
-            .services
-            .change(|it| it.ports.iter().any(is_conflicting), |it| it.ports.retain(|port| !is_conflicting(port)));
+        intent.services.change(
+            |service_intent| service_intent.ports.iter().any(is_conflicting),
+            |service_intent| service_intent.ports.retain(|port| !is_conflicting(port)),
+        );
     }
 }
 
@@ -138,7 +142,8 @@ fn standalone_container_ports(executor: &ExecutorState) -> BTreeSet<Port> {
     server_ports.map(|port| (port.protocol, port.host_port)).collect()
 }
 
-/// The ports of local containers. A socket that only reserves a UDP port looks like a listener.
+/// Returns the host ports that local containers publish. Conflict detection excludes them, because a socket that merely reserves a
+/// container's UDP port looks like a listening process.
 fn container_ports(executor: &ExecutorState) -> BTreeSet<Port> {
     let sandboxes = executor.runtime.net().sandboxes().unwrap_or_default();
     sandboxes.iter().flat_map(|sandbox| &sandbox.ports).map(|port| (port.protocol, port.host_port)).collect()
@@ -179,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn routing_mesh_rechecks_only_changed_ports_or_all_ports_if_none_changed() {
+    fn port_reservation_binds_only_changed_ports_and_retries_all_if_services_are_unchanged() {
         let listener = TcpListener::bind((Ipv4Addr::new(127, 0, 4, 1), 0)).unwrap();
         let number = listener.local_addr().unwrap().port();
         let address = |last| IpAddr::from([127, 0, 4, last]);

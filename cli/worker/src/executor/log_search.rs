@@ -95,11 +95,13 @@ fn follow_matches(
     // When the log ends, stdout and stderr may each have an unfinished line.
     let entries = stream_task_entries(executor, task, options).map_ok(Some).chain(stream::iter([Ok(None), Ok(None)]));
     let matching_lines = entries.try_filter_map(move |entry| {
-        let line = match entry {
+        let joined_log_line = match entry {
             Some(entry) => joiner.join(entry),
             None => joiner.take_unfinished(),
         };
-        ready(Ok(line.filter(|line| filter.accepts(line)).map(|line| to_messages(&owner, &line).collect())))
+        ready(Ok(joined_log_line
+            .filter(|joined_log_line| filter.accepts(joined_log_line))
+            .map(|joined_log_line| to_messages(&owner, &joined_log_line).collect())))
     });
     matching_lines.boxed()
 }
@@ -142,12 +144,12 @@ impl Batcher {
 impl LogSink for Batcher {
     fn select(&mut self, owner: &LogOwner) -> bool {
         let LogSearch { stack, references, .. } = &self.search;
-        let is_selected =
+        let owner_matches_search =
             stack.as_ref() == Some(&owner.stack) || references.iter().any(|reference| owner.is_named(reference));
-        if is_selected && !mem::replace(&mut self.has_found, true) {
+        if owner_matches_search && !mem::replace(&mut self.has_found, true) {
             self.batch.push(marker(owner, Timestamp::UNIX_EPOCH));
         }
-        is_selected
+        owner_matches_search
     }
 
     fn may_select(&self, container_name: &str) -> bool {
@@ -169,13 +171,14 @@ impl LogSink for Batcher {
     fn searched(&mut self, owner: &LogOwner, searched_until: Timestamp) {
         // Only a search with a pattern needs a position marker. Otherwise the last line itself tells a following client where to continue.
         if self.search.pattern.is_some() {
-            let marker = marker(owner, searched_until);
-            self.batch.push(LogMessage { timestamp_ns: marker.timestamp_ns.max(1), ..marker });
+            let progress_message = marker(owner, searched_until);
+            self.batch.push(LogMessage { timestamp_ns: progress_message.timestamp_ns.max(1), ..progress_message });
         }
     }
 
     fn failed(&mut self, error: skep_runtime::Error) {
-        // A service that keeps no log does not make its stack's logs incomplete.
+        // When searching a whole stack's logs, ignore `LogNotReadable`: a service that stores no logs does not make the results incomplete.
+        // Report every other error.
         if self.search.stack.is_none() || !matches!(error, skep_runtime::Error::LogNotReadable) {
             self.sender.blocking_send(Err(from_runtime_error(error))).ok();
         }

@@ -52,7 +52,7 @@ fn open_log_reader(
     match executor.runtime.logs(&id, log_options) {
         // The container was removed meanwhile.
         Err(error) if error.is_not_found() => Ok(None),
-        result => result.map(Some).map_err(from_runtime_error),
+        open_result => open_result.map(Some).map_err(from_runtime_error),
     }
 }
 

@@ -137,8 +137,8 @@ struct Networks {
     failed: HashMap<NetworkId, String>,
     /// Networks that are set up but lack a service or endpoint, with the reason.
     incomplete: HashMap<NetworkId, String>,
-    /// Networks that failed when they were last assigned, with the reason. They are remembered because the failure ends their tasks, and
-    /// with them the assignment, before the managers get the report.
+    /// The networks that this node failed to set up, each with its error message. Entries are kept after a network is no longer assigned to
+    /// the node. The failure stops the network's tasks, which removes the assignment before the managers receive the failure report.
     lacked: Vec<(NetworkId, String)>,
     /// Why the last attempt to set up the data plane failed as a whole.
     error: Option<String>,
@@ -201,11 +201,11 @@ impl Networks {
         }
         self.error = error;
         let failures: Vec<_> = self.incomplete.iter().chain(&self.refused).chain(&self.failed).collect();
-        let is_decided = |id: &NetworkId| {
+        let has_newer_outcome = |id: &NetworkId| {
             desired_networks.iter().any(|network| network.id == *id)
                 || failures.iter().any(|(failed_id, _)| *failed_id == id)
         };
-        self.lacked.retain(|(id, _)| !is_decided(id));
+        self.lacked.retain(|(id, _)| !has_newer_outcome(id));
         // Limit the list of remembered network failures, because the node is not notified when the swarm removes a network.
         self.lacked.drain(..self.lacked.len().saturating_sub(MAX_REMEMBERED_FAILURES));
         self.lacked.extend(failures.into_iter().map(|(id, reason)| (id.clone(), reason.clone())));
@@ -311,11 +311,12 @@ impl ExecutorState {
         if self.tried.swap(true, Ordering::Relaxed) {
             return;
         }
-        let (net, probe_flag) = (self.runtime.net().clone(), Arc::clone(&self.tried));
+        let (host_networking, probe_flag) = (self.runtime.net().clone(), Arc::clone(&self.tried));
         let run_probe = move || {
-            let is_conclusive =
-                net.probe_and_fix_checksums().inspect_err(|error| tracing::debug!(%error, "checksum probe failed"));
-            probe_flag.store(is_conclusive.unwrap_or(false), Ordering::Relaxed);
+            let checksum_probe_result = host_networking
+                .probe_and_fix_checksums()
+                .inspect_err(|error| tracing::debug!(%error, "checksum probe failed"));
+            probe_flag.store(checksum_probe_result.unwrap_or(false), Ordering::Relaxed);
         };
         if std::thread::Builder::new().name("checksums".to_owned()).spawn(run_probe).is_err() {
             self.tried.store(false, Ordering::Relaxed);
@@ -329,8 +330,8 @@ impl ExecutorState {
     /// Runs `work` that creates swarm resources, unless the node has left. Started work continues even if its future is
     /// dropped; `leave` waits for it, and nothing starts afterwards.
     fn run_if_still_in_swarm<T>(&self, work: impl FnOnce() -> Result<T, ExecutorError>) -> Result<T, ExecutorError> {
-        let has_left = self.has_left.read().unwrap_or_else(PoisonError::into_inner);
-        match *has_left {
+        let has_left_swarm = self.has_left.read().unwrap_or_else(PoisonError::into_inner);
+        match *has_left_swarm {
             true => Err(ExecutorError::Fatal("this node has left the swarm".to_owned())),
             false => work(),
         }
@@ -340,7 +341,7 @@ impl ExecutorState {
     fn lock_task_containers(&self) -> Result<MutexGuard<'_, Option<HashMap<TaskId, String>>>, ExecutorError> {
         let mut containers = self.containers.lock().unwrap_or_else(PoisonError::into_inner);
         if containers.is_none() {
-            // Found by label, since containers can be renamed.
+            // Look up the tasks' containers by their task ID label instead of by name, because containers can be renamed.
             let task_containers = self.runtime.containers_with_label(TASK_LABEL).map_err(from_runtime_error)?;
             *containers = Some(task_containers.into_iter().map(|(task, id)| (task.into(), id)).collect());
         }
@@ -477,8 +478,8 @@ impl Executor for NodeExecutor {
     }
 
     async fn network_report(&self) -> NetworkReport {
-        let state = Arc::clone(&self.state);
-        run_on_blocking_pool(move || Ok(network::build_network_report(&state))).await.unwrap_or_default()
+        let executor_state = Arc::clone(&self.state);
+        run_on_blocking_pool(move || Ok(network::build_network_report(&executor_state))).await.unwrap_or_default()
     }
 
     async fn network_news(&self) {
@@ -488,20 +489,23 @@ impl Executor for NodeExecutor {
                 () = self.state.standalone_changed.notified() => {}
                 () = self.state.proxy.wait_for_report_change() => return,
             }
-            let state = Arc::clone(&self.state);
-            if run_on_blocking_pool(move || Ok(listeners::standalone_ports_changed(&state))).await.unwrap_or_default() {
+            let executor_state = Arc::clone(&self.state);
+            if run_on_blocking_pool(move || Ok(listeners::standalone_ports_changed(&executor_state)))
+                .await
+                .unwrap_or_default()
+            {
                 return;
             }
         }
     }
 
     async fn usage(&self, tasks: Vec<Arc<Task>>) -> Vec<(Arc<Task>, Usage)> {
-        let state = Arc::clone(&self.state);
+        let executor_state = Arc::clone(&self.state);
         let sample_usage = move |task: Arc<Task>| {
             // A task that exits meanwhile reports no usage.
-            let id = state.find_task_container(&task).ok()??;
+            let id = executor_state.find_task_container(&task).ok()??;
             let UsageSample { counted: usage_counters, received_bytes, sent_bytes } =
-                state.runtime.usage(&id).ok()??;
+                executor_state.runtime.usage(&id).ok()??;
             let cgroup::Usage { cpu_ns, memory_bytes, read_bytes, written_bytes } = usage_counters;
             Some((task, Usage { cpu_ns, memory_bytes, received_bytes, sent_bytes, read_bytes, written_bytes }))
         };
@@ -513,9 +517,10 @@ impl Executor for NodeExecutor {
     }
 
     async fn present_tasks(&self) -> Result<Vec<TaskId>, ExecutorError> {
-        let state = Arc::clone(&self.state);
+        let executor_state = Arc::clone(&self.state);
         run_on_blocking_pool(move || {
-            let task_containers = state.runtime.containers_with_label(TASK_LABEL).map_err(from_runtime_error)?;
+            let task_containers =
+                executor_state.runtime.containers_with_label(TASK_LABEL).map_err(from_runtime_error)?;
             Ok(task_containers.into_iter().map(|(task, _)| task.into()).collect())
         })
         .await
@@ -589,8 +594,8 @@ impl Executor for NodeExecutor {
         self.volumes.release_all().await;
         let (state, engine) = (Arc::clone(&self.state), self.engine.clone());
         run_on_blocking_pool(move || {
-            let mut has_left = state.has_left.write().unwrap_or_else(PoisonError::into_inner);
-            *has_left = true;
+            let mut has_left_swarm = state.has_left.write().unwrap_or_else(PoisonError::into_inner);
+            *has_left_swarm = true;
             if let Some(engine) = engine {
                 engine.update_firewall(None);
             }

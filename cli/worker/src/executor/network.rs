@@ -72,13 +72,14 @@ pub(super) fn configure_data_plane(
             None => errors.push(reason),
         }
     }
-    let missing = {
+    let missing_networks = {
         let mut network_state = executor.lock_networks();
-        // Tasks may join only now that their networks exist. A network whose update partly failed still exists.
+        // Mark networks as available to tasks only now, after they have been created. A network that was configured earlier stays available
+        // even if this update of it partly failed.
         failed_networks.retain(|id, _| !network_state.configured.contains_key(id));
-        let is_configured =
+        let is_network_ready =
             |id: &model::NetworkId| !rejected_networks.contains_key(id) && !failed_networks.contains_key(id);
-        let configured_networks = network_tables.networks.iter().filter(|network| is_configured(&network.id));
+        let configured_networks = network_tables.networks.iter().filter(|network| is_network_ready(&network.id));
         let to_network_info = |assignment: &AssignedNetwork| AssignedNetworkInfo {
             name: assignment.name.clone(),
             ingress: assignment.ingress,
@@ -101,7 +102,8 @@ pub(super) fn configure_data_plane(
         };
         failed_networks.into_iter().collect()
     };
-    // Logged only when something changed, not for every change to an unrelated task.
+    // Log port conflicts between services and containers only if the network configuration changed. Otherwise every update to an unrelated
+    // task would repeat the warnings.
     for conflict in report.displaced.iter().filter(|_| report.operations > 0) {
         tracing::warn!(
             port = conflict.port,
@@ -118,7 +120,7 @@ pub(super) fn configure_data_plane(
     }
     // Include every error, because the summary is compared to detect whether the errors have changed.
     let error_summary = (!errors.is_empty()).then(|| errors.join("; "));
-    Ok(NetworkConfigResult { missing, trouble: error_summary, changes: report.operations })
+    Ok(NetworkConfigResult { missing: missing_networks, trouble: error_summary, changes: report.operations })
 }
 
 /// One reason for each incomplete network. Logs the reasons that are not in `previous_reasons`.
@@ -146,9 +148,10 @@ pub(super) fn build_network_report(executor: &ExecutorState) -> NetworkReport {
 /// Creates and removes this host's part of the swarm's non-overlay networks. Returns the reasons for those that failed.
 pub(super) fn reconcile_node_local_networks(
     net: &Net,
-    assigned: &[AssignedNetwork],
+    assigned_networks: &[AssignedNetwork],
 ) -> HashMap<model::NetworkId, String> {
-    let node_local: Vec<&AssignedNetwork> = assigned.iter().filter(|network| !network.driver.is_empty()).collect();
+    let node_local: Vec<&AssignedNetwork> =
+        assigned_networks.iter().filter(|network| !network.driver.is_empty()).collect();
     let local_networks = net.networks().list().unwrap_or_default();
     for existing_network in local_networks.iter().filter(|network| network.is_swarms) {
         // A network that still has a container is removed on the next pass.
@@ -215,25 +218,27 @@ fn build_node_intent(
     cache: &mut EndpointCache,
 ) -> Result<(NodeIntent, HashMap<model::NetworkId, String>), ExecutorError> {
     let mut rejected_networks = HashMap::new();
-    let mut intent = NodeIntent::new(network.node_id.to_string(), parse_address(&network.data_path_addr)?);
+    let mut desired_network_state =
+        NodeIntent::new(network.node_id.to_string(), parse_address(&network.data_path_addr)?);
     let network_tables = &network.tables;
     let port = network_tables.data_path_port;
-    intent.data_path_port =
+    desired_network_state.data_path_port =
         u16::try_from(port).map_err(|_| invalid_assignment_error("the data path port", &port.to_string()))?;
-    intent.underlay_mtu = Some(network_tables.underlay_mtu).filter(|mtu| *mtu > 0);
-    intent.untranslated = network_tables.untranslated;
+    desired_network_state.underlay_mtu = Some(network_tables.underlay_mtu).filter(|mtu| *mtu > 0);
+    desired_network_state.untranslated = network_tables.untranslated;
     for assigned_network in network_tables.networks.iter().filter(|network| network.driver.is_empty()) {
         match to_overlay_intent(assigned_network, network_tables.keeps_source) {
-            Ok(overlay) => intent.networks.push(overlay),
+            Ok(overlay) => desired_network_state.networks.push(overlay),
             Err(error) => {
                 tracing::error!(network.id = %assigned_network.id, network.name = assigned_network.name, %error, "skipping a network: its assignment from the managers is invalid");
                 rejected_networks.insert(assigned_network.id.clone(), error.to_string());
             }
         }
     }
-    (intent.endpoints, intent.services) = (cache.refresh_endpoints(network), cache.refresh_services(network));
-    intent.sealed = encrypted_peers(&intent, &network.keys);
-    Ok((intent, rejected_networks))
+    (desired_network_state.endpoints, desired_network_state.services) =
+        (cache.refresh_endpoints(network), cache.refresh_services(network));
+    desired_network_state.sealed = encrypted_peers(&desired_network_state, &network.keys);
+    Ok((desired_network_state, rejected_networks))
 }
 
 /// The last assigned endpoints and services with their parsed form, so that only the few changed ones among thousands
@@ -264,7 +269,8 @@ impl EndpointCache {
         self.node_id = Some(network.node_id.clone());
         let ((cached_endpoints, parsed_endpoints), assigned_endpoints) =
             (&mut self.endpoints, &network.tables.endpoints);
-        // This node's load balancer endpoints are set up with their networks.
+        // Exclude this node's load balancer endpoints from the overlay endpoint list, because each is configured when its network is set
+        // up.
         let is_local_balancer = |endpoint: &NetworkEndpoint| {
             endpoint.node_id == network.node_id && endpoint.task_id.is_empty() && endpoint.names.is_empty()
         };
@@ -295,8 +301,8 @@ impl EndpointCache {
             }
             match new_service.map(|new_service| (to_service_intent(new_service), &new_service.service_id)) {
                 Some((Ok(new_service), _)) => _ = parsed_services.insert(new_service),
-                Some((Err(error), id)) => {
-                    tracing::error!(service.id = %id, %error, "skipping a service: its assignment from the managers is invalid")
+                Some((Err(error), service_id)) => {
+                    tracing::error!(service.id = %service_id, %error, "skipping a service: its assignment from the managers is invalid")
                 }
                 None => {}
             }
@@ -310,8 +316,10 @@ impl EndpointCache {
 fn encrypted_peers(intent: &NodeIntent, keys: &[NetworkKey]) -> Option<Vec<EncryptedPeer>> {
     let local_address = intent.data_path_address;
     let outbound_key = keys.get(keys.len().saturating_sub(2))?;
-    let esp_key =
-        |key: &NetworkKey, from, to| NumberedEspKey { number: key.number, seal: Seal(key.derive_esp_key(from, to)) };
+    let esp_key = |key: &NetworkKey, source_address, destination_address| NumberedEspKey {
+        number: key.number,
+        seal: Seal(key.derive_esp_key(source_address, destination_address)),
+    };
     let encrypted_networks = intent.networks.iter().filter(|network| network.encrypted);
     let on_them = encrypted_networks.flat_map(|network| intent.endpoints.on_network(&network.id));
     let nodes: BTreeSet<Ipv4Addr> =
@@ -379,7 +387,7 @@ fn parse_service_id(text: &str) -> Result<Option<ServiceId>, ExecutorError> {
 }
 
 fn to_service_intent(service: &NetworkService) -> Result<ServiceIntent, ExecutorError> {
-    let number =
+    let to_port_number =
         |value: u32| u16::try_from(value).map_err(|_| invalid_assignment_error("the port", &value.to_string()));
     let mut ports = Vec::new();
     for published_port in &service.ports {
@@ -388,8 +396,8 @@ fn to_service_intent(service: &NetworkService) -> Result<ServiceIntent, Executor
                 "" => None,
                 text => Some(text.parse().map_err(|_| invalid_assignment_error("the host address", text))?),
             },
-            published: number(published_port.published_port)?,
-            target: number(published_port.target_port)?,
+            published: to_port_number(published_port.published_port)?,
+            target: to_port_number(published_port.target_port)?,
             protocol: to_net_protocol(published_port.protocol),
             masquerade: published_port.masquerade,
         });
@@ -422,7 +430,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn network_assignments_convert_to_the_desired_network_state_of_the_node() {
+    fn build_node_intent_converts_assigned_overlay_networks_and_endpoints() {
         let endpoint = |node: &str, task: &str, address: &str| {
             Arc::new(NetworkEndpoint {
                 network_id: "net1".into(),
@@ -516,13 +524,13 @@ mod tests {
     }
 
     #[test]
-    fn node_intent_rejects_invalid_data_path_address() {
+    fn node_network_config_is_rejected_if_data_path_address_is_not_an_ip() {
         let network = NodeNetwork { data_path_addr: "nowhere".to_owned(), ..NodeNetwork::default() };
         assert!(build_node_intent(&network, &mut EndpointCache::default()).is_err());
     }
 
     #[test]
-    fn node_intent_skips_invalid_networks_and_endpoints_and_keeps_valid_ones() {
+    fn node_network_config_skips_malformed_networks_and_endpoints_and_keeps_the_rest() {
         let overlay = |id: &str, options: &[(&str, &str)]| AssignedNetwork {
             id: id.into(),
             subnet: "10.0.1.0/24".to_owned(),

@@ -1,6 +1,7 @@
 //! The node's side of a [one-off task](skep_cluster::one_off): its container runs only while its client's tunnel is open.
 //!
-//! The clients are known only in memory. A new agent has none, so it stops the one-off containers that it adopts.
+//! The agent tracks the clients that are attached to one-off tasks only in memory. After a restart it has no attached clients, so it stops
+//! the one-off containers that are still running.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,7 +27,8 @@ const START_TIMEOUT: Duration = Duration::from_secs(55);
 pub(super) struct OneOffClients(watch::Sender<BTreeMap<TaskId, Option<Result<(), String>>>>);
 
 impl OneOffClients {
-    /// Runs `start_future` when the task's client has attached, and passes the outcome on to it.
+    /// Waits until a client has attached to the one-off task, then starts the container by awaiting `start_future`. The result of the start
+    /// is also sent to that client.
     pub(super) async fn start_for_client(
         &self,
         task: &TaskId,
@@ -53,8 +55,8 @@ impl OneOffClients {
 
     async fn wait_for_start(&self, task: &TaskId) -> Option<Result<(), String>> {
         let mut receiver = self.0.subscribe();
-        let clients = receiver.wait_for(|clients| clients.get(task) != Some(&None)).await.ok()?;
-        clients.get(task)?.clone()
+        let start_results = receiver.wait_for(|start_results| start_results.get(task) != Some(&None)).await.ok()?;
+        start_results.get(task)?.clone()
     }
 }
 

@@ -53,7 +53,8 @@ struct PullKey {
     registry_auth: String,
 }
 
-/// The last pull attempt for one image; locked during a pull.
+/// Holds the result of the most recent pull of one image. The mutex is held during a pull, so concurrent tasks that need the image wait and
+/// share the result.
 type PullSlot = Arc<tokio::sync::Mutex<Option<PullAttempt>>>;
 
 /// The last attempt to pull an image.
@@ -139,7 +140,7 @@ impl Pulls {
         let (pull_metrics, is_sync_scheduled) = (PullMetrics::default(), Arc::default());
         let registries = Arc::new(registries);
         let collector = Arc::new(ImageCollector::new(runtime.clone(), image_sharing.clone(), Arc::clone(&registries)));
-        let pulls = Self {
+        let image_puller = Self {
             runtime,
             registries,
             slots: Mutex::default(),
@@ -149,8 +150,8 @@ impl Pulls {
             collector,
         };
         // The previous agent may have exited before it synced the pulled images to disk.
-        pulls.schedule_disk_sync();
-        pulls
+        image_puller.schedule_disk_sync();
+        image_puller
     }
 
     /// Schedules a background sync, so that the current images survive a power cut.

@@ -49,9 +49,9 @@ pub(super) async fn open_container_tunnel(
             TunnelEnd::CopyOut { path, follow_link } => {
                 spawn_copy_thread(move |mut socket| executor.runtime.copy_out(&id, &path, follow_link, &mut socket))
             }
-            TunnelEnd::CopyIn { path, within } => spawn_copy_thread(move |mut socket| {
-                let placement = if within { Placement::Within } else { Placement::Onto };
-                executor.runtime.copy_in(&id, &path, placement, Owner::OfArchive, &mut socket)
+            TunnelEnd::CopyIn { path, within: into_directory } => spawn_copy_thread(move |mut socket| {
+                let destination_mode = if into_directory { Placement::Within } else { Placement::Onto };
+                executor.runtime.copy_in(&id, &path, destination_mode, Owner::OfArchive, &mut socket)
             }),
             TunnelEnd::Examination { .. } => Err(tunnel_open_error("diagnostics apply to a node, not to a task", 1)),
         })
@@ -112,7 +112,8 @@ impl TunnelTarget {
 /// The result of a file copy on a blocking thread.
 type CopyResult = oneshot::Receiver<skep_runtime::Result<()>>;
 
-/// Runs a copy on a dedicated thread, connected through a socket pair.
+/// Runs `work`, a blocking file copy into or out of a container, on a dedicated thread. A Unix socket pair carries the data between that
+/// thread and the tunnel.
 fn spawn_copy_thread(
     work: impl FnOnce(StdUnixStream) -> skep_runtime::Result<()> + Send + 'static,
 ) -> Result<TunnelTarget, TunnelOpenError> {
@@ -171,8 +172,8 @@ struct SessionProcess(Peer);
 #[async_trait]
 impl Attended for SessionProcess {
     async fn signal(&self, number: i32) {
-        let peer = self.0.clone();
-        if let Err(error) = run_blocking(move || Ok(peer.signal(number)?)).await {
+        let signal_target = self.0.clone();
+        if let Err(error) = run_blocking(move || Ok(signal_target.signal(number)?)).await {
             tracing::debug!(%error, number, "cannot forward the signal to the container process");
         }
     }
@@ -180,7 +181,7 @@ impl Attended for SessionProcess {
 
 fn exec_in_container(
     executor: &ExecutorState,
-    id: &str,
+    container_id: &str,
     program: TunnelProgram,
 ) -> Result<TunnelTarget, TunnelOpenError> {
     let options = ExecOptions {
@@ -196,8 +197,8 @@ fn exec_in_container(
         id: None,
     };
     match program.detached {
-        true => executor.runtime.exec_detached(id, &options).map(|()| TunnelTarget::Nothing),
-        false => executor.runtime.exec(id, &options).map(TunnelTarget::session),
+        true => executor.runtime.exec_detached(container_id, &options).map(|()| TunnelTarget::Nothing),
+        false => executor.runtime.exec(container_id, &options).map(TunnelTarget::session),
     }
     .map_err(|error| from_runtime_error(&error))
 }

@@ -84,9 +84,9 @@ impl AgentBinary {
     }
 
     /// If an upgrade has started this agent, cancels the pending rollback once the node is healthy.
-    pub fn confirm_upgrade(self: Arc<Self>, health: Vitals) -> BoxFuture<'static, ()> {
+    pub fn confirm_upgrade(self: Arc<Self>, agent_health: Vitals) -> BoxFuture<'static, ()> {
         Box::pin(async move {
-            self.trials.clone().end_when_ready(health).await;
+            self.trials.clone().end_when_ready(agent_health).await;
         })
     }
 
@@ -104,11 +104,11 @@ impl AgentBinary {
     }
 
     async fn lock_installation(&self) -> Result<OwnedMutexGuard<()>, ExecutorError> {
-        let guard = self.installing.clone().lock_owned().await;
+        let install_lock = self.installing.clone().lock_owned().await;
         if self.is_on_trial() {
             return Err(ExecutorError::Fatal("an earlier upgrade of this node is still in progress".to_owned()));
         }
-        Ok(guard)
+        Ok(install_lock)
     }
 }
 
@@ -216,7 +216,8 @@ fn process_arguments() -> Result<Vec<OsString>> {
     Ok(arguments.skip(1).map(|argument| OsStr::from_bytes(argument).to_owned()).collect())
 }
 
-/// Starts the trial of a new binary. The watchdog is started before the new binary changes any systemd unit.
+/// Starts the trial period of an upgraded agent binary, during which a watchdog process restores the old binary on failure. The watchdog
+/// starts before the new binary modifies any systemd unit.
 fn begin_trial(upgrade_trial: &Trial, roots: &Roots) -> Result<()> {
     let (trial_store, previous_path) =
         (TrialStore::new(&roots.root), installation::previous_binary(&upgrade_trial.binary));

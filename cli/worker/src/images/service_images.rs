@@ -8,7 +8,8 @@ use skep_image::{Digest, Image, Reference};
 #[derive(Debug, Default)]
 pub struct ServiceImages {
     digests: BTreeSet<Digest>,
-    /// The tags, including those of names pinned to a digest, because a loaded image has no digest until a task on its node needs it.
+    /// The image tags that service specs name, including the tag of each `name:tag@digest` reference. Those are matched by tag too, because
+    /// an image loaded from an archive has no digest until a task on its node needs it.
     tags: BTreeSet<Reference>,
     /// Image IDs or ID prefixes, without the algorithm.
     id_prefixes: Vec<String>,

@@ -43,10 +43,10 @@ impl Configuration {
         self.external_urls.keys().map(String::as_str).collect()
     }
 
-    pub(super) fn put(&mut self, entry: Arc<Entry>) {
-        let key = entry.key();
-        if self.entries.get(&key) != Some(&entry) {
-            self.entries.insert(key, entry);
+    pub(super) fn put(&mut self, config_entry: Arc<Entry>) {
+        let key = config_entry.key();
+        if self.entries.get(&key) != Some(&config_entry) {
+            self.entries.insert(key, config_entry);
         }
     }
 

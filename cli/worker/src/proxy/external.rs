@@ -57,12 +57,12 @@ impl ExternalServers {
         }
         let (start_time, mut entries) = (Instant::now(), Vec::new());
         for (url, lookup) in &mut self.lookups {
-            let result = match new_urls.contains(url.as_str()) {
+            let lookup_result = match new_urls.contains(url.as_str()) {
                 true => lookup.results.recv_timeout(FIRST_RESULT_WAIT.saturating_sub(start_time.elapsed())).ok(),
                 false => lookup.results.try_recv().ok(),
             };
-            if let Some(result) = result {
-                lookup.error = result.map(|server| entries.push(Arc::new(Entry::ExternalServer(server)))).err();
+            if let Some(lookup_result) = lookup_result {
+                lookup.error = lookup_result.map(|server| entries.push(Arc::new(Entry::ExternalServer(server)))).err();
             }
         }
         entries

@@ -25,8 +25,8 @@ impl Collector for ProxyMetrics {
         let mut family = encoder.encode_descriptor("skep_proxy_requests", "Finished requests", None, Counter)?;
         for route in &self.0.routes {
             let [name, service] = labels(route);
-            for (code, requests) in &route.requests {
-                count(family.encode_family(&[name, service, ("code", code.to_string().as_str())])?, *requests)?;
+            for (status_code, requests) in &route.requests {
+                count(family.encode_family(&[name, service, ("code", status_code.to_string().as_str())])?, *requests)?;
             }
         }
         let mut family = encoder.encode_descriptor("skep_proxy_received_bytes", "Request bodies", None, Counter)?;

@@ -96,7 +96,8 @@ impl Processes {
         if is_proxy_disabled || namespace.is_none() {
             self.listeners.clear();
         }
-        // A process in a removed namespace reaches no task, and keeps the ingress network's VXLAN ID in use.
+        // Stop proxy processes if the proxy is disabled or their network namespace was removed. A process in a removed namespace cannot
+        // reach any task, and it keeps the ingress network's VXLAN ID in use.
         self.stop_where(|process| {
             is_proxy_disabled || process.namespace.is_some_and(|process_netns| Some(process_netns) != namespace)
         });
@@ -159,7 +160,8 @@ impl Processes {
         file_id(self.runtime.net().paths().ingress_namespace_file()).filter(|(device, _)| *device == nsfs_device)
     }
 
-    /// Starts a process with this binary, namespace and ports unless there is one, and then retires all others.
+    /// Ensures that a proxy process runs with the agent's current binary, the network namespace `namespace` and `ports`, starting one if
+    /// necessary. Then retires all other proxy processes.
     fn ensure_current_process(&mut self, ports: Ports, namespace: Option<FileId>, entries: &ProxyEntries) {
         if namespace.is_none() {
             let message = "the proxy needs the ingress network, which is not set up on this node: run `skep network \
@@ -167,13 +169,14 @@ impl Processes {
             (self.backoff, self.error) = (Backoff::default(), Some(message.to_owned()));
             return;
         }
-        let desired = (file_id(OWN_BINARY), namespace, ports);
-        let is_current = |it: &&Process| !it.status.retired && (it.binary, it.namespace, it.status.ports) == desired;
-        let current_pid = match self.running.iter().find(is_current) {
+        let desired_process = (file_id(OWN_BINARY), namespace, ports);
+        let is_up_to_date =
+            |it: &&Process| !it.status.retired && (it.binary, it.namespace, it.status.ports) == desired_process;
+        let current_pid = match self.running.iter().find(is_up_to_date) {
             Some(process) => process.id.pid,
             None if self.backoff.retry_at.is_some_and(|at| Instant::now() < at) => return,
             None => match self.start(ports, entries) {
-                Ok(pid) => pid,
+                Ok(started_pid) => started_pid,
                 Err(error) => {
                     self.error = Some(error);
                     return self.backoff.record_failure();

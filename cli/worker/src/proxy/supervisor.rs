@@ -26,7 +26,8 @@ const HEALTH_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 pub struct Supervisor {
     /// This lock is held during calls to a proxy process.
     state: Mutex<State>,
-    /// Separate from `state`, so that heartbeats never wait for a proxy. `None` before the first reconciliation.
+    /// The proxy's latest status report, or `None` before the first reconciliation. It has a separate lock because `state` is held during
+    /// calls to a proxy process, and the agent's heartbeats must not wait for those.
     report: Mutex<Option<Report>>,
     report_changed: Notify,
     /// Serializes metrics scrapes, so that at most one competes with assignments for the `state` lock.
@@ -74,19 +75,19 @@ impl Supervisor {
 
     /// Blocks until every proxy process has applied the assignment or is dead. Failures go to [`Self::error`], and are retried.
     pub(crate) fn configure(self: &Arc<Self>, network: &NodeNetwork) {
-        let mut state = lock(&self.state);
+        let mut supervisor_state = lock(&self.state);
         if let Some(entries) = &network.proxy {
-            state.configuration.get_or_insert_default().update(entries, &network.tables.endpoints);
+            supervisor_state.configuration.get_or_insert_default().update(entries, &network.tables.endpoints);
         }
-        self.reconcile(&mut state);
+        self.reconcile(&mut supervisor_state);
     }
 
     /// Kills the proxy, and forgets its configuration.
     pub(crate) fn stop(self: &Arc<Self>) -> io::Result<()> {
-        let mut state = lock(&self.state);
-        state.configuration = None;
-        let kill_result = state.processes.kill_all();
-        self.reconcile(&mut state);
+        let mut supervisor_state = lock(&self.state);
+        supervisor_state.configuration = None;
+        let kill_result = supervisor_state.processes.kill_all();
+        self.reconcile(&mut supervisor_state);
         kill_result
     }
 
@@ -116,22 +117,22 @@ impl Supervisor {
 
     /// Fetches the proxy's metrics, if one is running. Blocks.
     pub fn metrics(&self) -> Option<ProxyMetrics> {
-        let _scrape = lock(&self.scrape);
+        let _scrape_guard = lock(&self.scrape);
         // Query only the active process. A sum that included retired processes would drop when they exit, which looks like a counter reset.
         lock(&self.state).processes.query(Client::metrics).map(ProxyMetrics)
     }
 
     /// The routes whose backend tasks refuse the proxy's connections; `None` if that is unknown. Blocks.
     pub(crate) fn route_failures(&self) -> Option<Vec<RouteFailure>> {
-        let mut state = lock(&self.state);
-        match state.processes.is_idle() {
-            true => state.configuration.is_some().then(Vec::new),
-            false => state.processes.query(Client::route_failures),
+        let mut supervisor_state = lock(&self.state);
+        match supervisor_state.processes.is_idle() {
+            true => supervisor_state.configuration.is_some().then(Vec::new),
+            false => supervisor_state.processes.query(Client::route_failures),
         }
     }
 
-    fn reconcile(self: &Arc<Self>, state: &mut State) {
-        let State { configuration, external: external_resolver, processes, monitor: monitor_thread } = state;
+    fn reconcile(self: &Arc<Self>, supervisor_state: &mut State) {
+        let State { configuration, external: external_resolver, processes, monitor: monitor_thread } = supervisor_state;
         let resolved_servers =
             external_resolver.poll(&configuration.as_ref().map(Configuration::external_urls).unwrap_or_default());
         if let Some(configuration) = configuration {

@@ -37,7 +37,8 @@ struct BackupState {
     post_hook_error: Option<String>,
     /// The container in which the pre-hook ran.
     container: Option<String>,
-    /// Whether the staging volumes are exact copies. They are not synced to disk, so this holds only until the next boot.
+    /// Whether the temporary staging volumes hold a finished, exact copy of the volumes being backed up. The copy is not synced to disk, so
+    /// this flag is valid only until the next reboot.
     is_staged: bool,
 }
 
@@ -46,7 +47,8 @@ pub(crate) struct Backup<'a> {
     pub(crate) runtime: &'a Runtime,
     pub(crate) operation: &'a VolumeOperation,
     pub(crate) volumes: &'a [String],
-    /// The data identity that the swarm has recorded for each volume.
+    /// The data ID and generation that the swarm has recorded for each volume, by volume name. The backup checks each local volume against
+    /// its entry.
     pub(crate) expected: &'a BTreeMap<String, DataIdentity>,
     pub(crate) policy: &'a BackupPolicy,
     pub(crate) hook_target: HookTarget<'a>,
@@ -55,28 +57,29 @@ pub(crate) struct Backup<'a> {
 
 impl Backup<'_> {
     /// For consistency `stop`: copies the volumes before their tasks stop (`Live`), or afterwards (`Final`).
-    pub(crate) fn stage(&self, pass: Pass) -> Result<()> {
-        let state = self.load_state()?;
+    pub(crate) fn stage(&self, copy_pass: Pass) -> Result<()> {
+        let backup_state = self.load_state()?;
         // A late or repeated call must not change the finished, consistent copy, because the tasks may be running again.
-        if state.is_staged {
+        if backup_state.is_staged {
             return Ok(());
         }
-        let _pins = self.pin()?;
-        if matches!(pass, Pass::Final) {
+        let _volume_guards = self.pin()?;
+        if matches!(copy_pass, Pass::Final) {
             clone::copy_stopped(&self.cloners()?)?;
-            return self.update_state(|state| state.is_staged = true);
+            return self.update_state(|backup_state| backup_state.is_staged = true);
         }
         // Fail now if a standalone container can write to a volume, so that the tasks are not stopped needlessly.
         for name in self.volumes {
             self.runtime.volumes().check_stopped(name, |user| user.can_write && !user.record.is_task())?;
         }
-        if !state.is_pre_hook_done {
+        if !backup_state.is_pre_hook_done {
             self.run_pre_hook()?;
         }
         self.cloners()?.iter().try_for_each(VolumeCloner::copy_live)
     }
 
-    /// Keeps the volumes in place, and checks that they have the expected data.
+    /// Returns guards that prevent the removal of the volumes being backed up. Fails if a volume's data identity does not match the one
+    /// that the swarm has recorded.
     pub(super) fn pin(&self) -> Result<Vec<VolumeGuard>> {
         let volumes = self.runtime.volumes();
         if self.volumes.is_empty() {
@@ -102,10 +105,10 @@ impl Backup<'_> {
     ) -> Result<(Selection, u64)> {
         let entries = repository.list()?.entries;
         let saved_snapshots = match (self.find_or_upload(repository, request, &entries), self.run_post_hook_if_due()) {
-            (Err(error), Err(hook)) => {
-                return Err(Error::conflict(format!("{}; {}", chain_of(&error), chain_of(&hook))));
+            (Err(error), Err(post_hook_error)) => {
+                return Err(Error::conflict(format!("{}; {}", chain_of(&error), chain_of(&post_hook_error))));
             }
-            (saved_snapshots, hook) => hook.and(saved_snapshots)?,
+            (saved_snapshots, post_hook_error) => post_hook_error.and(saved_snapshots)?,
         };
         if let Some(message) = self.load_state()?.post_hook_error {
             return Err(Error::conflict(message));
@@ -174,7 +177,8 @@ impl Backup<'_> {
         Ok(saved_snapshots)
     }
 
-    /// Prepares the files that are uploaded. Returns a note if the containers were frozen for long.
+    /// Prepares the volumes' files for upload according to the backup policy's consistency mode. Returns a message for the user if
+    /// containers had to be paused for a long time.
     fn capture(&self, cloners: &[VolumeCloner<'_>]) -> Result<Option<String>> {
         match self.policy.consistency() {
             BackupConsistency::None => self.run_pre_hook().map(|()| None),
@@ -207,7 +211,8 @@ impl Backup<'_> {
         if self.policy.pre_hook.is_empty() && self.policy.post_hook.is_empty() {
             return Ok(());
         }
-        // Every pre-hook is followed by a post-hook, so first run the post-hook of an attempt that was killed.
+        // If an earlier backup attempt was killed after its pre-backup hook, run its pending post-backup hook first. Every pre-backup hook
+        // must be paired with a post-backup hook.
         if let Err(error) = self.run_post_hook_if_due() {
             tracing::warn!(
                 volume = self.volumes.join(","),
@@ -217,34 +222,34 @@ impl Backup<'_> {
         }
         let container = self.hook_target.find_container(self.runtime, self.volumes, CONTAINER_TIMEOUT)?;
         super::check_not_cancelled(self.progress)?;
-        self.update_state(|state| {
-            *state =
+        self.update_state(|backup_state| {
+            *backup_state =
                 BackupState { is_post_hook_due: true, container: Some(container.clone()), ..BackupState::default() };
         })?;
         if !self.policy.pre_hook.is_empty() {
             let hook = Hook { name: "pre-hook", command: &self.policy.pre_hook, timeout: Duration::MAX };
             hook.run(self.runtime, &container, self.progress)?;
         }
-        self.update_state(|state| state.is_pre_hook_done = true)
+        self.update_state(|backup_state| backup_state.is_pre_hook_done = true)
     }
 
     /// Runs the post-hook if it has not run since the pre-hook started; in the same container, if that is still running.
     pub(crate) fn run_post_hook_if_due(&self) -> Result<()> {
-        let state = self.load_state()?;
-        if !state.is_post_hook_due || self.policy.post_hook.is_empty() {
+        let backup_state = self.load_state()?;
+        if !backup_state.is_post_hook_due || self.policy.post_hook.is_empty() {
             return Ok(());
         }
-        let timeout =
+        let container_wait_timeout =
             if self.policy.consistency() == BackupConsistency::Stop { RESTART_TIMEOUT } else { CONTAINER_TIMEOUT };
-        let container = match state.container.filter(|id| self.runtime.resolve_exec_target(id).is_ok()) {
+        let container = match backup_state.container.filter(|id| self.runtime.resolve_exec_target(id).is_ok()) {
             Some(id) => Ok(id),
-            None => self.hook_target.find_container(self.runtime, self.volumes, timeout),
+            None => self.hook_target.find_container(self.runtime, self.volumes, container_wait_timeout),
         };
         let hook = Hook { name: "post-hook", command: &self.policy.post_hook, timeout: POST_HOOK_TIMEOUT };
         let result = container.and_then(|id| hook.run(self.runtime, &id, &Progress::default()));
-        self.update_state(|state| {
-            state.is_post_hook_due = false;
-            state.post_hook_error = result.as_ref().err().map(|error| chain_of(error));
+        self.update_state(|backup_state| {
+            backup_state.is_post_hook_due = false;
+            backup_state.post_hook_error = result.as_ref().err().map(|error| chain_of(error));
         })?;
         result
     }

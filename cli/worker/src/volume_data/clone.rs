@@ -43,9 +43,9 @@ impl VolumeCloner<'_> {
         })
     }
 
-    fn copy(&self, pass: Pass, progress: &Progress) -> Result<()> {
+    fn copy(&self, copy_pass: Pass, progress: &Progress) -> Result<()> {
         let source = self.runtime.volumes().data(self.volume);
-        clone_tree(&source, &self.staging.data(), &self.staging.state(), pass, progress).map_err(|error| {
+        clone_tree(&source, &self.staging.data(), &self.staging.state(), copy_pass, progress).map_err(|error| {
             from_volumes_error(error)
                 .because(format!("cannot make a local copy of volume {} for the backup", self.volume))
         })
@@ -63,7 +63,8 @@ pub(super) fn copy_stopped(cloners: &[VolumeCloner<'_>]) -> Result<()> {
     cloners.iter().try_for_each(|cloner| cloner.copy(Pass::Final, cloner.progress))
 }
 
-/// Makes exact copies, with the writers of all volumes frozen for the last pass. Returns the length of that freeze.
+/// Copies the volumes consistently by pausing all containers that write to them during the final copy pass. Returns how long the containers
+/// were paused.
 pub(super) fn copy_paused(cloners: &[VolumeCloner<'_>]) -> Result<Duration> {
     let Some(first_cloner) = cloners.first() else { return Ok(Duration::ZERO) };
     let volumes = cloners.iter().map(|cloner| cloner.volume).collect();
@@ -120,9 +121,9 @@ impl PausedCopy<'_> {
                 drop(sender.send(self.cloners.iter().try_for_each(|cloner| cloner.copy(Pass::Final, pass_progress))))
             };
             thread::Builder::new().spawn_scoped(scope, copy_volumes).map_err(thread_error)?;
-            let result = loop {
+            let copy_result = loop {
                 match result_rx.recv_timeout(POLL_INTERVAL) {
-                    Ok(result) if freeze_guard.is_intact() => break result.map(|()| true),
+                    Ok(copy_result) if freeze_guard.is_intact() => break copy_result.map(|()| true),
                     _ if freeze_guard.has_expired() => break Err(self.suspended_error()),
                     _ if frozen_at.elapsed() >= FREEZE_LIMIT => break Err(self.limit_error()),
                     Ok(_) => break Ok(false),
@@ -135,7 +136,7 @@ impl PausedCopy<'_> {
             };
             drop(freeze_guard);
             pass_progress.cancelled.store(true, Ordering::Relaxed);
-            result
+            copy_result
         })
     }
 

@@ -59,7 +59,7 @@ pub struct RestoreOptions {
     pub restore_as: String,
     /// The snapshot to restore: "latest", an ID prefix or a time.
     pub at: String,
-    /// A prefix of the origin, which identifies the chain of snapshots to restore from.
+    /// Selects the chain of successive snapshots (called an origin) to restore from, by a prefix of its identifier.
     pub origin: String,
     /// The host that made the snapshot.
     pub from_host: String,
@@ -106,19 +106,19 @@ pub struct Verification {
     pub exit_code: i32,
 }
 
-/// Adds the volume's current identity and this host's writer identity to `query`, and chooses the snapshots. Also returns notes for the
-/// user.
+/// Chooses the snapshots to restore for `query`, taking into account the volume's current data identity and this host's backup writer ID.
+/// Returns the items to restore, and informational messages for the user.
 fn choose_items(
     volumes: &Volumes,
     repository: &mut RepositoryClient,
-    listing: &Listing,
+    snapshot_listing: &Listing,
     query: &RestoreQuery<'_>,
 ) -> Result<(Vec<RestoreItem>, Vec<String>)> {
     skep_common::names::check_volume_name(query.volume).map_err(skep_runtime::Error::InvalidVolumeName)?;
     let (current_identity, backup_writer) =
         (identity::read_unless_damaged(volumes, query.volume)?, identity::host_writer(volumes));
     let selected_snapshots = repository.select(
-        listing,
+        snapshot_listing,
         &RestoreQuery { current: current_identity.as_ref(), writer: Some(&backup_writer), ..*query },
     )?;
     let to_item = |entry: CatalogEntry| RestoreItem {
@@ -162,7 +162,7 @@ pub fn back_up_volumes(
     let volumes = runtime.volumes();
     let (operation, hook_target) = (&volumes.start_local_operation()?, HookTarget::OnlyContainer);
     let backup = Backup { runtime, operation, volumes: names, expected: expected_data, policy, hook_target, progress };
-    let _pins = backup.pin()?;
+    let _volume_guards = backup.pin()?;
     let requires_stop = policy.consistency() == BackupConsistency::Stop;
     for name in names.iter().filter(|_| requires_stop) {
         let context = "consistency stop does not stop containers without a swarm backup target";
@@ -206,9 +206,9 @@ pub fn restore_volumes(
     let snapshot_listing = repository.list()?;
     let restores_as_copy = !restore_as.is_empty() && restore_as != volume;
     let is_single_volume = options.is_single_volume || restores_as_copy;
-    let query =
+    let restore_query =
         RestoreQuery { volume, at: snapshot_selector, origin, host, is_single_volume, ..RestoreQuery::default() };
-    let (mut restore_items, mut notes) = choose_items(&volumes, &mut repository, &snapshot_listing, &query)?;
+    let (mut restore_items, mut notes) = choose_items(&volumes, &mut repository, &snapshot_listing, &restore_query)?;
     if restores_as_copy {
         (restore_items[0].volume, restore_items[0].is_fork) = (restore_as.clone(), true);
     }
@@ -303,10 +303,10 @@ pub fn fetch_swarm_snapshot_from(
     runtime: &Runtime,
     repository: &RepositoryFiles,
     snapshot_selector: &str,
-    origin: &str,
+    origin_prefix: &str,
     file: &Path,
     key_file: &Path,
 ) -> Result<Selection> {
-    let query = RestoreQuery { at: snapshot_selector, origin, ..RestoreQuery::default() };
+    let query = RestoreQuery { at: snapshot_selector, origin: origin_prefix, ..RestoreQuery::default() };
     swarm_state::fetch(&runtime.volumes(), &repository.read()?, &query, file, key_file)
 }

@@ -79,9 +79,9 @@ fn serve(stdin: impl AsFd, environment: Environment) -> io::Result<()> {
     let (response_sender, response_rx) = mpsc::channel();
     // The worker thread is not joined: the process must exit even if the worker is waiting for a server.
     thread::Builder::new().stack_size(8 << 20).spawn(move || {
-        let mut repository = None;
+        let mut opened_repository = None;
         for request in request_rx {
-            let response = execute(request, &mut repository, &environment, &progress).unwrap_or_else(|error| {
+            let response = execute(request, &mut opened_repository, &environment, &progress).unwrap_or_else(|error| {
                 Response::Failed { message: error.to_string(), is_retryable: error.is_retryable() }
             });
             response_sender.send(response).ok();

@@ -28,7 +28,7 @@ impl HookTarget<'_> {
     pub(super) fn find_container(self, runtime: &Runtime, volumes: &[String], timeout: Duration) -> Result<String> {
         let volume = volumes.join(" or ");
         let deadline = Instant::now() + timeout;
-        let is_starting =
+        let is_health_starting =
             |user: &VolumeUser| user.state.health.as_ref().is_some_and(|it| it.status == HealthStatus::Starting);
         loop {
             let mut volume_users =
@@ -46,7 +46,7 @@ impl HookTarget<'_> {
             let has_timed_out = Instant::now() >= deadline;
             match volume_users
                 .into_iter()
-                .find(|user| user.state.status == Status::Running && (has_timed_out || !is_starting(user)))
+                .find(|user| user.state.status == Status::Running && (has_timed_out || !is_health_starting(user)))
             {
                 Some(user) => return Ok(user.record.id),
                 None if has_timed_out => {
@@ -102,15 +102,15 @@ impl Hook<'_> {
 
     fn wait_for_exit(&self, session: &Session, output_tail: &mut Vec<u8>, progress: &Progress) -> Result<i32> {
         let read_error = |error: io::Error| Error::conflict(format!("cannot read its output: {error}"));
-        let mut socket = session.socket();
-        socket
+        let mut exec_socket = session.socket();
+        exec_socket
             .set_nonblocking(false)
-            .and_then(|()| socket.set_read_timeout(Some(POLL_INTERVAL)))
+            .and_then(|()| exec_socket.set_read_timeout(Some(POLL_INTERVAL)))
             .map_err(read_error)?;
         let (start_time, mut decoder, mut buffer) = (Instant::now(), OutputDecoder::default(), [0; 8192]);
         while start_time.elapsed() < self.timeout {
             check_not_cancelled(progress)?;
-            match socket.read(&mut buffer) {
+            match exec_socket.read(&mut buffer) {
                 Ok(0) => return Ok(session.peer().after_hang_up()?),
                 Ok(length) => decoder.push(&buffer[..length]),
                 Err(error) if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted) => {}

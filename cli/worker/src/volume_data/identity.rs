@@ -1,4 +1,5 @@
-//! Reads and writes the identity of a volume's data. [`skep_cluster::catalog`] decides what it is.
+//! Reads and writes a volume's data identity: the ID and generation that link its contents to backup snapshots. The rules for choosing
+//! these values are in [`skep_cluster::catalog`].
 
 use serde::{Deserialize, Serialize};
 use skep_base::error::Result;
@@ -32,17 +33,31 @@ struct PositionFields {
 
 impl From<DataIdentity> for IdentityRecord {
     fn from(identity: DataIdentity) -> Self {
-        let DataIdentity { id, generation, parent_snapshot, predates_ids, replaced_ids, positions } = identity;
-        let positions = positions.into_iter().map(PositionRecord).collect();
-        Self { id, generation, parent_snapshot, predates_ids, replaced_ids, positions }
+        let DataIdentity {
+            id,
+            generation,
+            parent_snapshot,
+            predates_ids,
+            replaced_ids,
+            positions: snapshot_chain_positions,
+        } = identity;
+        let snapshot_chain_positions = snapshot_chain_positions.into_iter().map(PositionRecord).collect();
+        Self { id, generation, parent_snapshot, predates_ids, replaced_ids, positions: snapshot_chain_positions }
     }
 }
 
 impl From<IdentityRecord> for DataIdentity {
     fn from(record: IdentityRecord) -> Self {
-        let IdentityRecord { id, generation, parent_snapshot, predates_ids, replaced_ids, positions } = record;
-        let positions = positions.into_iter().map(|position| position.0).collect();
-        Self { id, generation, parent_snapshot, predates_ids, replaced_ids, positions }
+        let IdentityRecord {
+            id,
+            generation,
+            parent_snapshot,
+            predates_ids,
+            replaced_ids,
+            positions: snapshot_chain_positions,
+        } = record;
+        let snapshot_chain_positions = snapshot_chain_positions.into_iter().map(|position| position.0).collect();
+        Self { id, generation, parent_snapshot, predates_ids, replaced_ids, positions: snapshot_chain_positions }
     }
 }
 
@@ -61,7 +76,7 @@ fn apply(
     identity.into()
 }
 
-/// A random ID for data or for a set of snapshots.
+/// Generates a random 32-character ID, used to identify a volume's contents or a set of snapshots that were saved together.
 pub(crate) fn new_id() -> String {
     format!("{:.32}", names::random_id())
 }
@@ -96,7 +111,8 @@ pub(crate) fn update(
     Ok(volumes.update_identity(name, |stored_identity| apply(stored_identity, modify_identity))?.into())
 }
 
-/// Changes the identity that a staging volume is installed with. It starts with a new ID.
+/// Applies `modify_identity` to the data identity that `staging_volume` will have once it becomes the real volume. A staging volume without
+/// an identity first gets a new data ID.
 pub(crate) fn update_staged(
     staging_volume: &StagingVolume<'_>,
     modify_identity: impl FnOnce(&mut DataIdentity),
@@ -106,7 +122,8 @@ pub(crate) fn update_staged(
 
 /// This host's identity as a writer of snapshots. The hostname is part of the ID, because a cloned host usually gets a new hostname.
 pub(crate) fn host_writer(volumes: &Volumes) -> BackupWriter {
-    // If the host ID is unavailable, as on a full or read-only disk, back up as a new writer, which removes no snapshots.
+    // If the persistent host ID is unavailable, for example on a full or read-only disk, use a random one. The backup then appears to come
+    // from a new host, so it removes no existing snapshots.
     let id = volumes.host_id().unwrap_or_else(|error| {
         tracing::warn!(%error, "cannot store this host's ID, so its backups start new origins");
         new_id()

@@ -26,8 +26,9 @@ impl<'a> LastBackups<'a> {
     }
 
     pub(super) fn record(&self, saved_snapshots: &[CatalogEntry]) -> Result<()> {
-        let snapshots_by_volume =
-            saved_snapshots.iter().map(|it| (Snapshot::parse(it).volume().to_owned(), from_entry(it.clone())));
+        let snapshots_by_volume = saved_snapshots.iter().map(|catalog_entry| {
+            (Snapshot::parse(catalog_entry).volume().to_owned(), from_entry(catalog_entry.clone()))
+        });
         self.update(|last_snapshots| last_snapshots.extend(snapshots_by_volume))
     }
 
@@ -37,22 +38,24 @@ impl<'a> LastBackups<'a> {
         })
     }
 
-    /// Describes the lost backups of data that this host still has. `list_entries` is called only after the records are loaded, because
-    /// backups may be running.
+    /// Returns a message for each local volume whose last recorded backup is missing from the repository. `list_entries` lists the
+    /// repository only after the local records are loaded, so that a concurrent backup is not reported as lost.
     pub(super) fn find_lost(&self, list_entries: impl FnOnce() -> Result<Vec<CatalogEntry>>) -> Result<Vec<String>> {
         let Some(last_snapshots) = self.load()?.remove(self.url) else { return Ok(Vec::new()) };
         let (entries, mut problems) = (list_entries()?, Vec::new());
         let repo_snapshots = Vec::from_iter(entries.iter().map(Snapshot::parse));
         for (volume, snapshot) in last_snapshots {
-            let entry = to_entry(snapshot);
-            let saved_snapshot = Snapshot::parse(&entry);
+            let catalog_entry = to_entry(snapshot);
+            let saved_snapshot = Snapshot::parse(&catalog_entry);
             let current_identity = identity::read_unless_damaged(&self.runtime.volumes(), &volume)?;
-            if current_identity.is_some_and(|data| data.id == saved_snapshot.data_id())
-                && !repo_snapshots
-                    .iter()
-                    .any(|it| it.origin() == saved_snapshot.origin() && it.sequence() >= saved_snapshot.sequence())
+            if current_identity.is_some_and(|data_identity| data_identity.id == saved_snapshot.data_id())
+                && !repo_snapshots.iter().any(|repo_snapshot| {
+                    repo_snapshot.origin() == saved_snapshot.origin()
+                        && repo_snapshot.sequence() >= saved_snapshot.sequence()
+                })
             {
-                problems.push(format!("snapshot {:.8}, the last backup of volume {volume}, is missing", entry.id));
+                problems
+                    .push(format!("snapshot {:.8}, the last backup of volume {volume}, is missing", catalog_entry.id));
             }
         }
         Ok(problems)

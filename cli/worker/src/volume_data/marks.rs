@@ -1,4 +1,5 @@
-//! Small files beside a volume's data, in which the agent leaves what must be known without the managers.
+//! Marker files stored next to a volume's data. The agent uses them to record facts that must be available without contacting the swarm
+//! managers, such as why the volume must not be pruned.
 
 use std::path::PathBuf;
 use std::{fs, io};
@@ -38,16 +39,17 @@ impl Mark {
         Ok(String::from_utf8_lossy(&content).strip_prefix(&format!("{}\n", volume.name)).unwrap_or_default().to_owned())
     }
 
-    /// Writes the volume's marker file, or removes it if the value is empty. The next volume probe retries a failed write.
-    pub(crate) fn write_or_log(self, volume: &Volume, value: &str) {
-        if self.read(volume).is_ok_and(|stored_value| stored_value == value) {
+    /// Writes `marker_text` to this marker file of `volume`, or removes the file if `marker_text` is empty. A failure is only logged,
+    /// because the agent retries the write when it next inspects its volumes.
+    pub(crate) fn write_or_log(self, volume: &Volume, marker_text: &str) {
+        if self.read(volume).is_ok_and(|stored_value| stored_value == marker_text) {
             return;
         }
-        let write_result = match value {
+        let write_result = match marker_text {
             "" => files::remove_file(&self.path(volume)),
             _ => files::replace(
                 &self.path(volume),
-                format!("{}\n{value}", volume.name).as_bytes(),
+                format!("{}\n{marker_text}", volume.name).as_bytes(),
                 0o600,
                 Durability::Whole,
             ),
@@ -64,8 +66,8 @@ impl Mark {
 
 /// Why the swarm needs a volume; empty if it does not.
 pub fn prune_protection(volume: &Volume) -> Result<String> {
-    let (reason, job) = (Mark::KeptFor.read(volume)?, Mark::Job.read(volume)?);
-    Ok(if reason.is_empty() && !job.is_empty() { format!("the job {job} uses it") } else { reason })
+    let (keep_reason, job) = (Mark::KeptFor.read(volume)?, Mark::Job.read(volume)?);
+    Ok(if keep_reason.is_empty() && !job.is_empty() { format!("the job {job} uses it") } else { keep_reason })
 }
 
 /// Lets prunes remove the swarm's volumes, because this node is leaving it.

@@ -1,7 +1,7 @@
 //! The files of this host's volumes: export, import, backup and restore. Everything here blocks.
 //!
-//! The swarm's executor builds its steps from the same parts. Locks and staging volumes are the runtime's
-//! ([`skep_runtime::VolumeOperation`]); copying and the repository format are in `skep_volumes`.
+//! The swarm's executor also uses these modules to carry out its volume operations. Volume locks and temporary staging volumes are provided
+//! by [`skep_runtime::VolumeOperation`]. File copying and the backup repository format are implemented in `skep_volumes`.
 
 pub(crate) mod backup;
 mod clone;

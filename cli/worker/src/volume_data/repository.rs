@@ -48,12 +48,12 @@ pub(crate) struct RepositoryClient {
 
 impl RepositoryClient {
     /// Opens an existing repository. `progress` counts and cancels all later calls.
-    pub(crate) fn open(access: &Access, progress: &Progress) -> Result<Self> {
-        Self::start(access, false, progress)
+    pub(crate) fn open(repository_access: &Access, progress: &Progress) -> Result<Self> {
+        Self::start(repository_access, false, progress)
     }
 
-    pub(crate) fn open_or_create(access: &Access, progress: &Progress) -> Result<Self> {
-        Self::start(access, true, progress)
+    pub(crate) fn open_or_create(repository_access: &Access, progress: &Progress) -> Result<Self> {
+        Self::start(repository_access, true, progress)
     }
 
     fn start(repository_access: &Access, create_if_missing: bool, progress: &Progress) -> Result<Self> {
@@ -69,13 +69,14 @@ impl RepositoryClient {
                 repairs: true,
             })
         };
-        let mut client =
+        let mut helper_client =
             spawn_helper().map_err(|error| to_error(format!("cannot start the backup helper: {error}"), false))?;
-        client.call(&Request::Open { access: repository_access.clone(), create: create_if_missing })?;
-        Ok(client)
+        helper_client.call(&Request::Open { access: repository_access.clone(), create: create_if_missing })?;
+        Ok(helper_client)
     }
 
-    /// Whether checks, backups and restores repair the damage that they meet, as they do by default.
+    /// Sets whether checks, backups and restores repair any corruption that they find in the backup repository. Repairs are enabled by
+    /// default.
     pub(crate) fn with_repairs(mut self, enable_repairs: bool) -> Self {
         self.repairs = enable_repairs;
         self
@@ -90,7 +91,8 @@ impl RepositoryClient {
         Ok(Listing { entries: snapshots.into_iter().map(to_entry).collect(), note: damage_note })
     }
 
-    /// Chooses the set of snapshots to restore. The other snapshots are examined only if that set is damaged.
+    /// Chooses the snapshots in `listing` to restore for `query`. If any chosen snapshot is corrupt, checks all snapshots for corruption
+    /// and chooses again.
     pub(crate) fn select(&mut self, listing: &Listing, query: &RestoreQuery<'_>) -> Result<Selection> {
         let query = RestoreQuery { now_ns: super::now_ns(), ..*query };
         let mut selected_snapshots = catalog::select(&listing.entries, &query)?;
@@ -131,12 +133,13 @@ impl RepositoryClient {
             .ok_or_else(|| Error::new(ErrorKind::Internal, "the backup helper saved no snapshot"))
     }
 
-    pub(super) fn restore(&mut self, id: &str, target: &Path) -> Result<()> {
-        let result = self.call(&Request::Restore { id: id.to_owned(), target: target.into() });
+    pub(super) fn restore(&mut self, snapshot_id: &str, target: &Path) -> Result<()> {
+        let result = self.call(&Request::Restore { id: snapshot_id.to_owned(), target: target.into() });
         self.repair_after(result).map(drop)
     }
 
-    /// Takes the damaged packs that a call encountered out of use, so that neither a later backup nor restic relies on them.
+    /// Asks the backup helper to stop using any corrupt repository pack files that the last request found, so that neither a later backup
+    /// nor restic relies on them. Skipped if repairs are disabled or `result` is a retryable error.
     fn repair_after(&mut self, result: Result<Outcome>) -> Result<Outcome> {
         let will_be_repeated = result.as_ref().is_err_and(|error| error.kind().is_retryable());
         if self.repairs
@@ -150,9 +153,9 @@ impl RepositoryClient {
 
     /// Removes whole backup sets from the repository, and returns the removed snapshots.
     pub(crate) fn remove(&mut self, writer: &BackupWriter, removal: &SnapshotRemoval) -> Result<Vec<CatalogEntry>> {
-        let entries = self.list()?.entries;
-        let damaged_ids = if removal.force { Vec::new() } else { self.find_damaged(&entries)? };
-        let selected_snapshots = catalog::select_for_removal(&entries, &damaged_ids, writer, removal)?;
+        let catalog_entries = self.list()?.entries;
+        let damaged_ids = if removal.force { Vec::new() } else { self.find_damaged(&catalog_entries)? };
+        let selected_snapshots = catalog::select_for_removal(&catalog_entries, &damaged_ids, writer, removal)?;
         self.call(&Request::Remove { ids: selected_snapshots.iter().map(|entry| entry.id.clone()).collect() })?;
         Ok(selected_snapshots)
     }
@@ -171,19 +174,19 @@ impl RepositoryClient {
         if request.policy.keep.is_none() {
             return Ok(0);
         }
-        let entries = self.list()?.entries;
-        if request.expired(&entries, saved_snapshots, &[])?.is_empty() {
+        let catalog_entries = self.list()?.entries;
+        if request.expired(&catalog_entries, saved_snapshots, &[])?.is_empty() {
             return Ok(0);
         }
         let damaged_ids =
-            self.call(&Request::FindDamaged { ids: request.governed_ids(&entries, saved_snapshots) })?.damaged;
+            self.call(&Request::FindDamaged { ids: request.governed_ids(&catalog_entries, saved_snapshots) })?.damaged;
         if let Some(entry) = saved_snapshots.iter().find(|entry| damaged_ids.contains(&entry.id)) {
-            let id = &entry.id;
+            let snapshot_id = &entry.id;
             return Err(Error::conflict(format!(
-                "the new snapshot {id:.8} is damaged: run `skep backup check`, and back up again"
+                "the new snapshot {snapshot_id:.8} is damaged: run `skep backup check`, and back up again"
             )));
         }
-        let ids = request.expired(&entries, saved_snapshots, &damaged_ids)?;
+        let ids = request.expired(&catalog_entries, saved_snapshots, &damaged_ids)?;
         let count = ids.len() as u64;
         self.call(&Request::Remove { ids }).map(|_| count)
     }

@@ -30,7 +30,8 @@ impl<'a> Destination<'a> {
         Ok(Self { volumes, staging: operation.staging(name)?, name, replace: replace_existing })
     }
 
-    /// Refuses now what [`install`] would refuse after the copy, for callers that cannot stop tasks.
+    /// Fails if the destination volume cannot be replaced or is in use by a running container. Callers that cannot stop tasks use this to
+    /// fail before copying data, instead of afterwards in [`install`].
     pub(super) fn check_unused(&self) -> Result<()> {
         self.staging.check_installable(self.replace)?;
         Ok(self.volumes.check_stopped(self.name, |_| true)?)
@@ -48,7 +49,8 @@ impl<'a> Destination<'a> {
         Ok(self.staging.mark_complete()?)
     }
 
-    /// Calls `write_files` to fill the staging volume with data of unknown origin.
+    /// Calls `write_files` to fill the temporary staging volume with imported files. The files do not come from a known backup snapshot, so
+    /// they get a new data ID.
     pub(super) fn import(&self, write_files: impl FnOnce(&Path) -> Result<()>) -> Result<()> {
         self.fill(write_files)?;
         let Some(previous_identity) = identity::read_unless_damaged(&self.volumes, self.name)? else { return Ok(()) };
@@ -76,19 +78,20 @@ impl<'a> Destination<'a> {
         let snapshot =
             snapshot.ok_or_else(|| Error::bad_argument(format!("no snapshot for volume {}", item.volume)))?;
         let local_identity = identity::read_unless_damaged(&self.volumes, self.name)?;
-        self.fill(|data| {
+        self.fill(|data_dir| {
             files::store(&self.staging.state(), &from_entry(snapshot.clone()), Durability::Durable)?;
             identity::update_staged(&self.staging, |staged_identity| {
                 *staged_identity =
                     catalog::restored_identity(item, entries, local_identity.as_ref(), &staged_identity.id);
             })?;
-            repository.restore(&snapshot.id, data)
+            repository.restore(&snapshot.id, data_dir)
         })?;
         Ok(snapshot)
     }
 }
 
-/// Installs the staging volumes as a unit. Returns a note for each that has replaced files.
+/// Turns the staging volumes into the real volumes `names`, all or none. For each replaced volume whose old files are retained, returns a
+/// message that names the volume now holding them.
 pub(crate) fn install(
     volumes: &Volumes,
     operation: &VolumeOperation,
@@ -97,7 +100,8 @@ pub(crate) fn install(
 ) -> Result<Vec<String>> {
     for name in names {
         let staging_volume = operation.staging(name)?;
-        // The previous volume was in use during the copy, so its generation may have risen.
+        // Raise the staging volume's generation number above that of the volume that it replaces. The old volume stayed in use during the
+        // copy, so its generation may have increased.
         if staging_volume.is_complete()?
             && let Some(previous_identity) = identity::read_unless_damaged(volumes, name)?
         {
@@ -107,8 +111,10 @@ pub(crate) fn install(
             })?;
         }
     }
-    let retained = names.iter().zip(operation.install_all(names, replace_existing)?);
-    Ok(retained
-        .filter_map(|(name, retained)| Some(format!("the previous files of {name} are kept as volume {}", retained?)))
+    let retained_old_data = names.iter().zip(operation.install_all(names, replace_existing)?);
+    Ok(retained_old_data
+        .filter_map(|(name, retained_old_data)| {
+            Some(format!("the previous files of {name} are kept as volume {}", retained_old_data?))
+        })
         .collect())
 }

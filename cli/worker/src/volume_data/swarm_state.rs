@@ -46,9 +46,9 @@ impl SwarmState {
                 }
                 let snapshot_plan = request.plan(&entries, "", &mut identity);
                 let notes = snapshot_plan.notes.clone();
-                let entry =
+                let catalog_entry =
                     repository.back_up(&directory, Pass::Final, "/swarm".to_owned(), snapshot_plan, request.now_ns)?;
-                Selection { entries: vec![entry], notes }
+                Selection { entries: vec![catalog_entry], notes }
             }
         };
         let removed_count = repository.apply_retention(request, &saved_snapshot.entries)?;
@@ -58,7 +58,7 @@ impl SwarmState {
 
 pub(super) fn fetch(
     volumes: &Volumes,
-    access: &Access,
+    repository_access: &Access,
     query: &RestoreQuery<'_>,
     file: &Path,
     key_file: &Path,
@@ -67,11 +67,12 @@ pub(super) fn fetch(
         return Err(Error::conflict(format!("{} already exists: remove it, or name another file", path.display())));
     }
     let operation = volumes.start_local_operation()?;
-    // A subdirectory, because a restore sets the mode of its target.
+    // Restore into a subdirectory, because a restore overwrites the permissions of its target directory, and those of the run directory
+    // must not change.
     let directory = operation.run_directory().join("swarm");
     files::make_directory(&directory)?;
-    // Do not repair the repository, because this fetch may only be the start of a restore drill.
-    let mut repository = RepositoryClient::open(access, &Progress::default())?.with_repairs(false);
+    // Disable automatic repairs of the backup repository, because the user may be fetching this snapshot only to rehearse a restore.
+    let mut repository = RepositoryClient::open(repository_access, &Progress::default())?.with_repairs(false);
     let snapshot_listing = repository.list()?;
     let selected_snapshots =
         repository.select(&snapshot_listing, &RestoreQuery { is_single_volume: true, ..*query })?;

@@ -26,7 +26,7 @@ pub(crate) struct Verifier<'a> {
     pub(crate) items: &'a [RestoreItem],
     /// The configuration of a container that mounts the real volumes. The isolated verification container is derived from it.
     pub(crate) template: ContainerConfig,
-    /// The contents of the template container's secrets and configs.
+    /// The contents of the secret and config files that the container configuration in `template` mounts.
     pub(crate) contents: &'a [Vec<u8>],
     pub(crate) command: &'a [String],
     pub(crate) timeout: Option<Duration>,
@@ -44,8 +44,8 @@ impl Verifier<'_> {
             self.items.iter().map(|item| item.volume.as_str()).zip(names.iter().map(String::as_str)).collect();
         let config = isolate(self.template.clone(), &scratch_volumes, self.command)?;
         let id = self.operation.start_scratch()?;
-        // Create the container first, so that a wrong image fails before the download. The container also protects the scratch volumes from
-        // being pruned.
+        // Create the verification container before downloading the backup, so that an invalid image fails early. The container also
+        // references the temporary volumes, which protects them from being pruned.
         self.runtime.create(&ContainerConfig {
             id: Some(id.clone()),
             name: Some(format!("verify-{id:.12}")),
@@ -60,26 +60,30 @@ impl Verifier<'_> {
         Ok((self.wait_for_exit(&id)?, self.read_output(&id)?))
     }
 
-    fn wait_for_exit(&self, id: &str) -> Result<i32> {
+    fn wait_for_exit(&self, container_id: &str) -> Result<i32> {
         let start_time = Instant::now();
         loop {
             check_not_cancelled(self.progress)?;
-            let (_, state) = self.runtime.record(id)?;
+            let (_, state) = self.runtime.record(container_id)?;
             if !state.status.is_active() {
                 return Ok(state.exit_code);
             }
             if let Some(timeout) = self.timeout.filter(|timeout| start_time.elapsed() > *timeout) {
-                let message =
-                    format!("the command timed out after {timeout:?}: raise --timeout\n{}", self.read_output(id)?);
+                let message = format!(
+                    "the command timed out after {timeout:?}: raise --timeout\n{}",
+                    self.read_output(container_id)?
+                );
                 return Err(Error::conflict(message.trim_end()));
             }
             std::thread::sleep(POLL_INTERVAL);
         }
     }
 
-    fn read_output(&self, id: &str) -> Result<String> {
+    fn read_output(&self, container_id: &str) -> Result<String> {
         let mut output_tail = Vec::new();
-        for entry in self.runtime.logs(id, LogOptions { tail: Some(OUTPUT_BYTES_MAX), ..LogOptions::default() })? {
+        for entry in
+            self.runtime.logs(container_id, LogOptions { tail: Some(OUTPUT_BYTES_MAX), ..LogOptions::default() })?
+        {
             output_tail.extend(entry?.line);
             output_tail.drain(..output_tail.len().saturating_sub(OUTPUT_BYTES_MAX));
         }

@@ -82,14 +82,14 @@ impl Transport {
         let directory_uri = server.directory.parse::<Uri>().ok();
         let authority = directory_uri.as_ref().and_then(Uri::authority);
         let authority = authority.ok_or_else(|| AcmeError::Protocol(format!("{} is not a URL", server.directory)))?;
-        let roots = (!server.ca_pem.is_empty()).then(|| memory_file(server.ca_pem.trim_start_matches('\u{feff}')));
-        let roots =
-            roots.transpose().map_err(|error| AcmeError::Unreachable(format!("cannot load --acme-ca: {error}")))?;
-        if let Some(file) = &roots {
-            settings.certificate_bundle = Some(format!("/proc/self/fd/{}", file.as_raw_fd()).into());
+        let ca_bundle = (!server.ca_pem.is_empty()).then(|| memory_file(server.ca_pem.trim_start_matches('\u{feff}')));
+        let ca_bundle =
+            ca_bundle.transpose().map_err(|error| AcmeError::Unreachable(format!("cannot load --acme-ca: {error}")))?;
+        if let Some(ca_bundle_file) = &ca_bundle {
+            settings.certificate_bundle = Some(format!("/proc/self/fd/{}", ca_bundle_file.as_raw_fd()).into());
         }
         let client = skep_http::http_client(authority.as_str(), &settings).map_err(AcmeError::Unreachable)?;
-        Ok(Self { client, pacer: rate_limiter, nonces: Arc::default(), _roots: roots.map(Arc::new) })
+        Ok(Self { client, pacer: rate_limiter, nonces: Arc::default(), _roots: ca_bundle.map(Arc::new) })
     }
 
     async fn send(&self, request: Request<BodyWrapper<Bytes>>) -> Result<BytesResponse, AcmeError> {

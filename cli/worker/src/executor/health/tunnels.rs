@@ -41,7 +41,7 @@ impl Tunnel {
     fn verdict(&self) -> Option<TunnelState> {
         self.result
             .filter(|(_, consecutive_count)| !self.is_failing() || *consecutive_count >= FAILURES_MIN)
-            .map(|(state, _)| state)
+            .map(|(tunnel_state, _)| tunnel_state)
     }
 }
 
@@ -50,8 +50,11 @@ impl TunnelTracker {
     /// order.
     pub(super) fn next_targets(&mut self, peers: Option<Vec<(NodeId, Ipv4Addr)>>) -> Vec<Ipv4Addr> {
         let previous_state = self.tunnels.take().into_iter().flatten();
-        let previous_state: BTreeMap<_, _> =
-            previous_state.map(|it| ((it.node, it.address), (it.round, it.result))).collect();
+        let previous_state: BTreeMap<_, _> = previous_state
+            .map(|previous_tunnel| {
+                ((previous_tunnel.node, previous_tunnel.address), (previous_tunnel.round, previous_tunnel.result))
+            })
+            .collect();
         let to_tunnel = |peer: (NodeId, Ipv4Addr)| {
             let (last_ping_round, result) = previous_state.get(&peer).copied().unwrap_or_default();
             Tunnel { node: peer.0, address: peer.1, round: last_ping_round, result }

@@ -73,10 +73,10 @@ pub(super) fn refresh_installation(binary: &Path, timeout: Duration) -> Result<(
     Ok(())
 }
 
-/// Replaces `target` with the running binary. If `candidate` is the running binary's file, it is hard-linked, which needs no disk space.
-fn write_running(target: &Path, candidate: &Path) -> Result<()> {
+/// Replaces `target` with the running binary. If `hard_link_source` is the running binary's file, it is hard-linked, which needs no disk space.
+fn write_running(target: &Path, hard_link_source: &Path) -> Result<()> {
     let staged_file = StagedFile::sibling_of(target, ".skep.copy")?;
-    if !is_running(candidate) || fs::hard_link(candidate, &staged_file.0).is_err() {
+    if !is_running(hard_link_source) || fs::hard_link(hard_link_source, &staged_file.0).is_err() {
         copy_running(&staged_file.0).map_err(Error::file("copy the old binary to", target))?;
     }
     staged_file.rename_to(target)

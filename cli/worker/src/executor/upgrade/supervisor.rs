@@ -31,7 +31,7 @@ const LOG_TAIL_BYTES: u64 = 4096;
 /// The service manager that started the agent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Supervisor {
-    /// `skep-agent.service`. systemd starts the watchdog again after a kill or a reboot.
+    /// The agent runs as the systemd unit `skep-agent.service`. systemd restarts the upgrade watchdog if it is killed or the host reboots.
     Systemd,
     /// The agent runs outside `skep-agent.service`. The watchdog inherits the agent's environment and output, and passes them on to the
     /// restored agent.
@@ -89,14 +89,14 @@ impl Supervisor {
 
     /// The last line of the agent's log, if the watchdog can read it.
     pub(super) fn last_log_line(self, pid: i32) -> Option<String> {
-        let text = match self {
+        let agent_log = match self {
             Self::Systemd => {
                 let arguments = ["--boot", "--quiet", "--output=cat", "--lines=1", &format!("_PID={pid}")];
                 program::run(Path::new("journalctl"), &arguments, PROGRAM_TIMEOUT).ok()?
             }
             Self::Other => read_tail(Path::new("/proc/self/fd/2"))?,
         };
-        text.trim().lines().next_back().map(str::to_owned)
+        agent_log.trim().lines().next_back().map(str::to_owned)
     }
 }
 

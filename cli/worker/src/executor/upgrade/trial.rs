@@ -50,8 +50,8 @@ pub(super) struct TrialStore {
 }
 
 impl TrialStore {
-    pub(super) fn new(root: &Path) -> Self {
-        Self { directory: root.join("swarm/upgrade") }
+    pub(super) fn new(data_root: &Path) -> Self {
+        Self { directory: data_root.join("swarm/upgrade") }
     }
 
     fn trial_path(&self) -> PathBuf {
@@ -98,15 +98,17 @@ impl TrialStore {
         Ok(())
     }
 
-    /// Marks the trial as failed so that it is rolled back, unless the trial has just ended.
-    pub(super) fn fail(&self, trial: Trial, reason: String) -> Result<()> {
+    /// Marks the pending agent upgrade as failed, so that the old binary is restored. Does nothing if the upgrade's trial period has
+    /// already ended.
+    pub(super) fn fail(&self, pending_upgrade: Trial, reason: String) -> Result<()> {
         match fs::rename(self.trial_path(), self.rollback_path()) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
             rename_result => rename_result.map_err(Error::file("rename", &self.trial_path()))?,
         }
         tracing::error!("returning to the old binary: {reason}");
         // A full disk must not prevent the rollback.
-        files::store(&self.rollback_path(), &Trial { failure: Some(reason), ..trial }, Durability::Durable).ok();
+        files::store(&self.rollback_path(), &Trial { failure: Some(reason), ..pending_upgrade }, Durability::Durable)
+            .ok();
         Ok(())
     }
 

@@ -21,7 +21,8 @@ use crate::installation;
 pub(super) const COMMAND: &str = "__watchdog";
 /// The `MODE` argument when the watchdog runs as a systemd unit.
 pub(super) const UNIT: &str = "unit";
-/// The mode that only starts a detached watchdog. The new agent would never reap a child of the old one.
+/// The `MODE` argument that makes `__watchdog` only spawn a detached watchdog process. The watchdog must not be a direct child of the old
+/// agent, because the upgraded agent would never reap it.
 pub(super) const LAUNCH: &str = "launch";
 const DETACHED: &str = "detached";
 
@@ -56,7 +57,7 @@ fn run(supervisor: Supervisor, roots: &Roots) -> Result<()> {
     let _lock = match FileLock::exclusive(&store.lock_path()) {
         // The node has left its swarm.
         Err(error) if error.is_not_found() => return supervisor.remove_watchdog(),
-        lock => lock?,
+        lock_result => lock_result?,
     };
     let mut binary_path: Option<PathBuf> = None;
     if let Some(upgrade_trial) = store.load_undecided()? {
@@ -70,7 +71,8 @@ fn run(supervisor: Supervisor, roots: &Roots) -> Result<()> {
         binary_path = Some(upgrade_trial.binary);
     }
     supervisor.remove_watchdog()?;
-    // Remove the saved binary, because a package's directory must contain only files that the package lists.
+    // If skep was installed from a distribution package, delete the backup of the old binary. A package's directory must contain only files
+    // that the package owns.
     if let Some(binary_path) = binary_path.filter(|binary_path| binaries::is_packaged(binary_path)) {
         files::remove_file(&installation::previous_binary(&binary_path))?;
     }
@@ -78,16 +80,18 @@ fn run(supervisor: Supervisor, roots: &Roots) -> Result<()> {
 }
 
 /// Returns why the upgraded agent has failed, or `None` when its trial period has ended.
-fn wait_for_failure(supervisor: Supervisor, store: &TrialStore, trial: &Trial) -> Option<String> {
-    if trial.boot_id != procfs::boot_id() {
+fn wait_for_failure(supervisor: Supervisor, upgrade_store: &TrialStore, pending_upgrade: &Trial) -> Option<String> {
+    if pending_upgrade.boot_id != procfs::boot_id() {
         return Some("the host was restarted before the new agent had connected".to_owned());
     }
-    let reason = match wait_until(trial.limit, || !store.is_undecided() || !trial.is_agent_running()) {
-        _ if !store.is_undecided() => return None,
+    let reason = match wait_until(pending_upgrade.limit, || {
+        !upgrade_store.is_undecided() || !pending_upgrade.is_agent_running()
+    }) {
+        _ if !upgrade_store.is_undecided() => return None,
         true => "the new agent exited".to_owned(),
-        false => format!("the new agent did not connect to the swarm within {} s", trial.limit.as_secs()),
+        false => format!("the new agent did not connect to the swarm within {} s", pending_upgrade.limit.as_secs()),
     };
-    Some(match supervisor.last_log_line(trial.pid) {
+    Some(match supervisor.last_log_line(pending_upgrade.pid) {
         Some(line) => format!("{reason} (last log line: {})", ellipsis(&line, MESSAGE_CHARS_MAX)),
         None => reason,
     })

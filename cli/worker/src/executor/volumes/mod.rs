@@ -37,7 +37,8 @@ pub(super) struct NodeVolumes {
     operations: Mutex<HashMap<String, Arc<ActiveOperation>>>,
 }
 
-/// An operation that has a step in progress, or has offered its volumes to another node for transfer.
+/// The in-memory state of a volume move, backup or restore on this node. It exists while a step is running or while another node is allowed
+/// to copy the volumes.
 #[derive(Default)]
 struct ActiveOperation {
     /// Serializes the steps of a volume operation. Held until a step's last thread has finished, which can be after its future was dropped.
@@ -93,9 +94,9 @@ impl NodeVolumes {
         let active_operations = self.lock_operations().clone();
         active_operations.values().for_each(|operation| operation.cancel());
         let step_locks = join_all(active_operations.values().map(|operation| operation.step_lock.lock()));
-        // A timeout is harmless, because an ended operation leaves a tombstone that keeps a stuck step from locking or installing a volume
-        // later.
-        let _idle = tokio::time::timeout(LEAVE_TIMEOUT, step_locks).await;
+        // Wait for running volume operation steps to finish, but continue after a timeout. This is safe because ending an operation writes
+        // a tombstone, which prevents a stuck step from later locking or installing a volume.
+        let _step_lock_guards = tokio::time::timeout(LEAVE_TIMEOUT, step_locks).await;
         let (volumes, active_ids) = (self.machine.runtime.volumes(), Vec::from_iter(active_operations.keys().cloned()));
         let release_task = run_on_own_thread(move || {
             let mut ids = volumes.unfinished_operations().map_err(from_runtime_error)?;
@@ -115,7 +116,8 @@ impl NodeVolumes {
         operations
     }
 
-    /// Returns the state of the volume operation `id`. Requests without an operation ID, such as volume probes, do not wait for each other.
+    /// Returns the shared state of the volume operation `id`, creating it if needed. An empty `id`, as in a volume probe, gets fresh state
+    /// with a separate lock, so such requests run concurrently.
     fn active_operation(&self, id: &str) -> Arc<ActiveOperation> {
         if id.is_empty() {
             Arc::default()
@@ -152,7 +154,7 @@ impl NodeVolumes {
         &self,
         step: &Arc<Step>,
         request: &VolumeStep,
-        source: &dyn VolumeSource,
+        volume_source: &dyn VolumeSource,
     ) -> Result<VolumeStepResult, ExecutorError> {
         let step_fn = match request.action() {
             VolumeAction::Probe => {
@@ -182,7 +184,7 @@ impl NodeVolumes {
                     }
                     Ok(())
                 };
-                tokio::try_join!(transfer::receive_volumes(step, source), pull_future)?;
+                tokio::try_join!(transfer::receive_volumes(step, volume_source), pull_future)?;
                 return Ok(VolumeStepResult::default());
             }
             _ => {
@@ -235,8 +237,8 @@ impl VolumeHost for NodeVolumes {
             return end_result.map_err(|error| ExecutorError::Temporary(error.to_string()));
         }
         let step_future = async {
-            let machine = Arc::clone(&self.machine);
-            run_on_own_thread(move || machine.run_if_still_in_swarm(|| Ok(()))).await?;
+            let executor_state = Arc::clone(&self.machine);
+            run_on_own_thread(move || executor_state.run_if_still_in_swarm(|| Ok(()))).await?;
             let volume_step = self.begin_step(&active_operation, &request, &progress.0).await;
             self.execute(&volume_step, &request, source.as_ref()).await
         };

@@ -24,7 +24,7 @@ const EXIT_CODE_LOST: i32 = 255;
 /// Runs the PROBE step, which examines this node's volumes for the leader. A volume that cannot be examined is left out of the result.
 pub(super) fn run(runtime: &Runtime, volume_step: &VolumeStep) -> Result<VolumeStepResult> {
     let mut result = VolumeStepResult::default();
-    let Some(probe) = &volume_step.probe else {
+    let Some(probe_request) = &volume_step.probe else {
         // A leader of 0.2.0 asks only which volumes exist.
         for name in volume_step.operation.iter().flat_map(|operation| &operation.volumes) {
             result.volumes.extend(find_volume(runtime, name)?.map(|volume| volume.name));
@@ -32,21 +32,22 @@ pub(super) fn run(runtime: &Runtime, volume_step: &VolumeStep) -> Result<VolumeS
         return Ok(result);
     };
     let mut probe_findings = DataProbeResult::default();
-    for (name, request) in &probe.volumes {
+    for (name, request) in &probe_request.volumes {
         match probe_volume(runtime, name, request) {
-            Ok(finding) => _ = probe_findings.volumes.insert(name.clone(), finding),
+            Ok(volume_status) => _ = probe_findings.volumes.insert(name.clone(), volume_status),
             Err(error) => tracing::warn!(volume = name, error = chain_of(&error), "cannot examine the volume"),
         }
     }
-    match probe.survey.as_ref().map(|survey| survey_volumes(runtime, survey)).transpose() {
+    match probe_request.survey.as_ref().map(|inventory_request| survey_volumes(runtime, inventory_request)).transpose()
+    {
         Ok(protected_volumes) => probe_findings.protected = protected_volumes.unwrap_or_default(),
         Err(error) => tracing::warn!(error = chain_of(&error), "cannot list the volumes"),
     }
     Ok(VolumeStepResult { probe: Some(probe_findings), ..result })
 }
 
-/// Marks the volumes that jobs mount, and returns the data identities, where readable, of the volumes that are protected from pruning for
-/// services.
+/// Updates the marker on each local volume that records whether a swarm job mounts it. Returns the data ID and generation of each volume
+/// that is protected from pruning for a service, skipping volumes where they cannot be read.
 fn survey_volumes(runtime: &Runtime, survey: &VolumeSurvey) -> Result<BTreeMap<String, DataIdentity>> {
     let mut protected_volumes = BTreeMap::new();
     for volume in runtime.volumes().list()? {
@@ -64,7 +65,8 @@ fn probe_volume(runtime: &Runtime, name: &str, request: &VolumeProbe) -> Result<
     if let Some(volume) = find_volume(runtime, name)? {
         Mark::KeptFor.write_or_log(&volume, &request.kept_for);
     }
-    // On failure, retry without raising the generation, so that a node with a full disk can still report its data.
+    // If checking the volume fails, retry without incrementing its generation counter. The increment needs a disk write, and a node with a
+    // full disk must still be able to report which data it has.
     examine(runtime, name, request)
         .or_else(|_| examine(runtime, name, &VolumeProbe { raises_generation: false, ..request.clone() }))
 }
@@ -93,8 +95,8 @@ pub(in crate::executor) fn check_task_data(
     Ok(())
 }
 
-/// Rejects volumes whose files have vanished. They still have the ID of the lost data, so their snapshots would displace the snapshots of
-/// that data.
+/// Returns an error if one of the named volumes has unexpectedly lost all its files. Such a volume keeps its data ID, so backing it up
+/// would let empty snapshots displace the snapshots of the lost data.
 pub(super) fn check_not_emptied(runtime: &Runtime, names: &[String]) -> Result<()> {
     for name in names {
         if read_local_data(runtime, name)?.is_some_and(|local_data| local_data.is_emptied) {
@@ -115,7 +117,8 @@ pub(in crate::executor) fn record_files_after_exit(runtime: &Runtime, mount: &Mo
     }
 }
 
-/// Compares a volume with the probe's expectations. Any change to the volume's identity is on disk when this returns.
+/// Checks whether the local volume holds the data that the swarm expects in `request`. If the check changes the volume's data ID or
+/// generation, the change is written to disk before this returns.
 fn examine(runtime: &Runtime, name: &str, request: &VolumeProbe) -> Result<DataFinding> {
     let Some(initial_data) = read_local_data(runtime, name)? else {
         return Ok(DataFinding { identity: None, problem: DataProblem::Missing.into() });
@@ -123,7 +126,8 @@ fn examine(runtime: &Runtime, name: &str, request: &VolumeProbe) -> Result<DataF
     let (mut local_data, new_id) = (initial_data.clone(), identity::new_id());
     let mut problem = data_guard::probe(request, Some(&mut local_data), &new_id);
     if local_data.identity != initial_data.identity {
-        // Repeat the comparison under the lock, because a backup or a restore may have changed the identity.
+        // Compare the volume with the request again while its identity record (data ID and generation) is locked. A concurrent backup or
+        // restore may have changed the record since the first read.
         local_data.identity = identity::update(&runtime.volumes(), name, |stored_identity| {
             let mut current_data = LocalData::new(
                 stored_identity.clone(),
@@ -152,12 +156,12 @@ fn read_local_data(runtime: &Runtime, name: &str) -> Result<Option<LocalData>> {
         return Ok(Some(LocalData::new(identity, false)));
     }
     let has_files = has_files(&volume)?;
-    let is_emptied =
+    let has_lost_files =
         !has_files && Mark::HasFiles.read(&volume)? == identity.id && !was_emptied_by_container(runtime, &volume)?;
-    if !is_emptied {
+    if !has_lost_files {
         Mark::HasFiles.write_or_log(&volume, if has_files { &identity.id } else { "" });
     }
-    Ok(Some(LocalData::new(identity, is_emptied)))
+    Ok(Some(LocalData::new(identity, has_lost_files)))
 }
 
 fn has_files(volume: &Volume) -> Result<bool> {

@@ -44,13 +44,14 @@ pub(super) struct Step {
 }
 
 impl Step {
-    /// Runs `work` on a thread that keeps the step alive, even if the future is dropped.
+    /// Runs blocking `work` on a dedicated thread. The thread holds a reference to this `Step`, so the step stays alive until `work`
+    /// finishes, even if the returned future is dropped.
     pub(super) async fn run_on_thread<T: Send + 'static>(
         self: &Arc<Self>,
         work: impl FnOnce(&Self) -> Result<T> + Send + 'static,
     ) -> Result<T, ExecutorError> {
-        let step = Arc::clone(self);
-        run_on_own_thread(move || work(&step).map_err(to_step_error)).await
+        let volume_step = Arc::clone(self);
+        run_on_own_thread(move || work(&volume_step).map_err(to_step_error)).await
     }
 
     pub(super) fn pass(&self) -> Pass {
@@ -81,8 +82,9 @@ impl Step {
     }
 
     pub(super) fn install(&self) -> Result<VolumeStepResult> {
-        let api::VolumeOperation { volumes: names, replace, .. } = &self.operation;
-        let install_notes = restore::install(&self.runtime.volumes(), &self.open_operation()?, names, *replace)?;
+        let api::VolumeOperation { volumes: names, replace: replace_existing, .. } = &self.operation;
+        let install_notes =
+            restore::install(&self.runtime.volumes(), &self.open_operation()?, names, *replace_existing)?;
         Ok(VolumeStepResult {
             note: install_notes.join("; "),
             identities: self.identities()?,
@@ -148,7 +150,7 @@ impl Step {
     fn choose_item(
         &self,
         repository: &mut RepositoryClient,
-        listing: &Listing,
+        snapshot_listing: &Listing,
         notes: &mut Vec<String>,
     ) -> Result<RestoreItem> {
         let api::VolumeOperation { snapshot: snapshot_selector, snapshot_volume, snapshot_host: host, series, .. } =
@@ -157,10 +159,13 @@ impl Step {
             return Err(Error::bad_argument("a restore of several volumes needs a snapshot for each"));
         };
         let volume = if snapshot_volume.is_empty() { name } else { snapshot_volume };
-        let mut entries = listing.entries.clone();
-        // Select snapshots by the operation's series, because the volume on this node may belong to another replica.
-        entries.retain(|entry| {
-            series.is_empty() || entry.id == *snapshot_selector || Snapshot::parse(entry).series() == series
+        let mut entries = snapshot_listing.entries.clone();
+        // Filter the snapshots by the restore's `series` tag, which identifies the service replica. The local volume cannot identify the
+        // replica, because it may belong to a different one.
+        entries.retain(|snapshot_entry| {
+            series.is_empty()
+                || snapshot_entry.id == *snapshot_selector
+                || Snapshot::parse(snapshot_entry).series() == series
         });
         let (current_identity, backup_writer) =
             (identity::read_unless_damaged(&self.runtime.volumes(), volume)?, self.writer());
@@ -176,7 +181,7 @@ impl Step {
         };
         let mut selected_snapshots = repository.select(&Listing { entries, note: None }, &query)?;
         notes.append(&mut selected_snapshots.notes);
-        if selected_snapshots.entries.iter().any(|entry| Snapshot::parse(entry).members().len() > 1) {
+        if selected_snapshots.entries.iter().any(|snapshot_entry| Snapshot::parse(snapshot_entry).members().len() > 1) {
             notes.push(format!("the volumes that were saved together with {volume} are not restored"));
         }
         Ok(RestoreItem {

@@ -119,7 +119,7 @@ async fn volume_move_tolerates_requests_that_arrive_early_late_or_twice() {
 }
 
 #[tokio::test]
-async fn discard_step_cancels_stalled_volume_transfer() {
+async fn discarding_a_volume_move_aborts_a_transfer_whose_source_sends_nothing() {
     let source = Arc::new(SilentSource::default());
     let node = Node::new(source.clone());
     let discard = async {
@@ -132,7 +132,7 @@ async fn discard_step_cancels_stalled_volume_transfer() {
 }
 
 #[tokio::test]
-async fn late_volume_stage_step_does_not_overwrite_final_copy() {
+async fn repeated_volume_staging_request_does_not_overwrite_the_finalized_copy() {
     let node = Node::with_volume();
     for _ in 0..2 {
         node.run(Stage, Copying).await.unwrap();
@@ -155,7 +155,7 @@ async fn leaving_the_swarm_unlocks_volumes_and_stops_serving_volume_transfers() 
 }
 
 #[tokio::test]
-async fn volume_backup_rejects_data_with_other_identity_or_older_generation() {
+async fn volume_backup_fails_if_volume_data_is_different_or_older_than_expected() {
     let node = Node::with_volume();
     let found = identity::update(&node.volumes, "data", |identity| identity.generation = 5).unwrap();
     for (id, generation, error) in

@@ -78,21 +78,22 @@ fn socket_pair() -> Result<(UnixStream, tokio::net::UnixStream), ExecutorError> 
 /// Starts a thread that sends a volume, if it was offered to `caller`.
 pub(super) async fn start_sending(
     volumes: Volumes,
-    active: &ActiveOperation,
+    active_operation: &ActiveOperation,
     operation_id: &str,
     name: &str,
     caller: &str,
 ) -> Result<Box<dyn Duplex>, ExecutorError> {
     let (socket, stream) = socket_pair()?;
     let (socket, progress) = (Arc::new(socket), Progress::default());
-    match active.lock_offer().as_mut() {
+    match active_operation.lock_offer().as_mut() {
         Some(transfer_offer)
             if transfer_offer.destination == caller
                 && transfer_offer.volumes.iter().any(|offered_volume| offered_volume == name) =>
         {
             transfer_offer.transfers.push((Arc::downgrade(&socket), CancelOnDrop(progress.clone())));
         }
-        // A restarted agent has forgotten which nodes may read its volumes, until the leader repeats this phase of the move.
+        // Return a retryable error, because the list of nodes that may copy a volume is lost when the agent restarts. The swarm leader
+        // restores it by repeating this phase of the volume move.
         _ => {
             return Err(ExecutorError::Temporary(format!(
                 "the source node has not offered volume {name} to node {caller}"
@@ -140,20 +141,21 @@ pub(super) async fn receive_volumes(step: &Arc<Step>, source: &dyn VolumeSource)
     Ok(())
 }
 
-/// Returns the volumes that this step still has to copy, after checking that each can be installed on this node.
+/// Returns the names of the volumes that still have to be copied from the source node. Fails if one of them cannot be installed on this
+/// node.
 fn volumes_to_receive(step: &Step) -> Result<Vec<String>> {
     let operation = step.open_operation()?;
-    let mut names = Vec::new();
+    let mut pending_volumes = Vec::new();
     for name in &step.operation.volumes {
         let staging_volume = operation.staging(name)?;
         let is_stale_step =
             staging_volume.is_installed()? || (matches!(step.pass(), Pass::Live) && staging_volume.is_complete()?);
         if !is_stale_step {
             staging_volume.check_installable(step.operation.replace)?;
-            names.push(name.clone());
+            pending_volumes.push(name.clone());
         }
     }
-    Ok(names)
+    Ok(pending_volumes)
 }
 
 fn receive_volume(step: &Step, name: &str, socket: &UnixStream) -> Result<()> {

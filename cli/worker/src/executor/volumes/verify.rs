@@ -1,4 +1,4 @@
-//! The step that verifies a backup in the image of a service's task.
+//! Verifies a volume backup by running a check command in a container created from the image of the service's task.
 
 use std::sync::Arc;
 
