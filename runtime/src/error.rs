@@ -99,7 +99,7 @@ pub enum Error {
     /// A task's container cannot be started again: it would run alongside its replacement.
     #[error("container {0} is a task of the swarm, which runs once: `skep service update --force` replaces it")]
     TaskRunsOnce(String),
-    /// An update gives a restart policy to a container that has `--rm`.
+    /// `container update` tried to set a restart policy on a container that was created with `--rm`.
     #[error("Restart policy cannot be updated because AutoRemove is enabled for the container")]
     RestartWithAutoRemove,
     /// `start` of a paused container.
@@ -207,7 +207,7 @@ pub enum Error {
         /// The ids of the containers that use the volume.
         users: String,
     },
-    /// A move, backup or restore holds the volume, or has to wait for it.
+    /// The volume is locked by a move, backup or restore, or such an operation cannot start because the volume is in use.
     #[error("volume {name} is {reason}")]
     VolumeBusy {
         /// The volume's name.
@@ -259,7 +259,7 @@ pub enum Error {
     /// A system call failed.
     #[error("{call} failed")]
     System {
-        /// The call and what it was for.
+        /// The name of the system call that failed and its purpose, for example `readlink (/proc/self/exe)`.
         call: &'static str,
         /// The OS error.
         #[source]
@@ -280,7 +280,7 @@ impl Error {
             Self::Start { exit_code, .. } => *exit_code,
             Self::Exec(source) => match source.exit_code() {
                 125 if matches!(**source, KernelError::Process(_)) => 126,
-                code => code,
+                process_exit_code => process_exit_code,
             },
             Self::NotRunning(_)
             | Self::NoSuchContainer(_)

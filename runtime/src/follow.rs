@@ -34,7 +34,8 @@ pub trait Follow {
     /// A file cannot be read.
     fn try_next(&mut self) -> Result<Read<Self::Entry>>;
 
-    /// The size of an entry in bytes, for callers that buffer entries; zero if all are short.
+    /// Returns the size in bytes of a log or event entry, so that callers can limit how much they buffer. The default of zero suits sources
+    /// whose entries are always small.
     fn length(_: &Self::Entry) -> usize {
         0
     }

@@ -104,14 +104,14 @@ impl Launch {
             return files::store_json_without_sync(&paths.launch_file(), self);
         }
         let path = paths.legacy_launch_file();
-        let mut document =
+        let mut launch_json =
             serde_json::to_value(self).map_err(|source| Error::Damaged { path: path.clone(), source })?;
-        if let Some(fields) = document.as_object_mut()
+        if let Some(fields) = launch_json.as_object_mut()
             && let Some(container) = fields.remove("container")
         {
             fields.insert("sandbox".to_owned(), container);
         }
-        files::store_json_without_sync(&path, &document)
+        files::store_json_without_sync(&path, &launch_json)
     }
 }
 
@@ -136,7 +136,7 @@ mod tests {
     use skep_test_support::formats;
 
     #[test]
-    fn launch_json_from_another_release_is_read_without_loss() {
+    fn launch_json_fixture_deserializes_without_losing_fields() {
         formats::read::<Launch>(include_str!("../tests/formats/launch.json"));
     }
 

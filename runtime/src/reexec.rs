@@ -35,7 +35,7 @@ pub enum EngineHelper<'a> {
     Proxy(&'a [OsString]),
     /// The helper process that runs a volume backup, restore or prune.
     Backup,
-    /// The watchdog of an upgrade, with the arguments after its command.
+    /// The process that rolls back a failed agent upgrade. Holds the command-line arguments that follow the `__watchdog` subcommand.
     Watchdog(&'a [OsString]),
 }
 
@@ -47,8 +47,9 @@ pub fn register_engine_helpers(run_helper: fn(EngineHelper<'_>) -> i32) {
     RUN_ENGINE_HELPER.set(run_helper).ok();
 }
 
-/// Runs a helper and returns its exit code, if skep has started this process as one. A program that names itself as
-/// the agent's binary gets the command `agent`, unless it calls `skep_engine::dispatch` instead.
+/// If skep re-executed this binary as a helper process, such as a container shim, runs that helper and returns its exit code. The `agent`
+/// subcommand is not handled here. A program that sets itself as the swarm agent's binary must handle it, or call `skep_engine::dispatch`
+/// instead.
 ///
 /// Must be called first in `main`: a shim forks, so no thread may have been started. From here on, child processes do
 /// not inherit the caller's descriptors above the standard streams.

@@ -222,7 +222,7 @@ impl Runtime {
         let mut records = Vec::new();
         for id in self.all_container_ids()?.iter() {
             match files::load_json(&self.container_paths(id).config_file()) {
-                Ok(record) => records.extend(record),
+                Ok(container_record) => records.extend(container_record),
                 Err(error) => {
                     tracing::warn!(container.id = %id, %error, "skipping a container whose record cannot be read")
                 }
@@ -303,7 +303,8 @@ impl Runtime {
         let _lock = FileLock::exclusive(&self.roots.name_reservations_dir().join(".lock"))?;
         let path = self.roots.name_reservations_dir().join(name);
         if let Some(owner_id) = self.name_reservation_holder(name).filter(|owner_id| owner_id != id) {
-            // A reservation left by a killed rename is free; a rename in progress holds the lock.
+            // Take over the container name if its reservation was left behind by a killed `rename`. That is the case if the reserving
+            // container has a different name and is not locked, since a rename in progress holds the container's lock.
             let is_stale = !self.is_current_name(&owner_id, name)
                 && FileLock::attempt_existing(&self.container_paths(&owner_id).lock_file())?.is_some();
             if !is_stale {
@@ -315,10 +316,10 @@ impl Runtime {
     }
 
     /// Releases a name, if this container holds it.
-    pub(crate) fn release_name(&self, name: &str, id: &str) -> Result<()> {
+    pub(crate) fn release_name(&self, name: &str, container_id: &str) -> Result<()> {
         let _lock = FileLock::exclusive(&self.roots.name_reservations_dir().join(".lock"))?;
         let path = self.roots.name_reservations_dir().join(name);
-        if fs::read_link(&path).is_ok_and(|target| target.as_os_str() == id) {
+        if fs::read_link(&path).is_ok_and(|target| target.as_os_str() == container_id) {
             files::remove_file(&path)?;
         }
         Ok(())
@@ -327,11 +328,11 @@ impl Runtime {
 
 /// The names of a directory's entries that are container IDs, sorted.
 fn list_container_ids_in(directory: &Path) -> Result<Vec<String>> {
-    let mut ids = Vec::new();
+    let mut container_ids = Vec::new();
     for entry in fs::read_dir(directory).map_err(Error::file_error("read", directory))? {
         let name = entry.map_err(Error::file_error("read", directory))?.file_name();
-        ids.extend(name.to_str().filter(|name| names::is_id(name)).map(str::to_owned));
+        container_ids.extend(name.to_str().filter(|name| names::is_id(name)).map(str::to_owned));
     }
-    ids.sort();
-    Ok(ids)
+    container_ids.sort();
+    Ok(container_ids)
 }

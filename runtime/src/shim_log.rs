@@ -18,8 +18,8 @@ use crate::kernel::process;
 const ROTATE_SIZE: u64 = 1 << 20;
 
 /// Sends this process's warnings and errors to the shim log file from now on. If that file cannot be opened, they are lost.
-pub(crate) fn init(root: &Path) {
-    let path = root.join("shims.log");
+pub(crate) fn init(data_root: &Path) {
+    let path = data_root.join("shims.log");
     if fs::metadata(&path).is_ok_and(|file| file.len() > ROTATE_SIZE) {
         fs::rename(&path, path.with_extension("log.old")).ok();
     }

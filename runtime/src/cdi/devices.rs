@@ -103,14 +103,14 @@ fn read_spec(path: &Path) -> Result<Spec, String> {
     if !status.is_file() {
         return Err("it is not a file".to_owned());
     }
-    let mut text = String::new();
-    File::open(path).map_err(to_message)?.take(SIZE_MAX + 1).read_to_string(&mut text).map_err(to_message)?;
-    if text.len() as u64 > SIZE_MAX {
+    let mut spec_contents = String::new();
+    File::open(path).map_err(to_message)?.take(SIZE_MAX + 1).read_to_string(&mut spec_contents).map_err(to_message)?;
+    if spec_contents.len() as u64 > SIZE_MAX {
         return Err(format!("it is larger than {} MiB", SIZE_MAX >> 20));
     }
     let spec: Spec = match path.extension().is_some_and(|ext| ext == "json") {
-        true => serde_json::from_str(&text).map_err(|error| error.to_string())?,
-        false => yaml_serde::from_str(&text).map_err(|error| error.to_string())?,
+        true => serde_json::from_str(&spec_contents).map_err(|error| error.to_string())?,
+        false => yaml_serde::from_str(&spec_contents).map_err(|error| error.to_string())?,
     };
     spec.validate()?;
     Ok(spec)

@@ -25,20 +25,20 @@ pub(crate) fn inject_cdi_devices(
     devices: &Devices,
 ) -> Result<()> {
     let injection_error = |problem: String| Error::InvalidConfig(format!("CDI device injection failed: {problem}"));
-    let mut names = Vec::new();
+    let mut cdi_device_names = Vec::new();
     for request in requests {
-        names.extend(request.resolve_device_names(devices)?);
+        cdi_device_names.extend(request.resolve_device_names(devices)?);
     }
     let missing_devices: Vec<&str> =
-        names.iter().filter(|name| devices.get(name).is_none()).map(String::as_str).collect();
+        cdi_device_names.iter().filter(|name| devices.get(name).is_none()).map(String::as_str).collect();
     if !missing_devices.is_empty() {
         let problems = devices.problems().iter().take(MAX_REPORTED_PROBLEMS).map(|problem| format!("; {problem}"));
         let problems: String = problems.collect();
         return Err(injection_error(format!("unresolvable CDI devices {}{problems}", missing_devices.join(", "))));
     }
-    // A spec file's shared edits are applied only once.
+    // Apply the top-level `containerEdits` of each CDI spec file only once, even if several requested devices come from that file.
     let mut applied_specs: Vec<&Arc<Spec>> = Vec::new();
-    for (name, (spec, device)) in names.iter().filter_map(|name| Some((name, devices.get(name)?))) {
+    for (name, (spec, device)) in cdi_device_names.iter().filter_map(|name| Some((name, devices.get(name)?))) {
         let device_error = |problem: String| injection_error(format!("{name}: {problem}"));
         if !applied_specs.iter().any(|file| Arc::ptr_eq(file, spec)) {
             applied_specs.push(spec);
@@ -104,7 +104,7 @@ fn to_device_node(cdi_node: &spec::DeviceNode) -> Result<DeviceNode, String> {
         (None, Ok(host_node)) => (host_node.kind, host_node.major, host_node.minor),
         (None, Err(error)) => return Err(DisplayChain(error).to_string()),
     };
-    let mode =
+    let permission_bits =
         cdi_node.file_mode.or_else(|| host_node.as_ref().ok().map(|host_node| host_node.mode)).unwrap_or(0o666) & 0o777;
     let permissions = match cdi_node.permissions.as_str() {
         "" => "rwm",
@@ -116,7 +116,7 @@ fn to_device_node(cdi_node: &spec::DeviceNode) -> Result<DeviceNode, String> {
         kind: device_type,
         major,
         minor,
-        mode,
+        mode: permission_bits,
         permissions: permissions.to_owned(),
         uid: cdi_node.uid,
         gid: cdi_node.gid,
@@ -140,8 +140,11 @@ fn to_mount(cdi_mount: &spec::Mount) -> Result<Mount, String> {
             "shared" => propagation = Propagation::Shared,
             "rshared" => propagation = Propagation::Rshared,
             _ if cdi_mount.kind == "tmpfs" => {}
-            other => {
-                return Err(format!("the mount option {other:?} of {} is not supported", cdi_mount.container_path));
+            unsupported_option => {
+                return Err(format!(
+                    "the mount option {unsupported_option:?} of {} is not supported",
+                    cdi_mount.container_path
+                ));
             }
         }
     }
@@ -159,7 +162,9 @@ fn to_mount(cdi_mount: &spec::Mount) -> Result<Mount, String> {
             noexec: has_option("noexec"),
             own_ids: false,
         },
-        other => return Err(format!("unsupported mount type {other:?} for {}", cdi_mount.container_path)),
+        unsupported_option => {
+            return Err(format!("unsupported mount type {unsupported_option:?} for {}", cdi_mount.container_path));
+        }
     };
     Ok(Mount { target: cdi_mount.container_path.clone(), read_only: has_option("ro"), kind: mount_kind })
 }

@@ -1,4 +1,5 @@
-//! Devices that come with more than a device node: the Container Device Interface (CDI).
+//! Container Device Interface (CDI) support, for devices such as GPUs that need mounts, environment variables or hooks in addition to a
+//! device node.
 //!
 //! Vendors describe devices in spec files (`spec`), which [`Devices`] indexes. Each [`DeviceRequest`] is resolved at
 //! every start, and the device's edits are applied to the container (`inject`).

@@ -70,10 +70,11 @@ impl DeviceRequest {
         if self.driver == "cdi" {
             return Ok(self.ids.clone());
         }
-        let ids = match self.count {
+        let device_ids = match self.count {
             0 => self.ids.clone(),
             ..0 => vec!["all".to_owned()],
-            // Capped above what any host has; the first missing device is reported.
+            // Cap the requested GPU count at 1024, which is more than any host has. An excessive count still fails with an error that names
+            // the first missing device.
             1.. => (0..self.count.min(1024)).map(|number| number.to_string()).collect(),
         };
         let is_available = |gpu_kind: &&str| devices.names().any(|name| name.split('=').next() == Some(*gpu_kind));
@@ -84,7 +85,7 @@ impl DeviceRequest {
             (false, Some(gpu_kind)) => Ok(format!("{gpu_kind}={id}")),
             (false, None) => Err(self.driver_selection_error(": no CDI spec file defines a GPU")),
         };
-        ids.into_iter().map(qualify_name).collect()
+        device_ids.into_iter().map(qualify_name).collect()
     }
 
     fn is_for_gpus(&self) -> bool {

@@ -40,7 +40,7 @@ pub(super) struct Device {
     pub(super) container_edits: Edits,
 }
 
-/// The edits applied to a container.
+/// The `containerEdits` section of a CDI spec: the environment variables, device nodes, mounts and hooks to add to a container.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 pub(super) struct Edits {
@@ -184,7 +184,7 @@ impl Spec {
         ];
         requirements
             .into_iter()
-            .find(|(_, _, is_used)| *is_used)
+            .find(|(_, _, spec_uses_feature)| *spec_uses_feature)
             .map_or(((0, 0), ""), |(version, feature, _)| (version, feature))
     }
 }

@@ -81,17 +81,18 @@ impl Comparison<'_> {
         (self.on_change)(&Change { kind, path, parent: parent.as_fd(), entry_name })
     }
 
-    /// Compares a directory. `is_opaque` means that it or an ancestor is opaque, since only the topmost opaque directory is marked.
+    /// Compares a directory. `hides_lower_layers` means that it or an ancestor is opaque, since only the topmost opaque directory is marked.
     fn compare_directory(
         &mut self,
         upper_dir: &Rc<File>,
         image: Option<&File>,
         path: &Path,
-        is_opaque: bool,
+        hides_lower_layers: bool,
     ) -> io::Result<()> {
         let mut names = sorted_directory_names(upper_dir.as_fd())?;
-        let is_opaque = is_opaque || upper_dir.get_xattr(self.opaque).is_ok_and(|value| value.as_deref() == Some(b"y"));
-        if let Some(image) = image.filter(|_| is_opaque) {
+        let hides_lower_layers =
+            hides_lower_layers || upper_dir.get_xattr(self.opaque).is_ok_and(|value| value.as_deref() == Some(b"y"));
+        if let Some(image) = image.filter(|_| hides_lower_layers) {
             let deleted_names =
                 sorted_directory_names(image.as_fd())?.into_iter().filter(|name| names.binary_search(name).is_err());
             let deleted_names: Vec<CString> = deleted_names.collect();
@@ -104,11 +105,11 @@ impl Comparison<'_> {
                 image,
                 &entry_name,
                 &path.join(OsStr::from_bytes(entry_name.to_bytes())),
-                is_opaque,
+                hides_lower_layers,
             ) {
                 // The entry was removed during the comparison.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-                result => result?,
+                compare_result => compare_result?,
             }
         }
         Ok(())
@@ -120,7 +121,7 @@ impl Comparison<'_> {
         image: Option<&File>,
         entry_name: &CStr,
         path: &Path,
-        hidden: bool,
+        is_parent_opaque: bool,
     ) -> io::Result<()> {
         // Limit the directory depth, because each level uses descriptors and stack space.
         if path.components().count() > LEVELS_MAX {
@@ -128,20 +129,21 @@ impl Comparison<'_> {
         }
         let image_status =
             image.and_then(|image| lstat_at(image.as_fd(), entry_name).ok()).filter(|status| !is_whiteout(status));
-        let now = match lstat_at(upper_dir.as_fd(), entry_name) {
+        let upper_layer_stat = match lstat_at(upper_dir.as_fd(), entry_name) {
             Ok(status) => Some(status).filter(|status| !is_whiteout(status)),
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
             Err(error) => return Err(error),
         };
-        let Some(now) = now else {
+        let Some(upper_layer_stat) = upper_layer_stat else {
             return match image_status {
                 Some(_) => self.report_change(ChangeKind::Deleted, upper_dir, entry_name, path),
                 None => Ok(()),
             };
         };
-        let reported = match (&image_status, image) {
+        let is_change_reported = match (&image_status, image) {
             (Some(image_status), Some(image))
-                if has_same_metadata(image_status, &now) && has_same_content(image, upper_dir, entry_name, &now)? =>
+                if has_same_metadata(image_status, &upper_layer_stat)
+                    && has_same_content(image, upper_dir, entry_name, &upper_layer_stat)? =>
             {
                 false
             }
@@ -149,13 +151,13 @@ impl Comparison<'_> {
                 self.report_change(ChangeKind::Modified, upper_dir, entry_name, path)?;
                 true
             }
-            (None, _) if is_mount_placeholder(upper_dir.as_fd(), entry_name, path, &now)? => return Ok(()),
+            (None, _) if is_mount_placeholder(upper_dir.as_fd(), entry_name, path, &upper_layer_stat)? => return Ok(()),
             (None, _) => {
                 self.report_change(ChangeKind::Added, upper_dir, entry_name, path)?;
                 true
             }
         };
-        if file_type_of(&now) != SFlag::S_IFDIR {
+        if file_type_of(&upper_layer_stat) != SFlag::S_IFDIR {
             return Ok(());
         }
         let subdirectory = Rc::new(open_directory(upper_dir.as_fd(), entry_name)?);
@@ -163,10 +165,10 @@ impl Comparison<'_> {
         let image =
             image.filter(|_| was_directory).map(|image| open_directory(image.as_fd(), entry_name)).transpose()?;
         let pending_count = self.silent.len();
-        if !reported {
+        if !is_change_reported {
             self.silent.push((Rc::clone(upper_dir), entry_name.to_owned(), path.to_owned()));
         }
-        self.compare_directory(&subdirectory, image.as_ref(), path, hidden)?;
+        self.compare_directory(&subdirectory, image.as_ref(), path, is_parent_opaque)?;
         self.silent.truncate(pending_count);
         Ok(())
     }
@@ -212,13 +214,13 @@ fn has_same_bytes(old_file: File, new_file: File) -> io::Result<bool> {
     let (mut old_file, mut new_file) =
         (BufReader::with_capacity(CHUNK, old_file), BufReader::with_capacity(CHUNK, new_file));
     loop {
-        let (left, right) = (old_file.fill_buf()?, new_file.fill_buf()?);
-        let common_len = left.len().min(right.len());
-        if left[..common_len] != right[..common_len] {
+        let (old_bytes, new_bytes) = (old_file.fill_buf()?, new_file.fill_buf()?);
+        let common_len = old_bytes.len().min(new_bytes.len());
+        if old_bytes[..common_len] != new_bytes[..common_len] {
             return Ok(false);
         }
         if common_len == 0 {
-            return Ok(left.is_empty() && right.is_empty());
+            return Ok(old_bytes.is_empty() && new_bytes.is_empty());
         }
         old_file.consume(common_len);
         new_file.consume(common_len);

@@ -229,10 +229,10 @@ impl Runtime {
     ) -> Result<()> {
         let (paths, layers) = (self.container_paths(&record.id), self.image_layers_by_id(&record.image_id)?);
         in_private_mount_namespace(&record.id, || {
-            let result = layers
+            let callback_result = layers
                 .mount_read_only(&paths.image_mount_point())
                 .and_then(|image| work(&paths.overlay_upper_dir(), image.path()));
-            result.map_err(|source| Error::Copy { path: "/".to_owned(), source })
+            callback_result.map_err(|source| Error::Copy { path: "/".to_owned(), source })
         })
     }
 
@@ -253,19 +253,20 @@ impl Runtime {
             // The PID may have been reused by the time a `/proc` entry is opened.
             let not_running_error = || Error::NotRunning(record.id.clone());
             let proc_path = |name: &str| Some(format!("/proc/{}/{name}", init_process.pid));
-            // The container's ID map applies to its files only inside the running container.
+            // A container with a user namespace needs UID and GID translation only while it runs. Its files are stored on disk with
+            // container IDs, and the mapping applies only to the running container's mounts.
             let id_mapping = record.resolved.own_ids;
             match file_scope {
                 FileScope::All => {
                     let root = proc_path("root/.").and_then(|path| Root::open(Path::new(&path)).ok());
                     let root = root.filter(|_| init_process.is_alive()).ok_or_else(not_running_error)?;
-                    let result = match id_mapping {
+                    let copy_result = match id_mapping {
                         Some(id_range) => {
                             id_range.run_as_container_root(|| work(&root.with_id_map(id_mapping))).unwrap_or_else(Err)
                         }
                         None => work(&root),
                     };
-                    result.map_err(to_copy_error)?;
+                    copy_result.map_err(to_copy_error)?;
                 }
                 FileScope::Own => {
                     let mounts = proc_path("ns/mnt").and_then(|path| File::open(path).ok());
@@ -277,14 +278,14 @@ impl Runtime {
             self.ensure_not_removed(&record.id)?;
             return Ok(record);
         }
-        let id = record.id.clone();
-        self.with_stopped_container(&id, || {
+        let container_id = record.id.clone();
+        self.with_stopped_container(&container_id, || {
             let rootfs = Rootfs { volatile: false, ..self.build_rootfs_config(&record)? };
             let mounts = match file_scope {
                 FileScope::All => self.build_kernel_mounts(&record)?,
                 FileScope::Own => Vec::new(),
             };
-            in_private_mount_namespace(&id, || {
+            in_private_mount_namespace(&container_id, || {
                 if file_scope == FileScope::All {
                     self.mount_volumes_for_thread(&record)?;
                 }
@@ -296,12 +297,12 @@ impl Runtime {
     }
 }
 
-/// Which of a container's files are worked on.
+/// Whether a file operation such as `cp` or `export` includes the container's mounts, or only its root file system.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum FileScope {
     /// All files that the container sees, including mounts.
     All,
-    /// Only the image and the writable layer.
+    /// Only the container's root file system (its image layers and writable layer), without volumes or other mounts.
     Own,
 }
 
@@ -356,7 +357,8 @@ fn means_directory_contents(path: &str) -> bool {
     path.ends_with("/.") || path == "."
 }
 
-/// Opens `split`, following links. A path that ends in `/` or `/.` must be a directory.
+/// Opens the path `split` inside the container's root file system, following symbolic links. Fails if the path ends in `/` or `/.` but is
+/// not a directory.
 fn open_following_links(root: &Root, split: &SplitPath) -> io::Result<OwnedFd> {
     let fd = root.resolve_path(&split.path(), Links::Follow, Missing::Fail)?;
     if split.as_directory && file_type_of(&fstat(&fd)?) != SFlag::S_IFDIR {
@@ -383,7 +385,7 @@ struct SplitPath {
 impl SplitPath {
     /// Parses a path, resolving `..` lexically and never above the root.
     fn parse(path: &str) -> Self {
-        let content = means_directory_contents(path);
+        let copies_contents_only = means_directory_contents(path);
         let mut components: Vec<&str> = Vec::new();
         for component in path.split('/') {
             match component {
@@ -392,8 +394,12 @@ impl SplitPath {
                 component => components.push(component),
             }
         }
-        let name = if content { None } else { components.pop().map(str::to_owned) };
-        Self { parent: format!("/{}", components.join("/")), name, as_directory: content || path.ends_with('/') }
+        let name = if copies_contents_only { None } else { components.pop().map(str::to_owned) };
+        Self {
+            parent: format!("/{}", components.join("/")),
+            name,
+            as_directory: copies_contents_only || path.ends_with('/'),
+        }
     }
 
     /// The target of a link in `directory`. Here `..` is resolved physically, not lexically.
@@ -409,7 +415,8 @@ impl SplitPath {
         }
     }
 
-    /// Docker's base name for `path`, from which this was parsed.
+    /// Returns the last path component as `docker cp` reports it, or `.` or `/` if there is none. `path` must be the string from which
+    /// `self` was parsed.
     fn base_name(&self, path: &str) -> &str {
         match &self.name {
             Some(name) => name,

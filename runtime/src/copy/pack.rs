@@ -205,7 +205,7 @@ impl<'a> Packer<'a> {
             {
                 // The entry was removed while earlier ones were packed.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-                result => result?,
+                append_result => append_result?,
             }
         }
         Ok(())

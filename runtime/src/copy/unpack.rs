@@ -32,7 +32,8 @@ pub enum Placement {
     Onto,
     /// The entries are extracted into an existing directory.
     Within,
-    /// Like `Within`, but a directory may replace a non-directory and vice versa.
+    /// Extract the archive into the destination directory. Unlike with `Within`, a directory in the archive may replace an existing
+    /// non-directory, and vice versa.
     InPlaceOf,
 }
 
@@ -41,7 +42,7 @@ pub enum Placement {
 enum Owners {
     /// The owner recorded in the archive.
     OfArchive,
-    /// This uid and gid.
+    /// All extracted files are owned by the specified UID and GID.
     Given(u32, u32),
     /// The calling user owns the files. Devices are skipped, and privileges such as setuid and setgid are dropped.
     Caller,
@@ -241,7 +242,7 @@ impl Unpacker {
         &mut self,
         archive: &mut Archive<impl BufRead>,
         entry: &Entry,
-        parent: String,
+        parent_path: String,
         name: &str,
         path: &str,
     ) -> io::Result<()> {
@@ -250,13 +251,13 @@ impl Unpacker {
             self.left_out += 1;
             return Ok(());
         }
-        if self.parent.as_ref().is_none_or(|(cached_path, _)| *cached_path != parent) {
-            let parent_fd = self.root.resolve_path(&parent, Links::Follow, Missing::MakeDirectory)?;
-            self.parent = Some((parent, parent_fd));
+        if self.parent.as_ref().is_none_or(|(cached_path, _)| *cached_path != parent_path) {
+            let parent_fd = self.root.resolve_path(&parent_path, Links::Follow, Missing::MakeDirectory)?;
+            self.parent = Some((parent_path, parent_fd));
         }
-        let Some((_, parent)) = &self.parent else { return Ok(()) };
+        let Some((_, parent_path)) = &self.parent else { return Ok(()) };
         let entry_name = CString::new(name)?;
-        let existing_stat = fstatat(parent, entry_name.as_c_str(), AtFlags::AT_SYMLINK_NOFOLLOW).ok();
+        let existing_stat = fstatat(parent_path, entry_name.as_c_str(), AtFlags::AT_SYMLINK_NOFOLLOW).ok();
         let owner = match self.owners {
             Owners::OfArchive => Some(self.host_owner(entry.owner()?)?),
             Owners::Given(user, group) => Some(self.host_owner((user, group))?),
@@ -264,31 +265,33 @@ impl Unpacker {
         };
         let merges_directory = !matches!(kind, Kind::File | Kind::HardLink)
             && remove_conflicting_entry(
-                parent,
+                parent_path,
                 &entry_name,
                 existing_stat.as_ref(),
                 kind == Kind::Directory,
                 self.replaces,
             )?;
         let owner_only_mode = Mode::S_IRUSR | Mode::S_IWUSR;
-        let mknod = |kind, device| mknodat(parent, entry_name.as_c_str(), kind, owner_only_mode, device);
+        let mknod = |kind, device| mknodat(parent_path, entry_name.as_c_str(), kind, owner_only_mode, device);
         match kind {
             Kind::Directory if merges_directory => {}
-            Kind::Directory => mkdirat(parent, entry_name.as_c_str(), Mode::S_IRWXU)?,
+            Kind::Directory => mkdirat(parent_path, entry_name.as_c_str(), Mode::S_IRWXU)?,
             Kind::File => {
-                return create_regular_file(parent, &entry_name, existing_stat.as_ref(), self.replaces, |file| {
+                return create_regular_file(parent_path, &entry_name, existing_stat.as_ref(), self.replaces, |file| {
                     write_content(archive, entry, file)?;
                     Self::apply_attributes(entry, owner, attributes::Target::Open(file.as_fd()))
                 });
             }
-            Kind::Symlink => symlinkat(entry.link.as_slice(), parent, entry_name.as_c_str())?,
-            Kind::HardLink => return self.create_hard_link(&entry.link, parent, &entry_name, existing_stat.as_ref()),
+            Kind::Symlink => symlinkat(entry.link.as_slice(), parent_path, entry_name.as_c_str())?,
+            Kind::HardLink => {
+                return self.create_hard_link(&entry.link, parent_path, &entry_name, existing_stat.as_ref());
+            }
             Kind::Fifo => mknod(SFlag::S_IFIFO, 0)?,
             Kind::CharacterDevice => mknod(SFlag::S_IFCHR, entry.device_number()?)?,
             Kind::BlockDevice => mknod(SFlag::S_IFBLK, entry.device_number()?)?,
             Kind::Unknown(flag) => return Err(entry.unknown_type_error(flag).into()),
         }
-        Self::apply_attributes(entry, owner, attributes::Target::Entry(parent.as_fd(), name.as_bytes()))?;
+        Self::apply_attributes(entry, owner, attributes::Target::Entry(parent_path.as_fd(), name.as_bytes()))?;
         if kind == Kind::Directory {
             self.times.push((path.to_owned(), entry.mtime));
         }
@@ -403,13 +406,13 @@ fn remove_conflicting_entry(
     parent: &OwnedFd,
     entry_name: &CString,
     existing_stat: Option<&FileStat>,
-    by_directory: bool,
+    replacement_is_directory: bool,
     may_change_type: bool,
 ) -> io::Result<bool> {
     let conflict_error = |message: &str| Err(io::Error::new(io::ErrorKind::AlreadyExists, message));
     let Some(existing_stat) = existing_stat else { return Ok(false) };
     let is_directory = file_type_of(existing_stat) == SFlag::S_IFDIR;
-    match (is_directory, by_directory) {
+    match (is_directory, replacement_is_directory) {
         (true, true) => return Ok(true),
         (true, false) if !may_change_type => {
             return conflict_error("cannot overwrite a directory with a non-directory");

@@ -24,7 +24,8 @@ use crate::kernel::{self, cgroup, inherited};
 use crate::records::roots::{API_SOCKET, Roots};
 use crate::{files, shim_log};
 
-/// How often the activator checks whether its container or its API process has ended, in milliseconds.
+/// The polling interval, in milliseconds, at which the socket activation helper checks whether the container or the Engine API server that
+/// it started has exited.
 const CHECK_INTERVAL_MS: u16 = 250;
 /// The shortest time between two starts of the API.
 const RESTART_DELAY: Duration = Duration::from_secs(1);
@@ -59,25 +60,26 @@ fn docker_group_id() -> Option<u32> {
     group_file.lines().find_map(|line| line.strip_prefix("docker:")?.split(':').nth(1)?.parse().ok())
 }
 
-/// The activator's process, whose standard input is the listening socket. Returns its exit code.
-pub(crate) fn main(roots: &Roots, id: &str) -> i32 {
-    match run_activator_loop(roots, id) {
+/// The entry point of the helper process that starts an Engine API server when a container connects to its API socket. The listening socket
+/// is passed as standard input. Returns the process's exit code.
+pub(crate) fn main(roots: &Roots, container_id: &str) -> i32 {
+    match run_activator_loop(roots, container_id) {
         Ok(()) => 0,
         Err(error) => {
-            tracing::error!(container.id = %id, %error, "the container's API socket is not served; restart the container");
+            tracing::error!(container.id = %container_id, %error, "the container's API socket is not served; restart the container");
             1
         }
     }
 }
 
-fn run_activator_loop(roots: &Roots, id: &str) -> io::Result<()> {
+fn run_activator_loop(roots: &Roots, container_id: &str) -> io::Result<()> {
     let listener = io::stdin().as_fd().try_clone_to_owned()?;
     inherited::detach_from_caller(c"skep-socket", listener.as_fd()).map_err(io::Error::other)?;
     shim_log::init(&roots.root);
     cgroup::move_to_shim_cgroup(&roots.cgroup_parent, &[]);
     // After an upgrade, the kernel appends ` (deleted)` to the path of the old binary.
     let program = std::env::current_exe()?.to_string_lossy().trim_end_matches(" (deleted)").to_owned();
-    let path = roots.container_paths(id).api_socket();
+    let path = roots.container_paths(container_id).api_socket();
     let socket_inode = || fs::metadata(&path).map(|stat| stat.ino()).ok();
     let initial_inode = socket_inode();
     let (mut api_process, mut next_start) = (None::<Child>, Instant::now());
@@ -92,7 +94,9 @@ fn run_activator_loop(roots: &Roots, id: &str) -> io::Result<()> {
             next_start = Instant::now() + RESTART_DELAY;
             let spawn_result = start_api(&program, roots, &listener);
             api_process = spawn_result
-                .inspect_err(|error| tracing::warn!(container.id = %id, %error, program, "cannot start the API"))
+                .inspect_err(
+                    |error| tracing::warn!(container.id = %container_id, %error, program, "cannot start the API"),
+                )
                 .ok();
         }
     }

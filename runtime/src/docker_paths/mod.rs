@@ -1,7 +1,7 @@
 //! Bind mounts of Docker's well-known host paths: its API socket, and its directories of volumes and container logs.
 //!
-//! Unless Docker itself uses such a path, a container gets skep's equivalent. The container's stored configuration keeps the path that was
-//! requested.
+//! If a container bind-mounts a Docker path such as `/var/run/docker.sock`, skep mounts its equivalent instead, unless Docker itself is
+//! using the path. The container's stored configuration still shows the requested path.
 
 pub(crate) mod activator;
 pub(crate) mod installed_api;
@@ -19,7 +19,7 @@ use crate::records::roots::Roots;
 const DOCKER_SOCKETS: [&str; 2] = ["/var/run/docker.sock", "/run/docker.sock"];
 const DOCKER_ROOT: &str = "/var/lib/docker";
 
-/// What is mounted for the source of a bind mount.
+/// The actual source of a bind mount, after Docker's well-known paths (such as its API socket) have been redirected to skep's equivalents.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Source {
     /// The container's own API socket.
@@ -42,8 +42,8 @@ impl Roots {
         }
     }
 
-    /// A warning if `source` is one of Docker's paths and Docker still uses it, so that a container would not see skep there,
-    /// or if skep's API replaces the socket of a stopped program.
+    /// Returns a warning for a bind mount of a well-known Docker path, such as `docker.sock`, in two cases. Either Docker still uses the
+    /// path, so the container would reach Docker instead of skep, or skep's API is mounted in place of a stopped program's socket.
     #[must_use]
     pub fn docker_path_warning(&self, source: &Path, read_only: bool) -> Option<String> {
         match self.resolve_bind_source(source, read_only) {

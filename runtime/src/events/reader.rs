@@ -36,7 +36,7 @@ pub struct EventReader {
     ended: bool,
 }
 
-/// One of the journal's files.
+/// An open file of the on-disk event log, with the state needed to read it line by line while it grows.
 #[derive(Debug)]
 struct JournalFile {
     file: File,
@@ -71,9 +71,9 @@ impl Journal {
     pub fn read(&self, since: Option<Timestamp>, until: Option<Timestamp>) -> Result<EventReader> {
         let directory = self.ensure_directory()?;
         let directory_watch = Watch::for_follower(directory);
-        let journal = self.clone();
+        let event_journal = self.clone();
         let mut reader = EventReader {
-            journal,
+            journal: event_journal,
             since,
             until,
             parts: Vec::new(),

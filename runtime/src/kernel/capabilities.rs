@@ -30,7 +30,7 @@ pub(crate) struct Sets {
 /// The capabilities granted to a process.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Grant {
-    /// These capabilities if the process runs as root, otherwise none.
+    /// A bit mask of Linux capabilities that are granted only if the process runs as root (UID 0). A non-root process gets none.
     ToRoot(u64),
     /// Exactly these capability sets.
     Sets(Sets),
@@ -44,7 +44,7 @@ impl Grant {
                 let granted_mask = if uid == 0 { capability_mask } else { 0 };
                 Sets { bounding: capability_mask, effective: granted_mask, permitted: granted_mask, ..Sets::default() }
             }
-            Self::Sets(sets) => sets,
+            Self::Sets(capability_sets) => capability_sets,
         }
     }
 }

@@ -255,7 +255,8 @@ pub enum MountKind {
         /// No programs can be executed from this mount.
         #[serde(default)]
         noexec: bool,
-        /// Files are stored with the container's own IDs, whichever host IDs these map to (volumes).
+        /// Whether to use an ID-mapped mount if the container has a user namespace, as is done for volumes. Files are then stored on disk
+        /// with the UIDs and GIDs seen inside the container, instead of the host IDs that these map to.
         #[serde(default)]
         own_ids: bool,
     },

@@ -39,7 +39,7 @@ use crate::kernel::sys;
 /// The standard streams of a container's process.
 #[derive(Debug)]
 pub enum Stdio {
-    /// These descriptors; a missing one is /dev/null.
+    /// Connects the container's standard streams to the specified file descriptors. A stream that is `None` is connected to `/dev/null`.
     Fds {
         /// Standard input.
         stdin: Option<OwnedFd>,
@@ -71,7 +71,7 @@ pub struct Created {
     channel: OwnedFd,
 }
 
-/// The code that created a container and will start it.
+/// The backend that created a container (libcontainer, or skep's user namespace code), with the handle needed to start the container.
 enum Creator {
     Libcontainer(Box<Container>),
     /// skep creates the container itself, without libcontainer, because the container has its own user namespace.
@@ -103,7 +103,8 @@ pub fn create(config: &KernelConfig, bundle_dir: &Path, stdio: Stdio) -> Result<
     create_fenced(config, bundle_dir, stdio, None)
 }
 
-/// As [`create`]. With a timer, a container that has its own PID namespace and no user namespace is enclosed in a [`fence`].
+/// Creates a container like [`create`]. If `fence_timer` is set, the container runs under a [`fence`] process, which kills it when the
+/// timer expires. This applies only to a container with a private PID namespace and no user namespace.
 pub(crate) fn create_fenced(
     config: &KernelConfig,
     bundle_dir: &Path,
@@ -413,7 +414,7 @@ impl InitExecutor {
                 Ok(slave)
             };
             let slave = open_pty().map_err(|error| setup_error("cannot allocate a pseudo-terminal", error))?;
-            let _first = self.terminal.set(slave);
+            let _set_terminal_result = self.terminal.set(slave);
         }
         let identity = user::resolve_user(&self.plan.user)?;
         post_pivot::chown_devices(&self.inside, &identity)?;
@@ -421,7 +422,7 @@ impl InitExecutor {
         for warning in propagation::join_peer_groups(&self.inside.peers) {
             send_message(sys::borrow_fd(self.channel), &Message::Warning(warning), None);
         }
-        let _first = self.found.set(identity);
+        let _set_terminal_result = self.found.set(identity);
         Ok(())
     }
 
@@ -431,10 +432,12 @@ impl InitExecutor {
             Err(error) => return setup_error("cannot use the terminal", error),
         };
         match self.found.get() {
-            Some(identity) if self.init => {
-                pre_exec::set_up_and_exec_init(&self.plan, identity, terminal, sys::borrow_fd(self.channel))
+            Some(user_identity) if self.init => {
+                pre_exec::set_up_and_exec_init(&self.plan, user_identity, terminal, sys::borrow_fd(self.channel))
             }
-            Some(identity) => pre_exec::set_up_and_exec(&self.plan, identity, terminal, sys::borrow_fd(self.channel)),
+            Some(user_identity) => {
+                pre_exec::set_up_and_exec(&self.plan, user_identity, terminal, sys::borrow_fd(self.channel))
+            }
             None => setup_error("cannot run the program", "the container was not set up"),
         }
     }

@@ -97,7 +97,7 @@ impl TreeCopier {
                 }
                 Ok(())
             }
-            // The container put a file or link there, or removed the directory.
+            // Skip this directory: the running container has removed the destination directory or put a file or symbolic link in its place.
             Err(Errno::ENOTDIR | Errno::ELOOP | Errno::ENOENT) => Ok(()),
             Err(error) => Err(error.into()),
         }
@@ -138,7 +138,8 @@ impl TreeCopier {
         }
         match linkat(AT_FDCWD, descriptor_path(&existing_copy).as_str(), target, name, AtFlags::AT_SYMLINK_FOLLOW) {
             Ok(()) | Err(Errno::EEXIST) => Ok(true),
-            // The first copy was unlinked in the meantime, or has reached the hard link limit.
+            // The hard link cannot be created, because the previously copied file has been deleted or has too many links. Return false so
+            // that the caller copies the file again.
             Err(Errno::ENOENT | Errno::EMLINK) => Ok(false),
             Err(error) => Err(error.into()),
         }

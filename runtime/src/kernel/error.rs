@@ -180,7 +180,7 @@ pub enum KernelError {
     /// A system call failed.
     #[error("{call} failed")]
     System {
-        /// The call and what it was for.
+        /// The name of the system call that failed and its purpose, for example `readlink (/proc/self/exe)`.
         call: &'static str,
         /// The OS error.
         #[source]

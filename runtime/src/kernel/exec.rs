@@ -105,8 +105,8 @@ impl ExecConfig<'_> {
     }
 
     fn chown_stdio_for_userns(&self, stdio: &Stdio) {
-        if let Some(ids) = self.container.namespaces.user {
-            ids.chown_stdio(stdio);
+        if let Some(userns_id_range) = self.container.namespaces.user {
+            userns_id_range.chown_stdio(stdio);
         }
     }
 }
@@ -254,7 +254,7 @@ impl ContainerHandles {
                 let fd = match openat(&directory, name, flags, Mode::empty()) {
                     // Time namespaces do not exist before Linux 5.6.
                     Err(Errno::ENOENT) if clone_flag == CLONE_NEWTIME => continue,
-                    result => result?,
+                    open_result => open_result?,
                 };
                 let (container_ns, current_ns) = (fstat(&fd)?, stat(&self_ns.join(name))?);
                 if (container_ns.st_ino, container_ns.st_dev) != (current_ns.st_ino, current_ns.st_dev) {
@@ -287,7 +287,7 @@ fn open_cgroups(container: RunningContainer<'_>) -> Result<Vec<OwnedFd>> {
         .ok()
         .and_then(|text| text.lines().find_map(|line| line.strip_prefix("0::/").map(PathBuf::from)));
     match init_cgroup.and_then(|init_cgroup| paths.open_join_handle_at(&init_cgroup)) {
-        Some(handle) => Ok(vec![handle]),
+        Some(cgroup_join_fd) => Ok(vec![cgroup_join_fd]),
         None => paths.open_join_handles(),
     }
 }
@@ -297,7 +297,7 @@ fn join_namespaces_and_fork(
     pre_exec_plan: &Plan,
     container_handles: ContainerHandles,
     stdio_fds: Option<[OwnedFd; 3]>,
-    channel: &OwnedFd,
+    status_socket: &OwnedFd,
 ) -> Result<(), ProcessError> {
     let [initial_cpus, final_cpus] = &pre_exec_plan.attributes.cpu_affinity;
     set_cpu_affinity(initial_cpus)?;
@@ -326,12 +326,16 @@ fn join_namespaces_and_fork(
     pre_exec::drop_host_privileges(pre_exec_plan)?;
     match sys::fork_sibling().map_err(|error| setup_error("clone", error))? {
         Fork::Parent(pid) => {
-            send_message(channel.as_fd(), &Message::Pid(pid), None);
+            send_message(status_socket.as_fd(), &Message::Pid(pid), None);
             Ok(())
         }
         Fork::Child => {
             drop(container_handles);
-            send_message(channel.as_fd(), &Message::Failed(set_up_and_exec(pre_exec_plan, stdio_fds, channel)), None);
+            send_message(
+                status_socket.as_fd(),
+                &Message::Failed(set_up_and_exec(pre_exec_plan, stdio_fds, status_socket)),
+                None,
+            );
             sys::exit_now(1)
         }
     }
@@ -346,7 +350,8 @@ fn set_cpu_affinity(cpus: &[u64]) -> Result<(), ProcessError> {
     }
 }
 
-/// The second child: runs the pre-exec setup inside the container. Returns only on failure.
+/// Runs in the process that is forked after the container's namespaces have been joined. It applies the pre-exec setup and executes the
+/// `exec` command, so it returns only on failure.
 fn set_up_and_exec(pre_exec_plan: &Plan, stdio_fds: Option<[OwnedFd; 3]>, channel: &OwnedFd) -> ProcessError {
     let prepare_process = || -> Result<_, ProcessError> {
         setsid().map_err(|error| setup_error("setsid", error))?;

@@ -1,11 +1,11 @@
 //! The fence: a process that kills a container when a timer expires or its shim dies. It never uses the disk.
 //!
-//! Where possible, the fence is PID 1 of a PID namespace around the container's, so the kernel kills the container even
-//! if the fence itself is killed. A parent-death signal on the container's program would not do: the kernel clears it
-//! when the program changes its user or its SELinux domain. The container cannot see the fence, and has its own PID 1.
+//! Where possible, the fence (watchdog) process is PID 1 of a PID namespace that contains the container's, so the kernel kills the
+//! container if the fence is killed. `PR_SET_PDEATHSIG` on the container's process would be unreliable, because the kernel clears it when
+//! the process changes its user or SELinux domain. The container keeps a separate PID 1 and cannot see the fence.
 //!
-//! The fence is outside the container's cgroups, so it is never frozen. Under cgroup v1, a frozen process that is killed
-//! exits only when it is thawed, but executes nothing more.
+//! The fence (watchdog) process runs outside the container's cgroups, so it can still kill a paused container. Under cgroup v1, a frozen
+//! process that receives SIGKILL exits only once it is thawed, but it runs no more code.
 
 use std::io::{self, PipeWriter, Read};
 use std::os::fd::{AsFd, BorrowedFd};
@@ -23,8 +23,9 @@ use super::sys::{self, Fork};
 
 const EXIT_CODE_KILLED: i32 = 128 + libc::SIGKILL;
 
-/// Makes the caller, which is PID 1 of a new namespace and a child of the shim, the fence. Returns only in its child,
-/// which is PID 1 of a nested namespace. The fence exits with that child's exit code.
+/// Forks, and turns the calling process into the watchdog that kills the container when `timer` expires. The caller must be a child of the
+/// shim and PID 1 of a new PID namespace. This function returns only in the forked child, which is PID 1 of a nested namespace; the
+/// watchdog exits with that child's exit code.
 pub(super) fn enclose(timer: BorrowedFd<'_>) -> io::Result<()> {
     // If the shim died before the parent-death signal was set, the program is never started.
     prctl::set_pdeathsig(Signal::SIGKILL)?;
@@ -59,11 +60,11 @@ pub(super) fn find_enclosed(fence_pid: i32) -> Option<i32> {
     pids.find(|pid| ProcessStat::of(*pid).is_some_and(|stat| stat.parent == fence_pid))
 }
 
-/// A fence that runs alongside a container that was not created inside a fence. It can kill the container only while it is alive itself.
-/// Dropping this value ends the fence process.
+/// A separate watchdog process that kills a container when a timer expires or the shim dies. It is used if the container is not nested in a
+/// watchdog's PID namespace, so the container survives if this process is killed. Dropping this value ends the watchdog.
 pub(crate) struct ExternalFence {
     process: ProcessId,
-    /// A pipe to the fence process, which closes when the shim dies.
+    /// The write end of a pipe that the shim keeps open. The watchdog process detects the shim's death when the read end reaches EOF.
     _lifeline: PipeWriter,
 }
 

@@ -40,8 +40,8 @@ pub(crate) fn mount_device(device: &str, fs_type: &str, options: &str, target: &
     if flags.is_empty() { Ok(()) } else { remount_with_flags(&path, flags, is_recursive) }
 }
 
-fn make_slave(tree: &Path) -> nix::Result<()> {
-    mount(None::<&str>, tree, None::<&str>, MsFlags::MS_REC | MsFlags::MS_SLAVE, None::<&str>)
+fn make_slave(mount_point: &Path) -> nix::Result<()> {
+    mount(None::<&str>, mount_point, None::<&str>, MsFlags::MS_REC | MsFlags::MS_SLAVE, None::<&str>)
 }
 
 /// Unmounts everything at a path, even with open files. Succeeds if nothing is mounted.
@@ -79,7 +79,7 @@ pub(crate) fn unmount_tree(path: &Path) -> Result<()> {
         match umount2(outermost_mount, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW) {
             // The mount table also lists mounts that are hidden by another mount.
             Err(nix::Error::EINVAL | nix::Error::ENOENT) => return Ok(()),
-            result => result.map_err(unmount_error)?,
+            unmount_result => unmount_result.map_err(unmount_error)?,
         }
     }
 }

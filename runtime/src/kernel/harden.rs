@@ -53,8 +53,8 @@ pub(super) fn original_mount_namespace() -> Option<String> {
     std::env::var(ORIGINAL_NAMESPACE_VAR).ok()
 }
 
-/// What a parent needs to harden a process before exec: the path of this executable and an environment entry. `None` if
-/// the file at that path is not the running executable.
+/// Returns the executable path and environment variable with which to spawn a child from a read-only mount of this binary, as protection
+/// against CVE-2019-5736. Returns `None` if the file at that path is no longer the running executable.
 ///
 /// # Errors
 /// The caller is not root, or `/proc` cannot be read.
@@ -113,7 +113,8 @@ pub(crate) fn reexec_in_same_namespace() -> Result<()> {
     };
     let (namespace, root, directory) = (open_handle("/proc/self/ns/mnt")?, open_handle("/")?, open_handle(".")?);
     let executable_fd = protect_executable_in_namespace()?;
-    // The read-only mount outlives its namespace for as long as the binary runs.
+    // Return to the original mount namespace, root and working directory. The binary's read-only mount stays valid after its temporary
+    // namespace is gone, for as long as the binary is running.
     let restore_namespace = || -> nix::Result<()> {
         setns(&namespace, CloneFlags::CLONE_NEWNS)?;
         fchdir(&root)?;

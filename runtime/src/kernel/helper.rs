@@ -40,8 +40,9 @@ impl Helper {
         }
     }
 
-    /// A helper that will access a container and inherits no environment. It is hardened at spawn if the executable on
-    /// disk is still the running one. It calls [`harden::prepare_process`] in either case.
+    /// Configures a helper process that will access a container and inherits no environment variables. To protect against CVE-2019-5736, it
+    /// is spawned from a read-only mount of this binary, provided that the file on disk has not been replaced. The helper calls
+    /// [`harden::prepare_process`] in either case.
     ///
     /// # Errors
     /// The caller is not root, or `/proc` cannot be read.

@@ -4,7 +4,7 @@
 //! The init is this binary, re-executed: [`exec_as_init`] ends the pre-exec setup, and [`main`] runs after the exec. So
 //! it is confined as the program is, and nothing of the shim is left in its memory when the program starts.
 //!
-//! Invariants:
+//! The container init process maintains these invariants:
 //! - **No host file is mounted for it.** A process that may change mounts in the container could make it writable. PID
 //!   1's /proc/1/exe points to the shim's read-only mount, which is in no namespace of the container.
 //! - **The init is single-threaded and idle**, because its cost is paid once per container.

@@ -40,9 +40,9 @@ impl Layers {
             [] => {}
             // Overlayfs requires two lower directories or an upper one, so use a single layer directly.
             [single_layer] => layer_mount.path = fs::canonicalize(self.base.join(single_layer))?,
-            names => {
+            layer_dirs => {
                 std::env::set_current_dir(&self.base)?;
-                let mut options = format!("lowerdir={}", names.join(":"));
+                let mut options = format!("lowerdir={}", layer_dirs.join(":"));
                 if in_user_namespace() {
                     options.push_str(&format!(",{}", overlay::USER_MARKS));
                 }

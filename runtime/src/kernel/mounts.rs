@@ -190,7 +190,8 @@ pub(crate) fn open_rootfs_without_submounts(namespace: &File, ids: Option<OwnIds
         return Ok(Root::from_fd(sys::mount_api::clone_tree(c"/", false)?).with_id_map(ids));
     }
     unshare_mounts()?;
-    // Bind the root onto a directory that every container has; the non-recursive bind shows it without submounts.
+    // Bind-mount `/` non-recursively to get a view of the container's root file system without volumes or other submounts. `/proc` serves
+    // as the mount point only because it exists in every container.
     mount(Some("/"), "/proc", None::<&str>, MsFlags::MS_BIND, None::<&str>)?;
     Root::open(Path::new("/proc"))
 }
@@ -270,7 +271,7 @@ pub(super) fn overlay_error(error: nix::Error) -> io::Error {
         nix::Error::EPERM | nix::Error::EINVAL if in_user_namespace() => {
             io::Error::other(format!("{} (rootless overlayfs needs Linux 5.11 or later)", error.desc()))
         }
-        other => other.into(),
+        other_errno => other_errno.into(),
     }
 }
 
@@ -552,13 +553,13 @@ pub(super) fn validate_mount_target(target: &str) -> Result<()> {
 /// container setup depends on.
 pub(super) fn resolve_mount_target(
     root: &Root,
-    target: &str,
+    container_path: &str,
     symlink_policy: Links,
     if_missing: Missing,
 ) -> io::Result<OwnedFd> {
-    let target_fd = root.resolve_path(target, symlink_policy, if_missing)?;
+    let target_fd = root.resolve_path(container_path, symlink_policy, if_missing)?;
     let resolved_path = root.real_path_in_root(&target_fd)?;
-    if !is_safe_target(&resolved_path, target) {
+    if !is_safe_target(&resolved_path, container_path) {
         return Err(io::Error::other(format!(
             "it resolves to {}, where nothing can be mounted",
             resolved_path.display()
@@ -599,7 +600,8 @@ fn bind_file(root: &Root, file: &FileBind) -> Result<()> {
     let path = descriptor_path(&target);
     bind_mount_path(Path::new(&descriptor_path(&source)), &path, MsFlags::MS_BIND)?;
     if file.read_only {
-        // Resolving the path again is safe: only the read-only remount can go wrong, and the file is skep's own.
+        // Reopen the target path to get the new bind mount and remount it read-only. A race on this second lookup is harmless: at worst the
+        // remount is affected, and the mounted file is one that skep created.
         let mounted_fd = open_mount_target(root, &file.target, Missing::Fail)?;
         remount_with_flags(&descriptor_path(&mounted_fd), MsFlags::MS_RDONLY, false)?;
     }
@@ -626,7 +628,7 @@ pub(super) fn remount_with_flags(path: &str, extra_flags: MsFlags, recursive: bo
         match mount(None::<&str>, mount_point, None::<&str>, flags, None::<&str>) {
             // Another mount hides this one. Only a process that could change its flags anyway can reach it.
             Err(Errno::ENOENT | Errno::ENOTDIR | Errno::EINVAL) if is_overmounted(mount_point) => {}
-            result => result.map_err(mount_error("bind (changing its flags)", mount_point))?,
+            remount_result => remount_result.map_err(mount_error("bind (changing its flags)", mount_point))?,
         }
     }
     Ok(())

@@ -1,7 +1,8 @@
 //! The second stage of the mount tree: inside the container's namespaces, after the pivot.
 //!
-//! Called by the container's init process before it reports ready. Everything mounted here is a kernel file system, or was bound by the
-//! first stage. The image is accessed only for mount targets, below a root that no other process can reach yet.
+//! The container's init process runs this code after `pivot_root` and before it reports that it is ready. It mounts only kernel file
+//! systems and sources that were bind-mounted before the pivot. Paths in the image are used only as mount targets, and no other process can
+//! access the new root yet.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -29,7 +30,8 @@ use crate::error_chain::DisplayChain;
 
 /// The cgroup mount point in a container.
 const CGROUPS: &str = "/sys/fs/cgroup";
-/// The staging path for a kernel file system before it replaces the host's.
+/// A temporary mount point for a new kernel file system, such as sysfs. The new mount is then moved from here to replace the one inherited
+/// from the host.
 const REPLACEMENT_STAGE: &str = "/dev/.skep-renewed";
 
 /// The settings for the mounts that are made after the root is pivoted. They are decided outside the container.
@@ -156,7 +158,8 @@ pub(crate) fn chown_devices(config: &PostPivotConfig, identity: &Identity) -> Re
     Ok(())
 }
 
-/// Does the last mount, after which `/dev` has nothing of skep's except what the user requested.
+/// Removes skep's temporary mount points from the container's `/dev`, then applies the user's mount on `/dev`, if there is one. This is the
+/// last mount step of container setup.
 pub(crate) fn finish_deferred_mounts(config: &PostPivotConfig) -> Result<(), ProcessError> {
     if config.deferred.is_empty() {
         return Ok(());
@@ -190,11 +193,11 @@ fn move_deferred_mount(deferred_mount: &DeferredMount) -> Result<(), ProcessErro
     };
     let open_target =
         || resolve_mount_target(&Root::open(Path::new("/"))?, &deferred_mount.target, Links::Follow, if_missing);
-    let target =
+    let mount_target_fd =
         open_target().map_err(|error| setup_error(&format!("cannot mount on {}", deferred_mount.target), error))?;
     mount(
         Some(deferred_mount.stage.as_str()),
-        descriptor_path(&target).as_str(),
+        descriptor_path(&mount_target_fd).as_str(),
         None::<&str>,
         MsFlags::MS_MOVE,
         None::<&str>,
@@ -243,11 +246,11 @@ pub(super) fn mount_cgroups(
 /// Sets a sysctl. `name` is dotted, as in `net.ipv4.ip_forward`, or uses slashes if a component contains a dot.
 pub(super) fn set_sysctl(name: &str, value: &str) -> Result<(), ProcessError> {
     let path = if name.contains('/') { name.to_owned() } else { name.replace('.', "/") };
-    let problem =
+    let sysctl_error =
         |error: &dyn std::fmt::Display| setup_error(&format!("cannot set kernel parameter {name} to {value:?}"), error);
-    let root = Root::open(Path::new("/proc/sys")).map_err(|error| problem(&error))?;
-    let fd = root.resolve_path(&path, Links::Refuse, Missing::Fail).map_err(|error| problem(&error))?;
-    std::fs::write(descriptor_path(&fd), value).map_err(|error| problem(&error))
+    let root = Root::open(Path::new("/proc/sys")).map_err(|error| sysctl_error(&error))?;
+    let fd = root.resolve_path(&path, Links::Refuse, Missing::Fail).map_err(|error| sysctl_error(&error))?;
+    std::fs::write(descriptor_path(&fd), value).map_err(|error| sysctl_error(&error))
 }
 
 /// Resolves a path safely; paths in `/proc` and `/sys` are used as they are.
@@ -267,9 +270,9 @@ pub(super) fn make_read_only(path: &str) -> Result<(), ProcessError> {
     let Some((target, _fd)) = resolve_path_if_exists(path)? else {
         return Ok(());
     };
-    let result =
+    let bind_mount_result =
         mount(Some(target.as_str()), target.as_str(), None::<&str>, MsFlags::MS_BIND | MsFlags::MS_REC, None::<&str>);
-    match result {
+    match bind_mount_result {
         Ok(()) => {}
         Err(nix::Error::ENOENT) => return Ok(()),
         Err(error) => return Err(mount_failure(path)(error)),

@@ -243,26 +243,26 @@ pub(crate) fn drop_host_privileges(plan: &Plan) -> Result<(), ProcessError> {
 /// have all privileges. Returns only on failure, with every descriptor closed but `channel` and the standard streams:
 /// the caller reports the error on `channel` and exits, without dropping the owners of the closed descriptors.
 pub(crate) fn set_up_and_exec(
-    plan: &Plan,
+    process_config: &Plan,
     identity: &Identity,
     terminal: Option<OwnedFd>,
     channel: BorrowedFd<'_>,
 ) -> ProcessError {
-    match set_up_process(plan, identity, terminal, channel, &[]) {
-        Ok(environment) => exec_from_path(&plan.arguments, &environment),
+    match set_up_process(process_config, identity, terminal, channel, &[]) {
+        Ok(environment) => exec_from_path(&process_config.arguments, &environment),
         Err(error) => error,
     }
 }
 
 /// Like [`set_up_and_exec`], but makes this process an init, which starts the program.
 pub(crate) fn set_up_and_exec_init(
-    plan: &Plan,
+    process_config: &Plan,
     identity: &Identity,
     terminal: Option<OwnedFd>,
     channel: BorrowedFd<'_>,
 ) -> ProcessError {
-    match set_up_process(plan, identity, terminal, channel, &[]) {
-        Ok(environment) => init::exec_as_init(&plan.arguments, &environment, channel),
+    match set_up_process(process_config, identity, terminal, channel, &[]) {
+        Ok(environment) => init::exec_as_init(&process_config.arguments, &environment, channel),
         Err(error) => error,
     }
 }
@@ -440,9 +440,9 @@ fn executable_search_paths(name: &str, environment: &[CString]) -> Vec<String> {
     if name.contains('/') {
         return vec![name.to_owned()];
     }
-    let directories =
+    let path_dirs =
         env_value(environment, "PATH").unwrap_or(SEARCH_PATH).split(':').filter(|directory| !directory.is_empty());
-    directories.map(|directory| format!("{directory}/{name}")).collect()
+    path_dirs.map(|directory| format!("{directory}/{name}")).collect()
 }
 
 /// Checks that [`exec_from_path`] will find the program, for callers that must know before it is started.

@@ -39,7 +39,7 @@ pub(crate) fn signal_if_alive(process: ProcessId, signal_number: i32) -> io::Res
     }
     match sys::kill(process.pid, signal_number) {
         Err(error) if error.raw_os_error() == Some(libc::ESRCH) => Ok(()),
-        result => result,
+        signal_result => signal_result,
     }
 }
 

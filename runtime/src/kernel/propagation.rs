@@ -95,14 +95,18 @@ impl HostMounts {
         for entry in fs::read_dir("/proc")?.flatten() {
             let proc_dir = entry.path();
             let in_namespace = fs::read_link(proc_dir.join("ns/mnt")).is_ok_and(|link| link.as_os_str() == &*namespace);
-            let root = proc_dir.join("root");
-            // The process may have another root, or the namespace ID may have been reused.
+            let process_root = proc_dir.join("root");
+            // Use this process's mount table only if `source` resolves to the same inode under its `/proc/PID/root`. The process may have a
+            // different root directory, or the mount namespace ID may have been reused.
             if in_namespace
-                && stat(&join_under_root(&root, source))
+                && stat(&join_under_root(&process_root, source))
                     .is_ok_and(|source_stat| device_and_inode(&source_stat) == expected_file_id)
             {
                 let Ok(mount_table) = fs::read_to_string(proc_dir.join("mountinfo")) else { continue };
-                return Ok(Some(Self { root, table: mount_table.lines().filter_map(MountInfoEntry::parse).collect() }));
+                return Ok(Some(Self {
+                    root: process_root,
+                    table: mount_table.lines().filter_map(MountInfoEntry::parse).collect(),
+                }));
             }
         }
         Ok(None)
@@ -158,10 +162,10 @@ fn join_under_root(root: &Path, path: &Path) -> PathBuf {
 impl MountInfoEntry {
     fn parse(line: &str) -> Option<Self> {
         let mut fields = line.split(' ');
-        let id = fields.next()?.parse().ok()?;
+        let mount_id = fields.next()?.parse().ok()?;
         let mount_point = unescape_mount_path(fields.nth(3)?);
         let is_shared = fields.skip(1).take_while(|field| *field != "-").any(|field| field.starts_with("shared:"));
-        Some(Self { id, point: mount_point, is_shared })
+        Some(Self { id: mount_id, point: mount_point, is_shared })
     }
 }
 

@@ -47,7 +47,8 @@ impl ContentsMemfd {
         Ok(Self { file, sizes })
     }
 
-    /// Returns a copy in which each entry that has a size is replaced from `updates`, a memfd sent by another process.
+    /// Returns a new memfd in which the contents of some secrets and configs are replaced. `sizes` has the new length of each file, or
+    /// `None` if it is unchanged. The new contents are read in order from `updates`, a memfd received from another process.
     ///
     /// # Errors
     /// As [`ContentsMemfd::new`] and [`ContentsMemfd::read`].
@@ -62,7 +63,7 @@ impl ContentsMemfd {
     /// Removes the last `count` entries and returns them.
     ///
     /// # Errors
-    /// As [`ContentsMemfd::read`], or there are fewer entries.
+    /// Fails if the memfd holds fewer than `count` entries, or if [`ContentsMemfd::read`] fails.
     pub(crate) fn take_last(&mut self, count: usize) -> io::Result<Vec<Vec<u8>>> {
         if count == 0 {
             return Ok(Vec::new());
@@ -86,7 +87,7 @@ impl ContentsMemfd {
     /// Reads the contents; can be called repeatedly.
     ///
     /// # Errors
-    /// The file is shorter than the sizes add up to.
+    /// Fails if the memfd is shorter than the sum of the recorded sizes of the secrets and configs.
     pub(crate) fn read(&self) -> io::Result<Contents> {
         let mut remaining_bytes = self.file.metadata()?.len();
         let mut contents = Vec::with_capacity(self.sizes.len());

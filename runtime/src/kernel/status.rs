@@ -1,7 +1,7 @@
 //! The status channel on which a new container process reports to its parent until it execs.
 //!
-//! It is a pair of packet sockets. Both ends are close-on-exec, so EOF means that the last process holding the other
-//! end has executed its program or exited.
+//! The status channel is a `SOCK_SEQPACKET` socket pair with close-on-exec set on both ends. The parent therefore reads EOF once every
+//! process that holds the child's end has called exec or exited.
 
 use std::io::{self, IoSlice, IoSliceMut};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
@@ -68,7 +68,7 @@ pub(crate) fn send_message(channel: BorrowedFd<'_>, message: &Message, fd: Optio
             message: error.message.chars().take(MESSAGE_LEN_MAX / 8).collect(),
             ..error.clone()
         }),
-        other => other.clone(),
+        other_message => other_message.clone(),
     };
     let Ok(text) = serde_json::to_vec(&message) else {
         return;
@@ -113,26 +113,26 @@ pub(crate) fn wait_for_byte(fd: BorrowedFd<'_>) -> io::Result<()> {
     }
 }
 
-/// Reads messages until the other side closes the channel or `is_done` returns true.
+/// Reads messages until the other side closes the channel or `should_stop_reading` returns true.
 pub(crate) fn read_messages(
-    channel: &OwnedFd,
-    report: &mut Report,
-    is_done: impl Fn(&Report) -> bool,
+    status_socket: &OwnedFd,
+    setup_report: &mut Report,
+    should_stop_reading: impl Fn(&Report) -> bool,
 ) -> io::Result<()> {
     let mut buffer = vec![0; MESSAGE_LEN_MAX];
-    while !is_done(report) {
-        let (length, fd) = match receive_with_fd(channel, &mut buffer) {
+    while !should_stop_reading(setup_report) {
+        let (length, fd) = match receive_with_fd(status_socket, &mut buffer) {
             Ok((0, _)) | Err(Errno::ECONNRESET) => return Ok(()),
-            Ok(received) => received,
+            Ok(received_packet) => received_packet,
             Err(Errno::EINTR) => continue,
             Err(error) => return Err(error.into()),
         };
         match serde_json::from_slice(&buffer[..length])? {
-            Message::Pid(pid) => report.pid = Some(pid),
-            Message::Terminal => report.terminal = fd,
-            Message::Warning(text) => report.warnings.push(text),
-            Message::Failed(error) => report.failure = Some(error),
-            Message::Reached(step) => report.step = Some(step),
+            Message::Pid(pid) => setup_report.pid = Some(pid),
+            Message::Terminal => setup_report.terminal = fd,
+            Message::Warning(text) => setup_report.warnings.push(text),
+            Message::Failed(error) => setup_report.failure = Some(error),
+            Message::Reached(step) => setup_report.step = Some(step),
         }
     }
     Ok(())

@@ -42,8 +42,8 @@ impl OwnIds {
 
     /// Maps a host UID and GID to the container's.
     pub(crate) fn container_ids_of(&self, (uid, gid): (u32, u32)) -> (u32, u32) {
-        let map_id = |id: u32, first_host_id: u32| {
-            id.checked_sub(first_host_id).filter(|id| *id < self.count).unwrap_or(OVERFLOW_ID)
+        let map_id = |uid_or_gid: u32, first_host_id: u32| {
+            uid_or_gid.checked_sub(first_host_id).filter(|uid_or_gid| *uid_or_gid < self.count).unwrap_or(OVERFLOW_ID)
         };
         (map_id(uid, self.user), map_id(gid, self.group))
     }

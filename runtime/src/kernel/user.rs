@@ -114,7 +114,7 @@ fn unknown_user_error(message: String) -> ProcessError {
 
 /// A user or group as specified in the configuration.
 enum IdOrName<'a> {
-    /// An id: never looked up by name, whatever the image calls its users.
+    /// A numeric UID or GID. It is never treated as a name, even if the image has a user or group whose name consists of those digits.
     Id(u32),
     Name(&'a str),
 }
@@ -133,8 +133,8 @@ impl<'a> IdOrName<'a> {
 
     fn matches_name_or_id(&self, name: &str, number: u32) -> bool {
         match self {
-            Self::Id(expected) => *expected == number,
-            Self::Name(expected) => *expected == name,
+            Self::Id(user_or_group) => *user_or_group == number,
+            Self::Name(user_or_group) => *user_or_group == name,
         }
     }
 }
@@ -153,23 +153,23 @@ fn resolve_from_files(user: &User, passwd_text: &str, group: &str) -> Result<Ide
             return Err(unknown_user_error(format!("unable to find user {name}: no matching entries in passwd file")));
         }
     };
-    let mut groups = Vec::new();
+    let mut supplementary_gids = Vec::new();
     if group_name.is_empty() {
         if let Some(entry) = &entry {
             let has_member = |group: &GroupEntry<'_>| group.members.split(',').any(|m| m == entry.name);
-            groups.extend(group_entries(group).filter(has_member).map(|group| group.gid));
+            supplementary_gids.extend(group_entries(group).filter(has_member).map(|group| group.gid));
         }
     } else {
         gid = resolve_group_id(group_name, group)?;
     }
-    groups.push(gid);
+    supplementary_gids.push(gid);
     for name in &user.additional_groups {
-        groups.push(resolve_group_id(name, group)?);
+        supplementary_gids.push(resolve_group_id(name, group)?);
     }
-    groups.sort_unstable();
-    groups.dedup();
+    supplementary_gids.sort_unstable();
+    supplementary_gids.dedup();
     let home = if home.is_empty() { "/" } else { home };
-    Ok(Identity { uid, gid, groups, home: home.to_owned() })
+    Ok(Identity { uid, gid, groups: supplementary_gids, home: home.to_owned() })
 }
 
 fn resolve_group_id(name: &str, group_text: &str) -> Result<u32, ProcessError> {

@@ -41,7 +41,7 @@ use super::{propagation, spec};
 /// Mount options for kernel pseudo file systems.
 const PSEUDO_FS_OPTIONS: &str = "nosuid,nodev,noexec";
 
-/// A container whose first process is about to wait at its start barrier.
+/// A container with a user namespace that has been created but not started. Its init process blocks on a FIFO until `start` releases it.
 pub(super) struct PendingStart {
     bundle: Bundle,
     /// The start barrier's directory.
@@ -72,17 +72,18 @@ impl PendingStart {
 /// Creates the container up to the point where only the exec of its process remains. Its cgroups already exist.
 pub(super) fn create_userns_container(
     config: &KernelConfig,
-    ids: OwnIds,
+    userns_id_range: OwnIds,
     plan: Plan,
     directory: &Path,
     stdio: Stdio,
     warnings: &mut Vec<String>,
 ) -> Result<CreatedContainer> {
     if config.writable_cgroups {
-        Paths::find(&config.cgroup)?.delegate_to(ids.user, ids.group)?;
+        Paths::find(&config.cgroup)?.delegate_to(userns_id_range.user, userns_id_range.group)?;
     }
     let user_namespace = owning_user_namespace(&config.namespaces.network)?;
-    let mut builder = MountBuilder { config, ids, users: user_namespace, mounts: Vec::new(), copies: Vec::new() };
+    let mut builder =
+        MountBuilder { config, ids: userns_id_range, users: user_namespace, mounts: Vec::new(), copies: Vec::new() };
     builder.mount_root()?;
     builder.add_default_mounts()?;
     let mut user_mounts: Vec<&Mount> = config.mounts.iter().collect();
@@ -97,7 +98,8 @@ pub(super) fn create_userns_container(
     let start_barrier = StartBarrier::create(&barrier_dir)
         .map_err(|source| file_error("create the start barrier in", &barrier_dir, source))?;
     let oci_bundle = builder.build_bundle(plan, directory)?;
-    let launch_inputs = LaunchInputs { streams: Some(prepare_stdio(stdio, ids)?), copies: Some(builder.copies) };
+    let launch_inputs =
+        LaunchInputs { streams: Some(prepare_stdio(stdio, userns_id_range)?), copies: Some(builder.copies) };
     let launched_container =
         in_rootfs_parent(&config.rootfs.merged, || launch_container(&oci_bundle, start_barrier, launch_inputs))??;
     Ok(CreatedContainer {
@@ -189,12 +191,12 @@ impl MountBuilder<'_> {
         mounts::create_overlay_directories(rootfs)?;
         let mut directories = resolve_layer_paths(&rootfs.lower_base, &rootfs.lower)?;
         directories.extend(rootfs.upper.parent().map(Path::to_owned));
-        let _covered = self.idmap_directories(directories)?;
+        let _idmapped_mounts_guard = self.idmap_directories(directories)?;
         let mount_result = self.ids.run_as_container_root(|| mounts::mount_overlay(rootfs));
         mount_result.map_err(|source| KernelError::System { call: "capset", source })?.map_err(|error| match error {
             // Before Linux 5.19, overlayfs does not accept idmapped layers.
             KernelError::Overlay { path, source } => KernelError::NoOwnIds { path, source },
-            other => other,
+            other_error => other_error,
         })
     }
 
@@ -273,7 +275,7 @@ impl MountBuilder<'_> {
             }
             MountKind::Image { layers, subpath } => self.add_image_mount(target, layers, subpath)?,
             MountKind::Bind {
-                source,
+                source: mount_source,
                 subpath,
                 propagation,
                 recursive,
@@ -281,16 +283,16 @@ impl MountBuilder<'_> {
                 nosuid,
                 nodev,
                 noexec,
-                own_ids: idmapped,
+                own_ids: use_idmapped_mount,
                 ..
             } => {
                 if matches!(propagation, Propagation::Shared | Propagation::Rshared) {
                     warnings.push(propagation::propagation_warning(target, "it has a user namespace of its own"));
                 }
-                let (source_fd, _) = open_bind_source(source, subpath)?;
-                let cloned_mount = clone_mount(source, &source_fd, *recursive)?;
-                if *idmapped {
-                    self.apply_idmap(source, &cloned_mount)?;
+                let (source_fd, _) = open_bind_source(mount_source, subpath)?;
+                let cloned_mount = clone_mount(mount_source, &source_fd, *recursive)?;
+                if *use_idmapped_mount {
+                    self.apply_idmap(mount_source, &cloned_mount)?;
                 }
                 let flags = [
                     (user_mount.read_only, libc::MOUNT_ATTR_RDONLY),
@@ -299,8 +301,8 @@ impl MountBuilder<'_> {
                     (*noexec, libc::MOUNT_ATTR_NOEXEC),
                 ];
                 let flags = flags.into_iter().filter(|(enabled, _)| *enabled).fold(0, |flags, (_, flag)| flags | flag);
-                set_mount_attributes(source, &cloned_mount, flags, *recursive && !writable_below)?;
-                self.add_cloned_mount(target, source, cloned_mount, *propagation);
+                set_mount_attributes(mount_source, &cloned_mount, flags, *recursive && !writable_below)?;
+                self.add_cloned_mount(target, mount_source, cloned_mount, *propagation);
             }
         }
         Ok(())
@@ -406,15 +408,15 @@ impl MountBuilder<'_> {
     }
 
     fn bundle_namespaces(&self) -> Vec<bundle::Namespace> {
-        let names = &self.config.namespaces;
+        let namespace_config = &self.config.namespaces;
         let (private_namespace, user_namespace) =
             (Namespace::Private, Namespace::Path(descriptor_path(&self.users).into()));
         let namespace_modes = [
-            ("network", CloneFlags::CLONE_NEWNET, &names.network),
-            ("pid", CloneFlags::CLONE_NEWPID, &names.pid),
-            ("ipc", CloneFlags::CLONE_NEWIPC, &names.ipc),
-            ("uts", CloneFlags::CLONE_NEWUTS, &names.uts),
-            ("cgroup", CloneFlags::CLONE_NEWCGROUP, &names.cgroup),
+            ("network", CloneFlags::CLONE_NEWNET, &namespace_config.network),
+            ("pid", CloneFlags::CLONE_NEWPID, &namespace_config.pid),
+            ("ipc", CloneFlags::CLONE_NEWIPC, &namespace_config.ipc),
+            ("uts", CloneFlags::CLONE_NEWUTS, &namespace_config.uts),
+            ("cgroup", CloneFlags::CLONE_NEWCGROUP, &namespace_config.cgroup),
             ("mount", CloneFlags::CLONE_NEWNS, &private_namespace),
             ("user", CloneFlags::CLONE_NEWUSER, &user_namespace),
         ];

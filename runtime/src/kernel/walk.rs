@@ -1,6 +1,7 @@
 //! A container's root directory, seen from outside.
 //!
-//! [`skep_common::confined`] resolves the paths below it. The result is a descriptor, and mounts are made onto that descriptor.
+//! Paths inside the container's root directory are resolved by [`skep_common::confined`], which returns an open file descriptor. Mounts
+//! target that descriptor instead of a path.
 
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
@@ -33,7 +34,8 @@ impl Root {
         Self { fd, ids: None }
     }
 
-    /// Sets the ID map, for a process that does not see file owners as the container does.
+    /// Sets the user namespace's UID and GID mapping. It is needed when the calling process sees different file owner IDs than the
+    /// container does.
     pub(crate) fn with_id_map(self, ids: Option<OwnIds>) -> Self {
         Self { ids, ..self }
     }
@@ -44,8 +46,8 @@ impl Root {
     }
 
     /// Walks to `path` and returns it opened with O_PATH.
-    pub(crate) fn resolve_path(&self, path: &str, links: Links, missing: Missing) -> io::Result<OwnedFd> {
-        Ok(confined::resolve(self.fd.as_fd(), path.as_bytes(), links, missing)?)
+    pub(crate) fn resolve_path(&self, path: &str, links: Links, on_missing_path: Missing) -> io::Result<OwnedFd> {
+        Ok(confined::resolve(self.fd.as_fd(), path.as_bytes(), links, on_missing_path)?)
     }
 
     /// The real path of `resolved_fd` relative to this root, with all links resolved.

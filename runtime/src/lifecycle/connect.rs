@@ -110,7 +110,7 @@ impl Runtime {
     ) -> Result<()> {
         let id = self.resolve(name_or_id)?;
         self.modify_repaired_container(&id, || {
-            let (mut record, state) =
+            let (mut record, container_state) =
                 self.load_record_and_state(&id)?.ok_or_else(|| Error::NoSuchContainer(id.clone()))?;
             let mut endpoints = match &record.config.network {
                 NetworkMode::Endpoints => effective_endpoints(&record.config),
@@ -124,10 +124,10 @@ impl Runtime {
                 }
             };
             edit_endpoints(&record, &mut endpoints)?;
-            // A container disconnected from all networks also has none after its next start.
+            // If no network is left, switch to `NetworkMode::None`, so that the container stays disconnected after its next start.
             record.config.network = if endpoints.is_empty() { NetworkMode::None } else { NetworkMode::Endpoints };
             record.config.endpoints = endpoints;
-            if state.status.is_active() {
+            if container_state.status.is_active() {
                 self.apply_network_changes(&record)?;
             }
             files::store_json(&self.container_paths(&id).config_file(), &record)
@@ -172,10 +172,10 @@ impl Runtime {
     ) -> Result<()> {
         let old_addresses: Vec<_> = old_endpoints.iter().flat_map(Endpoint::addresses).collect();
         let names = hosts::own_host_names(&self.container_hostname(record), record.config.domainname.as_deref());
-        let entries: Vec<_> =
+        let hosts_entries: Vec<_> =
             joined_networks.addresses(&record.config).into_iter().map(|address| (address, names.clone())).collect();
         shared_files::rewrite_text_in_place(&self.container_paths(&record.id).hosts(), |text| {
-            hosts::replace_own_entries(text, &old_addresses, &entries)
+            hosts::replace_own_entries(text, &old_addresses, &hosts_entries)
         })
     }
 
@@ -192,7 +192,8 @@ impl Runtime {
         let ports: DnsPorts = match self.query_shim(&record.id, &Request::Names) {
             Ok(response) => serde_json::from_slice(&response).map_err(|_| Error::ShimLost(record.id.clone()))?,
             Err(Error::Refused(reason)) => {
-                // For example, a shim of an earlier release rejects the request.
+                // The container's shim rejected the request to serve DNS, for example because it is from an older skep version. Only warn,
+                // since the network change itself has succeeded.
                 tracing::warn!(container.id = %record.id, reason, "the network's DNS names will only resolve after \
                          the container is restarted");
                 return Ok(());

@@ -82,14 +82,14 @@ pub(crate) fn populate_volume_subpath(image: &Image, target: &str, data_dir: &Pa
 /// As [`populate_volume_from_image`], or the volume cannot be mounted.
 pub(crate) fn populate_mounted_volume(
     image: &Image,
-    target: &str,
+    container_path: &str,
     source: &VolumeMountSource,
     subpath: &str,
     work_dir: &Path,
 ) -> Result<()> {
     let data = work_dir.join("volume");
     fs::create_dir_all(&data).map_err(Error::file_error("create directory", &data))?;
-    let fill_result = copy_image_files_into_volume(image, target, work_dir, &data, || {
+    let fill_result = copy_image_files_into_volume(image, container_path, work_dir, &data, || {
         source.mount(&data).map_err(|error| io::Error::other(DisplayChain(&error).to_string()))?;
         open_if_empty(&data, subpath)
     });
@@ -111,13 +111,13 @@ fn open_if_empty(data_dir: &Path, subpath: &str) -> io::Result<Option<fs::File>>
     Ok(is_empty.then_some(directory))
 }
 
-/// Copies into the directory that `open_destination` returns, if any; `data` is the path for error messages. The image is mounted
-/// below `work_dir`.
+/// Copies the image's files at `container_path` into the volume directory that `open_destination` opens, and does nothing if that returns
+/// `None`. `volume_path` is used only in error messages. The image is temporarily mounted below `work_dir`.
 fn copy_image_files_into_volume(
     image: &Image,
-    target: &str,
+    container_path: &str,
     work_dir: &Path,
-    data: &Path,
+    volume_path: &Path,
     open_destination: impl FnOnce() -> io::Result<Option<fs::File>> + Send,
 ) -> Result<()> {
     let (layers_base, layer_names) = image.overlay_lowers();
@@ -125,13 +125,14 @@ fn copy_image_files_into_volume(
         return Ok(());
     }
     let layers = Layers { base: layers_base, names: layer_names };
-    let fill_error = Error::file_error("fill volume", data);
+    let fill_error = Error::file_error("fill volume", volume_path);
     let mount_point = work_dir.join(".image");
     let mount_and_copy = || -> io::Result<()> {
         unshare_mounts()?;
         let image_mount = layers.mount_read_only(&mount_point)?;
         let root = Root::open(image_mount.path())?;
-        copy_image_directory(&root, target, open_destination).map_err(|error| with_path_context(error, target))
+        copy_image_directory(&root, container_path, open_destination)
+            .map_err(|error| with_path_context(error, container_path))
     };
     let copy_result = std::thread::scope(|scope| {
         let thread = std::thread::Builder::new().spawn_scoped(scope, mount_and_copy)?;
@@ -147,10 +148,10 @@ fn with_path_context(error: io::Error, path: &str) -> io::Error {
 
 fn copy_image_directory(
     root: &Root,
-    target: &str,
+    container_path: &str,
     open_destination: impl FnOnce() -> io::Result<Option<fs::File>>,
 ) -> io::Result<()> {
-    let path_fd = match root.resolve_path(target, Links::Follow, Missing::Fail) {
+    let path_fd = match root.resolve_path(container_path, Links::Follow, Missing::Fail) {
         Ok(path_fd) => path_fd,
         Err(error) if matches!(error.raw_os_error(), Some(libc::ENOENT | libc::ENOTDIR)) => return Ok(()),
         Err(error) => return Err(error),

@@ -113,7 +113,7 @@ impl Runtime {
             let name = generate_name(attempt);
             match self.reserve_name(&name, id) {
                 Err(Error::NameConflict { .. }) if attempt < 20 => {}
-                outcome => return outcome.map(|()| name),
+                reserve_result => return reserve_result.map(|()| name),
             }
         }
         Err(Error::InvalidName(String::new()))
@@ -122,7 +122,8 @@ impl Runtime {
     fn create_mounts_and_record(&self, record: ContainerRecord, image: &Image, will_start: bool) -> Result<()> {
         let mut mount_points = self.requested_mounts(&record.config)?;
         add_image_volumes(&image.config, &mut mount_points)?;
-        // Hold the leases until the record is written; from then on it marks the images as in use.
+        // Take leases that keep the container's mounted images from being deleted. They are needed until the container's configuration is
+        // stored, which then marks those images as in use.
         let _image_leases = mount_points
             .iter_mut()
             .map(|mount_point| self.lease_mounted_image(mount_point))
@@ -142,15 +143,15 @@ impl Runtime {
         if !anonymous_volumes.is_empty() {
             files::store_json_without_sync(&new_volumes_path, &anonymous_volumes)?;
         }
-        let outcome = mount_points
+        let create_result = mount_points
             .iter_mut()
             .try_for_each(|mount_point| self.prepare_mount_source(mount_point, image))
             .and_then(|()| self.write_new_container(ContainerRecord { mounts: mount_points, ..record }, will_start));
-        if outcome.is_ok() && !anonymous_volumes.is_empty() {
+        if create_result.is_ok() && !anonymous_volumes.is_empty() {
             // Failing to remove the list of new volumes is harmless, because the list is ignored once the container's record exists.
             files::remove_file(&new_volumes_path).ok();
         }
-        outcome
+        create_result
     }
 
     /// Writes a container to disk; it exists only after the last step.
@@ -176,7 +177,8 @@ impl Runtime {
         let (state_durability, record_durability) = match record.config.auto_remove || will_start {
             // After a power cut, recovery only needs to know that the container is auto-removed or was being started.
             true => (Durability::Volatile, Durability::Whole),
-            // Storing the record durably syncs the directory that also holds the state.
+            // The state file needs no directory sync of its own. The config file is written afterwards in the same directory, and its
+            // durable write syncs that directory.
             false => (Durability::Whole, Durability::Durable),
         };
         let state = ContainerState { version: config::VERSION, ..ContainerState::default() };
@@ -230,10 +232,10 @@ impl Runtime {
     /// Resolves the image of an image mount and takes a lease on it.
     fn lease_mounted_image(&self, mount_point: &mut MountPoint) -> Result<Option<Lease>> {
         let MountType::Image { source, id, .. } = &mut mount_point.kind else { return Ok(None) };
-        let (image, lease) = self.images().resolve_pinned(if id.is_empty() { source } else { id })?;
+        let (image, image_lease) = self.images().resolve_pinned(if id.is_empty() { source } else { id })?;
         *id = image.id.to_string();
         mount_point.read_only = true;
-        Ok(Some(lease))
+        Ok(Some(image_lease))
     }
 
     /// Fills a volume backed by its own mount from the image. A tmpfs volume is skipped: it would lose the files at
@@ -380,7 +382,7 @@ impl ContainerConfig {
     /// Same errors as [`Runtime::create`].
     pub fn check(&self) -> Result<()> {
         let mut sample_config = Self { entrypoint: Some(vec!["program".to_owned()]), ..self.clone() };
-        // Another host may have more CPUs than this one.
+        // Do not validate the CPU limit against this host's CPU count, because the container may run on a host with more CPUs.
         sample_config.limits.nano_cpus = None;
         resolve::merge_with_image_config(&sample_config, &ImageConfig::default())?;
         validate_container_config(&sample_config)

@@ -34,21 +34,21 @@ pub(super) fn sort_by_dependencies(records: Vec<ContainerRecord>) -> Vec<Contain
 }
 
 fn visit_dependencies_first(
-    index: usize,
+    container_index: usize,
     records: &[ContainerRecord],
     visited_indexes: &mut BTreeSet<usize>,
     start_order: &mut Vec<usize>,
 ) {
-    if !visited_indexes.insert(index) {
+    if !visited_indexes.insert(container_index) {
         return;
     }
-    for dependency in dependencies_of(&records[index]) {
+    for dependency in dependencies_of(&records[container_index]) {
         let by_name = records.iter().position(|other| other.name == dependency);
         if let Some(other) = by_name.or_else(|| records.iter().position(|other| other.id.starts_with(dependency))) {
             visit_dependencies_first(other, records, visited_indexes, start_order);
         }
     }
-    start_order.push(index);
+    start_order.push(container_index);
 }
 
 /// The containers that a container refers to, by name or ID.

@@ -22,8 +22,8 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub(crate) struct Hold {
     stream: UnixStream,
-    /// Whether the shim reports when the freeze ends. It does not if the shim is from release 0.2.0, or if the user has paused the
-    /// container.
+    /// Whether the container's shim will notify this process when the container is thawed. False if the shim is from skep 0.2.0, or if the
+    /// user had already paused the container.
     pub(crate) is_tracked: bool,
     /// Ends the thread that sends the keepalives.
     _keepalives: Sender<()>,
@@ -31,14 +31,14 @@ pub(crate) struct Hold {
 
 impl Runtime {
     /// Freezes a container's processes for at most `max_duration`.
-    pub(crate) fn hold(&self, id: &str, max_duration: Duration) -> Result<Hold> {
-        let mut stream = self.connect_to_shim(id)?;
+    pub(crate) fn hold(&self, container_id: &str, max_duration: Duration) -> Result<Hold> {
+        let mut stream = self.connect_to_shim(container_id)?;
         send_keepalive(&stream);
-        send_request_on(&mut stream, id, &Request::Hold)?;
+        send_request_on(&mut stream, container_id, &Request::Hold)?;
         let keepalive_guard =
             spawn_keepalives(&stream, max_duration).map_err(Error::syscall_error("start a thread"))?;
         let mut freeze_guard = Hold { stream, is_tracked: false, _keepalives: keepalive_guard };
-        freeze_guard.is_tracked = self.read_shim_response(id, &mut freeze_guard.stream)? == HOLD_TRACKED;
+        freeze_guard.is_tracked = self.read_shim_response(container_id, &mut freeze_guard.stream)? == HOLD_TRACKED;
         Ok(freeze_guard)
     }
 }

@@ -138,17 +138,17 @@ pub(crate) fn render_resolv_conf(host_resolv_conf: &str, dns: &Dns<'_>, resolver
     if resolver == Resolver::Embedded && !options.iter().any(|option| option.starts_with("ndots:")) {
         options.push("ndots:0".to_owned());
     }
-    let mut text = String::new();
+    let mut resolv_conf = String::new();
     for server in servers {
-        _ = writeln!(text, "nameserver {server}");
+        _ = writeln!(resolv_conf, "nameserver {server}");
     }
     if !search_domains.is_empty() {
-        _ = writeln!(text, "search {}", search_domains.join(" "));
+        _ = writeln!(resolv_conf, "search {}", search_domains.join(" "));
     }
     if !options.is_empty() {
-        _ = writeln!(text, "options {}", options.join(" "));
+        _ = writeln!(resolv_conf, "options {}", options.join(" "));
     }
-    text
+    resolv_conf
 }
 
 #[cfg(test)]

@@ -96,7 +96,7 @@ impl Runtime {
                 layers.extend(image.names.iter().map(|name| image.base.join(name)));
             }
         }
-        // The container may have run with another label, or without one.
+        // Relabel the container's writable layer too, because an earlier run may have used a different SELinux label or none.
         let upper_layer = (rootfs.upper, &labels.files);
         layers.into_iter().map(|layer| (layer, &labels.read_only)).chain([upper_layer]).try_for_each(
             |(layer, label)| {

@@ -118,7 +118,7 @@ impl Runtime {
             Error::NoSuchContainer(name) => {
                 Error::InvalidConfig(format!("could not get container for {name}: No such container: {name}"))
             }
-            other => other,
+            other_error => other_error,
         })
     }
 
@@ -266,8 +266,8 @@ fn link_env_vars(alias: &str, linking_name: &str, address: IpAddr, link_target: 
 
 /// The length of the leading run of consecutive ports.
 fn consecutive_port_count(ports: &[(u16, &str)]) -> usize {
-    let Some((first, _)) = ports.first() else { return 0 };
-    let expected = ports.iter().zip(u32::from(*first)..);
+    let Some((first_port, _)) = ports.first() else { return 0 };
+    let expected = ports.iter().zip(u32::from(*first_port)..);
     expected.take_while(|((port, _), expected)| u32::from(*port) <= *expected).count()
 }
 

@@ -137,8 +137,8 @@ impl Runtime {
         self.rejoin_networks(record, false)
     }
 
-    /// Joins the container's networks, also for a container that is already running. If it `has_ports`, it keeps its published ports even
-    /// after leaving its last network.
+    /// Connects the container to its configured networks, even if it is already running. If `has_ports` is true, the container keeps its
+    /// published host ports even when it has no network left.
     pub(crate) fn rejoin_networks(&self, record: &ContainerRecord, has_ports: bool) -> Result<JoinedNetworks> {
         let without_sandbox = |namespace, shared_network| JoinedNetworks {
             namespace,
@@ -218,9 +218,9 @@ impl Runtime {
     pub fn set_ingress_ports(&self, name_or_id: &str, network: &str, ports: &[PublishedPort]) -> Result<()> {
         let id = self.resolve(name_or_id)?;
         self.modify_repaired_container(&id, || {
-            let (mut record, state) =
+            let (mut record, container_state) =
                 self.load_record_and_state(&id)?.ok_or_else(|| Error::NoSuchContainer(id.clone()))?;
-            if state.status.is_active() {
+            if container_state.status.is_active() {
                 self.net().update_mesh_ports(&SandboxId::new(&id)?, &NetworkId::new(network)?, ports)?;
             }
             for endpoint in record.config.endpoints.iter_mut().filter(|endpoint| endpoint.network == network) {
@@ -238,9 +238,9 @@ impl Runtime {
     pub fn set_route_ports(&self, name_or_id: &str, network: &str, ports: &[(u16, u16)]) -> Result<()> {
         let id = self.resolve(name_or_id)?;
         self.modify_repaired_container(&id, || {
-            let (mut record, state) =
+            let (mut record, container_state) =
                 self.load_record_and_state(&id)?.ok_or_else(|| Error::NoSuchContainer(id.clone()))?;
-            if state.status.is_active() {
+            if container_state.status.is_active() {
                 self.net().update_route_ports(&SandboxId::new(&id)?, ports)?;
             }
             for endpoint in record.config.endpoints.iter_mut().filter(|endpoint| endpoint.network == network) {

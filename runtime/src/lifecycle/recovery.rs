@@ -66,16 +66,17 @@ impl Runtime {
         let (cache, cache_file) = (&self.cache.containers, self.roots().list_cache_file());
         let is_first_load = cache.load_from_file(&cache_file);
         let cached = cache.get_each(&self.roots().containers(), &ids, |dir| self.read_container_entry(dir));
-        for (id, cached) in ids.iter().zip(cached) {
-            let Some(cached) = cached.ok().filter(|cached| self.is_cached_state_valid(id, cached, &boot_id)) else {
-                scan.containers.extend(self.repair_and_load_summary(id));
+        for (container_id, cached) in ids.iter().zip(cached) {
+            let Some(cached) = cached.ok().filter(|cached| self.is_cached_state_valid(container_id, cached, &boot_id))
+            else {
+                scan.containers.extend(self.repair_and_load_summary(container_id));
                 continue;
             };
             let mut container = cached.summary.clone();
             if container.state.status.is_active() {
-                scan.supervised.insert(id.clone());
+                scan.supervised.insert(container_id.clone());
             }
-            container.state = self.add_latest_health_results(id, container.state);
+            container.state = self.add_latest_health_results(container_id, container.state);
             scan.containers.push(container);
         }
         if is_first_load {
@@ -163,13 +164,13 @@ impl Runtime {
     pub fn restart_containers_after_reboot(&self) -> Result<Vec<(String, Error)>> {
         let boot_marker_file = self.roots().recovered_boot_id_file();
         let boot_id = skep_common::procfs::boot_id();
-        let is_boot_recovered =
+        let recovery_already_ran =
             || fs::read_to_string(&boot_marker_file).is_ok_and(|recovered_boot_id| recovered_boot_id == boot_id);
-        if is_boot_recovered() {
+        if recovery_already_ran() {
             return Ok(Vec::new());
         }
         let _lock = FileLock::exclusive(&self.roots().run_root.join("recover.lock"))?;
-        if is_boot_recovered() {
+        if recovery_already_ran() {
             return Ok(Vec::new());
         }
         let (mut failed_containers, mut waiting_ids) = (Vec::new(), Vec::new());
@@ -177,14 +178,19 @@ impl Runtime {
         let mut records = self.load_all_records()?;
         // Containers with static addresses start first, so that dynamic allocation does not take them.
         records.sort_by_key(|record| {
-            !record.config.endpoints.iter().any(|it| !it.overlay && (it.address.is_some() || it.ipv6_address.is_some()))
+            !record
+                .config
+                .endpoints
+                .iter()
+                .any(|endpoint| !endpoint.overlay && (endpoint.address.is_some() || endpoint.ipv6_address.is_some()))
         });
         for record in dependencies::sort_by_dependencies(records) {
             if let Err(error) = self.restart_after_reboot(&record, &boot_id, &to_restart, &mut waiting_ids) {
                 failed_containers.push((record, error));
             }
         }
-        // Retry once: a container may have lacked something that another provides, or a disk that is mounted by now.
+        // Retry each failed container start once. The container may depend on another container that has started since, or on a disk that
+        // has been mounted since.
         let retry_start =
             |record: &ContainerRecord| self.start_unless_running(&record.id, None, true, StartOptions::default());
         failed_containers.retain(|(record, _)| !to_restart.contains(&record.id) || retry_start(record).is_err());
@@ -204,26 +210,26 @@ impl Runtime {
         to_restart: &[String],
         waiting_ids: &mut Vec<String>,
     ) -> Result<()> {
-        let id = &record.id;
-        self.repair_container(id)?;
-        let state = self.load_container_state(id)?;
+        let container_id = &record.id;
+        self.repair_container(container_id)?;
+        let state = self.load_container_state(container_id)?;
         // As in Docker, remove auto-remove containers. This includes those not recorded as having run, because that state is not synced to
         // disk.
         if record.config.auto_remove && state.as_ref().is_none_or(|state| state.boot_id != current_boot_id) {
-            return match self.lock_container(id) {
-                Ok(_lock) => self.tear_down_container(id, true),
+            return match self.lock_container(container_id) {
+                Ok(_lock) => self.tear_down_container(container_id, true),
                 Err(error) if error.is_not_found() => Ok(()),
                 Err(error) => Err(error),
             };
         }
         match state {
             // Do not restart a container that was already started, and perhaps stopped, since this boot.
-            Some(state) if state.boot_id == current_boot_id || !to_restart.contains(id) => Ok(()),
+            Some(state) if state.boot_id == current_boot_id || !to_restart.contains(container_id) => Ok(()),
             Some(_) if self.is_waiting_for_overlay(record, waiting_ids) => {
-                waiting_ids.push(id.clone());
+                waiting_ids.push(container_id.clone());
                 Ok(())
             }
-            Some(_) => self.start_unless_running(id, None, true, StartOptions::default()).map(drop),
+            Some(_) => self.start_unless_running(container_id, None, true, StartOptions::default()).map(drop),
             None => Ok(()),
         }
     }
@@ -266,8 +272,8 @@ impl Runtime {
             || dependencies::dependencies_of(record).into_iter().any(is_waiting)
     }
 
-    /// The containers to start. The list is stored before the first is repaired: after a kill, the next process could
-    /// no longer tell which of them were running.
+    /// Returns the IDs of the containers to restart after a reboot. The list is saved to disk before recovery updates any container's
+    /// state. If recovery is killed midway, the next attempt could not otherwise determine which containers had been running.
     fn containers_to_restart(&self, current_boot_id: &str) -> Result<Vec<String>> {
         let path = self.roots().recovery_plan_file();
         match files::load_json::<(String, Vec<String>)>(&path) {
@@ -333,18 +339,18 @@ impl Runtime {
     pub(crate) fn modify_repaired_container<T>(&self, id: &str, change: impl FnOnce() -> Result<T>) -> Result<T> {
         let lock = self.lock_container(id)?;
         let should_restart = self.repair_locked_container(id)?;
-        let outcome = change();
+        let change_result = change();
         drop(lock);
         if should_restart {
             self.start_unless_running(id, None, true, StartOptions::default())?;
         }
-        outcome
+        change_result
     }
 
     /// Whether a directory with neither config.json nor a lock file is abandoned: create and remove pass through that
     /// state only briefly.
-    fn is_directory_abandoned(&self, id: &str) -> bool {
-        let paths = self.container_paths(id);
+    fn is_directory_abandoned(&self, container_id: &str) -> bool {
+        let paths = self.container_paths(container_id);
         let modified_at = fs::metadata(&paths.directory).and_then(|status| status.modified());
         let age = modified_at.ok().and_then(|modified_at| modified_at.elapsed().ok());
         !paths.config_file().exists() && age.is_some_and(|age| age > ABANDONED_AFTER)
@@ -372,7 +378,7 @@ impl Runtime {
     /// Whether the process responsible for a container in this state was killed.
     fn is_container_orphaned(
         &self,
-        id: &str,
+        container_id: &str,
         state: &ContainerState,
         current_boot_id: &str,
         is_alive: impl FnOnce(ProcessId) -> bool,
@@ -384,8 +390,8 @@ impl Runtime {
             None => {
                 let has_exited = state.status == Status::Exited && state.started_at.is_some();
                 state.status.is_active()
-                    || self.container_paths(id).run.exists()
-                    || (has_exited && is_transient() && !self.container_paths(id).is_being_restarted())
+                    || self.container_paths(container_id).run.exists()
+                    || (has_exited && is_transient() && !self.container_paths(container_id).is_being_restarted())
             }
         }
     }
@@ -462,8 +468,8 @@ impl Runtime {
     }
 
     /// Removes the container's fallback exit state file. A leftover file is harmless, because it matches no other shim.
-    pub(crate) fn remove_fallback_exit_state(&self, id: &str) {
-        files::remove_file(&self.roots().fallback_exit_dir().join(id)).ok();
+    pub(crate) fn remove_fallback_exit_state(&self, container_id: &str) {
+        files::remove_file(&self.roots().fallback_exit_dir().join(container_id)).ok();
     }
 
     /// The state to report for a container that cannot be repaired.

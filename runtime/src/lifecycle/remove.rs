@@ -41,36 +41,37 @@ impl Runtime {
             }
             lookup_result => lookup_result?,
         };
-        let id = record.id;
+        let container_id = record.id;
         if !options.force {
             Operation::Remove.check_allowed_in_status(state.status, &record.name)?;
         } else if state.status.can_stop() {
-            match self.kill_for_removal(&id) {
+            match self.kill_for_removal(&container_id) {
                 Err(error @ Error::WillNotDie(_)) => return Err(error),
                 // The container may have exited, with only the recording of its exit failing.
-                Err(_) => return self.remove_damaged_container(&id, options),
+                Err(_) => return self.remove_damaged_container(&container_id, options),
                 Ok(()) => {}
             }
         }
-        let lock = match self.lock_container(&id) {
+        let lock = match self.lock_container(&container_id) {
             Ok(lock) => lock,
             // With `--rm`, the shim has already removed the container.
             Err(Error::NoSuchContainer(_)) if options.force => return Ok(()),
             Err(error) => return Err(error),
         };
-        match self.wait_for_stable_state(&id)? {
+        match self.wait_for_stable_state(&container_id)? {
             Some(state) if options.force && !state.status.can_remove() => {
-                // A shim whose starting command was killed has only just started the container.
+                // The container has started in the meantime, so repeat the forced removal to stop it. This happens if a `start` command was
+                // killed and its shim went on to start the container.
                 drop(lock);
-                return self.remove(&id, options);
+                return self.remove(&container_id, options);
             }
             Some(state) => Operation::Remove.check_allowed_in_status(state.status, &record.name)?,
             None => return Ok(()),
         }
-        self.tear_down_container(&id, false)?;
-        let volume_conflicts = self.delete_files_and_volumes(&id, options.volumes)?;
+        self.tear_down_container(&container_id, false)?;
+        let volume_conflicts = self.delete_files_and_volumes(&container_id, options.volumes)?;
         drop(lock);
-        tracing::info!(container.id = %id, "removed");
+        tracing::info!(container.id = %container_id, "removed");
         check_no_volume_kept(&volume_conflicts)
     }
 
@@ -78,7 +79,7 @@ impl Runtime {
     pub(crate) fn remove_scratch_container(&self, id: &str) -> Result<()> {
         match self.remove(id, &RemoveOptions { force: true, volumes: true }) {
             Err(error) if error.is_not_found() => Ok(()),
-            result => result,
+            removal_result => removal_result,
         }
     }
 
@@ -113,9 +114,9 @@ impl Runtime {
     }
 
     fn rename_locked_container(&self, id: &str, new_name: &str) -> Result<()> {
-        let (mut record, state) =
+        let (mut record, container_state) =
             self.load_record_and_state(id)?.ok_or_else(|| Error::NoSuchContainer(id.to_owned()))?;
-        Operation::Rename.check_allowed_in_status(state.status, id)?;
+        Operation::Rename.check_allowed_in_status(container_state.status, id)?;
         if record.name == new_name {
             return Err(Error::InvalidConfig("Renaming a container with the same name as its current name".to_owned()));
         }
@@ -125,31 +126,32 @@ impl Runtime {
         self.journal().record_container_event(&record, "rename", &[("oldName", &format!("/{old_name}"))]);
         self.release_name(&old_name, id)?;
         // Rejoin the networks, because other containers resolve this one by name.
-        match state.status.is_active() && record.config.network == NetworkMode::Endpoints {
+        match container_state.status.is_active() && record.config.network == NetworkMode::Endpoints {
             true => self.join_networks(&record).map(drop),
             false => Ok(()),
         }
     }
 
     /// Removes a container's files. A removal that was killed is resumed with its original options.
-    pub(crate) fn delete_container_files(&self, id: &str, volumes: bool) -> Result<()> {
-        self.delete_files_and_volumes(id, volumes)?.iter().for_each(|reason| tracing::error!("{reason}"));
+    pub(crate) fn delete_container_files(&self, id: &str, remove_volumes: bool) -> Result<()> {
+        self.delete_files_and_volumes(id, remove_volumes)?.iter().for_each(|reason| tracing::error!("{reason}"));
         Ok(())
     }
 
     /// Deletes a container's files and, if requested, its anonymous volumes. Returns the reason for each volume that was kept because of a
     /// mount in it. That is not an error here, because it would leave the container half removed.
-    fn delete_files_and_volumes(&self, id: &str, volumes: bool) -> Result<Vec<String>> {
-        let paths = self.container_paths(id);
+    fn delete_files_and_volumes(&self, container_id: &str, remove_volumes: bool) -> Result<Vec<String>> {
+        let paths = self.container_paths(container_id);
         if paths.config_file().exists() {
-            // Remove this file before the record. Otherwise a resumed removal would treat the container as half-created and its volumes as
-            // unused.
+            // Delete the list of newly created volumes before the container's config file. If removal were interrupted with only that list
+            // left, the next attempt would assume that `create` had failed and delete those volumes.
             files::remove_file(&paths.new_volumes_file())?;
         } else if let Ok(Some(names)) = files::load_json::<Vec<String>>(&paths.new_volumes_file()) {
             names.iter().for_each(|name| self.volumes().remove_volume_best_effort(name));
         }
-        let volumes = volumes && paths.config_file().exists() || paths.config_file_during_removal(true).exists();
-        let removal_record_path = paths.config_file_during_removal(volumes);
+        let remove_volumes =
+            remove_volumes && paths.config_file().exists() || paths.config_file_during_removal(true).exists();
+        let removal_record_path = paths.config_file_during_removal(remove_volumes);
         match fs::rename(paths.config_file(), &removal_record_path) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
                 return Err(Error::file_error("rename", paths.config_file())(error));
@@ -158,13 +160,15 @@ impl Runtime {
         }
         let record: Option<ContainerRecord> = files::load_json(&removal_record_path).unwrap_or_default();
         if let Some(record) = &record {
-            self.release_name(&record.name, id)?;
+            self.release_name(&record.name, container_id)?;
         } else {
-            self.release_names_of(id)?;
+            self.release_names_of(container_id)?;
         }
         let mut volume_conflicts = Vec::new();
-        for mount_point in
-            record.iter().flat_map(|record| &record.mounts).filter(|mount_point| volumes && mount_point.anonymous)
+        for mount_point in record
+            .iter()
+            .flat_map(|record| &record.mounts)
+            .filter(|mount_point| remove_volumes && mount_point.anonymous)
         {
             if let MountType::Volume { name, .. } = &mount_point.kind {
                 match self.volumes().remove(name, true) {
@@ -179,11 +183,11 @@ impl Runtime {
             && let Err(error) = self.archive_task_log(record)
         {
             let error = DisplayChain(&error).to_string();
-            tracing::warn!(container.id = %id, error, "cannot archive the task's log; it is deleted with the container");
+            tracing::warn!(container.id = %container_id, error, "cannot archive the task's log; it is deleted with the container");
             self.journal().record_container_event(record, "log_lost", &[("error", &error)]);
         }
-        early_attach::reject_waiting_clients(self.roots(), id);
-        self.remove_fallback_exit_state(id);
+        early_attach::reject_waiting_clients(self.roots(), container_id);
+        self.remove_fallback_exit_state(container_id);
         quota::release_project_quota(&paths.directory, &paths.overlay_upper_dir());
         files::remove_tree(&paths.directory)?;
         if let Some(record) = &record {
@@ -193,23 +197,23 @@ impl Runtime {
     }
 
     /// Releases the name of a container whose creation was killed before the name was recorded.
-    fn release_names_of(&self, id: &str) -> Result<()> {
-        self.reserved_names_of(id)?.iter().try_for_each(|name| self.release_name(name, id))
+    fn release_names_of(&self, container_id: &str) -> Result<()> {
+        self.reserved_names_of(container_id)?.iter().try_for_each(|name| self.release_name(name, container_id))
     }
 
     /// Finds a container's names without its record.
     pub(crate) fn reserved_names_of(&self, id: &str) -> Result<Vec<String>> {
-        let mut names = Vec::new();
+        let mut reserved_names = Vec::new();
         let directory = self.roots().name_reservations_dir();
         for entry in fs::read_dir(&directory).map_err(Error::file_error("read", &directory))? {
             let entry = entry.map_err(Error::file_error("read", &directory))?;
             if fs::read_link(entry.path()).is_ok_and(|target| target.as_os_str() == id)
                 && let Some(name) = entry.file_name().to_str()
             {
-                names.push(name.to_owned());
+                reserved_names.push(name.to_owned());
             }
         }
-        Ok(names)
+        Ok(reserved_names)
     }
 }
 

@@ -96,7 +96,7 @@ impl Runtime {
         name_or_id: &str,
         attach: Option<Attach>,
         is_restart: bool,
-        StartOptions { contents, lease }: StartOptions<'_>,
+        StartOptions { contents: secret_contents, lease }: StartOptions<'_>,
     ) -> Result<Launched> {
         let request = StartRequest {
             restarted: is_restart,
@@ -113,19 +113,19 @@ impl Runtime {
         }
         Operation::Start.check_allowed_in_status(status, name_or_id)?;
         let (record, state) = self.load_record_and_state(&id)?.ok_or_else(not_found_error)?;
-        if record.config.memory_files.len() + record.config.secret_env.len() != contents.len() {
+        if record.config.memory_files.len() + record.config.secret_env.len() != secret_contents.len() {
             return Err(Error::FilesMissing(name_or_id.to_owned()));
         }
         if record.is_task() && state.started_at.is_some() {
             return Err(Error::TaskRunsOnce(name_or_id.to_owned()));
         }
-        for (name, value) in record.config.secret_env.iter().zip(&contents[record.config.memory_files.len()..]) {
+        for (name, value) in record.config.secret_env.iter().zip(&secret_contents[record.config.memory_files.len()..]) {
             validate_secret_variable(name, value)?;
         }
         let attach = attach.map(|attach| Attach { stdin: attach.stdin && record.config.stdin_open, ..attach });
         tracing::info!(container.id = %id, "starting");
         let start_result = self.prepare_start(&record).and_then(|dns_sockets| {
-            let contents_memfd = ContentsMemfd::new(contents).map_err(Error::syscall_error("memfd_create"))?;
+            let contents_memfd = ContentsMemfd::new(secret_contents).map_err(Error::syscall_error("memfd_create"))?;
             let denials = self.selinux_denials(&record);
             match self.spawn_shim(&record, &lock, attach, dns_sockets, contents_memfd, request) {
                 Ok((stream, warnings)) => Ok((stream, [warnings, denials].concat())),
@@ -161,7 +161,8 @@ impl Runtime {
         };
         let error = match error {
             Error::Start { .. } => error,
-            // The overlay network will appear, or the volume will be unlocked, so the caller that starts the task will retry.
+            // The error is temporary: an overlay network is not set up yet, or a volume is locked. Clean up and return the error unchanged,
+            // because the caller will retry the start.
             _ if is_temporary && !record.config.auto_remove => {
                 if let Err(failure) = self.tear_down_container(&record.id, false) {
                     tracing::warn!(container.id = %record.id, error = %DisplayChain(&failure), "cannot fully clean up after a failed start");
@@ -171,7 +172,8 @@ impl Runtime {
             other => Error::Start {
                 name: record.name.clone(),
                 message: DisplayChain(&other).to_string(),
-                // Exit code 1 would refer to another container, whose namespaces were to be shared.
+                // Use an exit code of at least 125, which means that this container could not be started. An error with exit code 1 would
+                // be about another container, whose namespaces this one tried to join.
                 exit_code: other.exit_code().max(125),
             },
         };
@@ -265,7 +267,7 @@ impl Runtime {
     fn write_etc_network_files(
         &self,
         record: &ContainerRecord,
-        joined: &JoinedNetworks,
+        joined_networks: &JoinedNetworks,
         linked: &[LinkedContainer],
         hostname: &str,
     ) -> Result<()> {
@@ -275,11 +277,11 @@ impl Runtime {
         let host_network = config.network == NetworkMode::Host;
         let base_hosts = host_network.then(|| std::fs::read_to_string("/etc/hosts").unwrap_or_default());
         let names = hosts::own_host_names(hostname, config.domainname.as_deref());
-        let entries = joined.addresses(config).into_iter().map(|address| (address, names.clone()));
+        let entries = joined_networks.addresses(config).into_iter().map(|address| (address, names.clone()));
         let entries = linked.iter().map(|linked| (linked.address, linked.names.clone())).chain(entries).collect();
-        let text = Hosts { extra: &config.extra_hosts, host_gateway: joined.host_gateway, entries };
+        let text = Hosts { extra: &config.extra_hosts, host_gateway: joined_networks.host_gateway, entries };
         write_file(paths.hosts(), &hosts::render_hosts_file(base_hosts.as_deref(), &text))?;
-        write_file(paths.resolv_conf(), &self.build_resolv_conf(record, joined.has_dns_network()))
+        write_file(paths.resolv_conf(), &self.build_resolv_conf(record, joined_networks.has_dns_network()))
     }
 
     /// Builds a container's `/etc/resolv.conf`, depending on whether its networks resolve container names.
@@ -409,7 +411,8 @@ impl Runtime {
     pub(crate) fn build_rootfs_config(&self, record: &ContainerRecord) -> Result<Rootfs> {
         let paths = self.container_paths(&record.id);
         let Layers { base: lower_base, names: mut lower_layers } = self.image_layers_by_id(&record.image_id)?;
-        // The init layer goes below the image, so the image's files win and its own files are not container changes.
+        // Add skep's init layer as the lowest overlayfs layer. The image's files then take precedence over it, and its files do not appear
+        // as changes made by the container.
         lower_layers.push(self.ensure_init_layer(&paths)?.display().to_string());
         Ok(Rootfs {
             lower_base,
@@ -505,7 +508,8 @@ impl Runtime {
         let generated_files =
             joined_networks.shared.as_ref().map_or(etc_files.to_vec(), |shared_network| shared_network.files.clone());
         let is_overridden = |file: &FileBind| record.mounts.iter().any(|mount_point| mount_point.target == file.target);
-        // Read-only if the root file system is, whichever container owns the files.
+        // Mount the generated `/etc` files read-only if this container's root file system is read-only, even if they are shared from
+        // another container.
         let with_rootfs_access = |file: FileBind| FileBind { read_only: record.config.read_only, ..file };
         generated_files.into_iter().filter(|file| !is_overridden(file)).map(with_rootfs_access).collect()
     }
@@ -514,7 +518,7 @@ impl Runtime {
     fn resolve_container_namespaces(
         &self,
         record: &ContainerRecord,
-        joined: &JoinedNetworks,
+        joined_networks: &JoinedNetworks,
     ) -> Result<(Namespaces, Vec<ProcessId>)> {
         let config = &record.config;
         let mut joined_processes = Vec::new();
@@ -535,7 +539,7 @@ impl Runtime {
             }
         };
         let namespaces = Namespaces {
-            network: joined.namespace.clone(),
+            network: joined_networks.namespace.clone(),
             pid: namespace_for_mode(&config.pid_mode, "pid")?,
             ipc: namespace_for_mode(&config.ipc_mode, "ipc")?,
             uts: namespace_for_mode(&config.uts_mode, "uts")?,
@@ -558,7 +562,7 @@ impl Runtime {
         let spawn_error = |source| Error::SpawnShim { path: "/proc/self/exe".into(), source };
         let previous_shim = self.recorded_shim_process(&record.id);
         let (parent_socket, shim_socket) = UnixStream::pair().map_err(spawn_error)?;
-        let client = match attach {
+        let attach_sockets = match attach {
             Some(attach) => {
                 let (mut client_end, shim_end) = UnixStream::pair().map_err(spawn_error)?;
                 control::send_request(&mut client_end, &attach.shim_attach_request()).map_err(spawn_error)?;
@@ -569,12 +573,12 @@ impl Runtime {
         // The shim runs in its own mount namespace, but must clean up in the caller's.
         let mount_namespace = std::fs::File::open("/proc/self/ns/mnt").map_err(spawn_error)?;
         let mut fds: Vec<BorrowedFd<'_>> = vec![lock.as_fd(), mount_namespace.as_fd()];
-        fds.extend(client.iter().map(|(_, shim_end)| shim_end.as_fd()));
+        fds.extend(attach_sockets.iter().map(|(_, shim_end)| shim_end.as_fd()));
         fds.extend(dns.iter().flat_map(|sockets| [sockets.udp.as_fd(), sockets.tcp.as_fd()]));
         fds.push(files.as_fd());
         let files_sizes = files.sizes().to_vec();
         let start_request =
-            StartRequest { attach: client.is_some(), dns: dns.is_some(), files: files_sizes, ..start_request };
+            StartRequest { attach: attach_sockets.is_some(), dns: dns.is_some(), files: files_sizes, ..start_request };
         let start_request = serde_json::to_vec(&start_request).unwrap_or_default();
         descriptors::send_with_fds(&parent_socket, &start_request, &fds).map_err(spawn_error)?;
         drop(fds);
@@ -586,7 +590,7 @@ impl Runtime {
             self.recorded_shim_process(&record.id).is_some_and(|shim| Some(shim) != previous_shim && !shim.is_alive())
         };
         match serde_json::from_slice(&read_shim_start_report(&parent_socket, has_shim_died).map_err(spawn_error)?) {
-            Ok(StartReport::Started { warnings }) => Ok((client.map(|(client_end, _)| client_end), warnings)),
+            Ok(StartReport::Started { warnings }) => Ok((attach_sockets.map(|(client_end, _)| client_end), warnings)),
             Ok(StartReport::Failed { message, exit_code }) => {
                 Err(Error::Start { name: record.name.clone(), message, exit_code })
             }
@@ -599,19 +603,19 @@ impl Runtime {
         self.load_container_state(id).ok().flatten()?.shim
     }
 
-    /// Waits while a container has a shim but is not running: the shim is about to exit or, if the starter was killed,
-    /// about to start it. The lock is held.
-    pub(crate) fn wait_for_stable_state(&self, id: &str) -> Result<Option<ContainerState>> {
+    /// Waits until the container is either running or has no live shim, and returns its state. A shim without a running container is about
+    /// to exit or, if the `start` command was killed, about to start the container. The caller must hold the container's lock.
+    pub(crate) fn wait_for_stable_state(&self, container_id: &str) -> Result<Option<ContainerState>> {
         let deadline = Instant::now() + SHIM_TRANSITION_TIMEOUT;
         let mut delay = Duration::from_millis(1);
         loop {
-            let Some(state) = self.load_container_state(id)? else { return Ok(None) };
+            let Some(state) = self.load_container_state(container_id)? else { return Ok(None) };
             match state.shim {
                 Some(shim) if !state.status.is_active() && shim.is_alive() => {}
                 _ => return Ok(Some(state)),
             }
             if Instant::now() >= deadline {
-                return Err(Error::Busy(id.to_owned()));
+                return Err(Error::Busy(container_id.to_owned()));
             }
             std::thread::sleep(delay);
             delay = (delay * 2).min(Duration::from_millis(50));

@@ -72,7 +72,7 @@ impl Runtime {
     pub fn halt(&self) -> Result<()> {
         self.net().drain_local_tasks();
         let (ids, current_boot_id) = (self.all_container_ids()?, skep_common::procfs::boot_id());
-        let states = ids.iter().filter_map(|id| self.load_container_state(id).ok().flatten());
+        let states = ids.iter().filter_map(|container_id| self.load_container_state(container_id).ok().flatten());
         let mut shims: Vec<_> =
             states.filter(|state| state.boot_id == current_boot_id).filter_map(|state| state.shim).collect();
         shims.retain(|shim| process::signal_if_alive(*shim, libc::SIGTERM).is_ok());
@@ -80,8 +80,8 @@ impl Runtime {
         Ok(())
     }
 
-    /// As [`Runtime::stop`], as a step of another operation. Returns the stopped container; `None` if it was not
-    /// running.
+    /// Like [`Runtime::stop`], but records no `stop` event, for use within another operation. Returns the container's record, or `None` if
+    /// it was not running.
     pub(crate) fn stop_without_event(
         &self,
         name_or_id: &str,
@@ -121,7 +121,7 @@ impl Runtime {
     /// while other containers ahead of it leave their networks, which they do one at a time.
     fn stops_within_timeout(
         &self,
-        id: &str,
+        container_id: &str,
         shim: Option<ProcessId>,
         stream: &UnixStream,
         mut timeout: Option<Duration>,
@@ -129,14 +129,15 @@ impl Runtime {
         let mut previous_disconnect = None;
         loop {
             stream.set_read_timeout(timeout).map_err(Error::syscall_error("setsockopt (SO_RCVTIMEO)"))?;
-            match self.wait_for_container_exit(id, shim, stream) {
+            match self.wait_for_container_exit(container_id, shim, stream) {
                 Err(Error::Shim { source, .. }) if source.kind() == ErrorKind::WouldBlock => {}
                 result => return result.map(|_| true),
             }
-            let has_ended =
-                self.load_container_state(id).is_ok_and(|state| state.is_none_or(|state| !state.status.is_active()));
-            let last_disconnect = self.net().last_disconnect_started_at(&SandboxId::new(id)?);
-            if !has_ended || previous_disconnect.replace(last_disconnect) == Some(last_disconnect) {
+            let container_has_stopped = self
+                .load_container_state(container_id)
+                .is_ok_and(|state| state.is_none_or(|state| !state.status.is_active()));
+            let last_disconnect = self.net().last_disconnect_started_at(&SandboxId::new(container_id)?);
+            if !container_has_stopped || previous_disconnect.replace(last_disconnect) == Some(last_disconnect) {
                 return Ok(false);
             }
             timeout = Some(if last_disconnect.is_some() { SHIM_RESPONSE_TIMEOUT } else { KILL_TIMEOUT });
@@ -151,7 +152,7 @@ impl Runtime {
     /// Kills a container whose shim fails to stop it, and that shim. Both may be blocked on the disk, so nothing is written or logged
     /// before they are killed.
     fn kill_unresponsive_shim(&self, record: &ContainerRecord, state: &ContainerState) -> Result<()> {
-        let id = &record.id;
+        let container_id = &record.id;
         if let Some(shim) = state.shim.filter(|shim| shim.is_alive()) {
             sys::kill(shim.pid, libc::SIGKILL).ok();
             self.kill_processes(record, state);
@@ -160,16 +161,16 @@ impl Runtime {
             // Do not kill through the cgroup, which may belong to a later run of the container.
             fence::kill_container(state.init, None);
         }
-        tracing::warn!(container.id = %id, "killed the container's shim because it did not respond");
-        let lock = match self.lock_container(id) {
+        tracing::warn!(container.id = %container_id, "killed the container's shim because it did not respond");
+        let lock = match self.lock_container(container_id) {
             Err(Error::NoSuchContainer(_)) => return Ok(()),
             lock => lock?,
         };
-        if let Some(state) = self.load_container_state(id)? {
+        if let Some(state) = self.load_container_state(container_id)? {
             let state = ContainerState { stopped_by_user: true, ..state };
-            state.store(&self.container_paths(id), Durability::Whole)?;
+            state.store(&self.container_paths(container_id), Durability::Whole)?;
         }
-        let repair_result = self.repair_locked_container(id);
+        let repair_result = self.repair_locked_container(container_id);
         drop(lock);
         let has_remaining_processes = || {
             Cgroup::find(&self.container_cgroup_path(record))
@@ -254,7 +255,7 @@ impl Runtime {
         if record.is_task() {
             return Err(Error::TaskRunsOnce(name_or_id.to_owned()));
         }
-        let _keep = record.config.auto_remove.then(|| self.suspend_auto_remove(&record)).transpose()?;
+        let _auto_remove_guard = record.config.auto_remove.then(|| self.suspend_auto_remove(&record)).transpose()?;
         self.stop(&record.id, options)?;
         let warnings = self.start(&record.id)?;
         self.journal().record_container_event(&record, "restart", &[]);
@@ -335,9 +336,9 @@ impl Runtime {
     }
 
     fn update_locked_container(&self, id: &str, update: &Update) -> Result<()> {
-        let (mut record, state) =
+        let (mut record, container_state) =
             self.load_record_and_state(id)?.ok_or_else(|| Error::NoSuchContainer(id.to_owned()))?;
-        Operation::Update.check_allowed_in_status(state.status, id)?;
+        Operation::Update.check_allowed_in_status(container_state.status, id)?;
         let limits = &mut record.config.limits;
         merge_limits(limits, update);
         let mut resources = resolve::resolve_resource_limits(
@@ -351,7 +352,7 @@ impl Runtime {
             }
             record.config.restart = policy;
         }
-        if state.status.is_active() {
+        if container_state.status.is_active() {
             Cgroup::find(&self.container_cgroup_path(&record))?.update(&resources.limits)?;
         }
         // A zero marks a removed limit, which was only needed to update the kernel.
@@ -363,7 +364,7 @@ impl Runtime {
             launch_config.restart = record.config.restart;
             launch_config.container.resources = resources;
             launch_config.store(&self.container_paths(id))?;
-            if state.status.is_active() {
+            if container_state.status.is_active() {
                 self.call_shim(id, &Request::Reload)?;
             }
         }
@@ -385,8 +386,8 @@ impl Runtime {
     }
 
     /// Sends a request to which the shim responds immediately.
-    fn call_shim(&self, id: &str, request: &Request) -> Result<()> {
-        self.query_shim(id, request).map(drop)
+    fn call_shim(&self, container_id: &str, request: &Request) -> Result<()> {
+        self.query_shim(container_id, request).map(drop)
     }
 
     /// Like `call_shim`, but returns the response's payload.
@@ -394,10 +395,10 @@ impl Runtime {
         self.read_shim_response(id, &mut self.send_shim_request(id, request)?)
     }
 
-    pub(super) fn read_shim_response(&self, id: &str, stream: &mut UnixStream) -> Result<Vec<u8>> {
+    pub(super) fn read_shim_response(&self, container_id: &str, stream: &mut UnixStream) -> Result<Vec<u8>> {
         let to_error = |source: std::io::Error| match source.kind() {
-            ErrorKind::WouldBlock => Error::ShimHangs(id.to_owned()),
-            _ => Error::Shim { id: id.to_owned(), source },
+            ErrorKind::WouldBlock => Error::ShimHangs(container_id.to_owned()),
+            _ => Error::Shim { id: container_id.to_owned(), source },
         };
         stream
             .set_read_timeout(Some(SHIM_RESPONSE_TIMEOUT))
@@ -418,11 +419,11 @@ impl Runtime {
     /// Waits for a container's exit, which the shim reports or crash recovery detects.
     pub(crate) fn wait_for_container_exit(
         &self,
-        id: &str,
+        container_id: &str,
         shim: Option<ProcessId>,
         mut stream: &UnixStream,
     ) -> Result<i32> {
-        let shim_error = |source| Error::Shim { id: id.to_owned(), source };
+        let shim_error = |source| Error::Shim { id: container_id.to_owned(), source };
         loop {
             match control::read_frame(&mut stream).map_err(shim_error)? {
                 Some((kind::ENDED, payload)) => {
@@ -433,7 +434,7 @@ impl Runtime {
                     return Err(Error::Refused(String::from_utf8_lossy(&reason).into_owned()));
                 }
                 Some(_) => {}
-                None => return self.exit_code_after_disconnect(id, shim),
+                None => return self.exit_code_after_disconnect(container_id, shim),
             }
         }
     }

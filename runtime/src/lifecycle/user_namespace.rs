@@ -37,9 +37,9 @@ const FALLBACK_AUTO_RANGE: OwnIds = OwnIds { user: 0x7741_0000, group: 0x7741_00
 /// The mode requested by `--userns`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum UsernsMode {
-    /// The host's configured default.
+    /// Use the host's default `userns-remap` setting.
     Default,
-    /// The host's IDs.
+    /// No user namespace remapping: the container uses the host's UIDs and GIDs (`--userns=host`).
     Host,
     /// A private range of this many user and group IDs.
     Own(u32),
@@ -83,14 +83,14 @@ impl Runtime {
     pub(super) fn inherited_id_range(&self, config: &ContainerConfig) -> Result<Option<OwnIds>> {
         let config_error = |message: &str| Err(Error::InvalidConfig(message.to_owned()));
         let mode = UsernsMode::parse(&config.userns_mode)?;
-        let is_auto = matches!(mode, UsernsMode::Own(_));
+        let is_userns_auto = matches!(mode, UsernsMode::Own(_));
         let default_range = if mode == UsernsMode::Default { default_remap_range() } else { Ok(None) };
         let shares_no_namespaces = dependencies::namespace_owners(config).next().is_none();
-        if mode == UsernsMode::Host || (!is_auto && shares_no_namespaces && matches!(default_range, Ok(None))) {
+        if mode == UsernsMode::Host || (!is_userns_auto && shares_no_namespaces && matches!(default_range, Ok(None))) {
             return Ok(None);
         }
         if in_user_namespace() {
-            return match is_auto {
+            return match is_userns_auto {
                 true => config_error(
                     "--userns auto needs root: rootless containers already run in the user's own user \
                          namespace",
@@ -106,16 +106,16 @@ impl Runtime {
         if first_range.is_some_and(|first_range| owner_ranges.any(|other| other != first_range)) {
             return config_error("cannot share namespaces of containers that are in different user namespaces");
         }
-        if first_range == Some(None) && (is_auto || default_range.is_some()) {
+        if first_range == Some(None) && (is_userns_auto || default_range.is_some()) {
             return config_error(
                 "cannot share namespaces of a container in the host's user namespace: use --userns host",
             );
         }
-        let ids = first_range.flatten().or(default_range);
-        if ids.is_some() || is_auto {
+        let id_range = first_range.flatten().or(default_range);
+        if id_range.is_some() || is_userns_auto {
             validate_userns_options(config)?;
         }
-        Ok(ids)
+        Ok(id_range)
     }
 
     /// Allocates a private ID range for a container that needs one. It is reserved while the lock is held, and then
@@ -225,7 +225,7 @@ fn default_remap_range() -> Result<Option<OwnIds>> {
         "" => Ok(None),
         "default" => Ok(Some(subordinate_range(DEFAULT_OWNER).unwrap_or(FALLBACK_SHARED_RANGE))),
         user => match subordinate_range(user) {
-            Some(ids) => Ok(Some(ids)),
+            Some(id_range) => Ok(Some(id_range)),
             None => Err(Error::InvalidConfig(format!(
                 "`userns-remap` in {SETTINGS} names {user}, who has no range in /etc/subuid and /etc/subgid: add one \
                  (usermod --add-subuids 100000-165535 --add-subgids 100000-165535 {user}), or use `default`"
@@ -260,7 +260,7 @@ fn find_free_range(pool: OwnIds, size: u32, allocated_ranges: &[OwnIds]) -> Opti
                 || ranges_overlap([subrange.group, subrange.count], [other.group, other.count])
         })
     };
-    let end_offset = |first: u32, count: u32, pool: u32| first.checked_add(count)?.checked_sub(pool);
+    let end_offset = |first_id: u32, count: u32, pool: u32| first_id.checked_add(count)?.checked_sub(pool);
     let end_offsets = allocated_ranges.iter().flat_map(|other| {
         [end_offset(other.user, other.count, pool.user), end_offset(other.group, other.count, pool.group)]
             .into_iter()

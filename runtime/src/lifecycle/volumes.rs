@@ -59,9 +59,9 @@ impl Runtime {
     }
 
     /// Unmounts a container's volumes unless another container uses them. Idempotent.
-    pub(super) fn release_volume_mounts(&self, id: &str) -> Result<()> {
+    pub(super) fn release_volume_mounts(&self, container_id: &str) -> Result<()> {
         for users_directory in list_directory_or_empty(&self.roots().mounted_volumes_dir())? {
-            let user_marker = users_directory.join(id);
+            let user_marker = users_directory.join(container_id);
             if !user_marker.exists() {
                 continue;
             }

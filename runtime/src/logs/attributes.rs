@@ -50,7 +50,7 @@ impl ContainerInfo<'_> {
             "ContainerID": self.id, "ContainerName": format!("/{}", self.name), "ContainerEntrypoint": entrypoint,
             "ContainerArgs": arguments, "ContainerImageID": self.image_id, "ContainerImageName": self.image,
             "ContainerCreated": self.created.to_string(), "ContainerEnv": self.env, "ContainerLabels": self.labels,
-            // Scripts that parse these tags expect `docker`.
+            // Expand `{{.DaemonName}}` to `docker` instead of `skep`, because existing scripts that parse log tags expect that name.
             "DaemonName": "docker",
         });
         let rendered_tag = template::compile_verbatim(text).and_then(|template| template.render(&template_data));
@@ -82,9 +82,9 @@ pub(super) fn take_attribute_options(
     for (names, pattern, candidates) in [("labels", "labels-regex", labels), ("env", "env-regex", &variables)] {
         let listed_names: Vec<&str> = options.take(names).into_iter().flat_map(|names| names.split(',')).collect();
         let pattern = options.take_parsed(pattern, |pattern| Regex::new(pattern).ok())?;
-        let is_selected =
+        let include_in_log =
             |name: &str| listed_names.contains(&name) || pattern.as_ref().is_some_and(|it| it.is_match(name));
-        let matching_attributes = candidates.iter().filter(|(name, _)| is_selected(name));
+        let matching_attributes = candidates.iter().filter(|(name, _)| include_in_log(name));
         attributes.extend(matching_attributes.map(|(name, value)| (name.clone(), value.clone())));
     }
     Ok(attributes)

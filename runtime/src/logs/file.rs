@@ -48,9 +48,19 @@ impl LogFile {
             true => String::new(),
             false => serde_json::to_string(&settings.attributes).unwrap_or_default(),
         };
-        let (file, record, loss_reason) = (None, Vec::new(), String::new());
-        let (compressor, queued) = (None, Vec::new());
-        let mut log = Self { settings, attributes, file, size: 0, record, lost: 0, loss_reason, compressor, queued };
+        let (file, write_buffer, loss_reason) = (None, Vec::new(), String::new());
+        let (compressor, queued_entries) = (None, Vec::new());
+        let mut log = Self {
+            settings,
+            attributes,
+            file,
+            size: 0,
+            record: write_buffer,
+            lost: 0,
+            loss_reason,
+            compressor,
+            queued: queued_entries,
+        };
         log.ensure_file_open().ok();
         log
     }
@@ -66,7 +76,8 @@ impl LogFile {
         self.write_or_count_lost(time, stream, text);
     }
 
-    /// The compressor's pipe, if entries are held until it closes.
+    /// If log entries are queued until a rotated file has been compressed, returns the pipe that closes when the compression process exits.
+    /// Otherwise returns `None`.
     pub(crate) fn blocking_compressor_fd(&self) -> Option<BorrowedFd<'_>> {
         self.compressor.as_ref().filter(|_| !self.queued.is_empty()).map(AsFd::as_fd)
     }
@@ -81,8 +92,8 @@ impl LogFile {
         }
     }
 
-    /// Called when the container has exited: writes the queued entries, into the full file once `timeout` has passed, and frees the write
-    /// buffer.
+    /// Writes the queued log entries after the container has exited, and frees the write buffer. Waits up to `timeout` for compression of
+    /// the rotated file to finish. After that, the entries are appended to the current file even though it has reached its size limit.
     pub(crate) fn flush_at_exit(&mut self, timeout: Duration) {
         let deadline = Instant::now() + timeout;
         while let Some(compressor) = self.blocking_compressor_fd()
@@ -193,11 +204,11 @@ fn append_all_or_nothing(mut file: &File, record: &[u8]) -> io::Result<()> {
         match file.write(&record[written_bytes..]) {
             Ok(count) if count > 0 => written_bytes += count,
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-            failure => {
+            failed_write => {
                 if written_bytes > 0 {
                     file.set_len(file.metadata()?.len().saturating_sub(written_bytes as u64))?;
                 }
-                return Err(failure.err().unwrap_or_else(|| io::ErrorKind::WriteZero.into()));
+                return Err(failed_write.err().unwrap_or_else(|| io::ErrorKind::WriteZero.into()));
             }
         }
     }

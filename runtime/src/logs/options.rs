@@ -46,11 +46,11 @@ impl<'a> Options<'a> {
 
     /// Whether the option has exactly this value; if so, it is consumed.
     pub(super) fn take_if_equal(&mut self, name: &str, value: &str) -> bool {
-        let is_equal = self.remaining.get(name) == Some(&value);
-        if is_equal {
+        let option_matches = self.remaining.get(name) == Some(&value);
+        if option_matches {
             self.remaining.remove(name);
         }
-        is_equal
+        option_matches
     }
 
     /// Consumes an option and returns whether it was present, regardless of its value.

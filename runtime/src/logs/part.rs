@@ -28,7 +28,7 @@ pub(super) struct LogSegment {
 /// How a log line affects the search for the last N lines (`--tail`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum TailMatch {
-    /// The line counts towards the tail.
+    /// The log line counts as one of the last N lines requested with `--tail`.
     Counts,
     /// The line is skipped.
     Passes,
@@ -68,7 +68,7 @@ impl LogSegment {
             (None, None) => this_status.ino() == other_status.ino(),
             (Some(source_fingerprint), None) => *source_fingerprint == file_fingerprint(&other_status),
             (None, Some(source_fingerprint)) => *source_fingerprint == file_fingerprint(&this_status),
-            (Some(one), Some(other)) => one == other,
+            (Some(this_fingerprint), Some(other)) => this_fingerprint == other,
         })
     }
 
@@ -103,7 +103,8 @@ impl LogSegment {
     ) -> io::Result<u64> {
         let mut position = self.file.metadata()?.len().min(self.length);
         let mut tail_start = position;
-        // The bytes between `position` and the earliest line scanned so far.
+        // The file is read backwards in blocks. This buffer holds the end of a line whose start lies before `position` and has not been
+        // read yet.
         let mut partial_line = Vec::new();
         while *remaining_lines > 0 && position > 0 {
             let size = position.min(BLOCK);
@@ -158,7 +159,8 @@ impl LogSegment {
         Ok(line_starts.front().copied().unwrap_or(position))
     }
 
-    /// Reads from this offset: either including later appends, or up to the length at open time.
+    /// Returns a reader for this log file that starts at `start_offset`. With `follow`, it also reads data that is appended later.
+    /// Otherwise it stops at the length that the file had when it was opened.
     ///
     /// # Errors
     /// The file cannot be read.
@@ -197,7 +199,7 @@ pub(super) fn open_segments(log: &Path, is_end: impl Fn(&LogSegment) -> bool) ->
                     segments.push(segment);
                 }
             }
-            // During a rotation, one index has no file.
+            // Stop only at the second missing rotated log file. A rotation in progress can leave one gap in the file numbers.
             None if missing_count > 0 => break,
             None => missing_count += 1,
         }
@@ -228,7 +230,7 @@ impl<R: Read> Read for Inflated<R> {
             |kind| matches!(kind, ErrorKind::InvalidInput | ErrorKind::InvalidData | ErrorKind::UnexpectedEof);
         match self.0.read(buffer) {
             Err(error) if is_corruption(error.kind()) => Ok(0),
-            read => read,
+            read_result => read_result,
         }
     }
 }

@@ -53,7 +53,7 @@ pub struct LogReader {
     id: String,
     path: PathBuf,
     options: LogOptions,
-    /// The next entry: how many are read ahead is up to the caller.
+    /// The next log entry to return. The reader buffers only this one entry, so the caller controls how much is read ahead.
     ready: Option<LogEntry>,
     /// The files still to be read, oldest first, each with its start offset.
     waiting: VecDeque<(LogSegment, u64)>,
@@ -77,7 +77,7 @@ impl Runtime {
             Err(Error::File { source, .. }) if source.kind() == std::io::ErrorKind::ReadOnlyFilesystem => self
                 .load_record_and_state(&self.resolve(name_or_id)?)?
                 .ok_or_else(|| Error::NoSuchContainer(name_or_id.to_owned()))?,
-            result => result?,
+            lookup_result => lookup_result?,
         };
         let paths = self.container_paths(&record.id);
         let path = readable_log_path(&record.config.log, &paths).ok_or(Error::LogNotReadable)?;
@@ -107,11 +107,11 @@ impl LogReader {
 
     /// Opens the files newer than the current one, so that rotation cannot lose them.
     fn open_newer_files(&mut self) -> Result<()> {
-        let is_end = |segment: &LogSegment| {
+        let should_stop_at = |segment: &LogSegment| {
             self.text.as_ref().is_some_and(|(_, current_segment)| is_same_segment(current_segment, segment))
                 || self.options.since.is_some_and(|since| segment.is_older_than(since))
         };
-        for segment in open_segments(&self.path, is_end).map_err(self.log_read_error())? {
+        for segment in open_segments(&self.path, should_stop_at).map_err(self.log_read_error())? {
             if !self.waiting.iter().any(|(other, _)| is_same_segment(other, &segment)) {
                 self.waiting.push_front((segment, 0));
             }
@@ -123,11 +123,11 @@ impl LogReader {
     fn seek_to_tail(&mut self) -> Result<()> {
         let Some(mut remaining_lines) = self.options.tail else { return Ok(()) };
         let mut tail_segments = VecDeque::new();
-        while let Some((segment, _)) = self.waiting.pop_back() {
-            let start_offset = segment
+        while let Some((log_file, _)) = self.waiting.pop_back() {
+            let start_offset = log_file
                 .find_tail_start(&mut remaining_lines, |line| classify_tail_line(&self.options, line))
                 .map_err(self.log_read_error())?;
-            tail_segments.push_front((segment, start_offset));
+            tail_segments.push_front((log_file, start_offset));
             if remaining_lines == 0 {
                 break;
             }
@@ -136,7 +136,7 @@ impl LogReader {
         Ok(())
     }
 
-    /// Reads the queued files up to the next entry.
+    /// Reads until the next log entry is available in `ready`, moving on to the next file in `waiting` whenever the current one ends.
     fn read_queued_segments(&mut self) -> Result<()> {
         while self.read_current_segment()? {
             let Some((segment, start_offset)) = self.waiting.pop_front() else { return Ok(()) };

@@ -21,7 +21,7 @@ pub const LOG_DRIVERS: [&str; 6] = ["fluentd", "gelf", "journald", "json-file", 
 
 /// The default size at which a file is rotated, in bytes.
 const DEFAULT_MAX_SIZE: u64 = 20 << 20;
-/// The default number of files.
+/// The default number of log files that rotation keeps for a container (`--log-opt max-file`).
 const DEFAULT_MAX_FILES: u32 = 5;
 /// The default buffer size for `mode=non-blocking`, in bytes.
 const DEFAULT_BUFFER_SIZE: u64 = 1 << 20;
@@ -151,7 +151,7 @@ fn resolve_settings(mut options: Options<'_>, container_info: ContainerInfo<'_>)
         "json-file" | "local" => None,
         _ => Some(Remote::from_options(driver, &mut options, container_info)?),
     };
-    let settings = match driver {
+    let log_settings = match driver {
         "json-file" | "local" => {
             let mut attributes =
                 attributes::take_attribute_options(&mut options, container_info.labels, container_info.env)?;
@@ -167,7 +167,7 @@ fn resolve_settings(mut options: Options<'_>, container_info: ContainerInfo<'_>)
         _ => cache_settings,
     };
     options.reject_unknown_options()?;
-    Ok(LogSettings { buffer, remote: remote_driver, ..settings })
+    Ok(LogSettings { buffer, remote: remote_driver, ..log_settings })
 }
 
 /// Parses the `mode` and `max-buffer-size` log options.

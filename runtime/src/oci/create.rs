@@ -80,10 +80,10 @@ impl Containers {
             specification.set_process(Some(process));
         }
         let mut warnings = Vec::new();
-        let filters = self.filter_cache_dir();
+        let seccomp_cache_dir = self.filter_cache_dir();
         let scope = options.systemd.then(|| specification::parse_systemd_scope(id, &specification)).transpose()?;
         let bundle_options = BundleOptions {
-            filters: &filters,
+            filters: &seccomp_cache_dir,
             more_files: &more_files,
             no_pivot: options.no_pivot,
             keeps_keyring: options.no_new_keyring,
@@ -157,8 +157,8 @@ pub fn open_descriptors() -> Vec<RawFd> {
         .collect()
 }
 
-/// Prepares this process to fork into containers. Returns the descriptors to pass to the program: those in `inherited_fds`
-/// that are among the requested number above the standard streams.
+/// Prepares this process to fork a container process, and returns the file descriptors to pass on to it. These are the members of
+/// `inherited_fds` among the first `listen_fd_count + extra_fd_count` descriptors after stderr.
 pub(super) fn prepare_for_fork(
     inherited_fds: &[RawFd],
     listen_fd_count: u32,
@@ -195,12 +195,12 @@ pub(super) fn set_listen_fds_env(process: &mut Process, count: u32) {
 /// Asks systemd to create the cgroup, and creates it in the hierarchies that systemd does not manage.
 fn start_systemd_scope(
     scope: &Scope,
-    id: &str,
+    container_id: &str,
     cgroups: &Paths,
     resources: Option<&LinuxResources>,
 ) -> Result<ScopePlaceholder> {
     cgroups.remove_cgroups_without_killing()?;
-    let scope_placeholder = scope.start(id, resources::systemd_properties(cgroups, resources)?)?;
+    let scope_placeholder = scope.start(container_id, resources::systemd_properties(cgroups, resources)?)?;
     cgroups.create_missing_cgroups()?;
     Ok(scope_placeholder)
 }
@@ -208,16 +208,16 @@ fn start_systemd_scope(
 /// Runs the steps of `create` that have to be undone on failure.
 fn create_container(
     state_dir: &Path,
-    record: &mut Record,
+    container_record: &mut Record,
     bundle: &Bundle,
     options: &CreateOptions,
     warnings: &mut Vec<String>,
 ) -> Result<(i32, Option<OwnedFd>)> {
     let cgroups = Paths::find(&bundle.cgroup)?;
-    record.store(state_dir)?;
-    let resources = record.specification.linux().as_ref().and_then(|linux| linux.resources().as_ref());
+    container_record.store(state_dir)?;
+    let resources = container_record.specification.linux().as_ref().and_then(|linux| linux.resources().as_ref());
     // A placeholder process keeps the systemd scope alive until the container's init process has joined it.
-    let _scope_placeholder = match &record.scope {
+    let _scope_placeholder = match &container_record.scope {
         Some(scope) => Some(start_systemd_scope(scope, &bundle.id, &cgroups, resources)?),
         None => {
             cgroups.recreate_if_unused()?;
@@ -231,7 +231,7 @@ fn create_container(
     if let Some(root) = &bundle.shared_root {
         files::make_directory(root)?;
     }
-    if let Some(linux) = record.specification.linux() {
+    if let Some(linux) = container_record.specification.linux() {
         resctrl::join_resctrl_group(&bundle.id, linux)?;
     }
     let start_barrier =
@@ -242,8 +242,8 @@ fn create_container(
             other => Error::Kernel(other),
         })?;
     let pid = launched_container.pid;
-    record.init = Some(ProcessId { pid, start_time: launched_container.start_time });
-    record.store(state_dir)?;
+    container_record.init = Some(ProcessId { pid, start_time: launched_container.start_time });
+    container_record.store(state_dir)?;
     write_pid_file(options.pid_file.as_deref(), pid)?;
     let terminal = send_or_return_terminal(launched_container.terminal.take(), options.console_socket.as_deref())?;
     launched_container.confirm_created().map_err(Error::system("reach the container's first process"))?;

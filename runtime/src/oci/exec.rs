@@ -100,9 +100,9 @@ impl Containers {
         let seccomp_spec = linux_spec.and_then(|linux_spec| linux_spec.seccomp().as_ref());
         let mut warnings = Vec::new();
         let state = &hook_state(&record, "running", init_process.pid);
-        let context =
+        let process_context =
             ProcessContext { filter: seccomp_spec, filters: &self.filter_cache_dir(), more_files: &more_files, state };
-        let mut exec_plan = program::build_pre_exec_plan(&process, context, &mut warnings)?;
+        let mut exec_plan = program::build_pre_exec_plan(&process, process_context, &mut warnings)?;
         exec_plan.attributes.cpu_affinity = program::exec_cpu_masks(&process)?;
         if let [Some(first_mask), ..] = exec_plan.attributes.cpu_affinity.each_ref().map(|set| set.first()) {
             tracing::debug!("initial CPU affinity: {first_mask:#x}");
@@ -181,12 +181,12 @@ fn apply_exec_options(mut process: Process, options: &ExecOptions) -> Result<Pro
     if options.no_new_privileges {
         process.set_no_new_privileges(Some(true));
     }
-    for (requested, set) in [
+    for (option_value, setter) in [
         (&options.apparmor, Process::set_apparmor_profile as fn(&mut Process, Option<String>) -> &mut Process),
         (&options.label, Process::set_selinux_label),
     ] {
-        if requested.is_some() {
-            set(&mut process, requested.clone());
+        if option_value.is_some() {
+            setter(&mut process, option_value.clone());
         }
     }
     let mut capability_sets = process.capabilities().clone().unwrap_or_else(empty_capabilities);

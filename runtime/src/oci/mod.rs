@@ -6,7 +6,8 @@
 //!        ─→ exec, kill, pause, update, delete …
 //! ```
 //!
-//! These containers have no shim, no skep network and no state outside ROOT/ID. `record.rs` describes the layout.
+//! Containers created through this OCI interface have no skep shim and no skep-managed network. All their state is in the directory
+//! `ROOT/ID` (the runtime's root directory and the container ID), whose layout `record.rs` describes.
 //!
 //! Invariants:
 //! - **`delete --force` cleans up after a kill at any instruction**, and so does the next `create` of that id if the container was never
@@ -131,20 +132,20 @@ impl Containers {
     /// # Errors
     /// The directory cannot be read.
     pub fn list(&self) -> Result<Vec<State>> {
-        let mut states = Vec::new();
+        let mut container_states = Vec::new();
         let entries = match fs::read_dir(&self.root) {
             Ok(entries) => entries,
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(states),
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(container_states),
             Err(error) => return Err(FileError::context("read", &self.root)(error).into()),
         };
         for entry in entries.flatten() {
             // Skip entries that were removed in the meantime or are not containers.
             if let Ok(Some(record)) = Record::load(&entry.path()) {
-                states.push(State { owner: "root".to_owned(), ..build_oci_state(&entry.path(), record) });
+                container_states.push(State { owner: "root".to_owned(), ..build_oci_state(&entry.path(), record) });
             }
         }
-        states.sort_by(|one, other| one.id.cmp(&other.id));
-        Ok(states)
+        container_states.sort_by(|one, other| one.id.cmp(&other.id));
+        Ok(container_states)
     }
 
     /// Starts the program of a created container. Returns once it is running.
@@ -152,19 +153,19 @@ impl Containers {
     /// # Errors
     /// [`Error::WrongState`] unless the container is in the created state. If a hook fails or the program cannot be executed, the call
     /// fails and the container is stopped.
-    pub fn start(&self, id: &str) -> Result<()> {
-        let (directory, _) = self.load_container_record(id)?;
-        let _lock = lock_container(&directory, id)?;
-        let (_, record) = self.load_container_record(id)?;
+    pub fn start(&self, container_id: &str) -> Result<()> {
+        let (directory, _) = self.load_container_record(container_id)?;
+        let _lock = lock_container(&directory, container_id)?;
+        let (_, record) = self.load_container_record(container_id)?;
         match record.status(&directory) {
             Status::Created => {}
             Status::Stopped => return Err(Error::WrongState("cannot start a container that has stopped".to_owned())),
             Status::Running => return Err(Error::WrongState("cannot start an already running container".to_owned())),
             other => return Err(Error::WrongState(format!("cannot start a container in the {other} state"))),
         }
-        let failure =
+        let start_failure =
             start_barrier::release_barrier(&directory).map_err(Error::system("start the container's first process"))?;
-        if let Some(error) = failure {
+        if let Some(error) = start_failure {
             return Err(Error::Process(KernelError::Process(error)));
         }
         let poststart_hooks =
@@ -211,7 +212,7 @@ impl Containers {
     /// Without `force`, [`Error::NoSuchContainer`] if no container has this ID, or [`Error::NotStopped`] if it must be stopped first.
     pub fn delete(&self, id: &str, force: bool) -> Result<()> {
         let (directory, record) = match self.load_container_record(id) {
-            Ok(found) => found,
+            Ok(loaded_container) => loaded_container,
             Err(Error::NoSuchContainer | Error::Load(_)) => {
                 // Without a readable state file, the directory was left by a killed command, unless another process holds its lock.
                 let directory = self.root.join(id);
@@ -235,10 +236,12 @@ impl Containers {
         kill_and_wait(&record);
         let _lock = match lock_container(&directory, id) {
             Err(Error::NoSuchContainer) => return Ok(()),
-            lock => lock?,
+            lock_result => lock_result?,
         };
         match Record::load(&directory)? {
-            Some(now) if now.creator == record.creator => self.remove_container_resources(&directory, &now),
+            Some(current_record) if current_record.creator == record.creator => {
+                self.remove_container_resources(&directory, &current_record)
+            }
             // Another process removed the container first, and its ID may already be reused.
             _ => Ok(()),
         }
@@ -325,10 +328,10 @@ impl Containers {
     ///
     /// # Errors
     /// [`Error::WrongState`] if the container is stopped. Also fails if the kernel rejects a value.
-    pub fn update(&self, id: &str, mut resources: Value) -> Result<Vec<String>> {
-        let (directory, _) = self.load_container_record(id)?;
-        let _lock = lock_container(&directory, id)?;
-        let (_, mut record) = self.load_container_record(id)?;
+    pub fn update(&self, container_id: &str, mut resources: Value) -> Result<Vec<String>> {
+        let (directory, _) = self.load_container_record(container_id)?;
+        let _lock = lock_container(&directory, container_id)?;
+        let (_, mut record) = self.load_container_record(container_id)?;
         if record.status(&directory) == Status::Stopped {
             return Err(Error::WrongState("container not running".to_owned()));
         }

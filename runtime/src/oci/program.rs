@@ -44,7 +44,8 @@ pub(super) fn build_pre_exec_plan(
     let process = convert_process(process_spec)?;
     let filter = context.filter.map(|filter| compile_seccomp(filter, context.filters)).transpose()?.flatten();
     let mut exec_plan = Plan::new(&process, false, filter, resolve_lsm_confinement(process_spec)?, warnings)?;
-    // Keep the settings inherited from the caller. The caller is a daemon, so all its containers inherit the same settings.
+    // Do not reset the process state inherited from the engine that invoked this OCI runtime. That engine is a daemon, such as containerd,
+    // so all its containers inherit the same state.
     exec_plan.forgets_starter = false;
     exec_plan.capabilities = Grant::Sets(capability_sets(process_spec, warnings)?);
     exec_plan.agent = context.filter.map(|filter| seccomp_notify_agent(filter, context.state)).transpose()?.flatten();
@@ -68,9 +69,9 @@ fn convert_process(process_spec: &Wanted) -> Result<Process> {
     }
     let user = process_spec.user();
     let more_groups = user.additional_gids().iter().flatten().map(ToString::to_string);
-    let size = process_spec
-        .console_size()
-        .and_then(|size| Some((u16::try_from(size.height()).ok()?, u16::try_from(size.width()).ok()?)));
+    let terminal_size = process_spec.console_size().and_then(|terminal_size| {
+        Some((u16::try_from(terminal_size.height()).ok()?, u16::try_from(terminal_size.width()).ok()?))
+    });
     Ok(Process {
         args,
         env: dedup_env(process_spec.env().as_deref().unwrap_or_default()),
@@ -79,7 +80,7 @@ fn convert_process(process_spec: &Wanted) -> Result<Process> {
         capabilities: Vec::new(),
         no_new_privileges: process_spec.no_new_privileges().unwrap_or(false),
         terminal: process_spec.terminal().unwrap_or(false),
-        terminal_size: size.filter(|size| *size != (0, 0)),
+        terminal_size: terminal_size.filter(|terminal_size| *terminal_size != (0, 0)),
         rlimits: limits.iter().map(to_ulimit).collect(),
         oom_score_adj: process_spec.oom_score_adj(),
         umask: user.umask(),
@@ -89,9 +90,9 @@ fn convert_process(process_spec: &Wanted) -> Result<Process> {
 /// Keeps only the last variable of each name; programs would otherwise use the first.
 fn dedup_env(variables: &[String]) -> Vec<String> {
     let variable_name = |variable: &'_ str| variable.split('=').next().unwrap_or_default().to_owned();
-    let mut names = HashSet::new();
+    let mut seen_names = HashSet::new();
     let mut unique_variables: Vec<String> =
-        variables.iter().rev().filter(|variable| names.insert(variable_name(variable))).cloned().collect();
+        variables.iter().rev().filter(|variable| seen_names.insert(variable_name(variable))).cloned().collect();
     unique_variables.reverse();
     unique_variables
 }
@@ -142,8 +143,8 @@ fn seccomp_filter_flags(filter: &LinuxSeccomp, uses_notify: bool) -> libc::c_ulo
     let flag = |flag: &LinuxSeccompFilterFlag| match flag {
         SeccompFilterFlagLog => 2,
         SeccompFilterFlagWaitKillableRecv if uses_notify => 32,
-        // The other flags have no effect here: there is no agent to wait for, there is one thread, and speculation is
-        // never restricted.
+        // Ignore the seccomp flags that would have no effect here. `WAIT_KILLABLE_RECV` needs a seccomp notify agent, `TSYNC` needs more
+        // than one thread, and `SPEC_ALLOW` disables speculation restrictions that are never enabled.
         SeccompFilterFlagWaitKillableRecv | SeccompFilterFlagTsync | SeccompFilterFlagSpecAllow => 0,
     };
     filter.flags().iter().flatten().fold(0, |flags, next_flag| flags | flag(next_flag))
@@ -218,11 +219,11 @@ pub(super) fn exec_cpu_masks(process_spec: &Wanted) -> Result<[Vec<u64>; 2]> {
 pub(super) fn parse_bitmask(list: &Option<String>, word_count: usize, name: &str) -> Result<Vec<u64>> {
     let Some(list) = list.as_ref().filter(|list| !list.trim().is_empty()) else { return Ok(Vec::new()) };
     let invalid_list_error = || Error::Invalid(format!("invalid {name} {list:?}"));
-    let mut bits = vec![0; word_count];
+    let mut bitmask_words = vec![0; word_count];
     for number in parse_set(list).ok_or_else(invalid_list_error)?.into_iter().flat_map(|(first, last)| first..=last) {
-        *bits.get_mut(number as usize / 64).ok_or_else(invalid_list_error)? |= 1 << (number % 64);
+        *bitmask_words.get_mut(number as usize / 64).ok_or_else(invalid_list_error)? |= 1 << (number % 64);
     }
-    Ok(bits)
+    Ok(bitmask_words)
 }
 
 fn convert_scheduler(scheduler: &Scheduler) -> Result<Scheduling> {

@@ -7,8 +7,8 @@
 //! | `start`, `outcome` | the start barrier at which the first process waits (`kernel/bundle/start_barrier.rs`) |
 //! | `root/` | the container's root file system, if it is mounted in a shared mount namespace |
 //!
-//! The rest is read from the kernel each time: whether the first process is alive, waiting at the start barrier, or
-//! frozen.
+//! The container's status is not stored. Each query asks the kernel whether the container's init process is alive, still waiting for the
+//! `start` command, or frozen.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -118,9 +118,9 @@ impl Record {
     /// Whether a new namespace of this kind was created for the container.
     pub(super) fn has_own_namespace(&self, kind: LinuxNamespaceType) -> bool {
         let namespaces = self.specification.linux().as_ref().and_then(|linux| linux.namespaces().as_ref());
-        let is_new =
+        let is_new_namespace =
             |namespace: &LinuxNamespace| namespace.path().as_ref().is_none_or(|path| path.as_os_str().is_empty());
-        namespaces.into_iter().flatten().any(|namespace| namespace.typ() == kind && is_new(namespace))
+        namespaces.into_iter().flatten().any(|namespace| namespace.typ() == kind && is_new_namespace(namespace))
     }
 
     /// The container's current status.

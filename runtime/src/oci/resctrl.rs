@@ -27,8 +27,8 @@ struct Group {
 ///
 /// # Errors
 /// The kernel lacks resctrl, or the group exists with different schemata.
-pub(super) fn join_resctrl_group(id: &str, linux: &Linux) -> Result<()> {
-    match requested_group(id, linux)? {
+pub(super) fn join_resctrl_group(container_id: &str, linux: &Linux) -> Result<()> {
+    match requested_group(container_id, linux)? {
         Some(group) => group.join_resctrl_group(),
         None => Ok(()),
     }
@@ -47,9 +47,10 @@ pub(super) fn join_existing_group(id: &str, linux: &Linux) -> Result<()> {
 
 /// Removes the resctrl groups created for a container that has no processes left.
 pub(super) fn remove_groups(id: &str, linux: &Linux) -> Result<()> {
-    // If the request cannot be resolved, no group was created either.
-    let Ok(Some(group)) = requested_group(id, linux) else { return Ok(()) };
-    let created_groups = group.counter.iter().chain((!group.is_named).then_some(&group.path));
+    // If the `linux.intelRdt` settings are absent or cannot be resolved to a resctrl group, `create` cannot have made one, so there is
+    // nothing to remove.
+    let Ok(Some(resctrl_group)) = requested_group(id, linux) else { return Ok(()) };
+    let created_groups = resctrl_group.counter.iter().chain((!resctrl_group.is_named).then_some(&resctrl_group.path));
     for path in created_groups {
         match fs::remove_dir(path) {
             Err(error) if error.kind() != ErrorKind::NotFound => return Err(file_error("remove", path)(error)),
@@ -94,7 +95,8 @@ impl Group {
     }
 
     fn join_resctrl_group(&self) -> Result<()> {
-        // A named group without schemata in the spec must already exist.
+        // Create the resctrl group, unless the OCI spec names a group (`closID`) but defines no cache or bandwidth allocation (schemata)
+        // for it. Such a group must already exist.
         if (!self.is_named || !self.shares.is_empty()) && create_directory_if_missing(&self.path)? {
             let schemata_path = self.path.join("schemata");
             let write_result = self.shares.iter().try_for_each(|line| fs::write(&schemata_path, format!("{line}\n")));
@@ -130,8 +132,8 @@ impl Group {
             .iter()
             .find(|line| parse_schemata_line(line).iter().any(|entry| !current_entries.contains(entry)))
         {
-            Some(mismatch) => {
-                Err(Error::Invalid(format!("the schemata of {} do not match {mismatch:?}", self.path.display())))
+            Some(mismatched_line) => {
+                Err(Error::Invalid(format!("the schemata of {} do not match {mismatched_line:?}", self.path.display())))
             }
             None => Ok(()),
         }

@@ -137,8 +137,8 @@ fn convert_resources(resources: &LinuxResources, warnings: &mut Vec<String>) -> 
     }
     for limit in resources.hugepage_limits().iter().flatten() {
         // Limit both the usage and the reservations of huge pages.
-        for (prefix, optional) in [("", false), ("rsvd.", true)] {
-            let file = |suffix| format!("hugetlb.{}.{prefix}{suffix}", limit.page_size());
+        for (rsvd_prefix, optional) in [("", false), ("rsvd.", true)] {
+            let file = |file_suffix| format!("hugetlb.{}.{rsvd_prefix}{file_suffix}", limit.page_size());
             let files = [&*file("limit_in_bytes"), &*file("max")];
             let setting = CgroupSetting::new("hugetlb", files, limit.limit(), "a limit of huge pages");
             requested_limits.settings.push(CgroupSetting { optional, ..setting });
@@ -149,9 +149,9 @@ fn convert_resources(resources: &LinuxResources, warnings: &mut Vec<String>) -> 
     }
     for (device, limits) in resources.rdma().iter().flatten() {
         let format_limit = |name, limit: Option<u32>| limit.map(|limit| format!(" {name}={limit}")).unwrap_or_default();
-        let (handles, objects) =
+        let (hca_handle_limit, objects) =
             (format_limit("hca_handle", limits.hca_handles()), format_limit("hca_object", limits.hca_objects()));
-        let line = format!("{device}{handles}{objects}");
+        let line = format!("{device}{hca_handle_limit}{objects}");
         requested_limits.settings.push(CgroupSetting::new("rdma", ["rdma.max"; 2], line, "a limit of RDMA"));
     }
     for (file, format_limit) in resources.unified().iter().flatten() {
@@ -243,13 +243,13 @@ fn convert_network_limits(network: &LinuxNetwork, requested_limits: &mut Request
 
 /// Removing the memory limit also removes the memory plus swap limit, which cannot be lower.
 pub(super) fn unlimit_swap_with_memory(update: &mut Value) {
-    let memory = &mut update["memory"];
-    if memory["limit"].as_i64() == Some(-1) && memory["swap"].as_i64().unwrap_or(0) == 0 {
-        memory["swap"] = Value::from(-1);
+    let memory_limits = &mut update["memory"];
+    if memory_limits["limit"].as_i64() == Some(-1) && memory_limits["swap"].as_i64().unwrap_or(0) == 0 {
+        memory_limits["swap"] = Value::from(-1);
     }
 }
 
-/// Fields for which zero is a real value.
+/// The fields of an OCI resource update in which zero is applied as a value. In all other fields, zero means "leave unchanged".
 const MAY_BE_ZERO: [&str; 2] = ["burst", "idle"];
 
 /// Merges `update` into `current_resources`. Zero, an empty string and null leave a field unchanged.

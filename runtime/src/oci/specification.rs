@@ -95,7 +95,7 @@ fn missing_field_error(field: &str) -> Error {
 
 /// Converts a bundle's spec to the container's configuration.
 pub(super) fn convert_spec_to_bundle(
-    id: &str,
+    container_id: &str,
     directory: &Path,
     specification: &Spec,
     options: BundleOptions<'_>,
@@ -117,20 +117,21 @@ pub(super) fn convert_spec_to_bundle(
     let sysctls = linux_spec.sysctl().clone().unwrap_or_default();
     sysctls.keys().try_for_each(|name| validate_sysctl_namespace(name, isolated_namespaces))?;
     let mounts = specification.mounts().iter().flatten();
-    let state = State {
+    let oci_state = State {
         oci_version: specification.version(),
-        id,
+        id: container_id,
         status: "creating",
         pid: 0,
         bundle: directory,
         annotations: specification.annotations().as_ref(),
     };
     let filter = linux_spec.seccomp().as_ref();
-    let context = ProcessContext { filter, filters: options.filters, more_files: options.more_files, state: &state };
+    let context =
+        ProcessContext { filter, filters: options.filters, more_files: options.more_files, state: &oci_state };
     let mut exec_plan = program::build_pre_exec_plan(process, context, warnings)?;
     set_linux_attributes(&mut exec_plan.attributes, linux_spec)?;
     Ok(Bundle {
-        id: id.to_owned(),
+        id: container_id.to_owned(),
         version: specification.version().clone(),
         annotations: specification.annotations().clone(),
         directory: directory.to_owned(),
@@ -157,7 +158,7 @@ pub(super) fn convert_spec_to_bundle(
         hooks: specification.hooks().clone().unwrap_or_default(),
         cgroup: match options.scope {
             Some(scope) => scope.cgroup_path()?,
-            None => resolve_cgroup_path(id, linux_spec.cgroups_path().as_deref())?,
+            None => resolve_cgroup_path(container_id, linux_spec.cgroups_path().as_deref())?,
         },
         no_pivot: options.no_pivot,
         keeps_keyring: options.keeps_keyring,

@@ -62,7 +62,7 @@ pub struct ContainerConfig {
     pub attach_stderr: bool,
     /// Labels; the image's are added.
     pub labels: BTreeMap<String, String>,
-    /// The mounts.
+    /// The file systems to mount into the container, such as volumes and bind mounts.
     pub mounts: Vec<MountSpec>,
     /// In-memory files. Their contents are supplied at each start: [`Runtime::start_with`](crate::Runtime::start_with).
     pub memory_files: Vec<MemoryFile>,

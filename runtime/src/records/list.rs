@@ -89,7 +89,7 @@ impl CachedContainer {
     }
 }
 
-/// Omits field names, which would be repeated for each container.
+/// Serializes a cached container summary as tuples, so that the field names are not repeated for every container.
 impl Serialize for CachedContainer {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let container = &self.summary;
@@ -101,7 +101,7 @@ impl Serialize for CachedContainer {
             &container.command,
             container.created,
         );
-        let settings = (
+        let config_fields = (
             &container.exposed,
             container.publishes,
             &container.labels,
@@ -110,7 +110,7 @@ impl Serialize for CachedContainer {
             &container.mounts,
             &container.annotations,
         );
-        (basic_fields, settings, &container.links, &container.state, self.auto_remove, self.shim.pidfd_inode())
+        (basic_fields, config_fields, &container.links, &container.state, self.auto_remove, self.shim.pidfd_inode())
             .serialize(serializer)
     }
 }

@@ -18,12 +18,12 @@ pub(crate) struct Backoff {
 impl Backoff {
     /// The delay before the next start of a container that was up for `uptime`.
     pub(crate) fn next_delay(&mut self, uptime: Duration) -> Duration {
-        let delay = match self.last {
+        let restart_delay = match self.last {
             Some(last_delay) if uptime < BACKOFF_RESET_UPTIME => (last_delay * 2).min(DELAY_MAX),
             _ => DELAY_MIN,
         };
-        self.last = Some(delay);
-        delay
+        self.last = Some(restart_delay);
+        restart_delay
     }
 }
 

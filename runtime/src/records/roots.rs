@@ -71,8 +71,8 @@ impl Default for Roots {
 
 impl Roots {
     /// The arguments that pass these roots and a container ID to a hidden command.
-    pub(crate) fn helper_arguments<'a>(&'a self, id: &'a str) -> [&'a std::ffi::OsStr; 4] {
-        [self.root.as_ref(), self.run_root.as_ref(), self.cgroup_parent.as_ref(), id.as_ref()]
+    pub(crate) fn helper_arguments<'a>(&'a self, container_id: &'a str) -> [&'a std::ffi::OsStr; 4] {
+        [self.root.as_ref(), self.run_root.as_ref(), self.cgroup_parent.as_ref(), container_id.as_ref()]
     }
 
     /// Creates the data root and the run root, and checks their owner. skep trusts their contents, including what to remove or kill.
@@ -187,8 +187,8 @@ impl ContainerPaths {
 
     /// The name of config.json once removal has started. It records whether the anonymous volumes are removed too,
     /// which a resumed removal needs to know.
-    pub(crate) fn config_file_during_removal(&self, volumes: bool) -> PathBuf {
-        self.directory.join(if volumes { "removing-volumes.json" } else { "removing.json" })
+    pub(crate) fn config_file_during_removal(&self, remove_volumes: bool) -> PathBuf {
+        self.directory.join(if remove_volumes { "removing-volumes.json" } else { "removing.json" })
     }
 
     /// The file that lists the container's anonymous volumes, from before their creation until config.json records them.

@@ -16,15 +16,16 @@ use crate::records::roots::{ContainerPaths, Roots};
 const LINK: &str = "data-root";
 
 impl Roots {
-    /// The data root that owns the run directory, if it differs from `self.root`.
+    /// Checks whether the runtime state directory (`run_root`) is already in use with a data directory other than `self.root`. If so,
+    /// returns that other data directory.
     pub fn conflicting_root(&self) -> Option<PathBuf> {
         let owning_root = fs::read_link(self.run_root.join(LINK)).ok().or_else(|| self.root_without_link())?;
         // There is no conflict if the owning data root was renamed, or was deleted while no container was running.
-        let is_replaced = || {
+        let old_root_gone = || {
             matches!(owning_root.try_exists(), Ok(false))
                 && self.started_containers().all(|paths| paths.directory.exists())
         };
-        (owning_root != self.root && !is_same_file(&owning_root, &self.root) && !is_replaced()).then_some(owning_root)
+        (owning_root != self.root && !is_same_file(&owning_root, &self.root) && !old_root_gone()).then_some(owning_root)
     }
 
     /// Checks, without changing anything, that the run directory can be used with this data root.
@@ -78,7 +79,8 @@ impl Roots {
 
     /// Infers the data root from a started container's launch file, which has the path of its writable layer, `ROOT/containers/ID/upper`.
     fn root_of_started_containers(&self) -> Option<PathBuf> {
-        // Report no conflict if this data root has started containers too, because the user must still be able to stop them.
+        // Report no conflict if any started container belongs to `self.root`, even if others belong to a different data directory. A
+        // conflict error would prevent the user from stopping those containers.
         if self.started_containers().any(|paths| paths.directory.exists()) {
             return None;
         }

@@ -77,7 +77,8 @@ pub(crate) struct LivenessCache {
 }
 
 impl LivenessCache {
-    /// Starts with a pidfd inode that another process has determined.
+    /// Creates a process liveness cache that is pre-filled with the process's pidfd inode number, if another skep process has already
+    /// looked it up.
     pub(crate) fn with_pidfd_inode(pidfd_inode: Option<u64>) -> Self {
         Self { mark: pidfd_inode.map(OnceLock::from).unwrap_or_default(), ..Self::default() }
     }

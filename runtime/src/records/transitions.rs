@@ -1,7 +1,8 @@
 //! The table of operations allowed in each container state, and Docker's errors for those that are not.
 //!
-//! Used by every operation in `lifecycle` and `streams`. Pure: a caller that acts on the result holds the container's
-//! lock, or asks the shim, which has the current state.
+//! Every container operation in `lifecycle` and `streams` consults this table. The check does no I/O, so the status could change
+//! afterwards. A caller must therefore hold the container's lock, or send the operation to the container's shim, which knows the current
+//! status.
 //!
 //! | | created | running | paused | restarting | removing | exited | dead |
 //! |---|---|---|---|---|---|---|---|
@@ -13,7 +14,7 @@
 //! | remove | yes | forced | forced | forced | yes | yes | yes |
 //! | rename, update | yes | yes | yes | yes | no | yes | no |
 //!
-//! A dash means that the operation succeeds as a no-op.
+//! In the table above, a dash means that the operation succeeds without doing anything, such as `start` on a running container.
 
 use crate::error::{Error, Result};
 use crate::records::state::Status;

@@ -37,7 +37,8 @@ impl VolumeMountSource {
         let option_value = |name: &str| options.get(name).cloned().unwrap_or_default();
         let mount_source =
             Self { kind: option_value("type"), device: option_value("device"), options: option_value("o") };
-        // Compose files make NFS optional with variables that may all be unset. Docker requires only the keys.
+        // Create a plain local volume if `type` and `device` are present but all option values are empty. Compose files produce this when
+        // they make NFS optional through unset variables. Docker also only requires that the keys are present.
         if options.contains_key("type") && options.contains_key("device") && options.values().all(String::is_empty) {
             return Ok(None);
         }

@@ -210,7 +210,7 @@ impl Volumes {
             Err(Error::NoSuchVolume(_)) if force => return Ok(()),
             Err(error) => return Err(error),
         }
-        let _unpinned = self.claim_for_removal(name)?;
+        let _removal_guard = self.claim_for_removal(name)?;
         let container_ids = self.containers_using_volume(name)?;
         if !container_ids.is_empty() {
             return Err(Error::VolumeInUse { name: name.to_owned(), users: container_ids.join(", ") });
@@ -219,11 +219,11 @@ impl Volumes {
     }
 
     /// Fails with [`Error::VolumeConflict`] if anything is mounted on the volume's directory or below it.
-    fn check_no_mounts(&self, name: &str, action: &str) -> Result<()> {
+    fn check_no_mounts(&self, name: &str, operation_name: &str) -> Result<()> {
         match mounts_in_tree(&self.directory().join(name))?.last() {
             None => Ok(()),
             Some(mount_point) => Err(Error::VolumeConflict(format!(
-                "cannot {action} volume {name}: {} is a mount point: unmount it first",
+                "cannot {operation_name} volume {name}: {} is a mount point: unmount it first",
                 mount_point.display()
             ))),
         }
@@ -254,11 +254,11 @@ impl Volumes {
             let (name, path) = (entry.file_name().to_string_lossy().into_owned(), entry.path());
             // Only empty volumes with generated names are removed: a user-chosen name will be requested again, and existing files must be
             // preserved.
-            let is_incomplete = || {
+            let is_half_created = || {
                 let is_empty = fs::read_dir(self.data(&name)).map_or(true, |mut files| files.next().is_none());
                 names::is_id(&name) && matches!(self.load(&name), Ok(None)) && is_empty
             };
-            if (name.starts_with(REMOVING_PREFIX) || is_incomplete())
+            if (name.starts_with(REMOVING_PREFIX) || is_half_created())
                 && let Err(error) = files::remove_tree(&path)
             {
                 tracing::error!("{}", DisplayChain(&error));
@@ -277,7 +277,7 @@ impl Volumes {
         let mut removed_volumes = Vec::new();
         for volume in self.list()? {
             if should_prune(&volume) && self.containers_using_volume(&volume.name)?.is_empty() {
-                let _unpinned = match self.claim_for_removal(&volume.name) {
+                let _removal_guard = match self.claim_for_removal(&volume.name) {
                     Err(Error::VolumeInUse { .. }) => continue,
                     claim_result => claim_result?,
                 };
@@ -361,7 +361,7 @@ impl Volumes {
                  'prjquota' (a tmpfs takes its size with o=size=…)"
                     .to_owned(),
             )),
-            result => Ok(result?),
+            size_limit_result => Ok(size_limit_result?),
         }
     }
 
@@ -480,7 +480,7 @@ mod tests {
     }
 
     #[test]
-    fn volume_prune_removes_leftovers_but_keeps_unrecorded_data() {
+    fn volume_prune_deletes_incomplete_volumes_but_keeps_data_without_metadata() {
         let directory = tempfile::tempdir().unwrap();
         let volumes = volumes_below(directory.path());
         let [empty, filled, removing] = [names::random_id(), names::random_id(), format!("{REMOVING_PREFIX}1")];

@@ -33,7 +33,7 @@ pub(super) fn write_id_maps(pid: i32, login: Option<&str>) -> io::Result<Option<
                 "newuidmap and newgidmap are not installed: they come with the package uidmap, or shadow-utils"
                     .to_owned()
             }
-            result => return result.map(|()| None),
+            id_map_result => return id_map_result.map(|()| None),
         }
     };
     map_own_id_only(pid, uid, gid)?;
@@ -70,7 +70,7 @@ pub(crate) fn login_name(uid: u32, passwd: &str) -> Option<String> {
 
 /// The user's own ID mapped to 0, followed by the ranges that `text`, a subuid or subgid file, lists for any of `names`.
 pub(crate) fn parse_subid_ranges(text: &str, names: &[&str], host_id: u32) -> Vec<Range> {
-    let mut ranges = vec![[0, host_id, 1]];
+    let mut id_map_ranges = vec![[0, host_id, 1]];
     let mut next_inner_id = 1_u32;
     for line in text.lines() {
         let fields: Vec<&str> = line.trim().split(':').collect();
@@ -79,10 +79,10 @@ pub(crate) fn parse_subid_ranges(text: &str, names: &[&str], host_id: u32) -> Ve
         let Some(end_id) = next_inner_id.checked_add(count).filter(|_| count > 0 && names.contains(&name)) else {
             continue;
         };
-        ranges.push([next_inner_id, first_id, count]);
+        id_map_ranges.push([next_inner_id, first_id, count]);
         next_inner_id = end_id;
     }
-    ranges
+    id_map_ranges
 }
 
 #[cfg(test)]

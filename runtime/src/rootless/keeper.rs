@@ -1,7 +1,7 @@
 //! The keeper: a process that holds a rootless user's namespaces open while containers or commands use them.
 //!
-//! It only waits for a lock that every process in the namespaces holds shared. If it is killed while a container runs,
-//! another is started in the same namespaces.
+//! The keeper process blocks on an exclusive file lock, which it gets once no process in the rootless namespaces holds that lock in shared
+//! mode. If the keeper is killed while a container is running, a new one is started in the same namespaces.
 
 use std::io::{self, Read, Write};
 use std::os::fd::AsFd;
@@ -43,17 +43,19 @@ pub(crate) fn keeper_and_network_pids(roots: &Roots) -> Vec<i32> {
     [keeper.pid].into_iter().chain(network_helper_pid).collect()
 }
 
-/// Opens the keeper's namespaces, if it is running. They stay alive while the caller holds the shared keeper lock.
+/// Opens the rootless user and mount namespaces through the keeper, the process that holds them open. Returns `None` if it is not running.
+/// The keeper does not exit while the caller holds a shared lock on the keeper's lock file.
 pub(super) fn open_keeper_namespaces(roots: &Roots) -> Result<Option<Namespaces>> {
     match running_keeper(roots)? {
-        Some(keeper) => {
-            Namespaces::of_process(keeper).map(Some).map_err(Error::syscall_error("open (the user's namespaces)"))
-        }
+        Some(keeper_process) => Namespaces::of_process(keeper_process)
+            .map(Some)
+            .map_err(Error::syscall_error("open (the user's namespaces)")),
         None => Ok(None),
     }
 }
 
-/// Starts a keeper in this process's namespaces, and waits until its process ID is recorded.
+/// Spawns the background process that keeps the current rootless user and mount namespaces alive. Returns once that process has written its
+/// PID to disk.
 pub(super) fn spawn_keeper_process(roots: &Roots) -> Result<()> {
     let spawn_error = Error::syscall_error("start the process that holds the rootless namespaces");
     let spawn_and_wait = || -> io::Result<()> {
@@ -91,10 +93,10 @@ fn hold_namespaces(roots: &Roots) -> Result<()> {
     nix::unistd::chdir("/").map_err(|errno| Error::syscall_error("chdir")(errno.into()))?;
     files::store_json_without_sync(&record_path(&roots.run_root), &process::current_process_id())?;
     io::stdout().write_all(b"1").and_then(|()| io::stdout().flush()).map_err(Error::syscall_error("write"))?;
-    // Containers outlive the session that started the keeper, so the keeper must outlive it too. Probing for cgroups has the side effect of
-    // moving this process into the user's own cgroup.
+    // `are_available` is called for its side effect: it moves this process out of the login session's cgroup and into the user's delegated
+    // cgroup. This process holds the rootless namespaces open, so it must survive logout as the containers do.
     cgroup::are_available();
-    let _alone = FileLock::exclusive(&keeper_lock_path(&roots.run_root))?;
+    let _exclusive_lock = FileLock::exclusive(&keeper_lock_path(&roots.run_root))?;
     Net::open(NetPaths::new(&roots.root, &roots.run_root))?.tear_down_rootless_netns()?;
     files::remove_file_and_temporary(&record_path(&roots.run_root))
 }

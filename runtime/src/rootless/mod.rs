@@ -7,8 +7,8 @@
 //!    └─ shims stay there, each with a share of the lock ────────┘ has a share any more
 //! ```
 //!
-//! Called by `cli` before anything else is done, while it has one thread. The command stays in the host's network
-//! namespace for pulls and DNS lookups; [`skep_net`] sets up container networking.
+//! The CLI enters the rootless user and mount namespaces at startup, while it is still single-threaded. It stays in the host's network
+//! namespace for image pulls and DNS lookups; [`skep_net`] sets up container networking separately.
 //!
 //! Invariants:
 //! - **All containers below one run root are in the same two namespaces**: otherwise commands could not enter them.
@@ -45,14 +45,15 @@ impl Presence {
     }
 }
 
-/// Makes this process root in its user's namespaces, creating them if necessary. `login` is the user's name, for when
+/// Makes this process root in its user's namespaces, creating them if necessary. `user_name` is the user's name, for when
 /// /etc/passwd does not have it. Also returns warnings for the user.
 ///
-/// The caller must be single-threaded, and keep the result until it exits.
+/// The calling process must be single-threaded. It must keep the returned `Presence` guard until it exits, because the guard keeps the
+/// rootless namespaces alive.
 ///
 /// # Errors
 /// The kernel or the administrator does not allow unprivileged user namespaces; the errors say how to allow them.
-pub fn enter(roots: &Roots, login: Option<&str>) -> Result<(Presence, Vec<String>)> {
+pub fn enter(roots: &Roots, user_name: Option<&str>) -> Result<(Presence, Vec<String>)> {
     roots.ensure_owned_directories()?;
     let namespace_guard = Presence { _share: FileLock::shared(&keeper::keeper_lock_path(&roots.run_root))? };
     if let Some(keeper_namespaces) = keeper::open_keeper_namespaces(roots)? {
@@ -67,7 +68,7 @@ pub fn enter(roots: &Roots, login: Option<&str>) -> Result<(Presence, Vec<String
         Some(shim_namespaces) => shim_namespaces.join().map(|()| Vec::new())?,
         None => {
             namespaces::kill_orphans(roots);
-            namespaces::create_rootless_namespaces(login)?
+            namespaces::create_rootless_namespaces(user_name)?
         }
     };
     keeper::spawn_keeper_process(roots)?;

@@ -52,8 +52,8 @@ impl Namespaces {
             let is_mount_namespace =
                 |path: &Path| fs::read_link(path).is_ok_and(|target| target.to_string_lossy().starts_with("mnt:["));
             let mut fd_entries = fs::read_dir(format!("/proc/{}/fd", shim.pid)).ok()?.flatten();
-            let mounts = fd_entries.find(|entry| is_mount_namespace(&entry.path()))?;
-            Some(Self { mounts: File::open(mounts.path()).ok()?, ..Self::of_process(shim).ok()? })
+            let mount_ns_entry = fd_entries.find(|entry| is_mount_namespace(&entry.path()))?;
+            Some(Self { mounts: File::open(mount_ns_entry.path()).ok()?, ..Self::of_process(shim).ok()? })
         })
     }
 
@@ -83,10 +83,10 @@ fn stored_container_states(roots: &Roots) -> impl Iterator<Item = ContainerState
 /// done before entering new namespaces, from which they cannot be signalled.
 pub(super) fn kill_orphans(roots: &Roots) {
     let current_boot_id = skep_common::procfs::boot_id();
-    let is_orphaned =
+    let has_lost_shim =
         |state: &ContainerState| state.boot_id == current_boot_id && !state.shim.is_some_and(ProcessId::is_alive);
     let mut orphans: Vec<ProcessId> =
-        stored_container_states(roots).filter(is_orphaned).filter_map(|state| state.init).collect();
+        stored_container_states(roots).filter(has_lost_shim).filter_map(|state| state.init).collect();
     orphans.retain(|init_process| match process::signal_if_alive(*init_process, libc::SIGKILL) {
         Ok(()) => true,
         Err(error) => {
@@ -125,16 +125,18 @@ pub(super) fn create_rootless_namespaces(login: Option<&str>) -> Result<Vec<Stri
     };
     drop(child_channel);
     let unshare_result = unshare(CloneFlags::CLONE_NEWUSER);
-    let mut report = Report::default();
+    let mut child_status_report = Report::default();
     let receive_result = match unshare_result {
-        Ok(()) => status::resume_child(&channel).and_then(|()| read_messages(&channel, &mut report, |_| false)),
+        Ok(()) => {
+            status::resume_child(&channel).and_then(|()| read_messages(&channel, &mut child_status_report, |_| false))
+        }
         Err(_) => Ok(()),
     };
     drop(channel);
     waitpid(helper_pid, None).map_err(|errno| Error::syscall_error("waitpid")(errno.into()))?;
     unshare_result.map_err(|errno| Error::NoUserNamespaces(errno.into()))?;
     receive_result.map_err(Error::syscall_error("recvmsg"))?;
-    if let Some(failure) = report.failure {
+    if let Some(failure) = child_status_report.failure {
         return Err(Error::InvalidConfig(failure.message));
     }
     unshare_mounts().map_err(|errno| match errno {
@@ -142,7 +144,7 @@ pub(super) fn create_rootless_namespaces(login: Option<&str>) -> Result<Vec<Stri
         Errno::EPERM | Errno::EACCES => Error::ConfinedUserNamespaces(errno.into()),
         _ => Error::syscall_error("unshare (mount namespace)")(errno.into()),
     })?;
-    Ok(report.warnings)
+    Ok(child_status_report.warnings)
 }
 
 /// Enters a new mount namespace that receives the host's mounts as a slave.

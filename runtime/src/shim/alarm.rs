@@ -1,4 +1,5 @@
-//! Deadlines that hold even if the shim is stopped or the host is suspended.
+//! Deadline timers for the shim. They use `CLOCK_BOOTTIME`, so time in system suspend counts, and they deliver SIGCONT, so they also wake a
+//! shim that has been stopped.
 
 use std::io;
 use std::time::Duration;

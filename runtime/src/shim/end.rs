@@ -74,7 +74,8 @@ impl Shim {
         }
         if self.context.paths.config_file().exists() {
             let shim = self.state.shim.take();
-            // The state file's rename is not synced, because after a power cut a stale shim entry means the same as no entry.
+            // Replace `state.json` atomically, but skip the directory fsync. If a power failure undoes the rename, the old file only names
+            // a dead shim process, which is treated the same as having no shim.
             let write_result = self.write_state_file(Durability::Whole);
             if write_result.is_err() {
                 self.log_write_error(self.write_fallback_exit_state(shim));

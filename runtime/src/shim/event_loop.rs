@@ -120,18 +120,18 @@ impl Shim {
             EventSource::Ports => self.ports.on_proxy_exit(&self.context),
             EventSource::Door => self.ports.start_proxy(&self.context),
             EventSource::Disk => self.on_disk_progress(),
-            EventSource::Client(index) => {
+            EventSource::Client(client_index) => {
                 if events.contains(PollFlags::POLLOUT) {
-                    self.clients.client_mut(index).flush();
+                    self.clients.client_mut(client_index).flush();
                 }
                 if events.intersects(PollFlags::POLLIN | PollFlags::POLLHUP | PollFlags::POLLERR) {
-                    self.handle_client_frames(index);
+                    self.handle_client_frames(client_index);
                 }
             }
         }
     }
 
-    /// Handles expired timers; true when the last run has ended.
+    /// Handles the shim's expired timers. Returns true if the container has exited and will not be restarted.
     fn handle_expired_timers(&mut self) -> bool {
         let now = Instant::now();
         let stop_deadline = self

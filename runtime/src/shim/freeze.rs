@@ -1,5 +1,6 @@
-//! Freezes and thaws the container, for `pause` and for holds. A hold lasts while its client stays connected and, if that
-//! sends keepalives, until they stop. The client is notified before the container runs again.
+//! Freezes and thaws the container's cgroup, for `pause` and for temporary freezes (`Request::Hold`). A temporary freeze ends when the
+//! requesting client disconnects or, if it uses keepalives, stops sending them. The shim notifies that client before it thaws the
+//! container.
 
 use std::time::{Duration, Instant};
 
@@ -22,13 +23,13 @@ impl Shim {
     }
 
     /// Freezes the container on behalf of a client (a hold). The reply does not wait for disk writes, which would lengthen the pause.
-    pub(super) fn freeze_for_client(&mut self, index: usize) {
+    pub(super) fn freeze_for_client(&mut self, client_index: usize) {
         let freeze_result = match self.state.status {
             Status::Paused => Ok(()),
             _ => self.set_container_frozen(true).inspect(|()| self.emit_event("pause", &[])),
         };
         let is_running = self.phase.current_run().is_some();
-        let client = self.clients.client_mut(index);
+        let client = self.clients.client_mut(client_index);
         match freeze_result {
             Ok(()) => {
                 client.request = Some(Request::Hold);
@@ -38,15 +39,15 @@ impl Shim {
         }
     }
 
-    pub(super) fn on_keepalive(&mut self, index: usize) {
-        let client = self.clients.client_mut(index);
+    pub(super) fn on_keepalive(&mut self, client_index: usize) {
+        let client = self.clients.client_mut(client_index);
         match Alarm::at(process::boot_deadline_ms(KEEPALIVE_TIMEOUT)) {
             Ok(alarm) => client.keepalive = Some(alarm),
             Err(error) => client.send_final_frame(kind::REFUSED, format!("cannot set a timer: {error}").as_bytes()),
         }
     }
 
-    /// Ends the holds whose clients have stopped sending keepalives.
+    /// Ends each temporary container freeze (`Request::Hold`) whose client has missed its keepalive deadline.
     pub(super) fn expire_holds(&mut self) {
         for index in self.clients.indices() {
             let client = self.clients.client_mut(index);
@@ -60,8 +61,8 @@ impl Shim {
     }
 
     /// Thaws the container if this client has disconnected and was the last one keeping it frozen.
-    pub(super) fn thaw_if_released_by(&mut self, index: usize) {
-        let client = self.clients.client_mut(index);
+    pub(super) fn thaw_if_released_by(&mut self, client_index: usize) {
+        let client = self.clients.client_mut(client_index);
         let is_hold_released = client.is_disconnected() && client.request == Some(Request::Hold);
         if is_hold_released && !self.is_frozen_by_client() && self.state.status == Status::Paused {
             self.set_container_frozen(false).inspect(|()| self.emit_event("unpause", &[])).ok();

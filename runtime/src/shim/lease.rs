@@ -17,7 +17,8 @@ use crate::kernel::fence::ExternalFence;
 /// How long after the grace period the fence process kills the container if the shim has not.
 const FENCE_DELAY: Duration = Duration::from_secs(1);
 
-/// A container's lease, if it has one.
+/// The timers for a container's optional lease: a deadline at which the shim stops the container unless the container's supervisor has
+/// renewed it.
 #[derive(Default)]
 pub(super) struct Lease {
     alarm: Option<Alarm>,
@@ -77,7 +78,8 @@ impl Shim {
         self.ensure_fence()
     }
 
-    /// Starts an external fence process if the container has a lease but no live fence.
+    /// Starts a watchdog process (`ExternalFence`) that kills the container if its lease is not renewed in time. Does nothing if the
+    /// container has no lease or a watchdog is already running.
     pub(super) fn ensure_fence(&mut self) -> Result<()> {
         let (Some(container_run), Some(timer)) = (self.phase.current_run_mut(), self.lease.fence_timer()) else {
             return Ok(());

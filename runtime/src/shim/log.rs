@@ -72,9 +72,9 @@ impl Log {
 
     /// Writes output from one stream to the log.
     pub(super) fn write(&mut self, stream: LogStream, bytes: &[u8]) {
-        let Self { lines, keeper: sink } = self;
-        if !matches!(sink, LogSink::Nobody) {
-            lines.feed_output(stream, bytes, |line| sink.write_line(stream, line));
+        let Self { lines, keeper: log_sink } = self;
+        if !matches!(log_sink, LogSink::Nobody) {
+            lines.feed_output(stream, bytes, |line| log_sink.write_line(stream, line));
         }
     }
 
@@ -87,14 +87,14 @@ impl Log {
 
     /// Writes unterminated lines after the container has exited.
     pub(super) fn flush_at_container_exit(&mut self) {
-        let Self { lines, keeper: sink } = self;
-        lines.flush_partial_lines(|stream, line| sink.write_line(stream, line));
-        if let LogSink::Here(file) = sink {
+        let Self { lines, keeper: log_sink } = self;
+        lines.flush_partial_lines(|stream, line| log_sink.write_line(stream, line));
+        if let LogSink::Here(file) = log_sink {
             file.flush_at_exit(COMPRESSION_TIMEOUT);
         }
     }
 
-    /// Whether the container has to wait for its log.
+    /// Returns whether the shim should stop reading the container's output because too much log data is waiting to be written.
     pub(super) fn applies_backpressure(&self) -> bool {
         match &self.keeper {
             LogSink::There(log_process) => {
@@ -162,12 +162,12 @@ struct LogProcess {
 
 impl LogProcess {
     fn new(settings: &LogSettings, context: &ShimContext) -> Self {
-        let ShimContext { roots, id, .. } = context;
+        let ShimContext { roots: root_paths, id, .. } = context;
         let arguments = vec![
             "__log".into(),
-            roots.root.clone().into(),
-            roots.run_root.clone().into(),
-            roots.cgroup_parent.clone().into(),
+            root_paths.root.clone().into(),
+            root_paths.run_root.clone().into(),
+            root_paths.cgroup_parent.clone().into(),
             id.clone().into(),
         ];
         let buffer_limit = settings.buffer.map(|bytes| usize::try_from(bytes).unwrap_or(usize::MAX));

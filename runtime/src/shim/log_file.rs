@@ -64,16 +64,17 @@ impl QueuedLogFile {
         self.take_file_back();
         let should_resume = mem::take(&mut self.has_compressor_exited);
         let has_work = should_resume || (!self.batch.lines.is_empty() && self.blocking_compressor_fd().is_none());
-        let Some(mut file) = self.file.take_if(|_| has_work) else { return };
-        // The lines buffered during compression may fill the file again, so no new lines are submitted until those are written.
+        let Some(mut log_writer) = self.file.take_if(|_| has_work) else { return };
+        // After a rotated log file has been compressed, first write only the lines that were buffered in the meantime. They may fill the
+        // log file again, so new lines wait for the next batch.
         let batch = if should_resume { Batch::default() } else { mem::take(&mut self.batch) };
         let return_slot = Arc::clone(&self.returned);
         disk.submit(move || {
             if should_resume {
-                file.resume_after_compression();
+                log_writer.resume_after_compression();
             }
-            batch.write_to(&mut file);
-            *return_slot.lock().unwrap_or_else(PoisonError::into_inner) = Some(file);
+            batch.write_to(&mut log_writer);
+            *return_slot.lock().unwrap_or_else(PoisonError::into_inner) = Some(log_writer);
         });
         // If there is no disk thread, the write has already finished and no completion event will follow.
         self.submit(disk);

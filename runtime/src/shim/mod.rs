@@ -1,7 +1,7 @@
 //! The shim: one small process per container, its init's parent, alive as long as the container.
 //!
-//! Started by [`crate::lifecycle::start_containers`] as `skep __shim ROOT RUN_ROOT CGROUP_PARENT ID`, with a socket to
-//! its starter as standard input. Its phases, in order, and where each of them is:
+//! [`crate::lifecycle::start_containers`] spawns the shim as `skep __shim ROOT RUN_ROOT CGROUP_PARENT ID`. The shim's standard input is a
+//! socket to the spawning process (the starter). The table lists the shim's phases in order, with the module that implements each:
 //!
 //! | phase | what happens | file |
 //! |---|---|---|
@@ -125,7 +125,7 @@ struct Shim {
 }
 
 /// Runs a shim; the result is the process' exit code.
-pub(crate) fn main(roots: Roots, id: String) -> i32 {
+pub(crate) fn main(roots: Roots, container_id: String) -> i32 {
     let Ok(starter_socket) = std::io::stdin().as_fd().try_clone_to_owned() else { return 125 };
     let mut starter_socket = UnixStream::from(starter_socket);
     if let Err(error) = detach_from_starter(&starter_socket) {
@@ -133,7 +133,7 @@ pub(crate) fn main(roots: Roots, id: String) -> i32 {
         return 125;
     }
     let report_socket = starter_socket.try_clone();
-    match start_request::receive_start_request(roots, id, starter_socket).and_then(supervise_container) {
+    match start_request::receive_start_request(roots, container_id, starter_socket).and_then(supervise_container) {
         Ok(()) => 0,
         Err(error) => {
             if let Ok(mut starter_socket) = report_socket {
@@ -158,14 +158,24 @@ fn detach_from_starter(starter_socket: &UnixStream) -> Result<()> {
 
 /// The shim's main function, once it has received its start request.
 fn supervise_container(inputs: StartInputs) -> Result<()> {
-    let StartInputs { context, starter: mut starter_socket, order: request, first_client, dns, mut files, lock } =
-        inputs;
+    let StartInputs {
+        context: shim_context,
+        starter: mut starter_socket,
+        order: request,
+        first_client,
+        dns,
+        mut files,
+        lock,
+    } = inputs;
     let signal_fd = signals::block_and_open_signalfd()?;
-    let launch_config = Launch::load(&context.paths)?;
+    let launch_config = Launch::load(&shim_context.paths)?;
     let secret_env = secret_env::SecretEnv::take_from(&mut files, &launch_config.secret_env)?;
-    let namespace_guard = Presence::acquire(&context.roots.run_root)?;
-    shim_log::init(&context.roots.root);
-    cgroup::move_to_shim_cgroup(&context.roots.cgroup_parent, &rootless::keeper_and_network_pids(&context.roots));
+    let namespace_guard = Presence::acquire(&shim_context.roots.run_root)?;
+    shim_log::init(&shim_context.roots.root);
+    cgroup::move_to_shim_cgroup(
+        &shim_context.roots.cgroup_parent,
+        &rootless::keeper_and_network_pids(&shim_context.roots),
+    );
     let bind_sources = launch_config.container.mounts.iter().filter_map(|mount| match &mount.kind {
         MountKind::Bind { source, .. } => Some(source.as_path()),
         MountKind::Image { .. } | MountKind::Tmpfs { .. } => None,
@@ -176,14 +186,15 @@ fn supervise_container(inputs: StartInputs) -> Result<()> {
     };
     namespaces::unmount_other_containers_mounts(
         network_namespace_path(&launch_config),
-        &context.roots,
+        &shim_context.roots,
         bind_sources.chain(shared_memory),
     );
-    let state = register_shim(&context.paths, request.restarted)?;
-    // This is done under the container's lock, so a client that arrives later finds a running container.
-    let early_clients = early_attach::connect_waiting_clients(&context.roots, &context.id);
+    let state = register_shim(&shim_context.paths, request.restarted)?;
+    // Connect to the clients that called `attach` or `wait` before the container started. This happens under the container's lock, so no
+    // client is missed: any later one finds the container running.
+    let early_clients = early_attach::connect_waiting_clients(&shim_context.roots, &shim_context.id);
     drop(lock);
-    let clients = Clients::listen(&context.paths)?;
+    let clients = Clients::listen(&shim_context.paths)?;
     let (supervision, mut lease) = (SupervisionSettings::from_launch(&launch_config), Lease::default());
     lease
         .set(request.lease_until_ms, supervision.grace_period())
@@ -195,7 +206,7 @@ fn supervise_container(inputs: StartInputs) -> Result<()> {
         going_down: false,
         is_being_removed: false,
         trim_at: None,
-        output: Output::new(&launch_config.log, &context),
+        output: Output::new(&launch_config.log, &shim_context),
         dns: launch_config
             .dns
             .as_ref()
@@ -209,7 +220,7 @@ fn supervise_container(inputs: StartInputs) -> Result<()> {
         is_state_unsaved: false,
         files,
         secret_env,
-        context,
+        context: shim_context,
         state: ContainerState { leased: request.lease_until_ms.is_some(), ..state },
         signals: signal_fd,
         clients,

@@ -56,15 +56,16 @@ fn release_netns_directory(keep_netns: Option<&Path>, directory: &Path) -> io::R
     bind_mount_namespace_file(&namespace, path)
 }
 
-/// Rebinds `path` to the network namespace at that path in the starter's `mounts`, if the old one is gone because the
-/// container that owns the network was restarted.
-pub(super) fn rebind_netns(path: &Path, mounts: &OwnedFd) -> io::Result<()> {
+/// Restores the network namespace bind mount at `path` if it is gone, as happens when the container whose network this container shares has
+/// restarted. The new namespace is taken from the same path in `starter_mount_ns`, the mount namespace of the process that started the
+/// shim.
+pub(super) fn rebind_netns(path: &Path, starter_mount_ns: &OwnedFd) -> io::Result<()> {
     if statfs(path)?.filesystem_type() == NSFS_MAGIC {
         return Ok(());
     }
     let shim_mounts = File::open("/proc/self/ns/mnt")?;
     unshare(CloneFlags::CLONE_FS)?;
-    setns(mounts, CloneFlags::CLONE_NEWNS)?;
+    setns(starter_mount_ns, CloneFlags::CLONE_NEWNS)?;
     let namespace = File::open(path);
     setns(&shim_mounts, CloneFlags::CLONE_NEWNS)?;
     let namespace = namespace?;
@@ -80,17 +81,17 @@ fn bind_mount_namespace_file(namespace: &File, path: &Path) -> io::Result<()> {
     Ok(mount(Some(fd_path.as_str()), path, None::<&str>, MsFlags::MS_BIND, None::<&str>)?)
 }
 
-/// Mount points below `volumes`, shared memory below `containers`, and nsfs mounts, from proc_pid_mountinfo(5).
+/// Mount points below `volumes`, shared memory below `containers_dir`, and nsfs mounts, from proc_pid_mountinfo(5).
 fn releasable_mounts<'a>(
     mountinfo: &'a str,
     volumes: &'a Path,
-    containers: &'a Path,
+    containers_dir: &'a Path,
 ) -> impl Iterator<Item = PathBuf> + 'a {
     mountinfo.lines().filter_map(move |line| {
         let (mount_fields, fs_fields) = line.split_once(" - ")?;
         let path = PathBuf::from(unescape_mount_path(mount_fields.split(' ').nth(4)?));
         let is_volume = path != volumes && path.starts_with(volumes);
-        let is_shared_memory = path.starts_with(containers) && path.ends_with(SHARED_MEMORY);
+        let is_shared_memory = path.starts_with(containers_dir) && path.ends_with(SHARED_MEMORY);
         (fs_fields.starts_with("nsfs ") || is_volume || is_shared_memory).then_some(path)
     })
 }

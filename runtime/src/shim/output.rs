@@ -9,7 +9,7 @@ use crate::streams::stdio::HostStdio;
 
 /// Maximum consecutive reads of one stream.
 const BURST_READS: usize = 16;
-/// Maximum reads of one stream after exit: more than a pipe can hold.
+/// The maximum number of reads used to drain stdout or stderr after the container exits. It is more than enough to empty a full pipe.
 const DRAIN_READS: usize = 1024;
 /// The read buffer size in bytes.
 const READ_SIZE: usize = 16 << 10;

@@ -15,7 +15,7 @@ pub(super) enum EventSource {
     Listener,
     /// The container has written something.
     Output(LogStream),
-    /// The helper process that pending log lines wait for can accept more data, or has exited.
+    /// A logging helper process, for which log lines are queued, has become ready for more data or has exited.
     Log,
     /// The container's stdin is writable again.
     Input,

@@ -65,7 +65,8 @@ impl Ports {
         self.next = None;
     }
 
-    /// Becomes readable when a client is waiting and no proxy runs.
+    /// Returns a descriptor to poll for incoming IPv6 connections on published ports, so that the userland proxy can be started on demand.
+    /// Returns `None` if the proxy is running or its restart is scheduled.
     pub(super) fn pending_client_fd(&self) -> Option<BorrowedFd<'_>> {
         let has_no_proxy = self.listening.is_none() && self.next.is_none();
         self.ipv6_listeners.as_ref().filter(|_| has_no_proxy).map(AsFd::as_fd)
@@ -94,7 +95,8 @@ impl Ports {
             return;
         }
         self.next = None;
-        // With IPv6 listeners, the proxy is only started for the next client.
+        // If the shim holds the IPv6 listening sockets, do not restart the userland proxy now. It is started on demand when the next client
+        // connects.
         if self.ipv6_listeners.is_none() {
             self.start_proxy(context);
         }
@@ -136,7 +138,8 @@ fn spawn_proxy(context: &ShimContext, listeners: Option<&Ipv6Listeners>) -> Resu
 /// Maximum number of sockets per message.
 const SOCKETS_MAX: usize = 8;
 
-/// Sends the IPv6 listening sockets; the last message is empty.
+/// Passes the IPv6 listening sockets of the published ports to the userland proxy over `stream`, in batches. Each message has the payload
+/// `more`, except the last, whose payload is empty.
 fn send_listeners(stream: &UnixStream, listeners: &Ipv6Listeners) -> io::Result<()> {
     let sockets = listeners.sockets();
     let count = sockets.chunks(SOCKETS_MAX).len();
@@ -161,7 +164,7 @@ fn receive_listeners(stream: &UnixStream) -> io::Result<Vec<OwnedFd>> {
 
 /// The proxy's entry point; returns its exit code. Its standard input is the mount namespace that has the user's
 /// network, and its standard output is the socket to the shim.
-pub(crate) fn main(roots: &Roots, id: &str) -> i32 {
+pub(crate) fn main(roots: &Roots, container_id: &str) -> i32 {
     shim_log::init(&roots.root);
     nix::sys::prctl::set_name(c"skep-ports").ok();
     let run_proxy = || -> Result<()> {
@@ -172,12 +175,12 @@ pub(crate) fn main(roots: &Roots, id: &str) -> i32 {
             if skep_net::lacks_network_admin_rights() { Ok(Vec::new()) } else { receive_listeners(&shim_socket) };
         let inherited_listeners = inherited_listeners.map_err(Error::syscall_error("take over the published ports"))?;
         let net = Net::open(NetPaths::new(&roots.root, &roots.run_root))?;
-        Ok(skep_net::lead_to_ports(net, SandboxId::new(id)?, inherited_listeners, shim_socket)?)
+        Ok(skep_net::lead_to_ports(net, SandboxId::new(container_id)?, inherited_listeners, shim_socket)?)
     };
     match run_proxy() {
         Ok(()) => 0,
         Err(error) => {
-            tracing::error!(container.id = %id, error = %DisplayChain(&error), "the proxy for the published ports failed");
+            tracing::error!(container.id = %container_id, error = %DisplayChain(&error), "the proxy for the published ports failed");
             1
         }
     }

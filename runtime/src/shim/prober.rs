@@ -138,9 +138,9 @@ impl Prober {
                     probe.output = None;
                     return;
                 }
-                Ok(count) => {
+                Ok(bytes_read) => {
                     let free_space = OUTPUT_MAX.saturating_sub(probe.text.len());
-                    probe.text.extend_from_slice(&buffer[..count.min(free_space)]);
+                    probe.text.extend_from_slice(&buffer[..bytes_read.min(free_space)]);
                 }
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return,

@@ -1,5 +1,5 @@
-//! Records the container's state and events. While the container runs, the shim acts first and the disk thread records
-//! it afterwards. A client gets its reply once the records before it are written.
+//! Writes the container's state file and events to disk. While the container runs, the shim performs each action immediately and queues the
+//! write for a background thread. The reply to a client's request is delayed until all earlier writes have completed.
 
 use super::Shim;
 use crate::error::Result;
@@ -49,13 +49,13 @@ impl Shim {
 
     /// Writes a container event to the journal.
     pub(super) fn emit_event(&mut self, action: &str, extra_attributes: &[(&'static str, &str)]) {
-        let (journal, paths, action) =
+        let (journal, container_paths, action) =
             (Journal::new(&self.context.roots), self.context.paths.clone(), action.to_owned());
         let extra_attributes: Vec<_> =
             extra_attributes.iter().map(|(key, value)| (*key, (*value).to_owned())).collect();
         self.record(move || {
             let extra_attributes: Vec<_> = extra_attributes.iter().map(|(key, value)| (*key, value.as_str())).collect();
-            journal.record_container_event_from_disk(&paths, &action, &extra_attributes);
+            journal.record_container_event_from_disk(&container_paths, &action, &extra_attributes);
         });
     }
 
@@ -94,8 +94,8 @@ impl Shim {
     }
 }
 
-fn log_write_error(id: &str, write_result: Result<()>) {
+fn log_write_error(container_id: &str, write_result: Result<()>) {
     if let Err(error) = write_result {
-        tracing::error!(container.id = %id, %error, "cannot write the container's state");
+        tracing::error!(container.id = %container_id, %error, "cannot write the container's state");
     }
 }

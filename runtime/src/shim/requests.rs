@@ -50,8 +50,12 @@ impl Shim {
                     }
                 }
                 kind::WINDOW => {
-                    if let [a, b, c, d] = payload[..] {
-                        self.resize_terminal(u16::from_be_bytes([a, b]), u16::from_be_bytes([c, d])).ok();
+                    if let [rows_high, rows_low, columns_high, columns_low] = payload[..] {
+                        self.resize_terminal(
+                            u16::from_be_bytes([rows_high, rows_low]),
+                            u16::from_be_bytes([columns_high, columns_low]),
+                        )
+                        .ok();
                     }
                 }
                 kind::KEEPALIVE => self.on_keepalive(client_index),
@@ -75,7 +79,7 @@ impl Shim {
         }
         let is_lease_renewal = self.state.leased && matches!(request, Request::Lease { until_ms: Some(_) });
         let mut response = Vec::new();
-        let outcome = match &request {
+        let request_result = match &request {
             Request::Attach { .. } => {
                 self.emit_event("attach", &[]);
                 None
@@ -111,7 +115,7 @@ impl Shim {
         };
         let client = self.clients.client_mut(client_index);
         client.request = Some(request);
-        match outcome {
+        match request_result {
             None => {}
             Some(Ok(())) if is_lease_renewal => client.send_final_frame(kind::DONE, &response),
             Some(Ok(())) => self.reply_when_recorded(client_index, kind::DONE, response),
@@ -152,12 +156,12 @@ impl Shim {
             .map_err(read_error())?;
         let contents = self.files.read().map_err(read_error())?;
         let mut to_send = BTreeSet::new();
-        let rewrite_result = match self.phase.current_run().and_then(|run| run.memory_files.as_ref()) {
-            Some(files) => {
-                files.rewrite_changed_files(&contents, |index| to_send.extend(signals.get(index).copied().flatten()))
-            }
-            None => Ok(()),
-        };
+        let rewrite_result =
+            match self.phase.current_run().and_then(|container_run| container_run.memory_files.as_ref()) {
+                Some(files) => files
+                    .rewrite_changed_files(&contents, |index| to_send.extend(signals.get(index).copied().flatten())),
+                None => Ok(()),
+            };
         // Signal the container even if one in-memory file could not be written, because the other files have changed.
         to_send.into_iter().for_each(|signal| self.signal_container(signal));
         rewrite_result.map_err(Error::syscall_error("write a secret or config to tmpfs"))

@@ -45,7 +45,8 @@ pub(super) struct ContainerRun {
 }
 
 impl Phase {
-    /// The current run, if any.
+    /// Returns the state of the container's running process. Returns `None` before the first start, between restarts and after the final
+    /// exit.
     pub(super) fn current_run(&self) -> Option<&ContainerRun> {
         match self {
             Self::Running(run) => Some(run),

@@ -43,10 +43,10 @@ impl Shim {
             let Phase::Running(container_run) = &mut self.phase else { continue };
             if container_run.fence_pid.unwrap_or(container_run.init.pid) == pid {
                 self.handle_container_exit(exit_code);
-            } else if let Some(result) =
+            } else if let Some(health_check_result) =
                 container_run.prober.as_mut().and_then(|prober| prober.on_child_exit(pid, exit_code))
             {
-                self.handle_probe_result(result);
+                self.handle_probe_result(health_check_result);
             }
         }
     }

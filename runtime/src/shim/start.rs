@@ -167,7 +167,7 @@ impl Shim {
 
     /// Records why a run failed to start, with Docker's message.
     pub(super) fn record_start_failure(&mut self, error: &Error) -> (String, i32) {
-        // The program may have been started: kill it before anything is written.
+        // The start may have failed after the container's process began to run. Kill that process before the failure is written to disk.
         if let Phase::Running(container_run) = std::mem::replace(&mut self.phase, Phase::Over) {
             kernel::fence::kill_container(Some(container_run.init), Cgroup::find(&self.rules.cgroup).ok().as_ref());
         }

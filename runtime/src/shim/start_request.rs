@@ -14,7 +14,8 @@ use crate::kernel::secret_files::ContentsMemfd;
 use crate::records::roots::Roots;
 use crate::streams::control::{StartReport, StartRequest};
 
-/// The start request and the descriptors that came with it.
+/// The inputs that a new shim receives from the process that spawned it: the request to start the container, and the file descriptors
+/// passed with that request.
 pub(super) struct StartInputs {
     pub(super) context: ShimContext,
     /// The socket to the process that started the shim.
@@ -33,12 +34,12 @@ pub(super) struct StartInputs {
 /// Receives the start request.
 ///
 /// # Errors
-/// The starter has disconnected or sent an invalid request.
+/// Fails if the process that spawned the shim has closed the socket or has sent an invalid start request.
 pub(super) fn receive_start_request(roots: Roots, id: String, starter_socket: UnixStream) -> Result<StartInputs> {
-    let (text, fds) =
+    let (request_json, fds) =
         descriptors::receive_with_fds(&starter_socket).map_err(Error::syscall_error("receive the start request"))?;
     let request: StartRequest =
-        serde_json::from_slice(&text).map_err(|source| Error::Damaged { path: "order".into(), source })?;
+        serde_json::from_slice(&request_json).map_err(|source| Error::Damaged { path: "order".into(), source })?;
     let mut fds = fds.into_iter();
     let lock = fds.next();
     let eof_error = || io::Error::from(io::ErrorKind::UnexpectedEof);

@@ -1,6 +1,7 @@
 //! `attach`: connects to the standard streams of a container's main process.
 //!
-//! Called by the CLI and the API server, from any thread; `start` creates the same session before the program runs.
+//! The CLI and the API server may call `attach` from any thread. Starting a container in attached mode creates the same kind of `Session`,
+//! before the container's process runs.
 
 use crate::error::Result;
 use crate::records::transitions::Operation;

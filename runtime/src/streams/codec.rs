@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn session_decoder_skips_unknown_frames_and_fails_on_refused_frame() {
+    fn attach_output_decoder_ignores_unknown_frame_types_and_returns_shim_errors() {
         let mut decoder = OutputDecoder::default();
         decoder.push(&control::encode_frame(b'?', b"from the future"));
         decoder.push(&control::encode_frame(kind::STDERR, b"oh"));

@@ -36,8 +36,8 @@ use crate::streams::exec::ExecOptions;
 pub(crate) const PAYLOAD_MAX: usize = 64 << 10;
 const HEADER_LEN: usize = 5;
 
-/// The payload of a reply to [`Request::Hold`] that means the shim will send another frame before it thaws the container: `REFUSED` if the
-/// keepalives have stopped, otherwise `DONE`.
+/// The payload with which the shim answers a freeze request ([`Request::Hold`]) to promise that it will notify the client before thawing
+/// the container. The notification is a `REFUSED` frame if the client's keepalives have stopped, and a `DONE` frame otherwise.
 pub(crate) const HOLD_TRACKED: &[u8] = b"tracked";
 
 /// The frame types of the control protocol.
@@ -97,8 +97,8 @@ pub(crate) enum Request {
     /// New contents of the in-memory files, concatenated in the file at `source`, which exists until `DONE`. For each changed file, its
     /// signal is sent, if it has one. A file without a size stays unchanged.
     Files { source: PathBuf, sizes: Vec<Option<u64>>, signals: Vec<Option<i32>> },
-    /// Stop at this time (milliseconds since boot, including suspend) unless the lease is renewed; `None` cancels the
-    /// lease. Then `DONE`.
+    /// Sets or renews the container's lease: the shim stops the container at `until_ms`, in milliseconds on `CLOCK_BOOTTIME`. `None`
+    /// cancels the lease. The shim replies with a `DONE` frame.
     Lease { until_ms: Option<u64> },
 }
 
@@ -108,11 +108,12 @@ pub(crate) struct ExecRequest {
     /// The container's first process.
     pub(crate) init: ProcessId,
     pub(crate) options: ExecOptions,
-    /// No client is attached: no streams, or a terminal that is kept open.
+    /// Whether the process runs in the background, as with `exec --detach`. Its standard streams are connected to `/dev/null` or, with a
+    /// TTY, to a pseudo-terminal that the helper keeps open.
     pub(crate) detached: bool,
 }
 
-/// The response when the requested program is running.
+/// The `exec` helper's reply after it has successfully started the requested command in the container.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ExecStarted {
     /// The exec process, as the host sees it.

@@ -6,11 +6,13 @@
 //! RUN_ROOT/ahead/ID.NAME      for which container, and what it wants of its program: a `Request` as JSON
 //! ```
 //!
-//! However the container is started, its shim connects to all waiting clients before the program runs, so they miss nothing. If the
-//! container is removed or fails to start, they are sent an error. A killed client's request file and socket remain until then.
+//! Before the container's process runs, the shim connects to every client that has already called `attach` or `wait`, so none of them
+//! misses output or the exit. If the container is removed or fails to start, these clients receive an error. The request file and socket of
+//! a killed client are cleaned up at one of those points.
 //!
-//! Invariant: **a client registers under the container's lock, and connecting to clients also takes it**, except in the
-//! container's shim, whose exit a registering client waits for.
+//! Invariant: **the container's lock is held both when a client registers to wait for a start and when the waiting clients are connected**,
+//! so no client is missed. Only the container's shim may connect to them without the lock, because a registering client first waits for
+//! that shim to exit.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -85,10 +87,10 @@ impl Runtime {
 
     /// Registers a waiting client; `None` if the container has started meanwhile.
     fn register_early_client(&self, record: &ContainerRecord, request: &Request) -> Result<Option<Awaited>> {
-        let id = &record.id;
-        self.modify_repaired_container(id, || {
-            let not_found_error = || Error::NoSuchContainer(id.clone());
-            match self.wait_for_stable_state(id)?.ok_or_else(not_found_error)?.status.is_active() {
+        let container_id = &record.id;
+        self.modify_repaired_container(container_id, || {
+            let not_found_error = || Error::NoSuchContainer(container_id.clone());
+            match self.wait_for_stable_state(container_id)?.ok_or_else(not_found_error)?.status.is_active() {
                 true => Ok(None),
                 false => Awaited::new(self.clone(), record, request).map(Some),
             }
@@ -158,7 +160,8 @@ impl Drop for Awaited {
     }
 }
 
-/// Connects once to each client that waits for a container.
+/// Connects to each client that called `attach` or `wait` on container `id` before it started, and returns the sockets with the clients'
+/// requests. Each registration is used only once.
 pub(crate) fn connect_waiting_clients(roots: &Roots, id: &str) -> Vec<(UnixStream, Request)> {
     let directory = roots.early_attach_dir();
     // If the directory for waiting clients does not exist, no client has ever waited.

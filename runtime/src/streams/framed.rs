@@ -1,7 +1,7 @@
 //! A non-blocking socket that sends and receives frames.
 //!
-//! Held by the shim for each of its clients, and by the `exec` helper for its single client. The caller must bound the
-//! send buffer.
+//! The shim and the `exec` helper use one `FramedSocket` for each client connection. Its send buffer has no size limit, so the caller must
+//! limit how much data it queues.
 
 use std::io::{self, Read, Write};
 use std::os::fd::{AsFd, BorrowedFd};

@@ -1,7 +1,8 @@
 //! Determines a container's exit code when its shim closed the connection without reporting one.
 //!
-//! Called by `wait`, `stop` and attached clients. A killed shim's sockets close before it counts as dead, and another
-//! command may repair the container first, so state.json at that moment does not show how this run ended.
+//! `wait`, `stop` and attached clients use this module when the shim's socket closes unexpectedly. They cannot simply read the exit code
+//! from `state.json` at that moment. A killed shim's sockets close before the process is seen as dead, and another command may run crash
+//! recovery on the container first.
 
 use std::thread::sleep;
 use std::time::{Duration, Instant};

@@ -1,7 +1,7 @@
 //! Streams to and from containers that are running or about to: attach, exec and statistics.
 //!
-//! Each stream is a value that the caller drives and may drop at any time. Nothing here touches the standard streams, the terminal or the
-//! signals of the calling process.
+//! Attach, exec and stats streams are handles that the caller reads from and may drop at any time. This module never uses the calling
+//! process's stdin, stdout, stderr or terminal, and does not change its signal handling.
 
 pub(crate) mod attach;
 pub(crate) mod codec;

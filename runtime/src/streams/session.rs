@@ -4,7 +4,7 @@
 //! [`Input`](super::codec::Input) and [`OutputDecoder`](super::codec::OutputDecoder) for the bytes. The peer is the
 //! container's shim or the `exec` helper.
 //!
-//! The program may also run on another host, to which the socket's bytes are relayed; see [`Session::remote`].
+//! The container process may also be on another host, in which case the session's socket is relayed to that host. See [`Session::remote`].
 //!
 //! A session may be dropped at any time: the process keeps running, and its output goes where it would without a client (to the log for a
 //! container; nowhere for an exec process).
@@ -36,7 +36,7 @@ pub struct Peer(PeerKind);
 
 #[derive(Debug, Clone)]
 enum PeerKind {
-    /// The shim of a container: its first process' streams.
+    /// The session is connected to a container's shim, and carries the standard streams of the container's main process.
     Shim { runtime: Box<Runtime>, id: String, shim: Option<ProcessId> },
     /// The `exec` helper; the program is its child.
     Exec { id: String, program: ProcessId },
@@ -52,7 +52,8 @@ pub trait FarEnd: std::fmt::Debug + Send + Sync {
     /// The program cannot be reached.
     fn signal(&self, number: i32) -> Result<()>;
 
-    /// Behaves like [`Peer::after_hang_up`]. May block until the session's socket is shut down.
+    /// Returns the exit code of a process on another host after its session closed without reporting one. This is the remote implementation
+    /// of [`Peer::after_hang_up`]. It may block until the session's socket is shut down.
     ///
     /// # Errors
     /// Returns the error that broke the session.
@@ -63,11 +64,11 @@ impl Session {
     /// A session with a container's main process.
     pub(crate) fn for_container(
         runtime: Runtime,
-        id: String,
+        container_id: String,
         shim: Option<ProcessId>,
         socket: UnixStream,
     ) -> Result<Self> {
-        Self::new(socket, PeerKind::Shim { runtime: Box::new(runtime), id, shim })
+        Self::new(socket, PeerKind::Shim { runtime: Box::new(runtime), id: container_id, shim })
     }
 
     /// A session with an exec process.
@@ -148,7 +149,7 @@ impl Peer {
         match &self.0 {
             PeerKind::Shim { runtime, id, .. } => match runtime.send_container_signal(id, &signal_number.to_string()) {
                 Err(Error::NotRunning(_) | Error::NoSuchContainer(_)) => Ok(()),
-                other => other,
+                signal_result => signal_result,
             },
             PeerKind::Exec { program: exec_process, .. } => {
                 if !(1..=64).contains(&signal_number) {
@@ -168,8 +169,9 @@ impl Peer {
         }
     }
 
-    /// The exit code of a program whose session closed without reporting one. Shut the socket down first: a program on
-    /// another host is waited for until then. Blocks for up to a minute while the container is repaired.
+    /// Determines the process's exit code after its attach or exec connection closed without reporting one. The caller must shut down the
+    /// session's socket first, because for a remote process this blocks until then. It may also block for up to a minute during crash
+    /// recovery of the container.
     ///
     /// # Errors
     /// [`Error::HungUp`] if the process is still running and this client was too slow, or [`Error::ExecLost`] if the `exec` helper died

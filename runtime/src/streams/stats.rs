@@ -52,7 +52,7 @@ pub struct InterfaceTraffic {
 /// Traffic counters for one direction.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
 pub struct Traffic {
-    /// The number of bytes.
+    /// The number of bytes received or transmitted on the container's network interface.
     pub bytes: u64,
     /// The number of packets.
     pub packets: u64,
@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn pid_namespace_scan_returns_only_init_in_host_namespace() {
+    fn top_lists_only_init_pid_when_container_shares_the_host_pid_namespace() {
         let pid = std::process::id() as i32;
         assert_eq!(pids_in_same_namespace(pid), [pid]);
     }

@@ -43,21 +43,22 @@ pub(super) struct HostHandles {
 impl HostHandles {
     pub(super) fn open(bundle: &Bundle, cloned_mounts: Option<Vec<Option<OwnedFd>>>) -> Result<Self> {
         let cgroup_paths = Paths::find(&bundle.cgroup)?;
-        let opened = |path: &Path| {
-            let opened = open(path, OFlag::O_RDONLY | OFlag::O_CLOEXEC, Mode::empty());
-            opened.map_err(|error| file_error("open the namespace", path, error.into()))
+        let open_namespace_file = |path: &Path| {
+            let open_namespace_file = open(path, OFlag::O_RDONLY | OFlag::O_CLOEXEC, Mode::empty());
+            open_namespace_file.map_err(|error| file_error("open the namespace", path, error.into()))
         };
         let mut namespaces_to_join = Vec::new();
-        // The root is still built in a new mount namespace, where it is invisible until complete.
+        // Do not join an existing mount namespace at this point. The container's root file system is first assembled in a new mount
+        // namespace, so that other processes cannot see it until it is complete.
         for namespace in bundle.namespaces.iter().filter(|namespace| namespace.kind != CloneFlags::CLONE_NEWNS) {
             if let Some(path) = &namespace.path {
-                namespaces_to_join.push((namespace.kind, namespace.name.clone(), opened(path)?));
+                namespaces_to_join.push((namespace.kind, namespace.name.clone(), open_namespace_file(path)?));
             }
         }
         let mounts = match bundle.find_namespace(CloneFlags::CLONE_NEWNS).map(|namespace| &namespace.path) {
             Some(None) => None,
-            Some(Some(path)) => Some(opened(path)?),
-            None => Some(opened(Path::new("/proc/self/ns/mnt"))?),
+            Some(Some(path)) => Some(open_namespace_file(path)?),
+            None => Some(open_namespace_file(Path::new("/proc/self/ns/mnt"))?),
         };
         namespaces_to_join.sort_by_key(|(kind, ..)| *kind == CloneFlags::CLONE_NEWUSER);
         let clone_source =
@@ -120,12 +121,12 @@ fn clone_bind_source(
 /// [`super::launch`].
 pub(super) fn enter_namespaces_and_fork_init(
     bundle: &Bundle,
-    entry: &HostHandles,
+    host_handles: &HostHandles,
     start_barrier: &StartBarrier,
-    channel: &OwnedFd,
+    status_socket: &OwnedFd,
 ) -> Result<(), ProcessError> {
     let error_with_context = |context: String| move |error: nix::Error| setup_error(&context, error.desc());
-    cgroup::join_cgroups(&entry.handles).map_err(|error| setup_error("cannot join the cgroups", error))?;
+    cgroup::join_cgroups(&host_handles.handles).map_err(|error| setup_error("cannot join the cgroups", error))?;
     // At this point the process still has the host's `/proc` and its privileges on the host.
     if let Some(oom_score) = bundle.plan.oom_score_adj {
         inherited::set_oom_score(Some(oom_score))?;
@@ -140,10 +141,10 @@ pub(super) fn enter_namespaces_and_fork_init(
                 .map_err(|error| setup_error("cannot set the clocks of the time namespace", error))?;
         }
     }
-    for (kind, name, fd) in &entry.joined {
+    for (kind, name, fd) in &host_handles.joined {
         setns(fd, *kind).map_err(error_with_context(format!("cannot join the {name} namespace")))?;
     }
-    enter_user_namespace(bundle, channel)?;
+    enter_user_namespace(bundle, status_socket)?;
     let separate_flags = CloneFlags::CLONE_NEWUSER | CLONE_NEWTIME;
     let new_namespaces = bundle
         .namespaces
@@ -157,12 +158,12 @@ pub(super) fn enter_namespaces_and_fork_init(
     }
     match sys::fork_sibling().map_err(|error| setup_error("clone", error))? {
         Fork::Parent(pid) => {
-            send_message(channel.as_fd(), &Message::Pid(pid), None);
+            send_message(status_socket.as_fd(), &Message::Pid(pid), None);
             Ok(())
         }
         Fork::Child => {
-            let error = first_process::set_up_and_exec(bundle, entry, start_barrier, channel);
-            send_message(channel.as_fd(), &Message::Failed(error), None);
+            let error = first_process::set_up_and_exec(bundle, host_handles, start_barrier, status_socket);
+            send_message(status_socket.as_fd(), &Message::Failed(error), None);
             sys::exit_now(1)
         }
     }

@@ -26,15 +26,15 @@ use crate::kernel::pre_exec::setup_error;
 /// Sets up the container and executes its program. Returns only on failure.
 pub(super) fn set_up_and_exec(
     bundle: &Bundle,
-    entry: &HostHandles,
+    host_handles: &HostHandles,
     start_barrier: &StartBarrier,
-    channel: &OwnedFd,
+    status_socket: &OwnedFd,
 ) -> ProcessError {
-    let environment = match set_up_container(bundle, entry, start_barrier, channel) {
+    let environment = match set_up_container(bundle, host_handles, start_barrier, status_socket) {
         Ok(environment) => environment,
         Err(error) => return error,
     };
-    if let Err(error) = report_step_and_wait(channel.as_fd(), Step::Ready) {
+    if let Err(error) = report_step_and_wait(status_socket.as_fd(), Step::Ready) {
         return setup_error("the process creating the container has exited", error);
     }
     // From here on, errors go through the start barrier to the process that starts the container.
@@ -42,9 +42,10 @@ pub(super) fn set_up_and_exec(
         Ok(environment) => {
             start_barrier.report_exec();
             if bundle.init {
-                // By the time the exec fails, the channel may have taken the descriptor number of one of the start barrier's FIFOs.
-                let error = init::exec_as_init(&bundle.plan.arguments, &environment, channel.as_fd());
-                send_message(channel.as_fd(), &Message::Failed(error), None);
+                // Report an exec failure on the status socket instead of through the start barrier's FIFOs. By then, the socket may have
+                // been moved to the file descriptor number of one of those FIFOs.
+                let error = init::exec_as_init(&bundle.plan.arguments, &environment, status_socket.as_fd());
+                send_message(status_socket.as_fd(), &Message::Failed(error), None);
                 sys::exit_now(1)
             }
             pre_exec::exec_from_path(&bundle.plan.arguments, &environment)
@@ -58,9 +59,9 @@ pub(super) fn set_up_and_exec(
 /// Does all setup except the exec, and returns the program's environment.
 fn set_up_container(
     bundle: &Bundle,
-    entry: &HostHandles,
+    host_handles: &HostHandles,
     start_barrier: &StartBarrier,
-    channel: &OwnedFd,
+    status_socket: &OwnedFd,
 ) -> Result<Vec<CString>, ProcessError> {
     setsid().map_err(|error| setup_error("setsid", error))?;
     if !bundle.keeps_keyring {
@@ -70,8 +71,8 @@ fn set_up_container(
     // Clear the umask, so that files created here get exactly the requested modes.
     umask(Mode::empty());
     let mut rootfs_builder = RootfsBuilder::prepare_root(bundle)?;
-    for (mount, cloned_mount) in bundle.mounts.iter().zip(&entry.copies) {
-        rootfs_builder.add_mount(mount, cloned_mount.as_ref(), &entry.cgroups)?;
+    for (mount, cloned_mount) in bundle.mounts.iter().zip(&host_handles.copies) {
+        rootfs_builder.add_mount(mount, cloned_mount.as_ref(), &host_handles.cgroups)?;
     }
     let binds_dev = |mount: &super::Mount| mount.target.trim_end_matches('/') == "/dev" && mount.options.bind.is_some();
     if !bundle.mounts.iter().any(binds_dev) {
@@ -83,20 +84,20 @@ fn set_up_container(
     }
     make_working_directory(&rootfs_builder.root, &bundle.plan.working_directory)
         .map_err(|error| setup_error("cannot create the working directory", error))?;
-    report_step_and_wait(channel.as_fd(), Step::Mounted)
+    report_step_and_wait(status_socket.as_fd(), Step::Mounted)
         .map_err(|error| setup_error("the process creating the container has exited", error))?;
     let state = bundle.hook_state("created", getpid().as_raw());
     hooks::run_hooks("createContainer", bundle.hooks.create_container().as_ref(), &state, &HookEnvironment::default())?;
     tree::enter_rootfs(bundle)?;
-    let terminal = set_up_after_pivot(bundle, &rootfs_builder.read_only_later, channel)?;
+    let terminal = set_up_after_pivot(bundle, &rootfs_builder.read_only_later, status_socket)?;
     // Drop the rootfs builder now, because its file descriptors are about to be closed.
     drop(rootfs_builder);
-    if let (Some(root), Some(namespace)) = (&bundle.shared_root, &entry.mounts) {
-        tree::attach_to_shared_namespace(root, namespace)?;
+    if let (Some(shared_rootfs), Some(namespace)) = (&bundle.shared_root, &host_handles.mounts) {
+        tree::attach_to_shared_namespace(shared_rootfs, namespace)?;
     }
     let identity = user::resolve_user(&bundle.plan.user)?;
     let barrier_fds: [BorrowedFd<'_>; 2] = start_barrier.fifo_descriptors().map(AsFd::as_fd);
-    let environment = pre_exec::set_up_process(&bundle.plan, &identity, terminal, channel.as_fd(), &barrier_fds)?;
+    let environment = pre_exec::set_up_process(&bundle.plan, &identity, terminal, status_socket.as_fd(), &barrier_fds)?;
     pre_exec::check_executable(&bundle.plan.arguments, &environment)?;
     Ok(environment)
 }

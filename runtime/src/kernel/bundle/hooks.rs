@@ -46,11 +46,11 @@ pub(crate) struct HookEnvironment {
 pub(crate) fn run_hooks(
     lifecycle_stage: &str,
     hooks: Option<&Vec<Hook>>,
-    state: &State<'_>,
+    container_state: &State<'_>,
     hook_env: &HookEnvironment,
 ) -> Result<(), ProcessError> {
     for (index, hook) in hooks.into_iter().flatten().enumerate() {
-        run_hook(hook, state, hook_env).map_err(|error| {
+        run_hook(hook, container_state, hook_env).map_err(|error| {
             setup_error(&format!("error running {lifecycle_stage} hook #{index} ({})", hook.path().display()), error)
         })?;
     }

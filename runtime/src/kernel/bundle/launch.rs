@@ -74,7 +74,7 @@ fn syscall_error(syscall_name: &'static str) -> impl FnOnce(io::Error) -> Kernel
 /// Errors reported by the container's processes or hooks. Nothing is left running; the caller cleans up the cgroups.
 pub(crate) fn launch_container(bundle: &Bundle, barrier: StartBarrier, inputs: LaunchInputs) -> Result<Launched> {
     let LaunchInputs { streams, copies: cloned_mounts } = inputs;
-    let entry = HostHandles::open(bundle, cloned_mounts)?;
+    let host_handles = HostHandles::open(bundle, cloned_mounts)?;
     let (channel, far_end) = status::create_status_channel().map_err(syscall_error("socketpair"))?;
     // Processes in a joined namespace must not be able to inspect or trace the processes that are entering it (CVE-2016-9962).
     nix::sys::prctl::set_dumpable(false).map_err(|error| syscall_error("prctl (dumpable)")(error.into()))?;
@@ -83,7 +83,7 @@ pub(crate) fn launch_container(bundle: &Bundle, barrier: StartBarrier, inputs: L
             // Close the parent's end, so that the init process can see EOF on the channel.
             drop(channel);
             let child_result = pre_exec::set_standard_streams(streams)
-                .and_then(|()| enter::enter_namespaces_and_fork_init(bundle, &entry, &barrier, &far_end));
+                .and_then(|()| enter::enter_namespaces_and_fork_init(bundle, &host_handles, &barrier, &far_end));
             if let Err(error) = child_result {
                 send_message(far_end.as_fd(), &Message::Failed(error), None);
             }
@@ -91,7 +91,7 @@ pub(crate) fn launch_container(bundle: &Bundle, barrier: StartBarrier, inputs: L
         }
         Fork::Parent(pid) => pid,
     };
-    drop((far_end, entry, barrier, streams));
+    drop((far_end, host_handles, barrier, streams));
     let mut setup_report = Report::default();
     let setup_result = supervise_setup(bundle, child_pid, &channel, &mut setup_report);
     let init_identity = setup_report.pid.and_then(|pid| Some((pid, start_time(pid)?)));
@@ -141,14 +141,16 @@ fn supervise_setup(bundle: &Bundle, child_pid: i32, channel: &OwnedFd, setup_rep
 
 /// Reads messages until the new process reaches `setup_step`. Its PID may arrive later, from another process.
 fn wait_for_setup_step(channel: &OwnedFd, setup_report: &mut Report, setup_step: Step) -> Result<()> {
-    let is_reached = |setup_report: &Report| {
+    let has_reached_step = |setup_report: &Report| {
         setup_report.step == Some(setup_step) && (setup_step == Step::Users || setup_report.pid.is_some())
     };
-    read_messages(channel, setup_report, |setup_report| setup_report.failure.is_some() || is_reached(setup_report))
-        .map_err(syscall_error("recvmsg"))?;
+    read_messages(channel, setup_report, |setup_report| {
+        setup_report.failure.is_some() || has_reached_step(setup_report)
+    })
+    .map_err(syscall_error("recvmsg"))?;
     match setup_report.failure.take() {
         Some(failure) => Err(KernelError::Process(failure)),
-        None if is_reached(setup_report) => Ok(()),
+        None if has_reached_step(setup_report) => Ok(()),
         None => Err(early_exit_error()),
     }
 }

@@ -111,12 +111,13 @@ pub(crate) enum MountSourceKind {
     Bind { source: PathBuf, ids: Option<users::Ids> },
     /// The container's own cgroups.
     Cgroups,
-    /// A new file system.
+    /// Mounts a new file system of type `kind`, such as `proc` or `tmpfs`, instead of bind-mounting a host path.
     FileSystem { kind: String, source: String },
 }
 
 impl Bundle {
-    /// The namespace of this kind, unless it is shared with the caller.
+    /// Returns the OCI bundle's configuration for the Linux namespace of type `kind`. Returns `None` if the container inherits that
+    /// namespace from the runtime process.
     pub(crate) fn find_namespace(&self, kind: CloneFlags) -> Option<&Namespace> {
         self.namespaces.iter().find(|namespace| namespace.kind == kind)
     }

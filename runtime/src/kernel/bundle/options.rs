@@ -74,7 +74,7 @@ pub(crate) struct Options {
 
 impl Options {
     /// Parses and groups the options.
-    pub(crate) fn parse(items: &[String]) -> Self {
+    pub(crate) fn parse(option_strings: &[String]) -> Self {
         let mut options = Self {
             bind: None,
             flags: MsFlags::empty(),
@@ -85,7 +85,7 @@ impl Options {
             data: String::new(),
         };
         let unhandled_options: Vec<&str> =
-            items.iter().map(String::as_str).filter(|option| !options.parse_option(option)).collect();
+            option_strings.iter().map(String::as_str).filter(|option| !options.parse_option(option)).collect();
         let (flags, data) = parse_mount_options(options.flags, &unhandled_options.join(","));
         Self { flags, data, ..options }
     }

@@ -28,8 +28,8 @@ pub(crate) struct StartBarrier {
 }
 
 impl StartBarrier {
-    /// Creates the barrier's FIFOs in a directory. The container counts as waiting at the barrier while any process holds these
-    /// descriptors.
+    /// Creates and opens, in `directory`, the FIFOs on which the container's init process blocks between `create` and `start`. The
+    /// container is considered to be waiting for `start` as long as any process keeps these descriptors open.
     pub(crate) fn create(directory: &Path) -> io::Result<Self> {
         let create_fifo = |name: &str| -> io::Result<OwnedFd> {
             let path = directory.join(name);
@@ -79,7 +79,7 @@ fn open_start_fifo(directory: &Path) -> nix::Result<OwnedFd> {
 /// Releases the start barrier and waits for the exec. Returns the reason if the exec fails.
 ///
 /// # Errors
-/// No process is waiting, or it exits before it executes the program.
+/// Fails if no container init process is waiting to be started, or if that process exits before it executes the container's command.
 pub(crate) fn release_barrier(directory: &Path) -> io::Result<Option<ProcessError>> {
     let start_fifo = open_start_fifo(directory)?;
     let flags = OFlag::O_RDONLY | OFlag::O_NONBLOCK | OFlag::O_CLOEXEC;
@@ -103,7 +103,7 @@ mod tests {
     use crate::kernel::ProcessErrorKind;
 
     #[test]
-    fn start_barrier_detects_waiting_init_and_reports_its_outcome() {
+    fn releasing_start_fifo_unblocks_container_init_and_returns_its_exec_error_if_any() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path();
         assert!(!is_init_process_waiting(path));

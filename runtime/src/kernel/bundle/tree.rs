@@ -64,13 +64,19 @@ fn mount_error(subject: impl std::fmt::Display) -> impl FnOnce(io::Error) -> Pro
 
 /// mount(2), for paths that a container does not control.
 fn mount_trusted_path(
-    source: Option<&str>,
-    target: &str,
+    mount_source: Option<&str>,
+    mount_point: &str,
     fs_type: Option<&str>,
     flags: MsFlags,
-    data: &str,
+    mount_options: &str,
 ) -> io::Result<()> {
-    Ok(mount(source, target, fs_type, flags, Some(data).filter(|data| !data.is_empty()))?)
+    Ok(mount(
+        mount_source,
+        mount_point,
+        fs_type,
+        flags,
+        Some(mount_options).filter(|mount_options| !mount_options.is_empty()),
+    )?)
 }
 
 impl<'a> RootfsBuilder<'a> {
@@ -315,15 +321,15 @@ fn find_shared_parent_mount(path: &Path) -> Option<String> {
     let mountinfo = fs::read_to_string("/proc/thread-self/mountinfo").ok()?;
     let mounts = mountinfo.lines().filter_map(|line| {
         let fields: Vec<&str> = line.split(' ').collect();
-        let is_shared =
+        let has_shared_propagation =
             fields.iter().skip(6).take_while(|field| **field != "-").any(|field| field.starts_with("shared:"));
-        Some((unescape_mount_path(fields.get(4)?), is_shared))
+        Some((unescape_mount_path(fields.get(4)?), has_shared_propagation))
     });
     // Of several mounts stacked on one point, the last is the visible one.
-    let (mount_point, is_shared) = mounts
-        .filter(|(point, _)| path.starts_with(point))
-        .max_by_key(|(point, _)| Path::new(point).components().count())?;
-    is_shared.then_some(mount_point)
+    let (mount_point, has_shared_propagation) = mounts
+        .filter(|(mount_path, _)| path.starts_with(mount_path))
+        .max_by_key(|(mount_path, _)| Path::new(mount_path).components().count())?;
+    has_shared_propagation.then_some(mount_point)
 }
 
 /// Makes the bundle's rootfs this process's root, and detaches the host's.

@@ -28,7 +28,7 @@ pub(crate) struct IdMaps {
 /// The source of an idmapped mount's mappings.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Ids {
-    /// Explicit mappings.
+    /// UID and GID mappings that are listed explicitly instead of being taken from an existing user namespace.
     Maps(IdMaps),
     /// The ID mappings of the user namespace at this path.
     At(PathBuf),
@@ -70,7 +70,8 @@ pub(crate) fn create_namespace_in_child(
         Fork::Child => {
             drop(channel);
             if unshare_namespace().is_ok() && write(&far_end, b"1").is_ok() {
-                // No byte is ever sent: the child waits for the other end to be closed.
+                // Block until the parent closes its end of the channel; no data is ever sent. This keeps the child, and with it the new
+                // user namespace, alive while the parent needs it.
                 wait_for_byte(far_end.as_fd()).ok();
             }
             sys::exit_now(0)

@@ -28,18 +28,18 @@ pub(super) fn apply_block_io_limits(
 /// Applies a limit to the device with this number (`8:0`).
 pub(super) fn apply_device_limit(
     paths: &Paths,
-    number: &str,
+    major_minor: &str,
     (kind, value): (BlockLimitKind, u64),
     warnings: &mut Vec<String>,
 ) -> Result<()> {
     let directory = block_controller_directory(paths)?;
     let Some((v1_file, v2_key)) = throttle_file_and_key(kind) else {
-        return set_weight(&directory, value, Some(number), warnings);
+        return set_weight(&directory, value, Some(major_minor), warnings);
     };
     match paths.version() {
-        1 => write_cgroup_file(&directory.join(v1_file), &format!("{number} {value}")),
-        _ if value == 0 => write_cgroup_file(&directory.join("io.max"), &format!("{number} {v2_key}=max")),
-        _ => write_cgroup_file(&directory.join("io.max"), &format!("{number} {v2_key}={value}")),
+        1 => write_cgroup_file(&directory.join(v1_file), &format!("{major_minor} {value}")),
+        _ if value == 0 => write_cgroup_file(&directory.join("io.max"), &format!("{major_minor} {v2_key}=max")),
+        _ => write_cgroup_file(&directory.join("io.max"), &format!("{major_minor} {v2_key}={value}")),
     }
 }
 

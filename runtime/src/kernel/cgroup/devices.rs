@@ -61,14 +61,16 @@ impl Rule {
 
     /// Whether this rule matches every device that the other one does.
     fn covers(&self, other: &Self) -> bool {
-        let covers_number = |this: Option<u32>, other: Option<u32>| this.is_none() || this == other;
+        let covers_number =
+            |device_number: Option<u32>, other: Option<u32>| device_number.is_none() || device_number == other;
         self.kind == other.kind && covers_number(self.major, other.major) && covers_number(self.minor, other.minor)
     }
 
     /// Whether the rules have a device and an access type in common.
     fn overlaps(&self, other: &Self) -> bool {
-        let numbers_intersect =
-            |this: Option<u32>, other: Option<u32>| this.is_none() || other.is_none() || this == other;
+        let numbers_intersect = |device_number: Option<u32>, other: Option<u32>| {
+            device_number.is_none() || other.is_none() || device_number == other
+        };
         let has_same_access = self.access.chars().any(|letter| other.access.contains(letter));
         has_same_access
             && self.kind == other.kind
@@ -144,7 +146,7 @@ pub(super) fn restrict_to_devices(paths: &Paths, devices: &[Device], extra_rules
     enforce_device_rules(paths, &build_device_rules(devices, extra_rules)?)
 }
 
-/// Allows what the rules allow, and nothing else.
+/// Configures the container's cgroup so that its processes can access only the devices that `rules` allow.
 pub(super) fn enforce_device_rules(paths: &Paths, rules: &[Rule]) -> Result<()> {
     if paths.version() == 1 {
         let Some(directory) = paths.controller_directory("devices") else {

@@ -130,7 +130,7 @@ pub(super) fn read_mounted_hierarchies() -> Result<Vec<Hierarchy>> {
 fn rootless_hierarchies(hierarchies: Vec<Hierarchy>, read_membership: impl Fn() -> String) -> Vec<Hierarchy> {
     /// Serializes the move into a systemd scope, so that a second caller finds the process already moved by the first.
     static MOVED: Mutex<()> = Mutex::new(());
-    let _moved = MOVED.lock().unwrap_or_else(PoisonError::into_inner);
+    let _cgroup_move_guard = MOVED.lock().unwrap_or_else(PoisonError::into_inner);
     let find_subtree = |hierarchies| {
         find_delegated_subtree(hierarchies, &read_membership(), |procs| access(procs, AccessFlags::W_OK).is_ok())
     };
@@ -148,18 +148,22 @@ fn rootless_hierarchies(hierarchies: Vec<Hierarchy>, read_membership: impl Fn() 
 }
 
 /// The subtree delegated to a rootless user (systemd's `Delegate=`), if v2 is the only hierarchy. Its root is the
-/// topmost writable cgroup above this process's `membership`: processes cannot be moved through cgroups of other users.
+/// topmost writable cgroup above this process's `proc_self_cgroup`: processes cannot be moved through cgroups of other users.
 fn find_delegated_subtree(
     mut hierarchies: Vec<Hierarchy>,
-    membership: &str,
+    proc_self_cgroup: &str,
     is_writable: impl Fn(&Path) -> bool,
 ) -> Vec<Hierarchy> {
-    let membership =
-        membership.lines().find_map(|line| line.strip_prefix("0::/")).filter(|membership| !membership.contains(".."));
-    let ([Hierarchy { unified: true, base, .. }], Some(membership)) = (hierarchies.as_mut_slice(), membership) else {
+    let proc_self_cgroup = proc_self_cgroup
+        .lines()
+        .find_map(|line| line.strip_prefix("0::/"))
+        .filter(|proc_self_cgroup| !proc_self_cgroup.contains(".."));
+    let ([Hierarchy { unified: true, base, .. }], Some(proc_self_cgroup)) =
+        (hierarchies.as_mut_slice(), proc_self_cgroup)
+    else {
         return Vec::new();
     };
-    let current_cgroup = base.join(membership);
+    let current_cgroup = base.join(proc_self_cgroup);
     let ancestors = current_cgroup.ancestors().take_while(|path| path.starts_with(&*base));
     let Some(delegated_root) = ancestors.take_while(|path| is_writable(&path.join("cgroup.procs"))).last() else {
         return Vec::new();
@@ -174,10 +178,10 @@ fn read_hierarchies(mountinfo: impl BufRead, expected_count: usize) -> io::Resul
     let mut hierarchies: Vec<Hierarchy> = Vec::new();
     for line in mountinfo.split(b'\n') {
         let Some(hierarchy) = parse_mountinfo_line(&String::from_utf8_lossy(&line?)) else { continue };
-        let is_duplicate = |other: &Hierarchy| {
-            other.unified == hierarchy.unified
-                && other.controllers == hierarchy.controllers
-                && other.name == hierarchy.name
+        let is_duplicate = |known_hierarchy: &Hierarchy| {
+            known_hierarchy.unified == hierarchy.unified
+                && known_hierarchy.controllers == hierarchy.controllers
+                && known_hierarchy.name == hierarchy.name
         };
         if !hierarchies.iter().any(is_duplicate) {
             hierarchies.push(hierarchy);

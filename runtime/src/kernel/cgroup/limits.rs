@@ -180,8 +180,9 @@ pub(super) fn inherit_cpuset(directory: &Path) -> Result<()> {
 
 /// Cgroup v2: enables the controllers for the children of `directory`.
 ///
-/// A cgroup that contains processes cannot do that, except for the host's root. In a container, where the namespace's root is an ordinary
-/// cgroup, its processes are moved to a leaf.
+/// The kernel forbids enabling controllers for the children of a cgroup that contains processes, except in the host's root cgroup. When
+/// skep runs inside a container, the root of its cgroup namespace is an ordinary cgroup, so the processes there are moved to a child
+/// cgroup.
 pub(super) fn enable_subtree_controllers(directory: &Path, controllers: &[String], is_root: bool) -> Result<()> {
     let file = directory.join("cgroup.subtree_control");
     let enabled_controllers = fs::read_to_string(&file).map_err(cgroup_error("read", &file))?;
@@ -203,7 +204,7 @@ pub(super) fn enable_subtree_controllers(directory: &Path, controllers: &[String
             move_processes_to_leaf(directory)?;
             write_cgroup_file(&file, &missing_controllers.join(" "))
         }
-        other => other,
+        other_result => other_result,
     }
 }
 
@@ -224,7 +225,7 @@ fn move_processes_to_leaf(directory: &Path) -> Result<()> {
     for pid in pid_list.lines() {
         match write_cgroup_file(&leaf_procs, pid) {
             Err(KernelError::Cgroup { source, .. }) if source.raw_os_error() == Some(libc::ESRCH) => {}
-            other => other?,
+            move_result => move_result?,
         }
     }
     Ok(())

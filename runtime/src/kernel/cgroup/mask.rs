@@ -23,15 +23,18 @@ use super::{Result, cgroup_error};
 #[derive(Debug)]
 #[must_use]
 pub(crate) enum CgroupMask {
-    /// The hierarchies are hidden by a cgroup v2 mount at their usual path, and libcontainer is given a dummy cgroup path.
+    /// The host's cgroup hierarchies are hidden from libcontainer behind a cgroup v2 mount at `/sys/fs/cgroup`. libcontainer is then
+    /// pointed at a dummy directory, so that it does not modify a real cgroup.
     Detour {
-        /// A relative path from the v2 root to a directory that is not a cgroup.
+        /// The dummy cgroup path that is passed to libcontainer. It is relative to the cgroup v2 mount point, but resolves to an ordinary
+        /// directory outside the cgroup file system.
         path: PathBuf,
-        /// Whether skep mounted cgroup v2 just to hide the host's hierarchies, because v2 is not the host's only one.
+        /// True if skep mounted cgroup v2 over `/sys/fs/cgroup` to hide the host's cgroup v1 hierarchies. False on a host that uses only
+        /// cgroup v2.
         is_mounted: bool,
     },
-    /// The hierarchies are unmounted in a copy of the mount namespace. The file is the original mount namespace, which keeps the
-    /// hierarchies for the mounts of the container's next run.
+    /// The host's cgroup hierarchies are hidden from libcontainer by unmounting them in a private copy of the mount namespace. The `File`
+    /// is a handle to the original namespace, whose cgroup mounts are needed again when the container restarts.
     Apart(File),
 }
 
@@ -43,11 +46,12 @@ impl CgroupMask {
     pub(crate) fn new(directory: &Path) -> Result<Self> {
         let hierarchies = discover_hierarchies()?;
         // On a host without cgroup v2, mounting it once would make every process appear in a v2 cgroup from then on.
-        let cgroup_mask =
-            match in_user_namespace() || !hierarchies.iter().any(|it| it.unified) && !has_v1_mount_outside_root() {
-                true => Self::in_private_namespace(hierarchies),
-                false => Self::with_dummy_v2_path(directory),
-            };
+        let cgroup_mask = match in_user_namespace()
+            || !hierarchies.iter().any(|cgroup_hierarchy| cgroup_hierarchy.unified) && !has_v1_mount_outside_root()
+        {
+            true => Self::in_private_namespace(hierarchies),
+            false => Self::with_dummy_v2_path(directory),
+        };
         cgroup_mask.map_err(cgroup_error("hide", Path::new(ROOT)))
     }
 
@@ -126,8 +130,8 @@ fn unmount_hierarchies(hierarchies: &[Hierarchy]) -> io::Result<()> {
         unmount(base)?;
     }
     Ok(match read_mounted_hierarchies().map_err(io::Error::other)?.iter().any(|remaining| !remaining.unified) {
-        // In a user namespace the host's mounts can only be covered, so libcontainer still sees them in the mount table. If it finds a
-        // read-only cgroup v2, it leaves a rootless user's processes where they are.
+        // In a user namespace, inherited cgroup mounts cannot be unmounted, only mounted over, so libcontainer still finds them in the
+        // mount table. Mount a read-only cgroup v2 on top, because libcontainer then does not move rootless processes to another cgroup.
         true => mount_cgroup2_read_only(),
         false => mount(Some("tmpfs"), ROOT, Some("tmpfs"), MsFlags::MS_RDONLY, Some("size=0k,nr_inodes=2")),
     }?)

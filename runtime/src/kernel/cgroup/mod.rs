@@ -130,9 +130,10 @@ impl Paths {
     pub(crate) fn find_in_hierarchies(hierarchies: Vec<Hierarchy>, path: &CgroupPath) -> Result<Self> {
         let parent_components: Vec<String> =
             path.parent.split('/').filter(|component| !component.is_empty()).map(str::to_owned).collect();
-        let is_invalid =
+        let is_invalid_component =
             |component: &str| component.is_empty() || component == "." || component == ".." || component.contains('/');
-        if parent_components.iter().any(|component| is_invalid(component)) || is_invalid(&path.name) {
+        if parent_components.iter().any(|component| is_invalid_component(component)) || is_invalid_component(&path.name)
+        {
             return Err(KernelError::Config(format!("invalid cgroup path {:?} / {:?}", path.parent, path.name)));
         }
         let has_v1_controllers = hierarchies.iter().any(|h| !h.unified && !h.controllers.is_empty());
@@ -211,7 +212,8 @@ impl Paths {
         self.recreate_using_remover(Self::kill_and_remove_cgroups)
     }
 
-    /// Recreates the cgroups like `recreate`, but never kills a process.
+    /// Deletes the container's existing cgroups and creates them again. Unlike `recreate`, it fails if they contain processes instead of
+    /// killing those processes.
     ///
     /// # Errors
     /// An existing cgroup has processes.
@@ -250,11 +252,11 @@ impl Paths {
     /// Sets the container's limit for the block device with this number (`8:0`).
     pub(crate) fn limit_block_device(
         &self,
-        number: &str,
+        major_minor: &str,
         limit: (BlockLimitKind, u64),
         warnings: &mut Vec<String>,
     ) -> Result<()> {
-        block::apply_device_limit(self, number, limit, warnings)
+        block::apply_device_limit(self, major_minor, limit, warnings)
     }
 
     /// Lets the container use the devices that the rules allow, and no others.
@@ -262,22 +264,22 @@ impl Paths {
         devices::enforce_device_rules(self, rules)
     }
 
-    /// Writes a controller file for the setting `feature`. `files` holds its v1 and v2 names, empty if that version does
+    /// Writes a controller file for the setting `feature`. `v1_v2_filenames` holds its v1 and v2 names, empty if that version does
     /// not support it.
     pub(crate) fn write_controller_file(
         &self,
         controller: &str,
-        files: &[String; 2],
-        value: &str,
+        v1_v2_filenames: &[String; 2],
+        setting_value: &str,
         feature: &'static str,
     ) -> Result<()> {
         let hierarchy = self.hierarchy_of(controller).ok_or_else(|| missing_controller_error(controller, feature))?;
-        match &files[usize::from(hierarchy.unified)] {
+        match &v1_v2_filenames[usize::from(hierarchy.unified)] {
             file if file.is_empty() => {
                 let version = if hierarchy.unified { 2 } else { 1 };
                 Err(KernelError::Config(format!("cgroups of version {version} do not support {feature}")))
             }
-            file => write_cgroup_file(&self.directory(hierarchy).join(file), value),
+            file => write_cgroup_file(&self.directory(hierarchy).join(file), setting_value),
         }
     }
 
@@ -337,7 +339,7 @@ impl Paths {
             let path = self.directory(hierarchy).join(sub_cgroup.map_or(Path::new(""), |sub| &sub.path)).join(file);
             match open(&path, OFlag::O_WRONLY | OFlag::O_CLOEXEC, Mode::empty()) {
                 Ok(handle) => join_fds.push(handle),
-                // The container was created without this optional hierarchy.
+                // Skip an optional cgroup hierarchy in which no cgroup was created for the container.
                 Err(Errno::ENOENT) if hierarchy.optional => {}
                 Err(error) => return Err(cgroup_error("join", &path)(error.into())),
             }
@@ -507,13 +509,13 @@ impl Paths {
 
     fn set_frozen(&self, frozen: bool) -> Result<PathBuf> {
         let (control_file, state_file) = self.freezer_files()?;
-        let value = match (self.version, frozen) {
+        let freezer_state = match (self.version, frozen) {
             (1, true) => "FROZEN",
             (1, false) => "THAWED",
             (_, true) => "1",
             (_, false) => "0",
         };
-        write_cgroup_file(&control_file, value)?;
+        write_cgroup_file(&control_file, freezer_state)?;
         Ok(state_file)
     }
 

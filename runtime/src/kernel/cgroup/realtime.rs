@@ -13,12 +13,12 @@ const PERIOD: &str = "cpu.rt_period_us";
 const SECOND: u64 = 1_000_000;
 
 /// Gives a container `runtime` microseconds of each `period`.
-pub(super) fn apply_realtime_bandwidth(paths: &Paths, runtime: Option<u64>, period: Option<u64>) -> Result<()> {
+pub(super) fn apply_realtime_bandwidth(cgroup_paths: &Paths, runtime: Option<u64>, period: Option<u64>) -> Result<()> {
     if runtime.is_none() && period.is_none() {
         return Ok(());
     }
     let unsupported_error = || KernelError::Config("the kernel does not support CPU real-time scheduler".to_owned());
-    let cpu_dir = paths
+    let cpu_dir = cgroup_paths
         .controller_directory("cpu")
         .filter(|cpu_dir| cpu_dir.join(RUNTIME).exists())
         .ok_or_else(unsupported_error)?;
@@ -26,7 +26,7 @@ pub(super) fn apply_realtime_bandwidth(paths: &Paths, runtime: Option<u64>, peri
         write_cgroup_file(&cpu_dir.join(PERIOD), &period.to_string())?;
     }
     let Some(runtime) = runtime else { return Ok(()) };
-    let ancestors = cpu_dir.ancestors().skip(1).take(paths.parent.len()).map(Path::to_owned).collect::<Vec<_>>();
+    let ancestors = cpu_dir.ancestors().skip(1).take(cgroup_paths.parent.len()).map(Path::to_owned).collect::<Vec<_>>();
     raise_ancestor_runtime(&cpu_dir, &ancestors, runtime * SECOND / period.unwrap_or(SECOND).max(1));
     write_cgroup_file(&cpu_dir.join(RUNTIME), &runtime.to_string())
 }

@@ -23,7 +23,7 @@ pub struct Stats {
     pub cpu_periods: u64,
     /// The number of periods in which the container was throttled.
     pub cpu_throttled_periods: u64,
-    /// Time spent waiting for the next period, nanoseconds.
+    /// The total time, in nanoseconds, for which the container was throttled because it had used up its CPU quota.
     pub cpu_throttled_ns: u64,
     /// Memory in use, bytes, page cache included.
     pub memory_usage: u64,
@@ -67,7 +67,7 @@ pub struct BlockTraffic {
     pub minor: u32,
     /// True for writes, false for reads.
     pub is_written: bool,
-    /// The number of bytes.
+    /// The number of bytes read from or written to the block device.
     pub bytes: u64,
 }
 
@@ -103,7 +103,7 @@ impl Paths {
     pub(crate) fn read_resource_usage(&self) -> Result<Usage> {
         self.check_has_cgroup()?;
         let mut usage = Usage::default();
-        let (memory, inactive_file) = match self.version() {
+        let (memory_usage_bytes, inactive_file) = match self.version() {
             1 => {
                 usage.cpu_ns = self
                     .controller_directory("cpuacct")
@@ -120,7 +120,7 @@ impl Paths {
         };
         if let Some(directory) = self.controller_directory("memory") {
             let inactive_file = read_keyed_value(&directory.join("memory.stat"), inactive_file);
-            usage.memory_bytes = read_number(&directory.join(memory)).saturating_sub(inactive_file);
+            usage.memory_bytes = read_number(&directory.join(memory_usage_bytes)).saturating_sub(inactive_file);
         }
         for traffic in self.read_block_io_stats() {
             *(if traffic.is_written { &mut usage.written_bytes } else { &mut usage.read_bytes }) += traffic.bytes;
@@ -145,10 +145,10 @@ impl Paths {
 
     fn read_block_io_stats(&self) -> Vec<BlockTraffic> {
         if self.version() != 1 {
-            let text = self
+            let io_stat_contents = self
                 .controller_directory("io")
                 .and_then(|cgroup_dir| fs::read_to_string(cgroup_dir.join("io.stat")).ok());
-            return parse_v2_block_stats(&text.unwrap_or_default());
+            return parse_v2_block_stats(&io_stat_contents.unwrap_or_default());
         }
         // BFQ counts I/O only on the disks that it schedules, but its statistics file exists whenever BFQ is loaded. So use the first file
         // that has counters.
@@ -159,7 +159,10 @@ impl Paths {
         ];
         let Some(directory) = self.controller_directory("blkio") else { return Vec::new() };
         let file_contents = files.iter().filter_map(|file| fs::read_to_string(directory.join(file)).ok());
-        file_contents.map(|text| parse_v1_block_stats(&text)).find(|blocks| !blocks.is_empty()).unwrap_or_default()
+        file_contents
+            .map(|io_stat_contents| parse_v1_block_stats(&io_stat_contents))
+            .find(|blocks| !blocks.is_empty())
+            .unwrap_or_default()
     }
 
     /// How many processes of the container were killed because memory ran out.
@@ -262,12 +265,12 @@ fn parse_v1_block_stats(text: &str) -> Vec<BlockTraffic> {
     let parse_line = |line: &str| {
         let mut fields = line.split(' ');
         let (major, minor) = parse_device_number(fields.next()?)?;
-        let is_written = match fields.next()? {
+        let is_write_counter = match fields.next()? {
             "Read" => false,
             "Write" => true,
             _ => return None,
         };
-        Some(BlockTraffic { major, minor, is_written, bytes: fields.next()?.parse().ok()? })
+        Some(BlockTraffic { major, minor, is_written: is_write_counter, bytes: fields.next()?.parse().ok()? })
     };
     text.lines().filter_map(parse_line).collect()
 }
@@ -277,13 +280,13 @@ fn parse_v2_block_stats(text: &str) -> Vec<BlockTraffic> {
     let parse_line = |line: &str| {
         let (device_number, counters) = line.split_once(' ')?;
         let (major, minor) = parse_device_number(device_number)?;
-        let bytes =
+        let parse_byte_counter =
             |key: &str| counters.split(' ').find_map(|field| field.strip_prefix(key)?.parse().ok()).unwrap_or(0);
         Some([("rbytes=", false), ("wbytes=", true)].map(|(key, is_written)| BlockTraffic {
             major,
             minor,
             is_written,
-            bytes: bytes(key),
+            bytes: parse_byte_counter(key),
         }))
     };
     text.lines().filter_map(parse_line).flatten().collect()

@@ -3,8 +3,8 @@
 //! systemd makes the scope's cgroup and knows its limits, so that they outlast a `systemctl daemon-reload`. Limits
 //! without a systemd property are written to the files of the same cgroup, as for every other container.
 //!
-//! Scopes are also requested from a rootless user's systemd, for the process that creates that user's cgroups, and from
-//! the system's, for an agent started by a command.
+//! This module also creates transient systemd scope units in two other cases. In rootless mode, the user's systemd instance provides one
+//! for the process that creates the user's cgroups. The system instance provides one for a swarm agent that a CLI command starts.
 
 use std::fs;
 use std::io;
@@ -62,10 +62,10 @@ impl Scope {
     ///
     /// # Errors
     /// The format or the slice name is invalid.
-    pub(crate) fn parse(id: &str, text: &str) -> Result<Self> {
+    pub(crate) fn parse(container_id: &str, text: &str) -> Result<Self> {
         let parts: Vec<&str> = text.split(':').collect();
         let (slice, prefix, name) = match parts.as_slice() {
-            [""] => (DEFAULT_SLICE, DEFAULT_PREFIX, id),
+            [""] => (DEFAULT_SLICE, DEFAULT_PREFIX, container_id),
             ["", prefix, name] => (DEFAULT_SLICE, *prefix, *name),
             [slice, prefix, name] => (*slice, *prefix, *name),
             _ => {
@@ -86,16 +86,16 @@ impl Scope {
     pub(crate) fn cgroup_path(&self) -> Result<CgroupPath> {
         let invalid_slice_error = || KernelError::Config(format!("invalid slice name: {}", self.slice));
         let stem = self.slice.strip_suffix(".slice").ok_or_else(invalid_slice_error)?;
-        let mut parent = String::new();
+        let mut slice_path = String::new();
         // `-.slice` is the root slice.
         if stem != "-" {
             if stem.contains('/') || stem.split('-').any(str::is_empty) {
                 return Err(invalid_slice_error());
             }
-            let prefix_ends = stem.match_indices('-').map(|(at, _)| at).chain([stem.len()]);
-            prefix_ends.for_each(|end| parent.push_str(&format!("/{}.slice", &stem[..end])));
+            let prefix_ends = stem.match_indices('-').map(|(dash_index, _)| dash_index).chain([stem.len()]);
+            prefix_ends.for_each(|end| slice_path.push_str(&format!("/{}.slice", &stem[..end])));
         }
-        Ok(CgroupPath { parent, name: self.name.clone() })
+        Ok(CgroupPath { parent: slice_path, name: self.name.clone() })
     }
 
     /// Asks systemd to create the scope. The caller must be single-threaded.
@@ -127,7 +127,7 @@ impl Scope {
         };
         let start_result = match start_unit() {
             // systemd keeps a failed unit for inspection; reset it and retry.
-            Err(Failure::Refused { head, .. }) if head.contains("UnitExists") => {
+            Err(Failure::Refused { head: dbus_error_header, .. }) if dbus_error_header.contains("UnitExists") => {
                 self.call_cleanup_method("ResetFailedUnit", None);
                 start_unit()
             }
@@ -160,7 +160,8 @@ impl Scope {
         self.call_cleanup_method("ResetFailedUnit", None);
     }
 
-    /// Calls a cleanup method. An unknown scope counts as success, and without systemd there is nothing to release.
+    /// Calls a systemd D-Bus method, such as `ResetFailedUnit`, to clean up the container's scope unit. `NoSuchUnit` counts as success.
+    /// Other errors are only logged, because if systemd is not running there is no unit to clean up.
     fn call_cleanup_method(&self, method: &str, mode: Option<&str>) {
         let send_request = || {
             let mut body = Text::default();
@@ -319,11 +320,11 @@ fn quota_per_second(quota: i64, period: u64) -> u64 {
 /// program enforces the rules, and it lives as long as the cgroup.
 pub(crate) fn device_rules_to_unit_properties(version: u8, rules: &[Rule]) -> Vec<Property> {
     let last_of_all = rules.iter().rposition(|rule| rule.kind == 'a');
-    if version != 1 || last_of_all.is_some_and(|index| rules[index].allow) {
+    if version != 1 || last_of_all.is_some_and(|wildcard_rule_index| rules[wildcard_rule_index].allow) {
         return Vec::new();
     }
     let proc_devices = fs::read_to_string("/proc/devices").unwrap_or_default();
-    let effective_rules = &rules[last_of_all.map_or(0, |index| index + 1)..];
+    let effective_rules = &rules[last_of_all.map_or(0, |wildcard_rule_index| wildcard_rule_index + 1)..];
     let allow_rules = effective_rules.iter().filter(|rule| rule.allow);
     let devices =
         allow_rules.filter_map(|rule| Some((device_specifier(rule, &proc_devices)?, rule.access.clone()))).collect();

@@ -37,7 +37,8 @@ pub(super) fn resolve_profile(requested_profile: &AppArmor, warnings: &mut Vec<S
         };
     }
     if in_user_namespace() {
-        // Only root can use the host's profiles.
+        // Rootless containers run without an AppArmor profile, because only root can use the host's profiles. Requesting a named profile is
+        // therefore an error.
         return match requested_profile {
             AppArmor::Profile(name) => Err(KernelError::Config(format!(
                 "only root can confine a container with the AppArmor profile {name:?}: leave it out, or run skep as \

@@ -68,14 +68,15 @@ impl Confinement {
         self.processes.as_fd()
     }
 
-    /// Applies the confinement to this process's next exec and to the keys that it creates from now on.
+    /// Sets the AppArmor profile or SELinux label that takes effect at this process's next `execve`. An SELinux label also applies to the
+    /// kernel keyring keys that the process creates from now on.
     pub(crate) fn apply_on_next_exec(&self) -> io::Result<()> {
         match &self.label {
             SecurityLabel::AppArmor(profile) => {
                 let command = format!("exec {profile}");
                 match self.write_proc_attr(APPARMOR_EXEC_ATTR, &command) {
                     Err(error) if error.kind() == io::ErrorKind::NotFound => self.write_proc_attr(EXEC_ATTR, &command),
-                    result => result,
+                    write_result => write_result,
                 }
             }
             SecurityLabel::Selinux(label) => {

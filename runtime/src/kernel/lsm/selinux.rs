@@ -152,8 +152,9 @@ pub(crate) fn drop_categories() -> io::Result<bool> {
         return Ok(false);
     };
     match fs::write(CURRENT, &context) {
-        // Without the policy module `unconfined`, a runtime has `setexec` but not `setcurrent`. Using `setexec` is only the fallback,
-        // because on a nosuid mount the kernel audits a denial before it allows the exec.
+        // If the SELinux `unconfined` module is absent, a container runtime may set the context for its next exec (`setexec`) but not
+        // change its current context (`setcurrent`). `setexec` is only the fallback, because on a `nosuid` mount the kernel logs an audit
+        // denial even though it allows the exec.
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
             fs::write("/proc/self/attr/exec", context).map(|()| true)
         }
@@ -195,7 +196,7 @@ pub(crate) fn shared_label() -> Option<String> {
     container_labels("", &Options::default()).map(|labels| labels.shared)
 }
 
-fn labels_from_contexts(contexts: &str, id: &str, options: &Options) -> Option<Labels> {
+fn labels_from_contexts(contexts: &str, container_id: &str, options: &Options) -> Option<Labels> {
     let parse_context = |name: &str| {
         let (_, value) =
             contexts.lines().filter_map(|line| line.split_once('=')).find(|(key, _)| key.trim() == name)?;
@@ -205,10 +206,10 @@ fn labels_from_contexts(contexts: &str, id: &str, options: &Options) -> Option<L
     let (mut process, mut files) = (parse_context("process")?, parse_context("file")?);
     let (shared_label, read_only_label) =
         (files.join(":"), parse_context("ro_file").map_or_else(|| files.join(":"), |parts| parts.join(":")));
-    let mcs_level = format!("s0:{}", mcs_categories_for_id(id));
+    let mcs_level = format!("s0:{}", mcs_categories_for_id(container_id));
     (process[3], files[3]) = (mcs_level.clone(), mcs_level);
-    for (part, value) in &options.parts {
-        match part.as_str() {
+    for (context_field, value) in &options.parts {
+        match context_field.as_str() {
             "user" => process[0].clone_from(value),
             "role" => process[1].clone_from(value),
             "type" => process[2].clone_from(value),
@@ -262,8 +263,9 @@ pub(crate) fn set_file_label(path: &Path, label: &str) -> io::Result<()> {
 }
 
 fn has_label(path: &Path, label: &str) -> io::Result<bool> {
-    let now = xattr::get(path, ATTRIBUTE)?;
-    Ok(now.is_some_and(|now| now.strip_suffix(b"\0").unwrap_or(&now) == label.as_bytes()))
+    let current_label = xattr::get(path, ATTRIBUTE)?;
+    Ok(current_label
+        .is_some_and(|current_label| current_label.strip_suffix(b"\0").unwrap_or(&current_label) == label.as_bytes()))
 }
 
 fn relabel_children(directory: OwnedFd, label: &str) -> io::Result<()> {
@@ -277,7 +279,7 @@ fn relabel_children(directory: OwnedFd, label: &str) -> io::Result<()> {
         match relabel_entry(&parent, OsStr::from_bytes(name.to_bytes()), label) {
             // A running container has deleted the file.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            result => result?,
+            relabel_result => relabel_result?,
         }
     }
     Ok(())

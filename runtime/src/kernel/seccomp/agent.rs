@@ -34,9 +34,11 @@ impl Agent {
             status_report.failure.is_some() || has_loaded_filter(status_report)
         })
         .map_err(|source| KernelError::System { call: "recvmsg", source })?;
-        let (Some(Step::Filtered(number)), Some(pid)) = (status_report.step, status_report.pid) else { return Ok(()) };
+        let (Some(Step::Filtered(notify_fd_number)), Some(pid)) = (status_report.step, status_report.pid) else {
+            return Ok(());
+        };
         let send_to_agent = || -> io::Result<()> {
-            let notify_fd = sys::duplicate_process_fd(pid, number)?;
+            let notify_fd = sys::duplicate_process_fd(pid, notify_fd_number)?;
             let agent_socket = UnixStream::connect(&self.socket)?;
             status::send_with_fd(
                 agent_socket.as_fd(),
@@ -53,13 +55,13 @@ impl Agent {
     }
 
     fn state_for_pid(&self, pid: i32) -> Value {
-        let mut state = self.state.clone();
+        let mut process_state_json = self.state.clone();
         for json_pointer in ["/pid", "/state/pid"] {
-            if let Some(pid_value) = state.pointer_mut(json_pointer).filter(|pid_value| **pid_value == 0) {
+            if let Some(pid_value) = process_state_json.pointer_mut(json_pointer).filter(|pid_value| **pid_value == 0) {
                 *pid_value = pid.into();
             }
         }
-        state
+        process_state_json
     }
 }
 
@@ -70,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn seccomp_agent_state_fills_in_only_unset_pids() {
+    fn seccomp_notify_message_replaces_zero_pids_and_keeps_existing_init_pid() {
         let state_with_init = |init: i32| {
             let state = json!({ "pid": 0, "state": { "pid": init } });
             Agent { socket: PathBuf::new(), state }.state_for_pid(7)

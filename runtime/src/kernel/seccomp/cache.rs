@@ -52,12 +52,12 @@ pub(super) fn load_cached_filter(directory: &Path, cache_key: &str) -> Option<Ve
         return None;
     }
     let decode_instruction = |bytes: &[u8; INSTRUCTION_LEN]| {
-        let [c0, c1, jump_true, jump_false, o0, o1, o2, o3] = *bytes;
+        let [c0, c1, jump_true, jump_false, operand_byte0, operand_byte1, operand_byte2, operand_byte3] = *bytes;
         FilterInstruction {
             code: u16::from_le_bytes([c0, c1]),
             jump_true,
             jump_false,
-            operand: u32::from_le_bytes([o0, o1, o2, o3]),
+            operand: u32::from_le_bytes([operand_byte0, operand_byte1, operand_byte2, operand_byte3]),
         }
     };
     Some(chunks.iter().map(decode_instruction).collect())

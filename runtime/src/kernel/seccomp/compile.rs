@@ -101,10 +101,10 @@ fn compile_architecture(profile: &Profile, rules: &[Rule], default_action: u32, 
 
     // The first system call number of each range, and its outcome.
     let mut ranges: Vec<(u32, Outcome)> = Vec::new();
-    let mut add_range = |first_syscall: u32, outcome: Outcome| {
+    let mut add_range = |first_syscall: u32, syscall_policy: Outcome| {
         ranges.pop_if(|(last_start, _)| *last_start == first_syscall);
-        if ranges.last().is_none_or(|(_, last_outcome)| *last_outcome != outcome) {
-            ranges.push((first_syscall, outcome));
+        if ranges.last().is_none_or(|(_, last_outcome)| *last_outcome != syscall_policy) {
+            ranges.push((first_syscall, syscall_policy));
         }
     };
     let unconditional_outcome = |action: u32| Outcome { rules: Vec::new(), otherwise: action };
@@ -138,7 +138,8 @@ fn syscall_outcome(rules: &[Rule], name: &str, default_action: u32) -> Outcome {
             conditional_rules.push((rule.conditions.clone(), rule.action));
         }
     }
-    // Conditions need no check if all of them lead to the fallback action.
+    // If every conditional seccomp rule for this system call has the same action as the fallback, drop those rules. Checking the arguments
+    // could not change the result.
     if conditional_rules.iter().all(|(_, action)| *action == fallback_action) {
         conditional_rules.clear();
     }
@@ -169,12 +170,12 @@ fn compile_binary_search(ranges: &[(u32, Outcome)]) -> Program {
     }
 }
 
-fn compile_outcome(outcome: &Outcome) -> Program {
+fn compile_outcome(syscall_policy: &Outcome) -> Program {
     let mut bpf_program = Vec::new();
-    for (conditions, action) in &outcome.rules {
+    for (conditions, action) in &syscall_policy.rules {
         bpf_program.extend(compile_rule(conditions, *action));
     }
-    bpf_program.push(bpf_instruction(RETURN, 0, 0, outcome.otherwise));
+    bpf_program.push(bpf_instruction(RETURN, 0, 0, syscall_policy.otherwise));
     bpf_program
 }
 
@@ -197,7 +198,7 @@ fn compile_condition(condition: &Argument, skip_len: usize) -> Program {
     let (load_low, load_high) = (bpf_instruction(LOAD, 0, 0, offset), bpf_instruction(LOAD, 0, 0, offset + 4));
     let (value, skip_len) = (condition.value, skip_len as u8);
     let (value_low, value_high) = (value as u32, (value >> 32) as u32);
-    let compare_greater = |opcode: u16, expected: bool| {
+    let compare_greater = |jump_opcode: u16, expected: bool| {
         // Compare the high 32 bits first. The comparison is true if they are greater and false if they are less. If they are equal, the low
         // 32 bits decide.
         let (when_true, when_false) = if expected { (0, skip_len) } else { (skip_len, 0) };
@@ -208,7 +209,7 @@ fn compile_condition(condition: &Argument, skip_len: usize) -> Program {
             bpf_instruction(JUMP_GREATER, true_jump_offset(3), 0, value_high),
             bpf_instruction(JUMP_EQUAL, 0, false_jump_offset(2), value_high),
             load_low,
-            bpf_instruction(opcode, true_jump_offset(0), false_jump_offset(0), value_low),
+            bpf_instruction(jump_opcode, true_jump_offset(0), false_jump_offset(0), value_low),
         ]
     };
     match condition.op {

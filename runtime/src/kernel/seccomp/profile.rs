@@ -70,7 +70,7 @@ pub(super) struct Argument {
     pub(super) op: Comparison,
 }
 
-/// How an argument is compared.
+/// The operator with which a seccomp rule compares a system call argument to a value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 pub(super) enum Comparison {
     #[serde(rename = "SCMP_CMP_NE")]
@@ -156,14 +156,14 @@ pub(super) fn errno_action(number: i32) -> u32 {
 }
 
 fn parse_action(name: &str, errno: Option<u32>) -> Result<u32> {
-    let data = errno.unwrap_or(libc::EPERM as u32) & 0xffff;
+    let seccomp_ret_data = errno.unwrap_or(libc::EPERM as u32) & 0xffff;
     Ok(match name {
         "SCMP_ACT_ALLOW" => ACTION_ALLOW,
-        "SCMP_ACT_ERRNO" => ACTION_ERRNO | data,
+        "SCMP_ACT_ERRNO" => ACTION_ERRNO | seccomp_ret_data,
         "SCMP_ACT_KILL" | "SCMP_ACT_KILL_THREAD" => 0,
         "SCMP_ACT_KILL_PROCESS" => ACTION_KILL_PROCESS,
         "SCMP_ACT_TRAP" => 0x0003_0000,
-        "SCMP_ACT_TRACE" => 0x7ff0_0000 | data,
+        "SCMP_ACT_TRACE" => 0x7ff0_0000 | seccomp_ret_data,
         "SCMP_ACT_LOG" => ACTION_LOG,
         "SCMP_ACT_NOTIFY" => ACTION_NOTIFY,
         other => return Err(invalid_profile_error(format!("unknown action {other:?}"))),
@@ -189,11 +189,11 @@ impl Profile {
             .flat_map(|arch_mapping| arch_mapping.sub_architectures.iter().flatten().map(String::as_str));
         let mut selected_archs = vec![native_arch];
         for architecture in names.chain(sub_architecture_names).filter_map(Architecture::from_name) {
-            let is_compatible = matches!(
+            let is_32bit_compat = matches!(
                 (native_arch, architecture),
                 (Architecture::X86_64, Architecture::X86) | (Architecture::Aarch64, Architecture::Arm)
             );
-            if is_compatible && !selected_archs.contains(&architecture) {
+            if is_32bit_compat && !selected_archs.contains(&architecture) {
                 selected_archs.push(architecture);
             }
         }
@@ -205,7 +205,8 @@ impl Profile {
         self.syscalls.iter().flatten().flat_map(SyscallRule::all_names)
     }
 
-    /// The rules that hold for these capabilities (bit N is capability N).
+    /// Returns the seccomp rules that apply to a container with the Linux capabilities in `capability_set`, a bit mask in which bit N is
+    /// capability N.
     pub(super) fn rules_for_capabilities(&self, capability_set: u64) -> Result<Vec<Rule>> {
         let mut rules = Vec::new();
         for rule in self.syscalls.iter().flatten() {
@@ -238,10 +239,9 @@ impl SyscallRule {
                 invalid_argument.index
             )));
         }
-        let has_repeated_index = arguments
-            .iter()
-            .enumerate()
-            .any(|(position, current)| arguments[..position].iter().any(|other| other.index == current.index));
+        let has_repeated_index = arguments.iter().enumerate().any(|(position, arg_condition)| {
+            arguments[..position].iter().any(|other| other.index == arg_condition.index)
+        });
         Ok(if has_repeated_index {
             arguments.into_iter().map(|argument| vec![argument]).collect()
         } else {
@@ -273,7 +273,7 @@ impl SyscallRule {
 
 /// Whether all (or any) of the named capabilities are in the set.
 fn has_capabilities(names: &Option<Vec<String>>, capability_set: u64, require_all: bool) -> Result<bool> {
-    let mut has_any = false;
+    let mut has_any_capability = false;
     for name in names.iter().flatten() {
         // An unknown capability counts as not held.
         let has_capability =
@@ -281,9 +281,9 @@ fn has_capabilities(names: &Option<Vec<String>>, capability_set: u64, require_al
         if require_all && !has_capability {
             return Ok(false);
         }
-        has_any |= has_capability;
+        has_any_capability |= has_capability;
     }
-    Ok(require_all || has_any)
+    Ok(require_all || has_any_capability)
 }
 
 fn kernel_at_least(version: &str) -> Result<bool> {

@@ -32,7 +32,8 @@ pub(crate) struct Program {
     pub(crate) read_only_bind_flags: Option<libc::c_ulong>,
 }
 
-/// All the memory that the two child processes access.
+/// The exec parameters that the caller shares with the intermediate child and the detached grandchild. Both run in the caller's address
+/// space, as with vfork, and access no other data.
 struct Shared {
     program: Program,
     arguments: Vec<*const c_char>,
@@ -95,7 +96,7 @@ fn wait_for_child(child: Pid) -> nix::Result<WaitStatus> {
     loop {
         match waitpid(child, None) {
             Err(Errno::EINTR) => {}
-            result => return result,
+            wait_result => return wait_result,
         }
     }
 }

@@ -24,7 +24,7 @@ pub(crate) mod terminal;
 /// Which side of a fork this is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Fork {
-    /// The calling process, with the child's PID as the caller sees it.
+    /// Returned in the parent process after a fork. Holds the child's PID in the parent's PID namespace.
     Parent(i32),
     /// The new process.
     Child,
@@ -114,12 +114,12 @@ pub(crate) fn kill(pid: i32, signal: i32) -> io::Result<()> {
 ///
 /// This does not use the `Signal` enum, which lacks the real-time signals that may have killed a child.
 pub(crate) fn try_wait_child(pid: Option<i32>) -> io::Result<Option<(i32, ExitStatus)>> {
-    let mut status = 0;
+    let mut wait_status = 0;
     // SAFETY: waitpid(2) writes one int, which outlives the call.
-    let child =
-        check_syscall_result(unsafe { libc::waitpid(pid.unwrap_or(-1), &raw mut status, libc::WNOHANG) }.into())?
+    let exited_pid =
+        check_syscall_result(unsafe { libc::waitpid(pid.unwrap_or(-1), &raw mut wait_status, libc::WNOHANG) }.into())?
             as i32;
-    Ok((child > 0).then(|| (child, ExitStatus::from_raw(status))))
+    Ok((exited_pid > 0).then(|| (exited_pid, ExitStatus::from_raw(wait_status))))
 }
 
 /// Marks every descriptor from `first_fd` on close-on-exec.
@@ -296,14 +296,14 @@ pub(crate) fn set_capabilities(effective: u64, permitted: u64, inheritable: u64)
     }
     const VERSION_3: u32 = 0x2008_0522;
     let header = Header { version: VERSION_3, pid: 0 };
-    let data = [0, 32].map(|shift| Data {
+    let capset_data = [0, 32].map(|shift| Data {
         effective: (effective >> shift) as u32,
         permitted: (permitted >> shift) as u32,
         inheritable: (inheritable >> shift) as u32,
     });
     // SAFETY: header and the two data words have the layout of capset(2), version 3, and outlive
     // the call.
-    check_syscall_result(unsafe { libc::syscall(libc::SYS_capset, &raw const header, data.as_ptr()) })?;
+    check_syscall_result(unsafe { libc::syscall(libc::SYS_capset, &raw const header, capset_data.as_ptr()) })?;
     Ok(())
 }
 
@@ -405,7 +405,7 @@ pub(crate) fn install_seccomp_filter(
     let flags = more_flags | if with_listener { FLAG_NEW_LISTENER } else { 0 };
     let load_result = match load_filter(FLAG_SPEC_ALLOW | flags) {
         Err(error) if error.raw_os_error() == Some(libc::EINVAL) => load_filter(flags)?,
-        other => other?,
+        seccomp_result => seccomp_result?,
     };
     Ok(with_listener.then(|| take_fd_ownership(load_result as i32)))
 }

@@ -41,9 +41,9 @@ pub(crate) fn join_peer_group(mount: BorrowedFd<'_>, peer_mount: BorrowedFd<'_>)
 
 fn move_mount(source_fd: RawFd, (directory, path): (RawFd, &CStr), flags: libc::c_uint) -> io::Result<()> {
     // SAFETY: move_mount(2) reads two NUL-terminated paths.
-    let result =
+    let return_code =
         unsafe { libc::syscall(libc::SYS_move_mount, source_fd, c"".as_ptr(), directory, path.as_ptr(), flags) };
-    check_syscall_result(result)?;
+    check_syscall_result(return_code)?;
     Ok(())
 }
 
@@ -66,7 +66,7 @@ pub(crate) fn set_attributes(
         flags |= libc::AT_RECURSIVE;
     }
     // SAFETY: mount_setattr(2) reads an empty path and a structure of the size passed.
-    let result = unsafe {
+    let return_code = unsafe {
         libc::syscall(
             libc::SYS_mount_setattr,
             mount.as_raw_fd(),
@@ -76,6 +76,6 @@ pub(crate) fn set_attributes(
             size_of::<libc::mount_attr>(),
         )
     };
-    check_syscall_result(result)?;
+    check_syscall_result(return_code)?;
     Ok(())
 }

@@ -40,7 +40,8 @@ struct Quota {
     files_soft: u64,
     space_used: u64,
     files_used: u64,
-    /// Timers, warning counts and real-time device fields.
+    /// The remaining fields of the kernel's `struct fs_disk_quota`, which skep does not use: grace timers, warning counts and real-time
+    /// device limits.
     rest: [u64; 7],
 }
 
@@ -56,9 +57,9 @@ fn quotactl<T>(quota_command: QuotaCommand, device: &CStr, id: u32, data: &mut T
     let command = ((i32::from(b'X') << 8) + quota_command as i32) << 8 | PROJECT_QUOTA_TYPE;
     // SAFETY: the path is NUL-terminated, and the callers in this file guarantee that `data` is large enough for the command to read or
     // write.
-    let result =
+    let return_code =
         unsafe { libc::quotactl(command, device.as_ptr(), id as libc::c_int, std::ptr::from_mut(data).cast()) };
-    check_syscall_result(result.into())?;
+    check_syscall_result(return_code.into())?;
     Ok(())
 }
 

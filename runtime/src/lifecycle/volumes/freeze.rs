@@ -16,8 +16,8 @@ use crate::streams::control::Request;
 #[derive(Debug)]
 pub struct FrozenVolume {
     runtime: Runtime,
-    /// The ID and [`Runtime::suspended_since`] of each writing container whose freeze is not tracked by a `Hold`. A change of that time
-    /// shows that the container may have run.
+    /// The containers that can write to the volume but whose shims will not report a thaw, as pairs of container ID and
+    /// [`Runtime::suspended_since`] time. If that time changes, the container may have run during the copy.
     untracked: Vec<(String, SystemTime)>,
     holds: Vec<Hold>,
     _gates: Vec<VolumeGuard>,
@@ -28,10 +28,14 @@ impl FrozenVolume {
     /// policy starts one.
     pub fn is_intact(&self) -> bool {
         self.holds.iter().filter(|freeze_hold| freeze_hold.is_tracked).all(Hold::is_intact)
-            && self.untracked.iter().all(|(id, suspended_at)| self.runtime.suspended_since(id) == Some(*suspended_at))
+            && self
+                .untracked
+                .iter()
+                .all(|(container_id, suspended_at)| self.runtime.suspended_since(container_id) == Some(*suspended_at))
     }
 
-    /// Whether a shim has thawed its container because this process was suspended.
+    /// Whether the freeze of any container has timed out. A shim thaws its container if this process stops sending keepalives, as it does
+    /// while suspended.
     pub fn has_expired(&self) -> bool {
         self.holds.iter().any(Hold::has_expired)
     }
@@ -90,11 +94,11 @@ impl Runtime {
     }
 
     /// When the state of a container that is paused or waiting to restart last changed; `None` if it may be executing.
-    fn suspended_since(&self, id: &str) -> Option<SystemTime> {
+    fn suspended_since(&self, container_id: &str) -> Option<SystemTime> {
         // The shim records a thaw or a start only afterwards. Once it has responded to a request, its state file is up to date.
-        self.query_shim(id, &Request::Reload).ok()?;
-        let status = self.load_container_state(id).ok()??.status;
-        let state_mtime = fs::metadata(self.container_paths(id).state_file()).ok()?.modified().ok()?;
+        self.query_shim(container_id, &Request::Reload).ok()?;
+        let status = self.load_container_state(container_id).ok()??.status;
+        let state_mtime = fs::metadata(self.container_paths(container_id).state_file()).ok()?.modified().ok()?;
         matches!(status, Status::Paused | Status::Restarting).then_some(state_mtime)
     }
 }

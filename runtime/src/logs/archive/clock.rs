@@ -43,14 +43,19 @@ pub(super) fn now(directory: &Path) -> Result<u64> {
     Ok(Reading::load(directory)?.advanced()?.seconds)
 }
 
-/// Saves the clock if that is due. The clock first advances to at least `latest_archived_at`, a value that it had reached before a reboot.
+/// Writes the log archive's cumulative uptime counter to disk if `SAVE_INTERVAL` has passed since the last save. If a reboot left the
+/// counter behind `latest_archived_at`, the time of the newest archived log, it is advanced to that value and saved immediately.
 pub(super) fn save(directory: &Path, latest_archived_at: u64) -> Result<()> {
     let saved_reading = Reading::load(directory)?;
-    let now = saved_reading.advanced()?;
-    if now.seconds >= latest_archived_at && now.seconds - saved_reading.seconds < SAVE_INTERVAL {
+    let current_reading = saved_reading.advanced()?;
+    if current_reading.seconds >= latest_archived_at && current_reading.seconds - saved_reading.seconds < SAVE_INTERVAL
+    {
         return Ok(());
     }
-    files::store_json(&directory.join(FILE), &Reading { seconds: now.seconds.max(latest_archived_at), ..now })
+    files::store_json(
+        &directory.join(FILE),
+        &Reading { seconds: current_reading.seconds.max(latest_archived_at), ..current_reading },
+    )
 }
 
 #[cfg(test)]
@@ -58,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn log_archive_clock_sums_uptime_across_boots() {
+    fn log_archive_age_counter_keeps_accumulating_uptime_after_reboot() {
         let saved = Reading { boot_id: "first".into(), uptime: 100, seconds: 5000 };
         assert_eq!(saved.advanced_to("first".into(), 130).seconds, 5030);
         assert_eq!(saved.advanced_to("second".into(), 130).seconds, 5130);

@@ -15,7 +15,7 @@ pub(super) enum Eviction {
     File(String, u32),
 }
 
-/// A service's entries, oldest first.
+/// The archived container logs of one swarm service, oldest first.
 type Service = VecDeque<Entry>;
 
 pub(super) fn choose_evictions(mut entries: Vec<Entry>, max_entries: u64, max_bytes: u64) -> Vec<Eviction> {
@@ -33,19 +33,19 @@ pub(super) fn choose_evictions(mut entries: Vec<Entry>, max_entries: u64, max_by
 }
 
 fn evict_file(service: &mut Service) -> Option<(Eviction, u64)> {
-    let entry = service.front_mut()?;
-    let (index, bytes) = entry.files.pop().unwrap_or_default();
-    match entry.files.is_empty() {
+    let oldest_log = service.front_mut()?;
+    let (index, bytes) = oldest_log.files.pop().unwrap_or_default();
+    match oldest_log.files.is_empty() {
         true => Some((Eviction::Entry(service.pop_front()?.id), bytes)),
-        false => Some((Eviction::File(entry.id.clone(), index), bytes)),
+        false => Some((Eviction::File(oldest_log.id.clone(), index), bytes)),
     }
 }
 
-/// Evicts archived logs from the largest service until the total weight (entries or bytes) is within `limit`. `evict` returns the weight
+/// Evicts archived logs from the largest service until the total weight (entries or bytes) is within `max_total_usage`. `evict` returns the weight
 /// that it frees.
 fn shrink(
     services: &mut [Service],
-    limit: u64,
+    max_total_usage: u64,
     weight_of: fn(&Entry) -> u64,
     evict: fn(&mut Service) -> Option<(Eviction, u64)>,
 ) -> Vec<Eviction> {
@@ -53,15 +53,15 @@ fn shrink(
     let eviction_rank =
         |(index, service): (usize, &Service)| (service.iter().map(weight_of).sum::<u64>(), age_key(service), index);
     let mut services_by_weight: BinaryHeap<_> = services.iter().enumerate().map(eviction_rank).collect();
-    let mut total_weight: u64 = services_by_weight.iter().map(|(weight, ..)| weight).sum();
+    let mut total_weight: u64 = services_by_weight.iter().map(|(service_usage, ..)| service_usage).sum();
     let mut evictions = Vec::new();
-    while total_weight > limit
-        && let Some((weight, _, index)) = services_by_weight.pop()
+    while total_weight > max_total_usage
+        && let Some((service_usage, _, index)) = services_by_weight.pop()
         && let Some((eviction, freed_weight)) = evict(&mut services[index])
     {
         evictions.push(eviction);
         total_weight -= freed_weight;
-        services_by_weight.push((weight - freed_weight, age_key(&services[index]), index));
+        services_by_weight.push((service_usage - freed_weight, age_key(&services[index]), index));
     }
     evictions
 }

@@ -81,7 +81,7 @@ impl LogOwner {
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(super) struct Manifest {
     pub(super) owner: LogOwner,
-    /// When the log was archived, in seconds of the archive's own [`clock`].
+    /// When the log was archived, in seconds of host uptime summed over all boots (see [`clock`]). This is not a wall-clock time.
     archived: u64,
 }
 
@@ -173,7 +173,7 @@ impl LogArchive {
         LogSweeper::new(self.clone()).sweep_if_due()
     }
 
-    /// What the archive holds, by service name.
+    /// Returns a summary of the archived task logs for each service name.
     ///
     /// # Errors
     /// The archive cannot be read.
@@ -221,12 +221,12 @@ impl LogArchive {
         Ok(skep_common::files::sync_directory(&self.directory)?)
     }
 
-    pub(super) fn contains(&self, id: &str) -> bool {
-        self.directory.join(id).join(MANIFEST).exists()
+    pub(super) fn contains(&self, container_id: &str) -> bool {
+        self.directory.join(container_id).join(MANIFEST).exists()
     }
 
-    pub(super) fn log_path(&self, id: &str) -> PathBuf {
-        self.directory.join(id).join(LOG)
+    pub(super) fn log_path(&self, container_id: &str) -> PathBuf {
+        self.directory.join(container_id).join(LOG)
     }
 
     /// The IDs of all entries, including incomplete ones.
@@ -243,29 +243,37 @@ impl LogArchive {
     /// Loads the log archive's entries, and the container IDs of the entries that are incomplete.
     fn load_entries(&self) -> Result<(Vec<Entry>, Vec<String>)> {
         let (mut entries, mut incomplete_ids) = (Vec::new(), Vec::new());
-        for id in self.ids()? {
-            let manifest = match self.load_manifest(&id) {
+        for container_id in self.ids()? {
+            let manifest = match self.load_manifest(&container_id) {
                 // A damaged entry still takes space, so it counts as the oldest task, and can be removed by its directory's name.
                 Err(Error::Damaged { .. }) => {
-                    let owner =
-                        LogOwner { service_id: id.clone(), service_name: DAMAGED.to_owned(), ..LogOwner::default() };
-                    Some(Manifest { owner, archived: 0 })
+                    let placeholder_owner = LogOwner {
+                        service_id: container_id.clone(),
+                        service_name: DAMAGED.to_owned(),
+                        ..LogOwner::default()
+                    };
+                    Some(Manifest { owner: placeholder_owner, archived: 0 })
                 }
                 load_result => load_result?,
             };
             match manifest {
-                Some(manifest) => entries.push(Entry { files: list_log_files(&self.log_path(&id))?, id, manifest }),
-                None => incomplete_ids.push(id),
+                Some(manifest) => entries.push(Entry {
+                    files: list_log_files(&self.log_path(&container_id))?,
+                    id: container_id,
+                    manifest,
+                }),
+                None => incomplete_ids.push(container_id),
             }
         }
         Ok((entries, incomplete_ids))
     }
 
-    /// Deletes the incomplete entries that no container's removal will complete.
+    /// Deletes the partly archived logs in `incomplete_ids` whose container no longer exists. If the container still exists, its removal
+    /// will finish archiving the log.
     fn delete_abandoned(&self, incomplete_ids: &[String]) -> Result<()> {
         // Check in this order, because the manifest is written before the container's directory is removed.
-        let is_abandoned = |id: &&String| !self.directory.with_file_name(id).exists() && !self.contains(id);
-        incomplete_ids.iter().filter(is_abandoned).try_for_each(|id| self.delete_entry(id))
+        let is_orphaned_log = |id: &&String| !self.directory.with_file_name(id).exists() && !self.contains(id);
+        incomplete_ids.iter().filter(is_orphaned_log).try_for_each(|id| self.delete_entry(id))
     }
 
     fn delete_entry(&self, id: &str) -> Result<()> {
@@ -299,10 +307,18 @@ fn list_log_files(log: &Path) -> Result<Vec<(u32, u64)>> {
         "" => Some(0),
         suffix => suffix.strip_prefix('.')?.trim_end_matches(".gz").parse().ok(),
     };
-    let size_of = |index| file_paths(log, index).iter().find_map(|path| path.metadata().ok()).map_or(0, |it| it.len());
+    let size_of = |index| {
+        file_paths(log, index)
+            .iter()
+            .find_map(|path| path.metadata().ok())
+            .map_or(0, |file_metadata| file_metadata.len())
+    };
     let names = list_names(&log.with_file_name(""))?;
-    let sizes_by_index: BTreeMap<_, _> =
-        names.iter().filter_map(|name| index_of(name)).map(|it| (it, size_of(it))).collect();
+    let sizes_by_index: BTreeMap<_, _> = names
+        .iter()
+        .filter_map(|name| index_of(name))
+        .map(|file_metadata| (file_metadata, size_of(file_metadata)))
+        .collect();
     Ok(sizes_by_index.into_iter().collect())
 }
 

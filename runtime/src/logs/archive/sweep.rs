@@ -22,7 +22,8 @@ const INODES_PER_ENTRY: u64 = 4;
 const FLOOR_BYTES: u64 = 64 << 20;
 const FLOOR_INODES: u64 = 2000;
 
-/// The shortage of a disk's bytes or inodes.
+/// Disk pressure for one resource, either bytes or inodes. `lacking` is the amount that should be freed, and `floor` is the size below
+/// which disk pressure does not shrink the log archive.
 #[derive(Debug, Clone, Copy)]
 struct Pressure {
     lacking: u64,
@@ -30,8 +31,11 @@ struct Pressure {
 }
 
 impl Pressure {
-    fn new(total: u64, available: u64, free_max: u64, floor_max: u64) -> Self {
-        Self { lacking: free_max.min(total / 10).saturating_sub(available), floor: floor_max.min(total / 100) }
+    fn new(disk_capacity: u64, available: u64, free_max: u64, floor_max: u64) -> Self {
+        Self {
+            lacking: free_max.min(disk_capacity / 10).saturating_sub(available),
+            floor: floor_max.min(disk_capacity / 100),
+        }
     }
 
     /// How many bytes or inodes a log archive that uses `used` of them must free.
@@ -44,9 +48,10 @@ impl Pressure {
 #[derive(Debug)]
 pub struct LogSweeper {
     archive: LogArchive,
-    /// The directory's modification time before the last sweep.
+    /// The log archive directory's modification time, read just before the last cleanup. A different time means that the archive has
+    /// changed since.
     modified: Option<SystemTime>,
-    /// When the next sweep is due, by the archive's clock.
+    /// When the log archive's next cleanup is due, in seconds of host uptime summed over all boots.
     due: u64,
     /// The bytes that the log archive used before the last sweep.
     used_bytes: u64,
@@ -90,12 +95,14 @@ impl LogSweeper {
     /// Deletes the archived logs that exceed the limits, and returns when the next sweep is due.
     fn sweep(&mut self, now: u64, space_pressure: Pressure, inode_pressure: Pressure) -> Result<u64> {
         let archive = &self.archive;
-        // If the limits cannot be read, delete nothing because of them. They may have been higher than the defaults.
+        // If the log archive's age and size limits cannot be read, treat them as unlimited. Falling back to the defaults could delete logs
+        // that the user configured to keep.
         let stored_limits = archive.limits();
-        let limits =
+        let retention_limits =
             *stored_limits.as_ref().unwrap_or(&LogArchiveLimits { max_age_seconds: u64::MAX, max_bytes: u64::MAX });
         let (mut entries, incomplete_ids) = archive.load_entries()?;
-        let expiry_of = |entry: &Entry| entry.manifest.archived.min(now).saturating_add(limits.max_age_seconds);
+        let expiry_of =
+            |entry: &Entry| entry.manifest.archived.min(now).saturating_add(retention_limits.max_age_seconds);
         let expired_entries = entries.extract_if(.., |entry| expiry_of(entry) <= now);
         let mut evictions: Vec<_> = expired_entries.map(|entry| Eviction::Entry(entry.id)).collect();
         let next_due = entries.iter().map(expiry_of).fold(now.saturating_add(clock::SAVE_INTERVAL), u64::min);
@@ -106,11 +113,15 @@ impl LogSweeper {
         let (lacking_bytes, lacking_inodes) =
             (space_pressure.excess(self.used_bytes), inode_pressure.excess(self.used_inodes));
         let byte_budget = self.used_bytes - lacking_bytes;
-        let count = (entries.len() as u64).saturating_sub(lacking_inodes.div_ceil(INODES_PER_ENTRY));
+        let entry_budget = (entries.len() as u64).saturating_sub(lacking_inodes.div_ceil(INODES_PER_ENTRY));
         if lacking_bytes > 0 || lacking_inodes > 0 {
             tracing::warn!(lacking_bytes, lacking_inodes, "deleting archived task logs: the disk is nearly full");
         }
-        evictions.extend(choose_evictions(entries, count.min(ENTRIES_MAX), byte_budget.min(limits.max_bytes)));
+        evictions.extend(choose_evictions(
+            entries,
+            entry_budget.min(ENTRIES_MAX),
+            byte_budget.min(retention_limits.max_bytes),
+        ));
         // Continue after an error, so that one file that cannot be deleted does not prevent deleting the others.
         let mut sweep_result = archive.delete_abandoned(&incomplete_ids);
         for eviction in evictions {
@@ -125,7 +136,8 @@ impl LogSweeper {
             clock::save(&archive.directory, latest_archived_at)?;
         }
         sweep_result.and(stored_limits)?;
-        // Completing an entry does not change the directory's modification time.
+        // If a log is still being archived, make the next cleanup due immediately. Finishing that log does not change the archive
+        // directory's modification time, so it would go unnoticed.
         Ok(if incomplete_ids.is_empty() { next_due } else { now })
     }
 }

@@ -23,7 +23,7 @@ pub(super) enum Address {
 /// A remote host and port.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Host {
-    /// A name or an address.
+    /// The log collector's host name or IP address.
     pub(super) name: String,
     pub(super) port: u16,
 }
@@ -58,8 +58,8 @@ impl Host {
     pub(super) fn parse(text: &str, default_port: Option<u16>) -> Option<Self> {
         let text = text.split('/').next().unwrap_or_default();
         let (name, port) = match text.strip_prefix('[') {
-            Some(rest) => {
-                let (address, port) = rest.split_once(']')?;
+            Some(after_bracket) => {
+                let (address, port) = after_bracket.split_once(']')?;
                 (address, if port.is_empty() { None } else { Some(port.strip_prefix(':')?) })
             }
             None => text.rsplit_once(':').map_or((text, None), |(name, port)| (name, Some(port))),

@@ -175,11 +175,11 @@ impl Connection {
             return true;
         }
         let read_result = self.set_nonblocking(true).and_then(|()| self.read(&mut [0; 64]));
-        let is_open = match read_result {
+        let is_connected = match read_result {
             Ok(count) => count > 0,
             Err(error) => error.kind() == io::ErrorKind::WouldBlock,
         };
-        is_open && self.set_nonblocking(false).is_ok()
+        is_connected && self.set_nonblocking(false).is_ok()
     }
 }
 

@@ -150,14 +150,15 @@ impl Default for RetryPolicy {
 
 /// Stores and forwards a container's log; returns the process's exit code. `is_restart`: this replaces an earlier process,
 /// so the collector does not have to be reachable yet.
-pub(crate) fn main(roots: &Roots, id: &str, is_restart: bool) -> i32 {
+pub(crate) fn main(state_dirs: &Roots, container_id: &str, is_restart: bool) -> i32 {
     let Ok(input) = io::stdin().as_fd().try_clone_to_owned().map(UnixStream::from) else { return 125 };
-    let launch_config = Launch::load(&roots.container_paths(id)).map_err(|error| DisplayChain(&error).to_string());
+    let launch_config =
+        Launch::load(&state_dirs.container_paths(container_id)).map_err(|error| DisplayChain(&error).to_string());
     match launch_config.and_then(|launch_config| open_outputs(launch_config, is_restart)) {
-        Ok((file, queue)) => {
+        Ok((file, send_queue)) => {
             crate::kernel::trim_memory();
             (&input).write_all(b"\n").ok();
-            forward_entries(input, file, &queue);
+            forward_entries(input, file, &send_queue);
             0
         }
         Err(error) => {
@@ -168,10 +169,10 @@ pub(crate) fn main(roots: &Roots, id: &str, is_restart: bool) -> i32 {
 }
 
 fn open_outputs(launch_config: Launch, is_restart: bool) -> Result<(Option<LogFile>, Option<Arc<Queue>>), String> {
-    let queue =
+    let send_queue =
         launch_config.log.remote.clone().map(|remote| sender::spawn_sender_thread(remote, is_restart)).transpose();
-    let queue = queue.map_err(|error| error.to_string())?;
-    Ok((launch_config.log.file_settings().map(LogFile::new), queue))
+    let send_queue = send_queue.map_err(|error| error.to_string())?;
+    Ok((launch_config.log.file_settings().map(LogFile::new), send_queue))
 }
 
 /// Forwards entries until the input ends.

@@ -37,16 +37,16 @@ struct Sender {
 /// The collector is unreachable, and the driver requires it at start.
 pub(super) fn spawn_sender_thread(remote: Remote, is_restart: bool) -> io::Result<Arc<Queue>> {
     let driver = remote.driver();
-    let policy = driver.patience();
-    let connection = match is_restart || policy.later {
+    let retry_policy = driver.patience();
+    let connection = match is_restart || retry_policy.later {
         true => None,
         false => Some((driver.connect()?, Instant::now())),
     };
-    let queue = Arc::new(Queue::new(policy.buffer, STALL_TIMEOUT));
+    let queue = Arc::new(Queue::new(retry_policy.buffer, STALL_TIMEOUT));
     let sender_id = skep_common::names::random_id();
-    let sender =
+    let log_sender =
         Sender { remote, queue: Arc::clone(&queue), connection, epoch: sender_id, number: 0, lines: [None, None] };
-    std::thread::Builder::new().name("sender".to_owned()).spawn(move || sender.send_queued_entries())?;
+    std::thread::Builder::new().name("sender".to_owned()).spawn(move || log_sender.send_queued_entries())?;
     Ok(queue)
 }
 
@@ -81,7 +81,7 @@ impl Sender {
         let partial_line = self.track_partial_line(entry.stream, entry.line.ends_with(b"\n"));
         let text = String::from_utf8_lossy(&entry.line);
         self.number += 1;
-        let policy = self.remote.driver().patience();
+        let retry_policy = self.remote.driver().patience();
         for attempt in 0.. {
             let message = Message {
                 time: entry.time,
@@ -95,17 +95,17 @@ impl Sender {
                 epoch: &self.epoch,
                 number: self.number,
             };
-            match connect_and_send_once(self.remote.driver(), &mut self.connection, &policy, &message) {
+            match connect_and_send_once(self.remote.driver(), &mut self.connection, &retry_policy, &message) {
                 Ok(()) => return self.queue.mark_collector_up(),
                 Err(error) => tracing::debug!(%error, "not sent"),
             }
             self.connection = None;
-            let should_give_up = self.queue.is_closed() || policy.attempts.is_some_and(|limit| attempt >= limit);
+            let should_give_up = self.queue.is_closed() || retry_policy.attempts.is_some_and(|limit| attempt >= limit);
             match attempt {
                 // Retry the first failure at once, because the collector may just have restarted.
                 0 => {}
                 _ if should_give_up => return self.queue.drop_pending(lost_lines),
-                _ => _ = self.queue.mark_collector_down_and_wait(backoff_delay(&policy, attempt - 1)),
+                _ => _ = self.queue.mark_collector_down_and_wait(backoff_delay(&retry_policy, attempt - 1)),
             }
         }
     }
@@ -113,15 +113,15 @@ impl Sender {
     /// An entry's position within a split line; `None` for a complete line.
     fn track_partial_line(&mut self, stream: LogStream, ends_line: bool) -> Option<(String, u64, bool)> {
         let line = &mut self.lines[stream as usize];
-        let (id, ordinal) = match line.take() {
-            Some((id, part_count)) => (id, part_count + 1),
+        let (partial_line_id, part_number) = match line.take() {
+            Some((partial_line_id, part_count)) => (partial_line_id, part_count + 1),
             None if ends_line => return None,
             None => (skep_common::names::random_id(), 1),
         };
         if !ends_line {
-            *line = Some((id.clone(), ordinal));
+            *line = Some((partial_line_id.clone(), part_number));
         }
-        Some((id, ordinal, ends_line))
+        Some((partial_line_id, part_number, ends_line))
     }
 }
 

@@ -1,7 +1,7 @@
 //! Searches the logs of a node's tasks, in containers and in the archive, and merges the matches by time.
 //!
-//! A log is read once the merge reaches its container's creation. So memory grows with the number of tasks that ran at the
-//! same time, and not with the size of their logs.
+//! A container's log is not read until the time-ordered output reaches that container's creation time. Memory use therefore depends on how
+//! many tasks ran concurrently, not on the size of their logs.
 
 mod pattern;
 mod scanner;
@@ -42,7 +42,7 @@ pub struct LogFilter {
 }
 
 impl LogFilter {
-    /// Whether a whole line is selected.
+    /// Whether a complete log line passes the `since`, `until`, stream and pattern filters.
     pub fn accepts(&self, line: &LogEntry) -> bool {
         self.since.is_none_or(|since| line.time >= since)
             && self.until.is_none_or(|until| line.time <= until)
@@ -67,7 +67,8 @@ pub struct LogQuery {
 pub trait LogSink {
     /// Whether to search this task's log.
     fn select(&mut self, owner: &LogOwner) -> bool;
-    /// Whether a container of this name, whose record cannot be read, may belong to a selected task.
+    /// Judges from its name alone whether a container may belong to one of the tasks being searched. Used when the container's
+    /// configuration cannot be read.
     fn may_select(&self, _container_name: &str) -> bool {
         true
     }
@@ -89,7 +90,7 @@ struct Source {
     is_archived: bool,
     filter: LogFilter,
     tail: Option<Tail>,
-    /// The files, newest first, once they are open.
+    /// The container's current and rotated log files, newest first. `None` until they are opened.
     segments: Option<Vec<LogSegment>>,
     scanner: Option<Box<Scanner>>,
 }
@@ -122,21 +123,22 @@ impl Runtime {
         Ok(())
     }
 
-    /// Lists the containers before the archive, so that a log which moves meanwhile is not missed.
+    /// Finds the task logs to search for `query`. Existing containers are listed before the log archive, so that a log that is archived
+    /// during the listing is not missed.
     fn select_logs(&self, query: &LogQuery, sink: &mut dyn LogSink) -> Result<Vec<Source>> {
         let mut task_logs = BTreeMap::new();
         let mut add_source = |id: &String, owner: LogOwner, path, is_archived| {
             let since = query.filter.since.max(query.resume_at.get(&owner.task_id).copied());
             let (container_id, filter) = (id.clone(), LogFilter { since, ..query.filter.clone() });
-            let source =
+            let log_source =
                 Source { container_id, owner, path, is_archived, filter, tail: None, segments: None, scanner: None };
-            task_logs.insert(id.clone(), source);
+            task_logs.insert(id.clone(), log_source);
         };
         for id in self.all_container_ids()?.iter() {
             let paths = self.container_paths(id);
-            let names =
+            let config_paths =
                 [paths.config_file(), paths.config_file_during_removal(true), paths.config_file_during_removal(false)];
-            match names.iter().find_map(|path| files::load_json::<ContainerRecord>(path).transpose()) {
+            match config_paths.iter().find_map(|path| files::load_json::<ContainerRecord>(path).transpose()) {
                 Some(Ok(record)) => {
                     let Some(owner) = LogOwner::of(&record).filter(|owner| sink.select(owner)) else { continue };
                     match readable_log_path(&record.config.log, &paths) {
@@ -145,8 +147,8 @@ impl Runtime {
                     }
                 }
                 Some(Err(error)) => {
-                    let names = self.reserved_names_of(id)?;
-                    if names.is_empty() || names.iter().any(|name| sink.may_select(name)) {
+                    let config_paths = self.reserved_names_of(id)?;
+                    if config_paths.is_empty() || config_paths.iter().any(|name| sink.may_select(name)) {
                         sink.failed(error);
                     }
                 }
@@ -168,43 +170,44 @@ impl Runtime {
     }
 }
 
-/// Limits each log to its last `limit` matches. The archived logs of one slot share that limit. `sources` is ordered newest first.
+/// Limits each log to its last `tail_lines` matches. The archived logs of one slot share that limit. `sources` is ordered newest first.
 fn limit_to_tails(
     sources: &mut Vec<Source>,
     archive: &LogArchive,
     query: &LogQuery,
-    limit: usize,
+    tail_lines: usize,
     sink: &mut dyn LogSink,
 ) {
     let mut left_in_slot = BTreeMap::new();
-    sources.retain_mut(|source| {
-        let mut left_in_source = limit;
-        let slot = (source.owner.service_id.clone(), source.owner.slot);
+    sources.retain_mut(|log_source| {
+        let mut left_in_source = tail_lines;
+        let slot = (log_source.owner.service_id.clone(), log_source.owner.slot);
         let remaining_lines =
-            if source.is_archived { left_in_slot.entry(slot).or_insert(limit) } else { &mut left_in_source };
-        if query.resume_at.contains_key(&source.owner.task_id) {
+            if log_source.is_archived { left_in_slot.entry(slot).or_insert(tail_lines) } else { &mut left_in_source };
+        if query.resume_at.contains_key(&log_source.owner.task_id) {
             *remaining_lines = 0;
             return true;
         }
-        if source.is_archived && *remaining_lines == 0 {
+        if log_source.is_archived && *remaining_lines == 0 {
             return false;
         }
-        let tail_result = source.open(archive).and_then(|segments| {
-            let tail = find_tail(&segments, &source.filter, *remaining_lines, &mut || sink.proceed())?;
+        let tail_result = log_source.open(archive).and_then(|segments| {
+            let tail = find_tail(&segments, &log_source.filter, *remaining_lines, &mut || sink.proceed())?;
             *remaining_lines -= tail.length;
-            source.tail = Some(tail);
+            log_source.tail = Some(tail);
             // Keep a container's log files open, because they may rotate. Archived files do not rotate, and may be too many to keep open.
-            source.segments = (!source.is_archived).then_some(segments);
+            log_source.segments = (!log_source.is_archived).then_some(segments);
             Ok(())
         });
-        tail_result.map_err(|error| sink.failed(Error::file_error("read", &source.path)(error))).is_ok()
+        tail_result.map_err(|error| sink.failed(Error::file_error("read", &log_source.path)(error))).is_ok()
     });
 }
 
 impl Source {
     fn open(&self, archive: &LogArchive) -> io::Result<Vec<LogSegment>> {
         let mut segments = open_segments(&self.path, |_| false)?;
-        // The container's files are complete until the archive has them.
+        // If the log has been archived in the meantime, use the archived files, because those just opened may be incomplete. The
+        // container's log files are deleted only after they have been archived.
         if !self.is_archived && archive.contains(&self.container_id) {
             segments = open_segments(&archive.log_path(&self.container_id), |_| false)?;
         }

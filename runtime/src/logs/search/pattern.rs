@@ -78,19 +78,22 @@ fn stored_byte(byte: u8) -> String {
     }
 }
 
-fn stored_class(mut class: Class) -> String {
-    let overlaps_escaped =
-        |start: u32, end: u32| ESCAPED.iter().any(|it| start <= u32::from(it.1) && end >= u32::from(it.0));
-    let has_escaped = match &mut class {
-        Class::Unicode(class) => {
-            class.difference(&ClassUnicode::new([ClassUnicodeRange::new('\n', '\n')]));
-            class.iter().any(|range| overlaps_escaped(range.start().into(), range.end().into()))
+fn stored_class(mut char_class: Class) -> String {
+    let overlaps_escaped = |start: u32, range_end: u32| {
+        ESCAPED
+            .iter()
+            .any(|escaped_range| start <= u32::from(escaped_range.1) && range_end >= u32::from(escaped_range.0))
+    };
+    let matches_escaped_chars = match &mut char_class {
+        Class::Unicode(char_class) => {
+            char_class.difference(&ClassUnicode::new([ClassUnicodeRange::new('\n', '\n')]));
+            char_class.iter().any(|range| overlaps_escaped(range.start().into(), range.end().into()))
         }
-        Class::Bytes(class) => {
-            class.difference(&ClassBytes::new([ClassBytesRange::new(b'\n', b'\n')]));
-            class.iter().any(|range| overlaps_escaped(range.start().into(), range.end().into()))
+        Class::Bytes(char_class) => {
+            char_class.difference(&ClassBytes::new([ClassBytesRange::new(b'\n', b'\n')]));
+            char_class.iter().any(|range| overlaps_escaped(range.start().into(), range.end().into()))
         }
     };
-    let class = Hir::class(class);
-    if has_escaped { format!("(?:{class}|{ESCAPE})") } else { class.to_string() }
+    let char_class = Hir::class(char_class);
+    if matches_escaped_chars { format!("(?:{char_class}|{ESCAPE})") } else { char_class.to_string() }
 }

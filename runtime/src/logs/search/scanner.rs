@@ -45,11 +45,21 @@ impl Scanner {
     pub(super) fn new(mut segments: Vec<LogSegment>, start: Position, filter: LogFilter) -> Self {
         let offset = if start.files <= segments.len() { start.offset } else { 0 };
         segments.truncate(start.files);
-        let (joiner, lines) = Default::default();
-        Self { filter, segments, reader: None, offset, buffer: vec![0; BLOCK], filled: 0, joiner, lines }
+        let (line_joiner, matching_lines) = Default::default();
+        Self {
+            filter,
+            segments,
+            reader: None,
+            offset,
+            buffer: vec![0; BLOCK],
+            filled: 0,
+            joiner: line_joiner,
+            lines: matching_lines,
+        }
     }
 
-    /// Where another scanner could continue; `None` within a long line.
+    /// Returns the position in the log files from which a new `Scanner` could resume. Returns `None` in the middle of a long line that is
+    /// split over several log entries.
     pub(super) fn position(&self) -> Option<Position> {
         self.joiner.is_empty().then_some(Position { files: self.segments.len(), offset: self.offset })
     }
@@ -61,11 +71,11 @@ impl Scanner {
             self.lines.extend(self.filter.accepts(&line).then_some(line));
             return Ok(true);
         };
-        let reader = match &mut self.reader {
-            Some(reader) => reader,
+        let file_reader = match &mut self.reader {
+            Some(file_reader) => file_reader,
             None => self.reader.insert(segment.read_from(self.offset, false)?),
         };
-        let count = reader.read(&mut self.buffer[self.filled..])?;
+        let count = file_reader.read(&mut self.buffer[self.filled..])?;
         if count == 0 {
             self.segments.pop();
             (self.reader, self.offset, self.filled) = (None, 0, 0);
@@ -93,10 +103,15 @@ impl Scanner {
     /// Scans the first `length` bytes of the buffer, which end with a newline.
     fn scan_entries(&mut self, length: usize) {
         let mut unscanned_bytes = &self.buffer[..length];
-        // A match may span the parts of a long line, so the prefilter is skipped if there are such parts. Each part is long enough to cover
-        // a whole chunk without a newline.
+        // Skip the fast regex prefilter if the block may contain a long line split over several log entries, because a match could span two
+        // of them. Such an entry is long enough to contain a whole `LINE_MAX / 2` chunk without a newline, which is how it is detected.
         let has_split_lines = unscanned_bytes.chunks_exact(LINE_MAX / 2).any(|chunk| memchr(b'\n', chunk).is_none());
-        let prefilter = self.filter.pattern.as_ref().and_then(|it| it.stored.as_ref()).filter(|_| !has_split_lines);
+        let prefilter = self
+            .filter
+            .pattern
+            .as_ref()
+            .and_then(|grep_pattern| grep_pattern.stored.as_ref())
+            .filter(|_| !has_split_lines);
         loop {
             if let Some(prefilter) = prefilter.filter(|_| self.joiner.is_empty()) {
                 let Some(match_end) = prefilter.shortest_match(unscanned_bytes) else { return };

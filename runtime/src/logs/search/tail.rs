@@ -14,31 +14,31 @@ use crate::logs::part::{LogSegment, TailMatch};
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Tail {
     pub(super) start: Position,
-    /// The number of matches after `start` that precede the tail.
+    /// The number of matching lines to discard after `start` before reaching the last N lines requested with `--tail`.
     pub(super) skip: usize,
-    /// The number of matches in the tail.
+    /// The number of matching lines to output, which is at most the `--tail` limit.
     pub(super) length: usize,
 }
 
-/// Locates the last `limit` matches. Gives up when `proceed` returns false.
+/// Locates the last `tail_lines` matches. Gives up when `should_continue` returns false.
 pub(super) fn find_tail(
     segments: &[LogSegment],
     filter: &LogFilter,
-    limit: usize,
-    proceed: &mut dyn FnMut() -> bool,
+    tail_lines: usize,
+    should_continue: &mut dyn FnMut() -> bool,
 ) -> io::Result<Tail> {
-    if limit == 0 {
+    if tail_lines == 0 {
         return Ok(Tail::default());
     }
     let start_position = match filter.pattern {
         Some(_) => Position::START,
         // Seek back one extra line, because the backward search finds only the last part of a long line.
-        None => seek_backwards(segments, filter, limit.saturating_add(1), proceed)?,
+        None => seek_backwards(segments, filter, tail_lines.saturating_add(1), should_continue)?,
     };
     let mut scanner = Scanner::new(segments.to_vec(), start_position, filter.clone());
     // Candidate start positions in the log, each with the number of matching lines before it.
     let (mut best_start, mut later_starts, mut match_count) = ((start_position, 0), VecDeque::new(), 0);
-    while proceed() {
+    while should_continue() {
         let position = scanner.position();
         if !scanner.scan_block()? {
             break;
@@ -51,7 +51,7 @@ pub(super) fn find_tail(
         }
         match_count += scanner.lines.drain(..).count();
         while let Some(&next_start) =
-            later_starts.front().filter(|(_, matches_before)| *matches_before <= match_count.saturating_sub(limit))
+            later_starts.front().filter(|(_, matches_before)| *matches_before <= match_count.saturating_sub(tail_lines))
         {
             best_start = next_start;
             later_starts.pop_front();
@@ -59,8 +59,8 @@ pub(super) fn find_tail(
     }
     Ok(Tail {
         start: best_start.0,
-        skip: (match_count - best_start.1).saturating_sub(limit),
-        length: match_count.min(limit),
+        skip: (match_count - best_start.1).saturating_sub(tail_lines),
+        length: match_count.min(tail_lines),
     })
 }
 

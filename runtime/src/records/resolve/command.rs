@@ -1,6 +1,6 @@
 //! Resolves a container's entrypoint and arguments from the user's and the image's.
 //!
-//! Called by [`super::merge_with_image_config`].
+//! [`super::merge_with_image_config`] uses this module to determine a container's command line when the container is created.
 
 use skep_image::ImageConfig;
 

@@ -1,6 +1,6 @@
 //! Resolves the health check: the user's fields override the image's, and Docker's defaults fill the rest.
 //!
-//! Called by [`super::merge_with_image_config`].
+//! [`super::merge_with_image_config`] uses this module to determine a container's health check when the container is created.
 
 use skep_common::HealthCheck;
 use skep_image::ImageConfig;
@@ -42,12 +42,12 @@ pub(super) fn resolve_health_check(
         }
     }
     let (second_nanos, minimum_nanos) = (1_000_000_000, 1_000_000);
-    let names = [
+    let named_durations = [
         ("Interval", health_check.interval_ns),
         ("Timeout", health_check.timeout_ns),
         ("StartPeriod", health_check.start_period_ns),
     ];
-    if let Some((name, _)) = names.iter().find(|(_, value)| *value != 0 && *value < minimum_nanos) {
+    if let Some((name, _)) = named_durations.iter().find(|(_, value)| *value != 0 && *value < minimum_nanos) {
         return Err(Error::InvalidConfig(format!("{name} in Healthcheck cannot be less than 1ms")));
     }
     let or_default = |value: i64, default: i64| if value == 0 { default } else { value };

@@ -1,6 +1,6 @@
 //! Merges labels: the user's override the image's.
 //!
-//! Called by [`super::merge_with_image_config`].
+//! [`super::merge_with_image_config`] uses this module to determine a container's labels when the container is created.
 
 use std::collections::BTreeMap;
 
@@ -9,14 +9,14 @@ const RESERVED_LABELS: &str = "com.docker.swarm.";
 
 /// The image's labels without the reserved ones, and the user's.
 pub(super) fn merge_labels(
-    user: &BTreeMap<String, String>,
-    image: &BTreeMap<String, String>,
+    user_labels: &BTreeMap<String, String>,
+    image_labels: &BTreeMap<String, String>,
 ) -> BTreeMap<String, String> {
-    let mut labels = image.clone();
+    let mut merged_labels = image_labels.clone();
     // An image must not be able to mark a container as a swarm task.
-    labels.retain(|name, _| !name.starts_with(RESERVED_LABELS));
-    labels.extend(user.clone());
-    labels
+    merged_labels.retain(|name, _| !name.starts_with(RESERVED_LABELS));
+    merged_labels.extend(user_labels.clone());
+    merged_labels
 }
 
 #[cfg(test)]

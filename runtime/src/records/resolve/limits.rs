@@ -1,6 +1,7 @@
 //! Validates and resolves memory, CPU, process and storage limits.
 //!
-//! Called by `create` (for validation), at each container start, and by `update`.
+//! A container's resource limits are resolved at every start and by the `update` command. The `create` command also resolves them, only to
+//! reject invalid values early.
 
 use std::collections::BTreeMap;
 
@@ -67,15 +68,15 @@ pub(crate) fn resolve_resource_limits(
 /// # Errors
 /// An option is unknown, or the size is invalid.
 pub(crate) fn storage_size_limit(options: &BTreeMap<String, String>) -> Result<Option<u64>> {
-    let mut bytes = None;
+    let mut limit_bytes = None;
     for (name, value) in options {
         if !name.eq_ignore_ascii_case("size") {
             return Err(Error::InvalidConfig(format!("unknown option {name}: --storage-opt only supports size=…")));
         }
         let size = human::parse_binary_size(value).map_err(|error| Error::InvalidConfig(error.to_string()))?;
-        bytes = u64::try_from(size).ok().filter(|bytes| *bytes != 0);
+        limit_bytes = u64::try_from(size).ok().filter(|limit_bytes| *limit_bytes != 0);
     }
-    Ok(bytes)
+    Ok(limit_bytes)
 }
 
 #[cfg(test)]

@@ -1,10 +1,11 @@
 //! Merges a container's configuration with its image's for storing, and converts the stored result to kernel settings.
 //! Pure.
 //!
-//! The rules are Docker's, one group per file. `create` first calls [`merge_with_image_config`] (`command`,
-//! `environment`, `labels`, `ports`, `health`), whose result is stored. Each start converts it to kernel settings:
-//! [`build_main_process`] (again `environment`, and capabilities), [`parse_security_options`], [`to_kernel_mounts`] and
-//! [`resolve_resource_limits`]; `create` calls these too, to reject invalid settings early.
+//! The merge rules match Docker's, and each submodule covers one group of settings. When a container is created,
+//! [`merge_with_image_config`] combines the user's and the image's command, environment, labels, ports and health check, and the result is
+//! stored. Every start converts that result to kernel settings with [`build_main_process`] (environment and capabilities),
+//! [`parse_security_options`], [`to_kernel_mounts`] and [`resolve_resource_limits`]. The `create` command also calls these four functions,
+//! to reject invalid settings early.
 
 mod command;
 mod environment;

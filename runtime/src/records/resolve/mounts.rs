@@ -1,6 +1,6 @@
 //! Converts a container's mounts to kernel mounts, resolving volumes to their directories.
 //!
-//! Called at each start.
+//! The mounts are converted again every time the container starts.
 
 use std::path::PathBuf;
 

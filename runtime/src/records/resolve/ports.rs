@@ -1,6 +1,7 @@
 //! Exposed ports, and which of them are published.
 //!
-//! Called by [`super::merge_with_image_config`].
+//! [`super::merge_with_image_config`] uses this module to determine a container's exposed and published ports when the container is
+//! created.
 
 use skep_common::port::parse_exposed;
 use skep_image::ImageConfig;

@@ -1,6 +1,7 @@
 //! Builds the description of a container's first process from its configuration.
 //!
-//! Called by `create` (to check) and at each start; `exec` processes are derived from the result.
+//! The main process's settings are built every time the container starts, and once by the `create` command for validation. Processes
+//! started with `exec` derive their settings from them.
 
 use super::{environment, security};
 use crate::error::Result;

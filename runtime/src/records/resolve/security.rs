@@ -1,6 +1,7 @@
 //! Capabilities and `--security-opt`.
 //!
-//! Called by `create`, which rejects invalid options before anything is written, and at each start.
+//! The security options are parsed every time the container starts. The `create` command also parses them, to reject invalid options before
+//! it writes anything to disk.
 
 use crate::error::{Error, Result};
 use crate::kernel::selinux::Options as SelinuxOptions;

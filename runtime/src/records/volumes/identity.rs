@@ -1,6 +1,8 @@
-//! Stores which data a volume holds. The content of the identity is the caller's.
+//! Stores a volume's identity: metadata that distinguishes its contents from those of another volume with the same name. The caller defines
+//! the identity's type; this module only saves and loads it as JSON.
 //!
-//! A volume's first data ID is part of volume.json, so that it costs no extra write. Later changes go to identity.json.
+//! The ID that identifies a new volume's contents is stored in `volume.json`, so creating a volume needs no additional file write. Later
+//! updates of the volume's identity are stored in `identity.json`.
 
 use std::path::Path;
 
@@ -24,7 +26,8 @@ const HOST_ID: &str = ".host-id";
 pub struct StoredIdentity<T> {
     /// The data ID that was assigned when the volume was created.
     pub first_id: String,
-    /// The volume was created before data had IDs, so `first_id` is derived from its creation time.
+    /// True if the volume was created by a skep release that did not assign IDs to volume contents. `first_id` is then derived from the
+    /// volume's creation time.
     pub predates_ids: bool,
     /// The identity that was last written to identity.json, if any.
     pub value: Option<T>,
@@ -50,9 +53,9 @@ impl Volumes {
         update: impl FnOnce(StoredIdentity<T>) -> T,
     ) -> Result<T> {
         let _lock = self.lock()?;
-        let value = update(self.identity(name)?);
-        self.write_identity(&self.directory().join(name), &value)?;
-        Ok(value)
+        let new_identity = update(self.identity(name)?);
+        self.write_identity(&self.directory().join(name), &new_identity)?;
+        Ok(new_identity)
     }
 
     /// A random ID of this store of volumes, which is created on first use.
@@ -74,7 +77,8 @@ impl Volumes {
 }
 
 impl StagingVolume<'_> {
-    /// Like [`Volumes::update_identity`], for the volume that this staging volume will become.
+    /// Updates the identity metadata of a volume that is still being filled in its staging directory. It works like
+    /// [`Volumes::update_identity`], and the volume keeps the identity when it is moved into place.
     ///
     /// # Errors
     /// The staging volume has not been opened, or a file cannot be read or written.
@@ -90,7 +94,7 @@ impl StagingVolume<'_> {
 }
 
 fn read_identity<T: DeserializeOwned>(directory: &Path, name: &str) -> Result<StoredIdentity<T>> {
-    let value = files::load_json(&directory.join(IDENTITY_FILE))?;
+    let saved_identity = files::load_json(&directory.join(IDENTITY_FILE))?;
     let record: VolumeRecord =
         files::load_json(&directory.join("volume.json"))?.ok_or_else(|| Error::NoSuchVolume(name.to_owned()))?;
     // Reverse the timestamp's digits, so that the short forms of two IDs differ.
@@ -98,6 +102,6 @@ fn read_identity<T: DeserializeOwned>(directory: &Path, name: &str) -> Result<St
     Ok(StoredIdentity {
         predates_ids: record.data_id.is_none(),
         first_id: record.data_id.unwrap_or_else(derive_data_id),
-        value,
+        value: saved_identity,
     })
 }

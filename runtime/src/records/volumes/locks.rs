@@ -23,22 +23,26 @@ use crate::error::{Error, Result};
 use crate::records::config::{ContainerRecord, MountType};
 use crate::records::volume_options::VolumeMountSource;
 
-/// Marks the source volume of a move. Also marks volumes that are installed together, until all of them are installed.
+/// The name of the marker symlink that blocks container starts on a volume and its removal. It is set on the source volume of a move, and
+/// on each volume of a group that is being put in place until the whole group is ready.
 pub(super) const LOCKED: &str = "locked";
 /// Marks a volume that an operation has created. Until its task exists, nothing else protects it from a prune.
 pub(super) const INSTALLED: &str = "installed";
-/// Replaces [`INSTALLED`] when a container starts on the volume.
+/// The name to which a volume's [`INSTALLED`] marker is renamed when a container first starts with the volume. It prevents a rollback of
+/// the move or restore from deleting the volume.
 pub(super) const USED: &str = "used";
-/// The marker files that an operation can leave in a volume's directory. [`INSTALLED`] is read before [`USED`], so that a concurrent rename
-/// cannot hide both.
+/// The names of the marker symlinks that a move, backup or restore can create in a volume's directory, in the order in which they are read.
+/// A container start renames [`INSTALLED`] to [`USED`], so reading in the opposite order could miss both.
 pub(super) const MARKERS: [&str; 3] = [LOCKED, INSTALLED, USED];
-/// In a container's directory: a link to the name of a volume that was moved away.
+/// The name of a symlink in a container's directory that prevents the container from starting. Its target is the name of a volume of that
+/// container that has been moved to another node.
 pub(super) const VOLUME_MOVED: &str = "volume-moved";
 
-/// How long a container start waits at a closed start gate. It holds the container's lock meanwhile, so this is shorter than that lock's
-/// timeout.
+/// How long a container start waits while a volume operation holds the flock(2) on the volume's directory. The start holds the container's
+/// lock while waiting, so this must be shorter than that lock's timeout.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long a volume operation waits for the flock(2) of a start gate or a pin.
+/// How long a volume move, backup or restore waits for an flock(2) on the volume's directory (which blocks container starts) or on its
+/// `volume.json` (which blocks removal).
 const OPERATION_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
@@ -56,8 +60,9 @@ impl VolumeGuard {
         timeout: Duration,
     ) -> Result<Option<Self>> {
         let deadline = Instant::now() + timeout;
-        let inode_of =
-            |status: std::io::Result<fs::Metadata>| status.map(|it| it.ino()).map_err(Error::file_error("lock", path));
+        let inode_of = |status: std::io::Result<fs::Metadata>| {
+            status.map(|file_metadata| file_metadata.ino()).map_err(Error::file_error("lock", path))
+        };
         loop {
             let guard = Self(File::open(path).map_err(Error::file_error("open", path))?);
             match try_lock(&guard.0) {
@@ -115,8 +120,8 @@ impl Volumes {
 
     /// The ID of the swarm operation, such as a move or restore, that has a marker file in the volume's directory.
     pub(super) fn holder(&self, name: &str) -> Result<Option<String>> {
-        for marker in MARKERS {
-            let operation_id = read_marker(&self.directory().join(name).join(marker))?;
+        for marker_name in MARKERS {
+            let operation_id = read_marker(&self.directory().join(name).join(marker_name))?;
             if operation_id.as_deref().is_some_and(|id| !is_local_operation(id)) {
                 return Ok(operation_id);
             }
@@ -139,7 +144,8 @@ impl Volumes {
         for mount_point in &record.mounts {
             let MountType::Volume { name, .. } = &mount_point.kind else { continue };
             let gate_result = self.pass_start_gate(name);
-            // Read the moved marker after checking the volume's lock, because a move writes the marker before it removes the lock.
+            // Check the container's `volume-moved` marker only after checking the volume's lock. A volume move writes the marker before it
+            // unlocks, so this order cannot miss a move that finishes concurrently.
             if let Some(volume) = read_marker(&moved_marker)? {
                 return Err(Error::VolumeConflict(format!(
                     "volume {volume} was moved to another node after this container was created: remove the container"
@@ -153,7 +159,7 @@ impl Volumes {
     fn pass_start_gate(&self, name: &str) -> Result<()> {
         self.get(name)?;
         let directory = self.directory().join(name);
-        let _gate = VolumeGuard::acquire(&directory, File::try_lock_shared, START_TIMEOUT)?
+        let _volume_dir_lock = VolumeGuard::acquire(&directory, File::try_lock_shared, START_TIMEOUT)?
             .ok_or_else(|| busy_error(name, BEING_READ))?;
         if let Some(operation) = read_marker(&directory.join(LOCKED))? {
             return Err(busy_error(name, locked_reason(name, &operation)));
@@ -199,15 +205,16 @@ impl Volumes {
             Ok(None) => Err(busy_error(name, BEING_READ)),
             // NFS has no exclusive locks on read-only descriptors, and its volumes must stay removable.
             Err(Error::File { source, .. }) if source.raw_os_error() == Some(libc::EBADF) => Ok(None),
-            guard => guard,
+            lock_result => lock_result,
         }
     }
 
-    /// Fails with [`Error::VolumeInUse`] if the volume has a marker or a pin. The caller holds the lock of all volumes.
+    /// Locks a volume for removal. Fails with [`Error::VolumeInUse`] if a move, backup, restore or export is using it. The caller must hold
+    /// the global volume lock.
     pub(super) fn claim_for_removal(&self, name: &str) -> Result<Option<VolumeGuard>> {
         self.check_no_other_holder(name, "").and_then(|()| self.exclude_pins(name)).map_err(|error| match error {
             Error::VolumeBusy { name, reason } => Error::VolumeInUse { name, users: reason },
-            result => result,
+            other_error => other_error,
         })
     }
 

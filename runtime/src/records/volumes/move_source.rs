@@ -10,8 +10,8 @@ impl VolumeOperation {
     /// Fails unless the volume can be moved to another node.
     ///
     /// # Errors
-    /// [`Error::NoSuchVolume`]; [`Error::VolumeConflict`] for a mount, or if a container outside the swarm uses it;
-    /// [`Error::VolumeBusy`] if another operation holds it.
+    /// Returns [`Error::NoSuchVolume`] if the volume does not exist. Returns [`Error::VolumeConflict`] if it is a mounted file system or a
+    /// standalone container uses it. Returns [`Error::VolumeBusy`] if another volume operation has locked it.
     pub fn check_movable(&self, name: &str) -> Result<()> {
         self.check_renamable(name, &self.moved_name(name))?;
         match self.volumes.read_users(name)?.iter().find(|user| !user.record.is_task()) {
@@ -32,8 +32,9 @@ impl VolumeOperation {
         let _lock = self.volumes.lock()?;
         self.check_not_ended()?;
         self.check_movable(name)?;
-        let _gate = self.volumes.close_start_gate(name)?;
-        // If the volume is already locked, a container can only appear active while its start is being rejected.
+        let _volume_dir_lock = self.volumes.close_start_gate(name)?;
+        // Check for running containers only when first locking the volume. Once it is locked no container can start, although one may
+        // briefly look active while its start is being rejected.
         if !self.has_locked(name)? {
             self.volumes.check_stopped(name, |_| true)?;
         }
@@ -54,8 +55,8 @@ impl VolumeOperation {
         self.move_to_trash(name)
     }
 
-    /// Renames a locked source volume. It is unlocked only afterwards, so a repeated call may be passed the new name, and then does
-    /// nothing.
+    /// Keeps the source volume of a completed move by renaming it to `NAME.moved-ID`. The volume is unlocked only after the rename, so a
+    /// retry after a crash may pass the new name; that call does nothing.
     pub(super) fn keep_source(&self, name: &str) -> Result<()> {
         if name.ends_with(&self.moved_name("")) {
             return Ok(());
@@ -67,7 +68,8 @@ impl VolumeOperation {
         self.volumes.emit_create_event(&new_name).map(drop)
     }
 
-    /// Keeps the volume's containers from starting on a later, empty volume of that name. Tasks that have run never start again.
+    /// Marks the containers that mount a moved volume but have never started, so that they cannot start later with a new, empty volume of
+    /// the same name. Swarm task containers that have already run need no marker, because they are never restarted.
     fn disable_unstarted_containers(&self, name: &str) -> Result<()> {
         for user in self.volumes.read_users(name)?.iter().filter(|user| user.state.started_at.is_none()) {
             let paths = self.volumes.runtime.container_paths(&user.record.id);

@@ -1,4 +1,5 @@
-//! The state that a move, backup, restore or import has on this node, and how it ends.
+//! Manages this node's on-disk state for a volume move, backup, restore or import, and cleans it up when the operation finishes or is
+//! cancelled.
 //!
 //! ```text
 //! ROOT/volumes/.operations/<id>/<name>/   a staging volume: see `staging`
@@ -35,9 +36,9 @@ const STAGING_LIFETIME: Duration = Duration::from_secs(30 * 24 * 3600);
 /// What happens to an operation's volumes when it ends. Staging volumes and locks are always removed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OperationEnd {
-    /// The operation's volumes are unlocked and kept.
+    /// Ends the volume operation by unlocking its volumes, without deleting or renaming any of them.
     Release,
-    /// The volumes that the operation has locked are deleted.
+    /// Ends a volume move by deleting the source volumes that it locked on this node.
     DeleteSource,
     /// The volumes that the operation has locked are renamed to `NAME.moved-ID`.
     KeepSource,
@@ -64,7 +65,8 @@ impl OperationEnd {
 pub struct VolumeOperation {
     pub(super) volumes: Volumes,
     pub(super) id: String,
-    /// The lock on a local operation's directory. A local operation is released when it is dropped.
+    /// The flock(2) that shows that this process is still running the volume operation. It is set only for operations started on this host
+    /// instead of by the swarm. Such an operation unlocks its volumes when it is dropped.
     owner: Option<VolumeGuard>,
 }
 
@@ -88,7 +90,7 @@ fn list_all_names(directory: &Path) -> Result<Vec<String>> {
 }
 
 impl Volumes {
-    /// The swarm's operation with this ID. Nothing is written.
+    /// Returns a handle to the swarm-managed volume operation (move, backup or restore) `id`. Creating the handle writes nothing to disk.
     ///
     /// # Errors
     /// [`Error::InvalidConfig`] for an invalid ID.
@@ -99,7 +101,8 @@ impl Volumes {
         Ok(VolumeOperation { volumes: self.clone(), id: id.to_owned(), owner: None })
     }
 
-    /// Starts a local operation, which is released when it is dropped. If the process is killed, the next operation or a prune releases it.
+    /// Starts a volume operation that is run by this process instead of by the swarm. Its volumes are unlocked when the returned handle is
+    /// dropped. If the process is killed, the next volume operation or `volume prune` cleans up.
     ///
     /// # Errors
     /// The operation's run directory cannot be created.
@@ -107,8 +110,8 @@ impl Volumes {
         self.remove_operation_leftovers();
         loop {
             // A concurrent cleanup can remove the new operation directory before this process has locked it.
-            let id = format!("{}{LOCAL_SUFFIX}", names::short_id(&names::random_id()));
-            if let Some(operation) = self.claim_local_operation(&id)? {
+            let operation_id = format!("{}{LOCAL_SUFFIX}", names::short_id(&names::random_id()));
+            if let Some(operation) = self.claim_local_operation(&operation_id)? {
                 return Ok(operation);
             }
         }
@@ -167,16 +170,18 @@ impl Volumes {
         Ok(ids)
     }
 
-    /// Releases the operation that holds a volume, if any. That operation cannot continue, since its copy would miss later writes.
+    /// Forcibly unlocks a volume by ending the move, backup or restore that has locked it, if any. That operation cannot be resumed,
+    /// because its copy of the volume would lack later writes.
     ///
     /// # Errors
     /// [`Error::NoSuchVolume`], or a file cannot be changed.
     pub fn unlock(&self, name: &str) -> Result<()> {
         self.get(name)?;
         self.remove_operation_leftovers();
-        let Some(id) = self.holder(name)? else { return Ok(()) };
-        let operation = self.operation(&id)?;
-        // Avoid calling `end`, which would resume an interrupted deletion.
+        let Some(operation_id) = self.holder(name)? else { return Ok(()) };
+        let operation = self.operation(&operation_id)?;
+        // Clean up with `Release` directly instead of calling `end`. If an earlier attempt to delete the volume was interrupted, `end`
+        // would finish the deletion.
         let tombstone_result = operation.write_tombstone(OperationEnd::Release);
         operation.clean_up(OperationEnd::Release).and(tombstone_result)
     }
@@ -215,8 +220,9 @@ impl VolumeOperation {
         }
     }
 
-    /// Ends the operation. If it has ended before, that first `end_mode` is completed instead. Returns the names under which source
-    /// volumes were kept.
+    /// Finishes the volume operation, and unlocks, deletes or renames its volumes according to `end_mode`. A repeated call ignores
+    /// `end_mode` and completes the cleanup that the first call recorded. Returns the new names (`NAME.moved-ID`) of the source volumes
+    /// that were kept.
     ///
     /// # Errors
     /// A file cannot be changed; the call can be repeated.
@@ -227,14 +233,19 @@ impl VolumeOperation {
         // Retry a failed tombstone write: if the disk was full, the cleanup may have freed space.
         tombstone_result.or_else(|_| self.write_tombstone(end_mode))?;
         self.volumes.reserve_space();
-        let suffix = self.moved_name("");
-        Ok(list_names(&self.volumes.directory())?.into_iter().filter(|name| name.ends_with(&suffix)).collect())
+        let moved_name_suffix = self.moved_name("");
+        Ok(list_names(&self.volumes.directory())?
+            .into_iter()
+            .filter(|name| name.ends_with(&moved_name_suffix))
+            .collect())
     }
 
     fn read_tombstone(&self) -> Result<Option<OperationEnd>> {
-        let value = read_marker(&self.volumes.operations_directory().join(format!("{}{TOMBSTONE_SUFFIX}", self.id)))?;
-        let parse_end_mode = |value: String| OperationEnd::ALL.into_iter().find(|end_mode| end_mode.as_str() == value);
-        Ok(value.map(|value| parse_end_mode(value).unwrap_or(OperationEnd::Release)))
+        let end_mode_name =
+            read_marker(&self.volumes.operations_directory().join(format!("{}{TOMBSTONE_SUFFIX}", self.id)))?;
+        let parse_end_mode =
+            |end_mode_name: String| OperationEnd::ALL.into_iter().find(|end_mode| end_mode.as_str() == end_mode_name);
+        Ok(end_mode_name.map(|end_mode_name| parse_end_mode(end_mode_name).unwrap_or(OperationEnd::Release)))
     }
 
     fn write_tombstone(&self, end: OperationEnd) -> Result<()> {
@@ -255,11 +266,11 @@ impl VolumeOperation {
         let lock = self.volumes.with_reserve(|| self.volumes.lock())?;
         let end_mode = if self.is_half_installed()? { OperationEnd::Discard } else { end_mode };
         for name in list_names(&volumes)? {
-            let has_marker = |marker| self.has_marker(&volumes.join(&name), marker);
+            let has_operation_marker = |marker| self.has_marker(&volumes.join(&name), marker);
             match end_mode {
-                OperationEnd::DeleteSource if has_marker(LOCKED)? => self.delete_source(&name)?,
-                OperationEnd::KeepSource if has_marker(LOCKED)? => self.keep_source(&name)?,
-                OperationEnd::Discard if has_marker(INSTALLED)? => self.staging(&name)?.uninstall()?,
+                OperationEnd::DeleteSource if has_operation_marker(LOCKED)? => self.delete_source(&name)?,
+                OperationEnd::KeepSource if has_operation_marker(LOCKED)? => self.keep_source(&name)?,
+                OperationEnd::Discard if has_operation_marker(INSTALLED)? => self.staging(&name)?.uninstall()?,
                 _ => {}
             }
         }
@@ -330,7 +341,7 @@ impl VolumeOperation {
     }
 
     pub(super) fn has_marker(&self, directory: &Path, marker: &str) -> Result<bool> {
-        Ok(read_marker(&directory.join(marker))?.is_some_and(|id| id == self.id))
+        Ok(read_marker(&directory.join(marker))?.is_some_and(|marker_operation_id| marker_operation_id == self.id))
     }
 
     pub(super) fn directory(&self) -> PathBuf {

@@ -150,7 +150,7 @@ fn volume_with_backing_mount_or_standalone_container_cannot_move() {
 }
 
 #[test]
-fn locked_installed_and_pinned_volumes_cannot_be_removed_or_replaced() {
+fn volume_held_by_move_restore_or_backup_cannot_be_removed_pruned_or_replaced() {
     let (locked, pinned) = (Node::new().with_old_volume(), Node::new().with_old_volume());
     let installed = Node::new().with_complete_copy();
     locked.operation.lock("data").unwrap();
@@ -199,7 +199,7 @@ fn container_of_a_moved_volume_cannot_start_with_a_new_volume_of_the_same_name()
 }
 
 #[test]
-fn interrupted_volume_move_with_keep_source_renames_the_source_volume_only_once() {
+fn retried_volume_move_cleanup_does_not_rename_the_source_volume_twice() {
     let node = Node::new().with_old_volume();
     node.operation.lock("data").unwrap();
     node.operation.keep_source("data").unwrap();
@@ -208,7 +208,7 @@ fn interrupted_volume_move_with_keep_source_renames_the_source_volume_only_once(
 }
 
 #[test]
-fn staging_volume_is_hidden_and_installed_only_when_complete() {
+fn partially_copied_volume_becomes_visible_only_after_copy_is_marked_complete() {
     let node = Node::new().with_complete_copy();
     let staging = node.operation.staging("data").unwrap();
     staging.open(&BTreeMap::new(), &BTreeMap::new()).unwrap();
@@ -223,7 +223,7 @@ fn staging_volume_is_hidden_and_installed_only_when_complete() {
 }
 
 #[test]
-fn staging_volume_overwrite_needs_replace_and_stopped_containers() {
+fn restoring_over_existing_volume_requires_replace_flag_and_no_running_containers() {
     let node = Node::new().with_old_volume().with_complete_copy();
     assert!(matches!(node.install(false), Err(Error::VolumeConflict(_))));
     for is_task in [true, false] {
@@ -254,7 +254,7 @@ fn volume_replacement_loses_no_data_if_killed_after_swapping_the_directories() {
 }
 
 #[test]
-fn discarding_volume_operation_restores_previous_state() {
+fn rolling_back_volume_restore_removes_new_data_and_brings_back_replaced_volume() {
     let empty = Node::new();
     empty.create_empty_volume();
     for (node, left) in
@@ -268,7 +268,7 @@ fn discarding_volume_operation_restores_previous_state() {
 }
 
 #[test]
-fn discarding_volume_operation_keeps_volume_used_by_container() {
+fn rolling_back_volume_restore_keeps_new_volume_once_a_container_has_used_it() {
     let node = Node::new().with_complete_copy();
     node.install(false).unwrap();
     node.volumes.admit_container(&node.create_container(true)).unwrap();
@@ -278,7 +278,7 @@ fn discarding_volume_operation_keeps_volume_used_by_container() {
 }
 
 #[test]
-fn volume_prune_cleans_up_only_killed_local_operations_and_those_that_ended_long_ago() {
+fn volume_prune_deletes_stale_operation_files_but_keeps_running_and_recent_ones() {
     let node = Node::new();
     let directory = node.volumes.operations_directory();
     let running = node.volumes.start_local_operation().unwrap();
@@ -297,7 +297,7 @@ fn volume_prune_cleans_up_only_killed_local_operations_and_those_that_ended_long
 }
 
 #[test]
-fn volume_move_can_lock_and_delete_the_source_volume_on_a_full_disk() {
+fn volume_move_uses_reserved_space_to_lock_and_delete_source_when_disk_is_full() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().to_owned();
     let test = std::thread::spawn(move || {
@@ -317,7 +317,7 @@ fn volume_move_can_lock_and_delete_the_source_volume_on_a_full_disk() {
 }
 
 #[test]
-fn partly_replaced_volume_set_blocks_containers_until_finished_or_rolled_back() {
+fn interrupted_multi_volume_restore_blocks_container_start_until_retried_or_undone() {
     for is_repeated in [true, false] {
         let node = Node::new().with_old_volume().with_complete_copy();
         let (container, set) = (node.create_container(false), ["data", "wal"].map(String::from));
@@ -347,7 +347,7 @@ fn partly_replaced_volume_set_blocks_containers_until_finished_or_rolled_back() 
 }
 
 #[test]
-fn volume_data_identity_stays_with_the_old_data_when_a_legacy_volume_is_replaced() {
+fn replacing_old_format_volume_keeps_data_id_on_renamed_copy_and_assigns_new_one() {
     let node = Node::new().with_old_volume().with_complete_copy();
     let record = node.volumes.directory().join("data/volume.json");
     fs::write(record, r#"{"version": 1, "created": "2026-01-01T00:00:00.123456789Z"}"#).unwrap();

@@ -1,6 +1,7 @@
 //! Disk space that is set aside so that a volume can be locked, moved away and released on a full disk.
 //!
-//! The reserve of [`skep_common::files`] covers new content for one existing file. Operations create and rename directory entries.
+//! The disk space that [`skep_common::files`] reserves is only enough to rewrite one existing file. Volume operations need a separate
+//! reserve, because they also create and rename directory entries.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
@@ -17,7 +18,8 @@ use crate::files;
 const RESERVE_BYTES: u64 = 2 << 20;
 /// A child that another thread has forked holds the deleted space reservation file open until its exec(2), so the inode may be freed late.
 const INODE_RELEASE_RETRIES: u32 = 50;
-/// The reserve is freed in steps of this size, because the process that filled the disk would consume any excess.
+/// The amount by which the reserved-space file is shrunk each time a volume operation finds the disk full. It is small because the process
+/// that filled the disk would consume any extra space.
 const STEP_BYTES: u64 = 128 << 10;
 
 impl Volumes {
@@ -56,7 +58,7 @@ impl Volumes {
                 Err(Error::File { source, .. })
                     if matches!(source.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded)
                         && release_reserved_space() => {}
-                result => return result,
+                write_result => return write_result,
             }
         }
     }

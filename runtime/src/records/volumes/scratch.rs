@@ -7,7 +7,8 @@ use super::operation::{VolumeOperation, list_names};
 use crate::error::Result;
 use crate::files;
 
-/// In the operation's directory: a link to the ID of the container.
+/// The name of a symlink in a volume operation's directory. Its target is the ID of the operation's temporary container, so that the
+/// container can be removed after a crash.
 const CONTAINER: &str = ".container";
 
 impl VolumeOperation {
@@ -31,8 +32,8 @@ impl VolumeOperation {
 
     pub(super) fn remove_scratch(&self) -> Result<()> {
         let marker_path = self.directory().join(CONTAINER);
-        let Some(id) = read_marker(&marker_path)? else { return Ok(()) };
-        self.volumes.runtime.remove_scratch_container(&id)?;
+        let Some(container_id) = read_marker(&marker_path)? else { return Ok(()) };
+        self.volumes.runtime.remove_scratch_container(&container_id)?;
         let lock = self.volumes.lock()?;
         for name in list_names(&self.volumes.directory())? {
             // Skip scratch volumes that are in use: a user may have mounted one to inspect it.

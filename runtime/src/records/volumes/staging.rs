@@ -8,8 +8,8 @@
 //! ```
 //! An existing volume is exchanged with `volume/`, so its name never goes missing, and is then renamed to `NAME.replaced-ID`.
 //!
-//! Invariant: a `volume/` with a volume.json but without the `installed` marker is an existing volume that this exchange displaced. If it
-//! has files, it is never deleted.
+//! Invariant: if the staging directory `volume/` has a `volume.json` but no `installed` marker, it holds the user's previous volume, which
+//! `RENAME_EXCHANGE` swapped out. Such a directory is never deleted while it contains files.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -81,7 +81,8 @@ impl StagingVolume<'_> {
         self.staged().join("_data")
     }
 
-    /// A path where the caller can keep its own state about the staged files. It is removed with them.
+    /// Returns a directory path where the code that fills this staging volume can store its transfer state. The directory is deleted
+    /// together with the staged files.
     pub fn state(&self) -> PathBuf {
         self.directory.join("state")
     }
@@ -110,16 +111,17 @@ impl StagingVolume<'_> {
         store_record(&staged_dir, &VolumeRecord::new(labels, options, false))
     }
 
-    /// Allows [`Self::install`]. The caller has synced the files.
+    /// Marks the staging volume as fully written, which [`Self::install`] requires before it moves the volume into place. The caller must
+    /// have synced the volume's files to disk.
     ///
     /// # Errors
     /// The files cannot be labelled for SELinux, or the marker cannot be written.
     pub fn mark_complete(&self) -> Result<()> {
         if let Some(label) = selinux::shared_label() {
-            let data = self.data();
-            selinux::relabel_recursively(&data, &label)
-                .and_then(|()| Ok(nix::unistd::syncfs(File::open(&data)?)?))
-                .map_err(Error::file_error("label", &data))?;
+            let volume_data_dir = self.data();
+            selinux::relabel_recursively(&volume_data_dir, &label)
+                .and_then(|()| Ok(nix::unistd::syncfs(File::open(&volume_data_dir)?)?))
+                .map_err(Error::file_error("label", &volume_data_dir))?;
         }
         // Sync the parent directories, so that a volume that this staging volume replaces can still be found after a power cut.
         for parent in [self.volumes.directory(), self.volumes.operations_directory(), self.operation.directory()] {
@@ -195,7 +197,8 @@ impl StagingVolume<'_> {
         Ok(self.volumes.directory().join(&replaced_name).exists().then_some(replaced_name))
     }
 
-    /// Marks the staging volume as locked, so that it is locked from the moment it is installed. Does nothing if it is installed already.
+    /// Writes the `locked` marker into the staging directory, so that no container can start with the volume once it is renamed into place.
+    /// Does nothing if that rename has already happened.
     fn lock_for_install(&self, replace_existing: bool) -> Result<()> {
         if self.is_installed()? {
             return Ok(());
@@ -219,8 +222,8 @@ impl StagingVolume<'_> {
         if self.target().exists() {
             // Adopts the empty directory of a killed `volume create`.
             self.volumes.get_or_create_volume(self.name, &BTreeMap::new(), &BTreeMap::new(), false)?;
-            let _unpinned = self.volumes.exclude_pins(self.name)?;
-            let _gate = self.volumes.close_start_gate(self.name)?;
+            let _volume_record_lock = self.volumes.exclude_pins(self.name)?;
+            let _volume_dir_lock = self.volumes.close_start_gate(self.name)?;
             self.volumes.check_stopped(self.name, |_| true)?;
             self.volumes.rename_directory(&self.staged(), &self.target(), RenameFlags::EXCHANGE)?;
         } else {
@@ -245,8 +248,8 @@ impl StagingVolume<'_> {
 
     /// Undoes [`Self::install`], unless a container has used the volume. The caller holds the lock of all volumes.
     pub(super) fn uninstall(&self) -> Result<()> {
-        let _unpinned = self.volumes.exclude_pins(self.name)?;
-        let _gate = self.volumes.close_start_gate(self.name)?;
+        let _volume_record_lock = self.volumes.exclude_pins(self.name)?;
+        let _volume_dir_lock = self.volumes.close_start_gate(self.name)?;
         if !self.operation.has_marker(&self.target(), INSTALLED)? {
             return Ok(());
         }
@@ -258,7 +261,8 @@ impl StagingVolume<'_> {
         if !previous_dir.exists() || !self.volumes.read_users(&replaced_name)?.is_empty() {
             return self.operation.move_to_trash(self.name);
         }
-        // If the process is killed between these two steps, the next call finds the copy under its new name by the `installed` marker.
+        // Swap the previous volume back into place, then delete the discarded copy. If the process is killed in between, the next cleanup
+        // recognizes that copy, now named `NAME.replaced-ID`, by its `installed` marker.
         self.volumes.rename_directory(&previous_dir, &self.target(), RenameFlags::EXCHANGE)?;
         self.operation.move_to_trash(&replaced_name)
     }
@@ -271,7 +275,8 @@ impl StagingVolume<'_> {
         if self.has_record()? {
             let _lock = self.volumes.lock()?;
             self.keep_displaced_volume()?;
-            // Remove volume.json first, so that a half-deleted copy is not mistaken for a complete or a displaced volume.
+            // Remove `volume.json` before the other staged files. After a crash, a partly deleted directory is then not mistaken for a
+            // complete copy, or for a replaced volume that must be preserved.
             if self.has_record()? {
                 files::remove_file(&self.staged().join("volume.json"))?;
                 sync_directory(&self.staged())?;

@@ -32,8 +32,8 @@ impl Volumes {
         self.read_users(name)
     }
 
-    /// Runs crash recovery on the volume's containers. Recovery may start containers and remove volumes, so the caller must hold neither a
-    /// start gate nor the lock of all volumes.
+    /// Runs crash recovery on the containers that mount the volume `name`. The caller must not hold a volume directory's flock(2) or the
+    /// global volume lock, because recovery may start containers and remove volumes.
     pub(crate) fn repair_users(&self, name: &str) -> Result<()> {
         for id in self.containers_using_volume(name)? {
             if let Err(error) = self.runtime.repair_container(&id) {
@@ -46,7 +46,7 @@ impl Volumes {
     /// Like [`Self::users`], without crash recovery.
     pub(crate) fn read_users(&self, name: &str) -> Result<Vec<VolumeUser>> {
         let mounts_this_volume = |mount_point: &MountPoint| matches!(&mount_point.kind, MountType::Volume { name: other, .. } if other == name);
-        let mut users = Vec::new();
+        let mut mounting_containers = Vec::new();
         for id in self.runtime.all_container_ids()?.iter() {
             let paths = self.runtime.container_paths(id);
             let record = match files::load_json::<ContainerRecord>(&paths.config_file()) {
@@ -59,9 +59,14 @@ impl Volumes {
             let is_running = state.status.is_active() && state.shim.is_some_and(ProcessId::is_alive);
             let can_write =
                 record.mounts.iter().any(|mount_point| mounts_this_volume(mount_point) && !mount_point.read_only);
-            users.push(VolumeUser { record, state, can_write, is_active: is_running || paths.run.exists() });
+            mounting_containers.push(VolumeUser {
+                record,
+                state,
+                can_write,
+                is_active: is_running || paths.run.exists(),
+            });
         }
-        Ok(users)
+        Ok(mounting_containers)
     }
 
     /// Ensures that no container writes to a volume until the guard is dropped.
@@ -79,7 +84,8 @@ impl Volumes {
     /// Fails if a container that mounts the volume and matches `is_selected` is active.
     ///
     /// # Errors
-    /// [`Error::VolumeBusy`] if all of those are tasks, which the managers stop; otherwise [`Error::VolumeConflict`].
+    /// Fails if a running container that matches `is_selected` mounts the volume. The error is [`Error::VolumeBusy`] if all such containers
+    /// are swarm tasks, which the managers will stop, and [`Error::VolumeConflict`] otherwise.
     pub fn check_stopped(&self, name: &str, is_selected: impl Fn(&VolumeUser) -> bool) -> Result<()> {
         let active_users = self.read_users(name)?.into_iter().filter(|user| user.is_active && is_selected(user));
         match active_users.map(|user| user.record).min_by_key(ContainerRecord::is_task) {

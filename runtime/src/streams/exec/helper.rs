@@ -41,10 +41,10 @@ const BACKPRESSURE_THRESHOLD: usize = 128 << 10;
 const DRAIN_MAX: usize = 1 << 20;
 
 /// The `exec` helper's entry point; returns its exit code.
-pub(crate) fn main(roots: &Roots, id: &str) -> i32 {
+pub(crate) fn main(roots: &Roots, container_id: &str) -> i32 {
     let Ok(socket) = std::io::stdin().as_fd().try_clone_to_owned() else { return 125 };
     let mut socket = UnixStream::from(socket);
-    match start_process(roots, id, &mut socket) {
+    match start_process(roots, container_id, &mut socket) {
         Ok(None) => 0,
         Ok(Some(mut helper)) => {
             // Leave the helper with the only descriptor of the socket, so that a detaching client sees the connection close.
@@ -62,7 +62,8 @@ fn generic_start_error(error: &Error) -> ExecStartError {
     ExecStartError::Other(DisplayChain(error).to_string())
 }
 
-/// Executes the program and replies to the client. `None` if there is nothing to supervise.
+/// Reads the exec request from `socket`, starts the command in the container and reports the start to the client. Returns `None` for a
+/// detached command without a TTY, which has no streams to relay.
 fn start_process(roots: &Roots, id: &str, socket: &mut UnixStream) -> Result<Option<Helper>, ExecStartError> {
     let to_start_error = |error: KernelError| match error {
         KernelError::Process(error) => ExecStartError::Process(error),
@@ -108,7 +109,7 @@ fn start_process(roots: &Roots, id: &str, socket: &mut UnixStream) -> Result<Opt
     if exec_request.detached && !exec_request.options.tty {
         return Ok(None);
     }
-    let client = match exec_request.detached {
+    let client_socket = match exec_request.detached {
         true => None,
         false => socket.try_clone().and_then(FramedSocket::new).ok(),
     };
@@ -117,7 +118,7 @@ fn start_process(roots: &Roots, id: &str, socket: &mut UnixStream) -> Result<Opt
         program: exec_pid,
         events,
         signals: signal_fd,
-        client,
+        client: client_socket,
         hangs_up: hang_up_on_disconnect,
         terminates: false,
         ends: host_stdio,
@@ -272,7 +273,7 @@ impl Helper {
         let events = fds.iter().map(|fd| fd.revents().unwrap_or(PollFlags::empty()));
         Ok(poll_entries
             .iter()
-            .map(|(source, ..)| *source)
+            .map(|(event_source, ..)| *event_source)
             .zip(events)
             .filter(|(_, events)| !events.is_empty())
             .collect())
@@ -313,8 +314,13 @@ impl Helper {
                 kind::STDIN if payload.is_empty() => self.ends.close_stdin_after_flush(),
                 kind::STDIN => self.ends.write_stdin(&payload),
                 kind::WINDOW => {
-                    if let [a, b, c, d] = payload[..] {
-                        self.ends.resize(u16::from_be_bytes([a, b]), u16::from_be_bytes([c, d])).ok();
+                    if let [rows_high, rows_low, columns_high, columns_low] = payload[..] {
+                        self.ends
+                            .resize(
+                                u16::from_be_bytes([rows_high, rows_low]),
+                                u16::from_be_bytes([columns_high, columns_low]),
+                            )
+                            .ok();
                     }
                 }
                 kind::END_OF_OUTPUT => self.ends.close_outputs(),
