@@ -41,7 +41,8 @@ impl Draft {
         store.protect_from_gc(&work_dir, &gc_roots)?;
         let mut diff_ids = Vec::new();
         if let Some(base_image) = base_image {
-            // Look the base up only after protecting it, so that garbage collection cannot remove it afterwards.
+            // Read the base image's layers only after adding the image to the garbage collection roots. In the opposite order, the image
+            // could be deleted between the two steps.
             diff_ids.extend(store.image(base_image)?.layers.iter().map(|layer| layer.diff_id));
         }
         gc_roots.layers.extend(&diff_ids);
@@ -55,12 +56,13 @@ impl Draft {
     /// # Errors
     /// The archive is unreadable or fails the checks applied to pulled layers, or the store cannot be written.
     pub fn add_layer(&mut self, archive: impl Read) -> Result<Digest, LoadError> {
-        let number = self.diff_ids.len();
-        let [blob_path, directory] = ["blob", "layer"].map(|name| self.work.path().join(format!("{name}-{number}")));
+        let layer_index = self.diff_ids.len();
+        let [blob_path, directory] =
+            ["blob", "layer"].map(|name| self.work.path().join(format!("{name}-{layer_index}")));
         let mut layer_stream =
             LayerStream::new(archive, Some(&blob_path), None, Arc::default())?.with_eager_writeback();
         let staged_layer = stage(&mut layer_stream, &directory)
-            .map_err(|error| LoadError::from_stage_error(&format!("{}", number + 1), error))?;
+            .map_err(|error| LoadError::from_stage_error(&format!("{}", layer_index + 1), error))?;
         self.gc_roots.layers.insert(staged_layer.diff_id);
         self.gc_roots.blobs.insert(staged_layer.blob);
         self.store.protect_from_gc(&self.work, &self.gc_roots)?;
@@ -145,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn unfinished_image_draft_leaves_no_files() {
+    fn dropped_image_builder_leaves_no_files_in_store_after_prune() {
         let (directory, store) = store();
         let mut draft = Draft::new(&store, None).unwrap();
         draft.add_layer(archive("a", b"a").as_slice()).unwrap();

@@ -156,7 +156,8 @@ struct WireRootFileSystem {
     diff_ids: Vec<Digest>,
 }
 
-/// A set is written as an object with empty values.
+/// A set of strings as encoded in an image config: a JSON object whose keys are the members and whose values are empty, such as `{"80/tcp":
+/// {}}`.
 type WireSet = BTreeMap<String, serde::de::IgnoredAny>;
 
 #[derive(Default, Deserialize)]

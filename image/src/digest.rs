@@ -22,7 +22,7 @@ pub enum DigestError {
     /// The algorithm is not one of those supported.
     #[error("unsupported digest algorithm {algorithm:?} (sha256 and sha512 are supported)")]
     Algorithm {
-        /// The name before the colon.
+        /// The digest's algorithm name, which is the part before the colon in `ALGORITHM:HEX`.
         algorithm: String,
     },
     /// The hexadecimal part has the wrong length for the algorithm.
@@ -30,7 +30,7 @@ pub enum DigestError {
     Length {
         /// The input text.
         text: String,
-        /// How many characters follow the colon.
+        /// The actual number of characters in the digest's hexadecimal part.
         digits: usize,
         /// The algorithm name.
         algorithm: &'static str,

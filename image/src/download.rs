@@ -36,7 +36,8 @@ pub async fn download<T: Send + 'static>(
                 Ok(chunk) => (Ok(chunk.unwrap_or_default()), None),
                 Err(error) => (Err(io::Error::other(error.to_string())), Some(error)),
             };
-            // A reader that stops early reports its own error.
+            // A failed send means that the consumer has stopped reading the download. That is not a download error; the consumer returns
+            // its own error, if any.
             if sender.send(item).await.is_err() || is_last {
                 return failure;
             }

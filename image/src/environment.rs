@@ -85,9 +85,9 @@ impl Environment {
     pub(crate) fn credential_files(&self) -> Vec<PathBuf> {
         let mut paths: Vec<PathBuf> = self.registry_auth_file.clone().into_iter().collect();
         paths.extend(self.docker_config_file());
-        let runtime = self.runtime_directory.clone();
-        let runtime = runtime.map(|directory| directory.join("containers"));
-        paths.push(runtime.unwrap_or_else(|| format!("/run/containers/{}", self.user_id).into()).join("auth.json"));
+        let runtime_dir = self.runtime_directory.clone();
+        let runtime_dir = runtime_dir.map(|directory| directory.join("containers"));
+        paths.push(runtime_dir.unwrap_or_else(|| format!("/run/containers/{}", self.user_id).into()).join("auth.json"));
         paths.extend(self.containers_config_directory().map(|directory| directory.join("auth.json")));
         paths
     }

@@ -37,8 +37,8 @@ fn manifest_references_blob(
             Ok(image.config.digest == *blob || image.layers.iter().any(|layer| layer.digest == *blob))
         }
         Ok(Manifest::Index(entries)) if remaining_depth > 1 => {
-            for entry in &entries {
-                if manifest_references_blob(store, &entry.digest, blob, remaining_depth - 1)? {
+            for index_entry in &entries {
+                if manifest_references_blob(store, &index_entry.digest, blob, remaining_depth - 1)? {
                     return Ok(true);
                 }
             }

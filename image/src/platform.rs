@@ -84,9 +84,9 @@ impl Platform {
     ) -> Option<usize> {
         let mut best_match: Option<(usize, u32)> = None;
         let mut without_platform = Vec::new();
-        let mut count = 0;
+        let mut platform_count = 0;
         for (position, platform) in available_platforms.enumerate() {
-            count += 1;
+            platform_count += 1;
             let Some(platform) = platform else {
                 without_platform.push(position);
                 continue;
@@ -98,7 +98,9 @@ impl Platform {
             }
         }
         // If an index has a single entry without a platform, choose that entry.
-        best_match.map(|(position, _)| position).or((count == 1).then(|| without_platform.first().copied()).flatten())
+        best_match
+            .map(|(position, _)| position)
+            .or((platform_count == 1).then(|| without_platform.first().copied()).flatten())
     }
 }
 

@@ -138,14 +138,14 @@ impl Reference {
 
     /// The suffix after the repository name: `:latest`, `@sha256:…`.
     pub(crate) fn tag_and_digest_suffix(&self) -> String {
-        let mut suffix = String::new();
+        let mut tag_digest_suffix = String::new();
         if let Some(tag) = &self.tag {
-            suffix = format!(":{tag}");
+            tag_digest_suffix = format!(":{tag}");
         }
         if let Some(digest) = &self.digest {
-            suffix = format!("{suffix}@{digest}");
+            tag_digest_suffix = format!("{tag_digest_suffix}@{digest}");
         }
-        suffix
+        tag_digest_suffix
     }
 
     /// Parses a bare repository name, with neither tag nor digest.
@@ -228,10 +228,12 @@ fn looks_like_id(text: &str) -> bool {
 /// Splits the domain from the rest and applies Docker's defaults.
 fn split_domain(name: &str) -> (String, String) {
     let (domain, remainder) = match name.split_once('/') {
-        Some((first, rest))
-            if first.contains(['.', ':']) || first == "localhost" || first.bytes().any(|b| b.is_ascii_uppercase()) =>
+        Some((first_component, remaining_path))
+            if first_component.contains(['.', ':'])
+                || first_component == "localhost"
+                || first_component.bytes().any(|b| b.is_ascii_uppercase()) =>
         {
-            (first, rest)
+            (first_component, remaining_path)
         }
         _ => (DEFAULT_DOMAIN, name),
     };
@@ -245,12 +247,13 @@ fn split_domain(name: &str) -> (String, String) {
 
 fn check_domain(domain: &str) -> Result<(), &'static str> {
     let (host, port) = match domain.strip_prefix('[') {
-        Some(rest) => {
-            let (address, rest) = rest.split_once(']').ok_or("its IPv6 address has no closing bracket")?;
+        Some(after_bracket) => {
+            let (address, after_bracket) =
+                after_bracket.split_once(']').ok_or("its IPv6 address has no closing bracket")?;
             address.parse::<std::net::Ipv6Addr>().map_err(|_| "its IPv6 address is malformed")?;
-            let port = match rest {
+            let port = match after_bracket {
                 "" => None,
-                rest => Some(rest.strip_prefix(':').ok_or("only a port may follow an IPv6 address")?),
+                after_bracket => Some(after_bracket.strip_prefix(':').ok_or("only a port may follow an IPv6 address")?),
             };
             (None, port)
         }
@@ -295,12 +298,12 @@ fn check_path_component(component: &[u8]) -> Result<(), &'static str> {
     if !component.iter().all(|byte| is_lower_alphanumeric(byte) || b"._-".contains(byte)) {
         return Err("repository names are lower-case letters, digits, and . _ - between them");
     }
-    let has_valid_ends =
+    let has_alphanumeric_ends =
         component.first().is_some_and(is_lower_alphanumeric) && component.last().is_some_and(is_lower_alphanumeric);
     let has_valid_separators = component
         .split(is_lower_alphanumeric)
         .all(|separator| matches!(separator, b"" | b"." | b"_" | b"__") || separator.iter().all(|b| *b == b'-'));
-    if has_valid_ends && has_valid_separators {
+    if has_alphanumeric_ends && has_valid_separators {
         Ok(())
     } else {
         Err("the separators . _ - in a repository name must be between letters or \

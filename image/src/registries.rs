@@ -44,7 +44,7 @@ pub enum RegistriesError {
         #[source]
         source: Box<toml::de::Error>,
     },
-    /// No longer returned, because version 1 of the `registries.conf` format is now supported.
+    /// An obsolete error for a `registries.conf` in the version 1 format. skep now reads that format, and never returns this error.
     #[error(
         "the registries configuration {path} is in the old version 1 format ([registries.…]): \
          write [[registry]] entries instead, see containers-registries.conf(5)"
@@ -191,9 +191,12 @@ impl Registries {
     /// If a file cannot be read or understood.
     pub fn for_environment(environment: &Environment) -> Result<Registries, RegistriesError> {
         let mut registries = Registries::default();
-        let user = environment.containers_config_directory();
-        let user_file = user.as_ref().map(|user| user.join("registries.conf")).filter(|file| file.exists());
-        let user_directory = user.map(|user| user.join("registries.conf.d"));
+        let user_config_dir = environment.containers_config_directory();
+        let user_file = user_config_dir
+            .as_ref()
+            .map(|user_config_dir| user_config_dir.join("registries.conf"))
+            .filter(|file| file.exists());
+        let user_directory = user_config_dir.map(|user_config_dir| user_config_dir.join("registries.conf.d"));
         match (&environment.registries_file, user_file) {
             (Some(path), _) => registries.load_conf_file(path)?,
             // A user's own `registries.conf` replaces all of the system's registry configuration files.
@@ -296,7 +299,8 @@ impl Registries {
             let (prefix, path) = (prefix.clone(), entry.file.clone());
             return Err(RegistriesError::Blocked { prefix, path, reference: reference.familiar_reference() });
         }
-        // A prefix that includes a tag matches beyond the end of the name.
+        // The matched `registries.conf` prefix can be longer than the repository name if the prefix includes a tag. The remainder is then
+        // empty.
         let name_suffix = name.get(prefix_length..).unwrap_or_default();
         let by_digest = reference.digest().is_some();
         let mut endpoints = Vec::new();
@@ -378,8 +382,8 @@ fn matched_prefix_length(prefix: &str, reference: &Reference) -> Option<usize> {
     ends_at_boundary.then_some(prefix.len())
 }
 
-/// The endpoints of one location. An insecure one is tried with unverified TLS first, so that passwords are encrypted
-/// if possible.
+/// Returns the endpoints to try for a registry or mirror `location`. For an insecure registry, HTTPS without certificate verification comes
+/// before plain HTTP, so that passwords are encrypted if possible.
 fn endpoints_for_location(location: &str, is_insecure: bool, is_mirror: bool) -> Vec<Endpoint> {
     let (registry, repository) = location.split_once('/').unwrap_or((location, ""));
     let host = if registry == DEFAULT_DOMAIN { DOCKER_HUB } else { registry };
@@ -397,7 +401,7 @@ fn endpoints_for_location(location: &str, is_insecure: bool, is_mirror: bool) ->
 fn ignore_missing_file(result: Result<(), RegistriesError>) -> Result<(), RegistriesError> {
     match result {
         Err(RegistriesError::Read { source, .. }) if source.kind() == io::ErrorKind::NotFound => Ok(()),
-        other => other,
+        other_result => other_result,
     }
 }
 

@@ -64,7 +64,7 @@ pub(crate) struct LayerStream<R> {
 impl<R: Read> LayerStream<R> {
     /// `expected_digest` is the stream's digest, if known. `bytes_read` reports the number of bytes read to other threads.
     pub(crate) fn new(
-        source: R,
+        layer_stream: R,
         blob_copy: Option<&Path>,
         expected_digest: Option<&Digest>,
         bytes_read: Arc<AtomicU64>,
@@ -75,7 +75,7 @@ impl<R: Read> LayerStream<R> {
         };
         let hasher = expected_digest.map_or_else(Hasher::new, Hasher::with_algorithm_of);
         Ok(LayerStream {
-            source,
+            source: layer_stream,
             copy: blob_copy,
             expected: expected_digest.copied(),
             hasher,
@@ -176,9 +176,9 @@ pub(crate) fn stage(layer_stream: &mut LayerStream<impl Read>, directory: &Path)
     Ok(StagedLayer { blob: blob_digest, diff_id, size, directory: directory.to_owned(), copy: copy_path })
 }
 
-/// Unpacks the decompressed chunks into `root`. The reader is dropped when unpacking ends, so that the sending thread notices.
-fn unpack_chunks(reader: ChunkReader, root: &Path) -> Result<u64, UnpackError> {
-    unpack(reader, root)
+/// Unpacks the decompressed chunks into `layer_dir`. The reader is dropped when unpacking ends, so that the sending thread notices.
+fn unpack_chunks(reader: ChunkReader, layer_dir: &Path) -> Result<u64, UnpackError> {
+    unpack(reader, layer_dir)
 }
 
 impl StagedLayer {

@@ -41,7 +41,8 @@ impl Options {
         sparse_runs_max: 1 << 16,
     };
 
-    /// For `volume import`, where a skipped global header or a missing end marker would lose data silently.
+    /// Strict tar reader options for `volume import`. PAX global headers are applied and the end-of-archive marker is required, because
+    /// data could otherwise be lost silently.
     pub const VOLUME: Self = Self {
         dialect: Dialect::GnuTar,
         end_marker: EndMarker::Required,
@@ -50,7 +51,7 @@ impl Options {
         sparse_runs_max: 1 << 22,
     };
 
-    /// For `cp`, build contexts and release tarballs.
+    /// The tar reader options for `skep cp`, build contexts and skep's release tarballs.
     pub const FILES: Self = Self { dialect: Dialect::Go, end_marker: EndMarker::Optional, ..Self::VOLUME };
 }
 

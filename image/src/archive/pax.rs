@@ -25,8 +25,9 @@ pub(super) fn parse_pax(mut pax: Pax, mut bytes: &[u8]) -> Result<Pax, ArchiveEr
         let space_index =
             bytes.iter().position(|byte| *byte == b' ').filter(|space_index| *space_index > 0 && *space_index < 10);
         let space_index = space_index.ok_or_else(malformed_error)?;
-        let length: usize =
-            parse_ascii_number(&bytes[..space_index]).and_then(|n| n.try_into().ok()).ok_or_else(malformed_error)?;
+        let length: usize = parse_ascii_number(&bytes[..space_index])
+            .and_then(|record_length| record_length.try_into().ok())
+            .ok_or_else(malformed_error)?;
         let record = bytes.get(space_index + 1..length).ok_or_else(malformed_error)?;
         let record = record.strip_suffix(b"\n").ok_or_else(malformed_error)?;
         let equals_index = record

@@ -57,7 +57,7 @@ impl<R: BufRead> Archive<R> {
                 return if has_no_extensions { Ok(None) } else { Err(Malformed("it ends after an extension header")) };
             };
             let size = parse_number(&header.as_old().size)?;
-            let slot = match (header.as_old().linkflag[0], self.options.dialect) {
+            let extension_field = match (header.as_old().linkflag[0], self.options.dialect) {
                 (b'L', _) => &mut extensions.path,
                 (b'K', _) => &mut extensions.link,
                 (b'x', _) | (b'X', Dialect::GnuTar) => &mut extensions.pax,
@@ -75,22 +75,22 @@ impl<R: BufRead> Archive<R> {
             };
             let content = self.read_extension_header(size, extension_budget.min(self.options.extension_bytes_max))?;
             extension_budget -= size;
-            if slot.replace(content).is_some() {
+            if extension_field.replace(content).is_some() {
                 return Err(Malformed("two extension headers of one kind describe one entry"));
             }
         }
     }
 
-    /// Passes at most `length` bytes of the current entry's data to `sink`, in chunks and without copying them.
+    /// Passes at most `data_bytes` bytes of the current entry's data to `sink`, in chunks and without copying them.
     ///
     /// # Errors
     /// The input fails or is truncated, or `sink` fails.
     pub fn read_entry_data<E: From<ArchiveError>>(
         &mut self,
-        length: u64,
+        data_bytes: u64,
         mut sink: impl FnMut(&[u8]) -> Result<(), E>,
     ) -> Result<(), E> {
-        let mut remaining_bytes = length.min(self.data_left);
+        let mut remaining_bytes = data_bytes.min(self.data_left);
         while remaining_bytes > 0 {
             let buffered_data = match self.reader.fill_buf() {
                 Ok([]) => return Err(Truncated("it ends in the middle of an entry").into()),
@@ -176,7 +176,7 @@ impl<R: BufRead> Archive<R> {
         }
     }
 
-    /// Reads what follows the first zero block.
+    /// Reads the rest of the tar end-of-archive marker, whose first zero block has already been read, and any padding after it.
     fn read_end_marker(&mut self) -> Result<(), ArchiveError> {
         if self.read_tar_block()?.is_some_and(|block| block != [0; BLOCK]) {
             return Err(Malformed("a zero block is followed by a non-zero block"));
@@ -215,7 +215,8 @@ impl<R: BufRead> Archive<R> {
     }
 
     fn read_extension_header(&mut self, size: u64, bytes_max: u64) -> Result<Vec<u8>, ArchiveError> {
-        // An empty header counts as a block, which bounds the number of global headers.
+        // Charge at least one tar block against the size limit. Otherwise an archive could contain an unlimited number of empty PAX global
+        // headers.
         if size.max(BLOCK as u64) > bytes_max {
             return Err(Limit(format!("an extension header has {size} bytes, at most {bytes_max} are read")));
         }
@@ -329,18 +330,21 @@ impl<R: BufRead> Archive<R> {
 
 /// Parses a header field: octal, or signed base 256 if the top bit is set. A blank field is zero.
 fn parse_number<T: TryFrom<i128>>(field: &[u8]) -> Result<T, ArchiveError> {
-    let value = match (field, until_nul(field).trim_ascii()) {
+    let parsed_number = match (field, until_nul(field).trim_ascii()) {
         ([first_byte @ 0x80..=0xff, rest @ ..], _) => {
             let high_bits = i128::from((first_byte << 1).cast_signed() >> 1);
-            Some(rest.iter().fold(high_bits, |value, byte| value << 8 | i128::from(*byte)))
+            Some(rest.iter().fold(high_bits, |parsed_number, byte| parsed_number << 8 | i128::from(*byte)))
         }
-        // Readers disagree about digits after a leading NUL.
+        // A field with no digits before its first NUL is 0, provided that it contains only NULs and spaces. Digits after the NUL are
+        // rejected, because tar implementations interpret them differently.
         (_, []) => field.iter().all(|byte| matches!(byte, 0 | b' ')).then_some(0),
-        (_, digits) => {
-            digits.iter().try_fold(0, |value, digit| Some(value * 8 + i128::from(char::from(*digit).to_digit(8)?)))
-        }
+        (_, digits) => digits
+            .iter()
+            .try_fold(0, |parsed_number, digit| Some(parsed_number * 8 + i128::from(char::from(*digit).to_digit(8)?))),
     };
-    value.and_then(|value| value.try_into().ok()).ok_or(Malformed("a numeric tar header field is invalid"))
+    parsed_number
+        .and_then(|parsed_number| parsed_number.try_into().ok())
+        .ok_or(Malformed("a numeric tar header field is invalid"))
 }
 
 fn until_nul(bytes: &[u8]) -> &[u8] {
@@ -369,7 +373,7 @@ fn entry_kind(header: &Header, path: &[u8], dialect: Dialect) -> (Kind, bool) {
         (b'4', _) => (Kind::BlockDevice, false),
         (b'5', _) => (Kind::Directory, false),
         (b'6', _) => (Kind::Fifo, false),
-        (flag, _) => (Kind::Unknown(flag), true),
+        (type_flag, _) => (Kind::Unknown(type_flag), true),
     }
 }
 

@@ -1,7 +1,7 @@
 //! Parses PAX sparse file records (`GNU.sparse.*`): GNU tar's versions 0.0, 0.1 and 1.0.
 //!
-//! They are interpreted as by Go's `archive/tar`, except that an unknown version, which Go treats as an ordinary file,
-//! is rejected.
+//! The sparse file records are interpreted the same way as in Go's `archive/tar`, with one exception. An unknown sparse format version is
+//! rejected, whereas Go treats the entry as an ordinary file.
 
 use super::error::ArchiveError::{self, Malformed};
 use super::pax::parse_ascii_number;

@@ -149,7 +149,7 @@ fn pax_global_headers_apply_only_to_volume_archives() {
 }
 
 #[test]
-fn tar_labels_and_directory_listings_are_supported_only_for_volumes() {
+fn gnu_tar_entry_types_v_and_d_are_recognized_only_by_volume_import() {
     let bytes = append(append(Builder::default(), b'V', b""), b'D', b"Ya\0\0").file("a", "").end();
     let kinds = |options| read_all(&bytes, options).unwrap().iter().map(|entry| entry.kind).collect::<Vec<_>>();
     assert_eq!(kinds(Options::VOLUME), [Kind::Directory, Kind::File]);

@@ -90,8 +90,8 @@ impl CredentialFiles {
     /// # Errors
     /// If a file exists and cannot be read or understood.
     pub fn find(&self, registry: &str, repository: &str) -> Result<StoredCredentials, AuthError> {
-        if let Some(lookup) = self.lookup {
-            return Ok(match lookup(registry, repository) {
+        if let Some(lookup_credentials) = self.lookup {
+            return Ok(match lookup_credentials(registry, repository) {
                 Ok(credentials) => StoredCredentials { credentials, trouble: None },
                 Err(helper_error) => StoredCredentials { credentials: None, trouble: Some(helper_error) },
             });
@@ -127,9 +127,9 @@ impl CredentialFiles {
     pub fn to_auth_json(&self, registries: &BTreeSet<String>) -> Result<Option<String>, AuthError> {
         let files: Vec<AuthFile> =
             self.paths.iter().filter_map(|path| read_auth_file(path).transpose()).collect::<Result<_, _>>()?;
-        let has_helper =
+        let has_credential_helper =
             |registry: &&String| files.iter().any(|file| file.credential_helper_for(registry, &[]).is_some());
-        let helper_registries: Vec<&String> = registries.iter().filter(has_helper).collect();
+        let helper_registries: Vec<&String> = registries.iter().filter(has_credential_helper).collect();
         if helper_registries.is_empty() {
             return Ok(None);
         }
@@ -157,10 +157,10 @@ impl CredentialFiles {
             Some(token) => json!({ "auth": credentials.to_basic_auth(), "identitytoken": token }),
             None => json!({ "auth": credentials.to_basic_auth() }),
         };
-        let entries: BTreeMap<&str, _> =
+        let auth_entries: BTreeMap<&str, _> =
             merged_auths.iter().map(|(key, credentials)| (*key, entry(credentials))).collect();
         Ok(Some(
-            json!({ "auths": entries, "credHelpers": unqueried_credential_helpers(&files, &helper_registries) })
+            json!({ "auths": auth_entries, "credHelpers": unqueried_credential_helpers(&files, &helper_registries) })
                 .to_string(),
         ))
     }
@@ -248,12 +248,17 @@ impl AuthFile {
 
     fn decode_credentials(&self, registry: &str, repository: &str) -> Result<Option<Credentials>, AuthError> {
         let name = if repository.is_empty() { registry.to_owned() } else { format!("{registry}/{repository}") };
-        let match_length = |key: &str| {
-            let key = normalize_registry_key(key);
-            name.strip_prefix(key).filter(|rest| rest.is_empty() || rest.starts_with('/')).map(|_| key.len())
+        let match_length = |registry_key: &str| {
+            let registry_key = normalize_registry_key(registry_key);
+            name.strip_prefix(registry_key)
+                .filter(|rest| rest.is_empty() || rest.starts_with('/'))
+                .map(|_| registry_key.len())
         };
-        let rank_key = |key: &str| match_length(key).or_else(|| (url_key_registry(key) == Some(registry)).then_some(0));
-        let matching_entries = self.non_empty_entries().filter_map(|(key, entry)| Some((rank_key(key)?, entry)));
+        let rank_key = |registry_key: &str| {
+            match_length(registry_key).or_else(|| (url_key_registry(registry_key) == Some(registry)).then_some(0))
+        };
+        let matching_entries =
+            self.non_empty_entries().filter_map(|(registry_key, entry)| Some((rank_key(registry_key)?, entry)));
         let best_entry = matching_entries.max_by_key(|(length, _)| *length);
         best_entry.map(|(_, entry)| entry.decode_credentials(registry)).transpose()
     }

@@ -32,7 +32,7 @@ pub(super) struct CredentialHelper<'a> {
     pub(super) directories: &'a [PathBuf],
 }
 
-/// The JSON message of the helper protocol.
+/// The registry credentials as exchanged in JSON with a Docker credential helper (`docker-credential-NAME`).
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Account {

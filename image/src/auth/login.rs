@@ -187,9 +187,9 @@ fn edit_auths_section<T>(config: &mut Map<String, Value>, edit: impl FnOnce(&mut
         Value::Object(auths) => auths,
         _ => Map::new(),
     };
-    let result = edit(&mut auths);
+    let edit_result = edit(&mut auths);
     *entry = Value::Object(auths);
-    result
+    edit_result
 }
 
 /// Edits the file under a lock on its directory; `edit` returns whether to write.

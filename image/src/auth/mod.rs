@@ -73,7 +73,7 @@ pub enum AuthError {
         #[source]
         source: io::Error,
     },
-    /// Credentials may exist, but the credential helper did not return them.
+    /// The Docker credential helper returned an error, so it is unknown whether it stores credentials for this registry.
     #[error("no credentials for {registry}: {reason}")]
     Withheld {
         /// The registry that the credentials are for.

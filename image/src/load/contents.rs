@@ -146,8 +146,9 @@ impl ArchiveReader<'_> {
         claimed_digest: Option<Digest>,
     ) -> Result<ArchiveEntry, LoadError> {
         self.staged += 1;
-        let number = self.staged;
-        let [blob_path, directory] = ["blob", "layer"].map(|name| self.work.path().join(format!("{name}-{number}")));
+        let layer_index = self.staged;
+        let [blob_path, directory] =
+            ["blob", "layer"].map(|name| self.work.path().join(format!("{name}-{layer_index}")));
         let progress_id = claimed_digest.unwrap_or_else(|| layer_id_for_progress(&file.name));
         let report_progress = |bytes_read| {
             self.progress.layer(&progress_id, LayerEvent::Loading { current: bytes_read, total: file.size })
@@ -258,7 +259,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn image_load_counts_each_read_of_a_config_file_against_the_memory_limit() {
+    fn image_load_fails_once_repeated_config_reads_exceed_total_size_limit() {
         let mut contents = ArchiveContents::default();
         contents.files.insert("config".to_owned(), ArchiveEntry::Document(vec![0; 1 << 20]));
         let loads = (0..1000).take_while(|_| contents.load_document("config").is_ok()).count();

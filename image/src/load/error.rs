@@ -61,7 +61,7 @@ pub enum LoadError {
     LayerCount {
         /// Layers in the manifest.
         layers: usize,
-        /// Layers in the configuration.
+        /// The number of layers listed in the image config's `rootfs.diff_ids`.
         diff_ids: usize,
     },
     /// A manifest cannot be used.

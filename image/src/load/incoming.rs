@@ -64,7 +64,8 @@ impl IncomingImage {
     /// Unpacks and verifies a missing layer from a tar archive (plain, gzip or zstd).
     ///
     /// # Errors
-    /// The layer is not missing, has another diff ID, or fails the checks applied to pulled layers.
+    /// Fails if `diff_id` is not one of the layers still to be received, if the archive's content does not match `diff_id`, or if the
+    /// archive fails the validation applied to pulled layers.
     pub fn add_layer(&mut self, diff_id: &Digest, archive: impl Read) -> Result<(), LoadError> {
         if !self.missing.contains(diff_id) {
             return Err(LoadError::NoImage { reason: "it has a layer that was not requested" });

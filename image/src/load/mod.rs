@@ -110,7 +110,7 @@ pub fn load(
 /// Moves an image's layers and blobs into the store, then tags the image.
 fn install_image(
     store: &ImageStore,
-    work: &WorkDir,
+    work_dir: &WorkDir,
     gc_roots: &GcRoots,
     image: ArchiveImage,
 ) -> Result<Loaded, LoadError> {
@@ -122,14 +122,14 @@ fn install_image(
     gc_roots.images.insert(id);
     gc_roots.blobs.extend(&blob_digests);
     gc_roots.layers.extend(&image.document.diff_ids);
-    store.protect_from_gc(work, &gc_roots)?;
+    store.protect_from_gc(work_dir, &gc_roots)?;
     for staged_layer in image.layers.iter().filter_map(|layer| layer.staged.as_ref()) {
         staged_layer.install_if_missing(store)?;
     }
     for (digest, bytes) in &image.manifests {
-        store.put_blob_if_missing(work, digest, bytes, false)?;
+        store.put_blob_if_missing(work_dir, digest, bytes, false)?;
     }
-    store.put_blob_if_missing(work, &id.0, &image.config, true)?;
+    store.put_blob_if_missing(work_dir, &id.0, &image.config, true)?;
     let mut moved_names = Vec::new();
     for name in &image.names {
         moved_names.extend(
@@ -140,9 +140,9 @@ fn install_image(
         );
     }
     let manifest = image.manifests.last().map(|(digest, _)| *digest);
-    let record =
+    let image_record =
         ImageRecord { manifest, blobs: blob_digests, layers: image.document.diff_ids, ..ImageRecord::default() };
-    store.commit_image(&id, record, &image.names)?;
+    store.commit_image(&id, image_record, &image.names)?;
     Ok(Loaded { id, names: image.names, taken: moved_names })
 }
 
@@ -287,12 +287,12 @@ impl ImageFinder<'_> {
         &mut self,
         names: Vec<Reference>,
         manifests: Vec<(Digest, Vec<u8>)>,
-        config: &str,
+        config_path: &str,
         layers: Vec<String>,
     ) -> Result<ArchiveImage, LoadError> {
-        let bytes = self.contents.load_document(config)?;
+        let bytes = self.contents.load_document(config_path)?;
         // Prefer the digest that the manifest uses, so that the image keeps the ID it had when it was saved.
-        let id = ImageId(digest_from_name(config).unwrap_or_else(|| Digest::of(&bytes)));
+        let id = ImageId(digest_from_name(config_path).unwrap_or_else(|| Digest::of(&bytes)));
         let config_document = ConfigDocument::parse(&id.0, &bytes).map_err(LoadError::Config)?;
         if layers.len() != config_document.diff_ids.len() {
             return Err(LoadError::LayerCount { layers: layers.len(), diff_ids: config_document.diff_ids.len() });

@@ -12,7 +12,7 @@ pub enum PolicyError {
     /// A file cannot be read.
     #[error("cannot read the signature policy file {path}")]
     Read {
-        /// The policy, a key, or a `registries.d` file.
+        /// The path of the file that could not be read: the signature policy, a public key, or a `registries.d` file.
         path: PathBuf,
         /// The underlying I/O error.
         #[source]

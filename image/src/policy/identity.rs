@@ -15,12 +15,12 @@ pub(super) enum SignedIdentity {
     MatchRepoDigestOrExact {},
     /// Any reference in the image's repository.
     MatchRepository {},
-    /// Exactly the given reference.
+    /// The image name in the signature must be exactly `docker_reference`.
     ExactReference {
         #[serde(deserialize_with = "deserialize_full_reference")]
         docker_reference: Reference,
     },
-    /// Any reference in the given repository.
+    /// The image name in the signature must be in the repository `docker_repository`, with any tag or digest.
     ExactRepository { docker_repository: Reference },
     /// Like `MatchRepoDigestOrExact`, after replacing a prefix of the image name.
     RemapIdentity {

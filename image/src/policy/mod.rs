@@ -95,12 +95,12 @@ fn reference_for_policy_lookup(reference: &Reference) -> Reference {
 /// namespaces, registry, parent domains, and finally the empty default scope.
 fn policy_scopes_for_image(name: &str, suffix: &str) -> Vec<String> {
     let mut scopes = vec![format!("{name}{suffix}"), name.to_owned()];
-    let mut scope = name;
-    while let Some((parent, _)) = scope.rsplit_once('/') {
+    let mut name_prefix = name;
+    while let Some((parent, _)) = name_prefix.rsplit_once('/') {
         scopes.push(parent.to_owned());
-        scope = parent;
+        name_prefix = parent;
     }
-    let mut host = scope.split(':').next().unwrap_or_default();
+    let mut host = name_prefix.split(':').next().unwrap_or_default();
     while let Some((_, domain)) = host.split_once('.') {
         scopes.push(format!("*.{domain}"));
         host = domain;

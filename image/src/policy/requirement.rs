@@ -47,7 +47,7 @@ struct SigstoreRequirement {
     key_files: Vec<PathBuf>,
     keys: Vec<Vec<u8>>,
     identity: Option<SignedIdentity>,
-    /// An additional requirement that is not supported.
+    /// The name of a field of this `sigstoreSigned` policy entry that skep does not support, such as `fulcio`, if one is set.
     unsupported: Option<String>,
 }
 
@@ -86,7 +86,7 @@ impl Policy {
                 }
                 Requirement::SignedBy(_) => "signedBy, a signature by GPG".to_owned(),
                 Requirement::SigstoreSigned(sigstore) => match &sigstore.unsupported {
-                    Some(unsupported) => unsupported.clone(),
+                    Some(unsupported_field) => unsupported_field.clone(),
                     None => {
                         signers.push(Signer {
                             keys: sigstore.load_public_keys(path)?,
@@ -102,7 +102,7 @@ impl Policy {
         Ok((!signers.is_empty()).then(|| Demands { image, path: path.into(), section, signers }))
     }
 
-    /// The requirements that apply to an image, and their location in the file.
+    /// Returns the key path of the `policy.json` section that applies to the image, and the signature requirements in that section.
     fn requirements_for_image(&self, image: &Reference) -> (String, &[Requirement]) {
         let docker_scopes = self.transports.as_ref().and_then(|transports| transports.0.get("docker"));
         for scope in policy_scopes_for_image(&image.name(), &image.tag_and_digest_suffix()) {
@@ -194,13 +194,13 @@ impl<'de, V: Deserialize<'de>> Visitor<'de> for UniqueVisitor<V> {
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut entries: A) -> Result<UniqueKeyMap<V>, A::Error> {
-        let mut map = BTreeMap::new();
+        let mut unique_entries = BTreeMap::new();
         while let Some((key, value)) = entries.next_entry::<String, V>()? {
-            if map.contains_key(&key) {
+            if unique_entries.contains_key(&key) {
                 return Err(A::Error::custom(format!("{key:?} is listed twice")));
             }
-            map.insert(key, value);
+            unique_entries.insert(key, value);
         }
-        Ok(UniqueKeyMap(map))
+        Ok(UniqueKeyMap(unique_entries))
     }
 }

@@ -102,9 +102,9 @@ impl Demands {
                 } else {
                     rejection_reasons.join(", ")
                 };
-                let (reference, path, section) =
+                let (reference, path, policy_section) =
                     (self.image.familiar_reference(), self.path.clone(), self.section.clone());
-                return Err(PolicyError::Unsigned { reference, path, place: section, reason });
+                return Err(PolicyError::Unsigned { reference, path, place: policy_section, reason });
             }
         }
         Ok(())
@@ -140,8 +140,8 @@ impl Signer {
 }
 
 impl SignedClaims {
-    /// Parses a verified payload: a simple-signing text or a statement that names digests, or a manifest that has one
-    /// of `digests`.
+    /// Extracts the signed image digests from a payload whose signature has been verified. The payload is a simple signing document, an
+    /// in-toto statement, or the image manifest itself, whose hash must then be one of `digests`.
     fn parse(payload: &[u8], digests: &[Digest]) -> Result<SignedClaims, String> {
         if let Some(subject_digests) = bundle::statement_digests(payload) {
             return Ok(SignedClaims { digests: subject_digests?, name: None });

@@ -47,7 +47,7 @@ fn sign(key: &KeyPair, payload: &Value) -> Signature {
 }
 
 #[test]
-fn policy_scopes_range_from_full_reference_to_wildcard_domains() {
+fn signature_policy_scopes_for_image_are_ordered_from_most_to_least_specific() {
     let image: Reference = "a.b.io:5000/team/app:1".parse().unwrap();
     assert_eq!(
         policy_scopes_for_image(&image.name(), &image.tag_and_digest_suffix()),

@@ -64,7 +64,7 @@ pub enum PullError {
         reference: String,
         /// Layers in the manifest.
         layers: usize,
-        /// Layers in the configuration.
+        /// The number of layers listed in the image config's `rootfs.diff_ids`.
         diff_ids: usize,
     },
     /// A layer's archive was rejected or could not be written.

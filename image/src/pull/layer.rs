@@ -107,7 +107,7 @@ impl LayerTask<'_> {
             }
             match self.fetch_from_peer(peer).await {
                 Err(PullError::Registry(error)) => peer.mark_failed(&error),
-                outcome => return outcome,
+                fetch_result => return fetch_result,
             }
         }
         self.fetch_from_registry().await
@@ -195,9 +195,9 @@ impl LayerTask<'_> {
             self.report_progress(LayerEvent::Extracting { current: current_bytes, total: total_bytes })
         });
         let (download_result, unpack_result) = futures::future::join(download, unpack_with_progress).await;
-        let host = download_result?;
+        let source_host = download_result?;
         let unpack_result = unpack_result.map_err(|_| PullError::Interrupted { digest: self.blob.digest })?;
-        unpack_result.map_err(|error| self.to_pull_error(error, host))
+        unpack_result.map_err(|error| self.to_pull_error(error, source_host))
     }
 
     /// Adds the layer's digest and source, which the unpacking threads do not know, to their error.

@@ -131,7 +131,7 @@ pub async fn pull(
     let id = ImageId(metadata.image.config.digest);
     let (names, on_disk) = (names_to_assign(reference, digest), store.clone());
     if metadata.is_stored_in(store) && is_image_fully_stored(store, &names, &id, &metadata)? {
-        // Nothing is written, so nothing needs protection from garbage collection.
+        // The image and its names are already fully stored. This path adds nothing to the store, so it needs no garbage collection roots.
         metadata.layers().for_each(|(_, blob, _)| progress.layer(&blob.digest, LayerEvent::AlreadyExists));
         if !pull_sources.served_by_peers() {
             run_blocking_or_unwind(move || on_disk.make_image_durable(&id)).await?;
@@ -265,18 +265,18 @@ async fn fetch_config(
         None => None,
     };
     let local_or_peer = match local_blob {
-        Some(bytes) => Some(bytes),
+        Some(config_bytes) => Some(config_bytes),
         None => sources.neighbours.fetch_document(&blob.digest, CONFIG_BYTES_MAX).await,
     };
-    let bytes = match local_or_peer {
-        Some(bytes) => bytes,
+    let config_bytes = match local_or_peer {
+        Some(config_bytes) => config_bytes,
         None => {
             let fetch_result = sources.repository.fetch_small_blob(blob, "configuration", CONFIG_BYTES_MAX).await;
             fetch_result.map_err(PullError::Registry)?
         }
     };
-    let config_document = ConfigDocument::parse(&blob.digest, &bytes).map_err(PullError::Config)?;
-    Ok((bytes, config_document))
+    let config_document = ConfigDocument::parse(&blob.digest, &config_bytes).map_err(PullError::Config)?;
+    Ok((config_bytes, config_document))
 }
 
 /// Resolves the reference through any indexes, and fetches the image's manifest and config.
@@ -419,11 +419,11 @@ async fn layers(
 
 /// Waits for the threads of abandoned layers, which hold the work directory and exit once their input ends. Exiting
 /// earlier would leave the directory for the next pull to remove.
-async fn wait_for_unpack_threads(work: &Arc<WorkDir>) {
+async fn wait_for_unpack_threads(work_dir: &Arc<WorkDir>) {
     const POLL: Duration = Duration::from_millis(5);
     const POLLS_MAX: usize = 1000;
     for _ in 0..POLLS_MAX {
-        if Arc::strong_count(work) == 1 {
+        if Arc::strong_count(work_dir) == 1 {
             return;
         }
         tokio::time::sleep(POLL).await;

@@ -145,10 +145,10 @@ impl PeerSource {
 
 /// Applies an overall timeout that keepalives do not extend: the peer may be waiting for this very pull.
 async fn with_transfer_timeout<T>(
-    bytes: u64,
+    transfer_size: u64,
     work: impl Future<Output = Result<T, RegistryError>>,
 ) -> Result<T, RegistryError> {
-    let limit = BASE_TIMEOUT + Duration::from_secs(bytes / MIN_BYTES_PER_SECOND);
+    let limit = BASE_TIMEOUT + Duration::from_secs(transfer_size / MIN_BYTES_PER_SECOND);
     timeout(limit, work).await.unwrap_or_else(|_| Err(transfer_error(io::ErrorKind::TimedOut.into())))
 }
 

@@ -59,7 +59,7 @@ pub enum LayerEvent {
     PullComplete,
     /// The layer was already stored locally.
     AlreadyExists,
-    /// The layer is part of the image being pushed.
+    /// A push has listed the layer, but has not started to upload it.
     Preparing,
     /// The layer is being uploaded.
     Pushing {

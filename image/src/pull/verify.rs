@@ -88,9 +88,9 @@ async fn fetch_tag_signatures(repository: &Repository, digest: &Digest) -> Resul
     let mut signatures = Vec::new();
     for layer in signature_manifest.layers.iter().filter(|layer| layer.media_type == SIGNATURE_MEDIA_TYPE) {
         let Some(signature) = layer.annotations.get(SIGNATURE_ANNOTATION) else { continue };
-        let payload =
+        let signed_payload =
             repository.fetch_small_blob(layer, "signature", PAYLOAD_BYTES_MAX).await.map_err(PullError::Registry)?;
-        signatures.push(Signature { payload: payload.into(), signature: signature.clone() });
+        signatures.push(Signature { payload: signed_payload.into(), signature: signature.clone() });
     }
     Ok(signatures)
 }
@@ -110,7 +110,7 @@ async fn fetch_bundle_signatures(
         referrers = fetch_artifact_listing(repository, Target::Tag(&tag)).await?.manifests;
     }
     let mut signatures = Vec::new();
-    // Share the manifest: it may be large and have many signatures.
+    // Put the image manifest in an `Arc` to avoid one copy per signature. The manifest may be large and have many signatures.
     let manifest: Arc<[u8]> = manifest.into();
     for entry in referrers.into_iter().filter(is_bundle).take(BUNDLES_MAX) {
         let bundle_layer =
@@ -120,14 +120,15 @@ async fn fetch_bundle_signatures(
             |layer: &Entry| layer.media_type == BUNDLE_MEDIA_TYPE && layer.size <= PAYLOAD_BYTES_MAX;
         let Some(bundle_layer) = bundle_layer.filter(is_signature_bundle) else { continue };
         let blob = Descriptor::for_local_blob(&bundle_layer.media_type, bundle_layer.digest, bundle_layer.size);
-        let bytes =
+        let bundle_bytes =
             repository.fetch_small_blob(&blob, "signature", PAYLOAD_BYTES_MAX).await.map_err(PullError::Registry)?;
-        signatures.extend(Signature::from_bundle(&bytes, &manifest));
+        signatures.extend(Signature::from_bundle(&bundle_bytes, &manifest));
     }
     Ok(signatures)
 }
 
-/// Fetches a document's entries; empty if it does not exist or the registry does not support the request.
+/// Fetches and parses a signature manifest or referrers index from the registry. Returns an empty listing if the document does not exist or
+/// the registry does not support the request.
 async fn fetch_artifact_listing(repository: &Repository, target: Target<'_>) -> Result<ArtifactListing, PullError> {
     match repository.fetch_verified_manifest(target).await {
         Ok((_, bytes)) => Ok(serde_json::from_slice(&bytes).unwrap_or_default()),

@@ -68,12 +68,12 @@ pub async fn push(
     options: &PullOptions,
     progress: &dyn Progress,
 ) -> Result<Pushed, PushError> {
-    let (id, work_dir) = find_and_hold_image(store, reference)?;
+    let (image_id, work_dir) = find_and_hold_image(store, reference)?;
     let image = {
         let store = store.clone();
-        run_blocking_or_unwind(move || compress::compress_for_push(&store, &id)).await?
+        run_blocking_or_unwind(move || compress::compress_for_push(&store, &image_id)).await?
     };
-    let mut uploads = plan_uploads(store, reference, options, &id, &image)?;
+    let mut uploads = plan_uploads(store, reference, options, &image_id, &image)?;
     let mount_sources: Vec<String> = uploads.iter().flat_map(|upload| upload.sources.clone()).collect();
     let repository =
         options.repository_client(reference).await.map_err(PushError::Options)?.configure_for_push(&mount_sources);
@@ -90,7 +90,7 @@ pub async fn push(
                 options.repository_client(reference).await.map_err(PushError::Options)?.configure_for_push(&[]);
             without_mounts.connect_for_push().await?
         }
-        result => result?,
+        push_result => push_result?,
     };
     let image_push = Push { store, receiver, options, progress };
     // Collect first: a future that holds the closure would not be `Send`.
@@ -98,9 +98,9 @@ pub async fn push(
     stream::iter(upload_futures).buffer_unordered(options.parallel_layers.max(1)).try_collect::<()>().await?;
     let tag = reference.tag().unwrap_or("latest");
     image_push.receiver.put_manifest(tag, &image.media_type, &image.digest, &image.bytes).await?;
-    let pushed_image = Pushed { id, digest: image.digest, size: image.bytes.len() as u64 };
+    let pushed_image = Pushed { id: image_id, digest: image.digest, size: image.bytes.len() as u64 };
     let (store, name) = (store.clone(), reference.with_digest_only(image.digest));
-    run_blocking_or_unwind(move || record_repo_digest(&store, &work_dir, id, image, name)).await?;
+    run_blocking_or_unwind(move || record_repo_digest(&store, &work_dir, image_id, image, name)).await?;
     Ok(pushed_image)
 }
 
@@ -224,7 +224,7 @@ impl Push<'_> {
 /// Records the pushed image's repo digest locally.
 fn record_repo_digest(
     store: &ImageStore,
-    work: &WorkDir,
+    work_dir: &WorkDir,
     id: ImageId,
     image: ExportManifest,
     name: Reference,
@@ -232,7 +232,7 @@ fn record_repo_digest(
     if store.lookup_image_id(&name)? == Some(id) {
         return Ok(());
     }
-    store.put_blob_if_missing(work, &image.digest, &image.bytes, false)?;
+    store.put_blob_if_missing(work_dir, &image.digest, &image.bytes, false)?;
     let blobs = image.layers.iter().map(|layer| layer.digest).chain([image.digest, id.0]).collect();
     let layers = store.image(&id)?.layers.iter().map(|layer| layer.diff_id).collect();
     let record = ImageRecord { manifest: Some(image.digest), blobs, layers, ..ImageRecord::default() };

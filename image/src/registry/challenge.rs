@@ -67,7 +67,7 @@ fn split_parameter_value(text: &str) -> (String, &str) {
         match character {
             '"' => return (value, &quoted_text[position + 1..]),
             '\\' => value.extend(characters.next().map(|(_, escaped_char)| escaped_char)),
-            other => value.push(other),
+            literal_char => value.push(literal_char),
         }
     }
     (value, "")

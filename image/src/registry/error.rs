@@ -8,7 +8,7 @@ use thiserror::Error;
 
 use crate::digest::Digest;
 
-/// The `waiting` value of a timeout that occurred before a connection was established.
+/// The value of the `waiting` field of `RegistryError::Timeout` when the timeout occurred while connecting to the registry.
 pub(super) const CONNECTING: &str = "connecting";
 
 /// A failed request to a registry.
@@ -152,7 +152,7 @@ pub enum RegistryError {
         host: String,
         /// The kind of registry document that is too large, such as a manifest.
         what: &'static str,
-        /// The limit, in bytes.
+        /// The maximum allowed size of the registry's response, in bytes.
         bytes_max: u64,
     },
     /// The content does not match the requested digest.
@@ -270,8 +270,8 @@ impl RegistryError {
         }
     }
 
-    /// Appends text to the error. Variants without a text field describe the response of a single endpoint and are
-    /// returned unchanged.
+    /// Appends `suffix` to the registry error's message. Error variants that have no free-form message field, which describe one endpoint's
+    /// response, are returned unchanged.
     pub(super) fn with_suffix(mut self, suffix: &str) -> RegistryError {
         match &mut self {
             RegistryError::Refused { host } => {

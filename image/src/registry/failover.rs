@@ -67,13 +67,13 @@ impl<'a> Failover<'a> {
             Err(_) => Health::Unreachable,
         };
         match result {
-            Ok(value) => {
+            Ok(response) => {
                 let failures = self.failures_by_host();
                 for (_, failure_message) in failures.iter().filter(|(index, _)| self.is_mirror_on_other_host(*index)) {
                     tracing::info!("{failure_message}");
                     self.repository.add_user_notice(failure_message.clone());
                 }
-                Some(value)
+                Some(response)
             }
             Err(error) => {
                 self.errors.insert(self.current, error);
@@ -83,9 +83,9 @@ impl<'a> Failover<'a> {
     }
 
     fn is_mirror_on_other_host(&self, index: usize) -> bool {
-        let [endpoint, current_endpoint] =
+        let [candidate_endpoint, current_endpoint] =
             [index, self.current].map(|index| &self.repository.transports[index].endpoint);
-        endpoint.is_mirror && endpoint.host != current_endpoint.host
+        candidate_endpoint.is_mirror && candidate_endpoint.host != current_endpoint.host
     }
 
     /// For each host, the index and description of its most informative error.

@@ -96,7 +96,7 @@ impl Repository {
         let mut failover = Failover::new(self);
         while let Some(transport) = failover.next_endpoint() {
             let path = manifest_path(transport, target);
-            let result =
+            let head_result =
                 match self.request_from_endpoint(transport, Method::HEAD, &path, &accept_headers(), Some(target)).await
                 {
                     // A GET confirms that the manifest is missing, and returns the registry's error message.
@@ -105,9 +105,9 @@ impl Repository {
                         | RegistryError::ManifestUnknown { .. }
                         | RegistryError::NameUnknown { .. },
                     ) => return Ok(None),
-                    result => result,
+                    head_result => head_result,
                 };
-            if let Some(response) = failover.record_endpoint_result(result) {
+            if let Some(response) = failover.record_endpoint_result(head_result) {
                 return Ok(response.headers().get(DIGEST_HEADER).and_then(|value| value.to_str().ok()?.parse().ok()));
             }
         }
@@ -131,10 +131,11 @@ impl Repository {
         target: Target<'_>,
     ) -> Result<(Digest, Vec<u8>), RegistryError> {
         let path = manifest_path(transport, target);
-        let response =
+        let manifest_response =
             self.request_from_endpoint(transport, Method::GET, &path, &accept_headers(), Some(target)).await?;
-        let header_digest = response.headers().get(DIGEST_HEADER).and_then(|value| value.to_str().ok()?.parse().ok());
-        let bytes = transport.read_body(response, "manifest", MANIFEST_BYTES_MAX as usize).await?;
+        let header_digest =
+            manifest_response.headers().get(DIGEST_HEADER).and_then(|value| value.to_str().ok()?.parse().ok());
+        let bytes = transport.read_body(manifest_response, "manifest", MANIFEST_BYTES_MAX as usize).await?;
         let lacks_version =
             || !serde_json::from_slice(&bytes).is_ok_and(|it: serde_json::Value| it.get("schemaVersion").is_some());
         if bytes.trim_ascii_start().starts_with(b"<") || (transport.endpoint.is_mirror && lacks_version()) {
@@ -246,7 +247,8 @@ impl Repository {
             let received_before = *sink.received;
             let Err(error) = self.download_blob_range(transport, blob, sink).await else { return Ok(()) };
             let has_progressed = *sink.received > received_before;
-            // Only the end of the body is missing. The receiver verifies the digest.
+            // Ignore a transient error that occurs after all of the blob's bytes have arrived. This is safe because the code that consumes
+            // the blob verifies its digest.
             if has_progressed && *sink.received == blob.size && error.is_retryable() {
                 return Ok(());
             }
@@ -275,9 +277,9 @@ impl Repository {
         sink: &mut BlobSink<'_, F>,
     ) -> Result<(), RegistryError> {
         let mut headers = HeaderMap::new();
-        let offset = *sink.received;
-        if offset > 0
-            && let Ok(range) = HeaderValue::from_str(&format!("bytes={offset}-"))
+        let resume_offset = *sink.received;
+        if resume_offset > 0
+            && let Ok(range) = HeaderValue::from_str(&format!("bytes={resume_offset}-"))
         {
             headers.insert(RANGE, range);
         }
@@ -295,7 +297,7 @@ impl Repository {
             expected: blob.size,
             received: received_bytes,
         };
-        if range_start > offset {
+        if range_start > resume_offset {
             let (host, reason) = (transport.host(), "it sent a different byte range than requested".into());
             return Err(RegistryError::Broken { host, reason });
         }
@@ -305,7 +307,7 @@ impl Repository {
             return Err(wrong_size_error(range_start.saturating_add(length)));
         }
         // A server without range support restarts at offset 0: skip the bytes already received.
-        let mut bytes_to_skip = offset - range_start;
+        let mut bytes_to_skip = resume_offset - range_start;
         let mut throughput = Throughput::default();
         while let Some(mut chunk) = transport.next_body_chunk(&mut response, &mut throughput).await? {
             let skipped_bytes = bytes_to_skip.min(chunk.len() as u64);

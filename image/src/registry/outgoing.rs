@@ -33,15 +33,15 @@ impl RequestBody {
         RequestBody { content: Content::Memory(bytes.into()), sent: Arc::default() }
     }
 
-    /// A body that sends `length` bytes of a file from offset `start_offset`. The `bytes_sent` counter begins at `start_offset`, so it
+    /// A body that sends `range_length` bytes of a file from offset `start_offset`. The `bytes_sent` counter begins at `start_offset`, so it
     /// tracks how much of the whole file has been sent.
     pub(super) fn from_file_range(
         path: PathBuf,
         start_offset: u64,
-        length: u64,
+        range_length: u64,
         bytes_sent: Arc<AtomicU64>,
     ) -> RequestBody {
-        RequestBody { content: Content::File { path, start: start_offset, length }, sent: bytes_sent }
+        RequestBody { content: Content::File { path, start: start_offset, length: range_length }, sent: bytes_sent }
     }
 
     pub(super) fn bytes_sent(&self) -> u64 {

@@ -123,11 +123,11 @@ impl Transport {
             |tls| Clients::new(tls, &proxies, &client_settings).map_err(|error| client_error(error.to_string()));
         let host_clients = build_clients(tls.for_host)?;
         let other_clients = tls.others.map_or_else(|| Ok(host_clients.clone()), build_clients)?;
-        let header =
+        let authorization_header =
             credentials.as_ref().and_then(|credentials| credentials.registry_token.as_deref()).and_then(bearer_header);
         let repository = (!endpoint.repository.is_empty()).then(|| format!("repository:{}:pull", endpoint.repository));
         let scopes = repository.into_iter().collect();
-        let session = Mutex::new(Session { header, ..Session::default() });
+        let session = Mutex::new(Session { header: authorization_header, ..Session::default() });
         let timeouts = settings.timeouts.clone();
         Ok(Transport {
             endpoint,
@@ -210,7 +210,7 @@ impl Transport {
                 }
                 Err(AttemptError::Error(error)) if error.is_retryable() => (error, None),
                 Err(AttemptError::Error(error)) => return Err(error),
-                Ok(outcome) => return Ok(outcome),
+                Ok(request_outcome) => return Ok(request_outcome),
             };
             let max_attempts = self.max_attempts_for_error(&error);
             let retry_delay = retry_delay.unwrap_or_else(|| self.timeouts.backoff_delay(attempt));
@@ -235,7 +235,7 @@ impl Transport {
         body: Option<&RequestBody>,
     ) -> Result<RequestOutcome, RegistryError> {
         match self.send_authenticated(&method, scoped_url, headers, body).await {
-            Ok(outcome) => Ok(outcome),
+            Ok(request_outcome) => Ok(request_outcome),
             Err(AttemptError::Busy { refusal: error_response, .. }) => Err(self.status_error(error_response)),
             Err(AttemptError::Error(error)) => Err(error),
         }
@@ -246,7 +246,7 @@ impl Transport {
         self.redirect_target(response, false)
     }
 
-    fn redirect_target(&self, response: &Response, is_verified: bool) -> Result<ScopedUrl, RegistryError> {
+    fn redirect_target(&self, response: &Response, is_digest_verified: bool) -> Result<ScopedUrl, RegistryError> {
         let location = response.headers().get(LOCATION).and_then(|value| value.to_str().ok()).unwrap_or_default();
         let redirect_error =
             |reason| RegistryError::Redirect { host: self.host(), location: sanitize_error_detail(location), reason };
@@ -254,7 +254,7 @@ impl Transport {
             return Err(redirect_error("the Location header is missing"));
         }
         let next_url = response.url().join(location).map_err(|_| redirect_error("it is not a valid URL"))?;
-        check_redirect(response.url(), &next_url, is_verified).map_err(redirect_error)?;
+        check_redirect(response.url(), &next_url, is_digest_verified).map_err(redirect_error)?;
         Ok(ScopedUrl { url: next_url, reach: AddressScope::for_response_from(response.remote_addr()) })
     }
 
@@ -271,7 +271,8 @@ impl Transport {
 
     fn max_attempts_for_error(&self, error: &RegistryError) -> u32 {
         match error {
-            // A server that is not listening will not start within seconds.
+            // Do not retry a refused connection, because a registry that is not listening is unlikely to start within the few seconds of
+            // retries.
             RegistryError::Refused { .. } | RegistryError::Timeout { waiting: CONTENT, .. } => 1,
             // Trying the next endpoint is more likely to succeed than retrying an unreachable mirror.
             RegistryError::Unreachable { .. } | RegistryError::Timeout { .. } if self.endpoint.is_mirror => 1,
@@ -297,19 +298,19 @@ impl Transport {
             RegistryError::Status { host, detail, .. } => {
                 RegistryError::TooManyRequests { host, detail, seconds: retry_after.as_secs() }
             }
-            other => other,
+            other_error => other_error,
         }
     }
 
     /// Converts an error response to a generic error, for callers without a more specific one.
     pub(super) fn status_error(&self, error_response: ErrorResponse) -> RegistryError {
-        let detail =
+        let detail_suffix =
             if error_response.detail.is_empty() { String::new() } else { format!(" ({})", error_response.detail) };
         RegistryError::Status {
             host: self.host(),
             request: error_response.request,
             status: error_response.status,
-            detail,
+            detail: detail_suffix,
         }
     }
 
@@ -421,11 +422,11 @@ impl Transport {
         }
         loop {
             let bytes_sent_before = body.map(RequestBody::bytes_sent);
-            let result = tokio::select! {
-                result = timeout(time_limit, &mut pending_response) => result,
+            let send_result = tokio::select! {
+                send_result = timeout(time_limit, &mut pending_response) => send_result,
                 error = &mut hang_detector, if request_phase == CONTENT => return Err(error),
             };
-            return match result {
+            return match send_result {
                 Ok(Ok(response)) => Ok(response),
                 Ok(Err(error)) if error.is_timeout() => Err(self.timeout_error(CONNECTING, self.timeouts.connect)),
                 Ok(Err(error)) => Err(RegistryError::from_http_client_error(&self.endpoint.host, &error)),
@@ -502,10 +503,10 @@ impl Transport {
         let body = self.read_body(response, "error", ERROR_BYTES_MAX).await.unwrap_or_default();
         let error_document = serde_json::from_slice::<ErrorDocument>(&body).ok();
         let (code, detail) = match error_document.and_then(|errors| errors.errors.into_iter().next()) {
-            Some(entry) => {
-                let code = entry.code.to_lowercase().replace('_', " ");
-                let message = entry.message.filter(|message| !message.is_empty()).unwrap_or_else(|| code.clone());
-                (entry.code, sanitize_error_detail(&format!("{code}: {message}")))
+            Some(error_entry) => {
+                let code = error_entry.code.to_lowercase().replace('_', " ");
+                let message = error_entry.message.filter(|message| !message.is_empty()).unwrap_or_else(|| code.clone());
+                (error_entry.code, sanitize_error_detail(&format!("{code}: {message}")))
             }
             None => (
                 String::new(),

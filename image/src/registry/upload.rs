@@ -185,12 +185,12 @@ impl PushTarget<'_> {
     /// Puts a manifest under a tag.
     pub(crate) async fn put_manifest(
         &self,
-        tag: &str,
+        image_tag: &str,
         media_type: &str,
         digest: &Digest,
         bytes: &[u8],
     ) -> Result<(), RegistryError> {
-        let url = self.transport.api_url(&format!("{}/manifests/{tag}", self.transport.endpoint.repository))?;
+        let url = self.transport.api_url(&format!("{}/manifests/{image_tag}", self.transport.endpoint.repository))?;
         let media_type = HeaderValue::from_str(media_type).ok().map(|value| (CONTENT_TYPE, value));
         let body = RequestBody::bytes(bytes.to_vec());
         let headers = HeaderMap::from_iter(media_type);
@@ -211,7 +211,7 @@ impl PushTarget<'_> {
     fn map_push_error(&self, error_response: ErrorResponse) -> RegistryError {
         match self.repository.map_error_response(self.transport, error_response, None) {
             RegistryError::Denied { name, detail } => RegistryError::PushDenied { name, detail },
-            other => other,
+            other_error => other_error,
         }
     }
 }

@@ -87,7 +87,7 @@ pub struct ImageUser {
 /// One line of the output of `rmi`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Removed {
-    /// A name was removed.
+    /// An image reference (a tag or digest name) was removed from an image.
     Untagged(String),
     /// An image or a layer was removed.
     Deleted(String),

@@ -54,7 +54,7 @@ impl Default for Index {
 /// The result of looking up a name or id.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Lookup {
-    /// Matched by ID or ID prefix.
+    /// The image was found by its full image ID or by a prefix of that ID.
     ById(ImageId),
     /// Matched by name.
     ByReference(ImageId, Reference),
@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn image_references_list_tags_first_and_detect_single_repository() {
+    fn references_of_image_puts_tags_first_and_is_single_repository_compares_repo_names() {
         let mut index = index();
         let names = index.references_of_image(&id("a"));
         assert_eq!(names.len(), 3);

@@ -175,12 +175,12 @@ impl ImageStore {
     }
 }
 
-/// Where the short link of a layer points.
+/// Returns the target for a layer's short symlink in the store's `l` directory: the relative path of the layer's unpacked `diff` directory.
 fn link_target(diff_id: &Digest) -> PathBuf {
     Path::new("../layers").join(diff_id.hex()).join("diff")
 }
 
-/// Derives a layer's diff ID from its short link's target.
+/// Extracts a layer's diff ID from a symlink target of the form `../layers/HEX/diff`.
 pub(super) fn diff_id_from_link_target(target: &Path) -> Option<Digest> {
     let hex = target.parent()?.file_name()?.to_str()?;
     Digest::from_hex(hex)

@@ -352,20 +352,20 @@ impl ImageStore {
     /// Writes the index. The caller must have read `index` under the lock that it still holds.
     fn write_index(&self, index: &Index) -> Result<(), StoreError> {
         let (path, unsynced_path) = (self.index_path(), self.unsynced_index_path());
-        let has_fresh = unsynced_path.exists();
-        if has_fresh {
+        let has_unsynced_index = unsynced_path.exists();
+        if has_unsynced_index {
             self.sync_file_system()?;
         }
         let json = serde_json::to_vec_pretty(index).map_err(io::Error::from).during("write", &path)?;
         replace_with_reserve(&path, &json, 0o600, Durability::Whole)?;
-        match has_fresh {
+        match has_unsynced_index {
             true => fs::remove_file(&unsynced_path).during("remove", &unsynced_path),
             false => Ok(()),
         }
     }
 
-    /// As [`Self::lock_exclusive`], for writers of the index. Syncs first, so that little is left to sync under the
-    /// lock.
+    /// Takes the store's exclusive lock ([`Self::lock_exclusive`]) in order to write `index.json`. Any unsynced images are flushed to disk
+    /// first, so that the sync performed under the lock is short.
     fn lock_for_index_write(&self) -> Result<FileLock, StoreError> {
         if self.unsynced_index_path().exists() {
             self.sync_file_system()?;

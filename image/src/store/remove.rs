@@ -80,18 +80,18 @@ impl ImageStore {
         is_selected: &dyn Fn(&ImageId) -> bool,
         containers_using: &dyn Fn(&ImageId) -> Vec<ImageUser>,
     ) -> Result<Vec<Removed>, StoreError> {
-        self.remove_and_collect_garbage(true, containers_using, |_, removal| {
-            let ids: Vec<ImageId> = removal.index.images.keys().copied().collect();
-            for id in ids {
-                let names = removal.index.references_of_image(&id);
+        self.remove_and_collect_garbage(true, containers_using, |_, removal_state| {
+            let ids: Vec<ImageId> = removal_state.index.images.keys().copied().collect();
+            for image_id in ids {
+                let names = removal_state.index.references_of_image(&image_id);
                 let is_tagged = names.iter().any(|name| name.digest().is_none());
-                if (is_tagged && !include_tagged) || !is_selected(&id) {
+                if (is_tagged && !include_tagged) || !is_selected(&image_id) {
                     continue;
                 }
-                match removal.deletion_conflict(&id) {
+                match removal_state.deletion_conflict(&image_id) {
                     None => {
-                        names.iter().for_each(|name| removal.untag(name));
-                        removal.delete(&id);
+                        names.iter().for_each(|name| removal_state.untag(name));
+                        removal_state.delete(&image_id);
                     }
                     Some(StoreError::Pinned { .. }) => {}
                     // As in Docker, an image that a container uses keeps the last of its tags.
@@ -99,7 +99,7 @@ impl ImageStore {
                         let mut tags: Vec<&Reference> = names.iter().filter(|name| name.digest().is_none()).collect();
                         tags.sort_by_cached_key(|tag| tag.canonical());
                         tags.pop();
-                        tags.into_iter().for_each(|tag| removal.untag(tag));
+                        tags.into_iter().for_each(|tag| removal_state.untag(tag));
                     }
                 }
             }
@@ -146,7 +146,7 @@ impl ImageStore {
         let index = self.read_index()?;
         let is_leased = |id: &ImageId| matches!(FileLock::attempt_existing(&self.lease_path(id)), Ok(None));
         let protected_images = gc_roots.images.clone();
-        let mut removal = Removal {
+        let mut removal_state = Removal {
             index,
             protected: protected_images,
             is_leased: &is_leased,
@@ -154,17 +154,18 @@ impl ImageStore {
             force,
             done: Vec::new(),
         };
-        select_removals(self, &mut removal)?;
-        self.write_index(&removal.index)?;
-        let garbage = self.collect_garbage(&removal.index, &gc_roots, stale_work_dirs)?;
+        select_removals(self, &mut removal_state)?;
+        self.write_index(&removal_state.index)?;
+        let garbage = self.collect_garbage(&removal_state.index, &gc_roots, stale_work_dirs)?;
         drop(lock);
         garbage.delete();
-        // Reserve space for the next removal now, because on a full disk that may have been impossible before this one.
+        // Preallocate disk space for the next rewrite of `index.json`, so that images can still be removed on a full disk. Do this now,
+        // because there may have been no free space before this removal.
         if let Ok(metadata) = fs::metadata(self.index_path()) {
             reserve(&self.index_path(), usize::try_from(metadata.len()).unwrap_or_default());
         }
         let deleted_layers = garbage.layers.iter().map(|layer| Removed::Deleted(layer.to_string()));
-        Ok(removal.done.into_iter().chain(deleted_layers).collect())
+        Ok(removal_state.done.into_iter().chain(deleted_layers).collect())
     }
 
     /// Removes the work directories of dead processes. Cheap if there are none.
@@ -179,14 +180,14 @@ impl ImageStore {
     /// Removes everything that neither an image nor a running process needs. The caller holds the store's lock.
     fn collect_garbage(
         &self,
-        index: &Index,
+        image_index: &Index,
         gc_roots: &GcRoots,
         stale_work_dirs: Vec<PathBuf>,
     ) -> Result<Garbage, StoreError> {
         let mut garbage = Garbage { trees: stale_work_dirs, layers: Vec::new() };
         let needed_layers: BTreeSet<Digest> =
-            index.images.values().flat_map(|record| &record.layers).chain(&gc_roots.layers).copied().collect();
-        let needed_blobs: BTreeSet<Digest> = index
+            image_index.images.values().flat_map(|record| &record.layers).chain(&gc_roots.layers).copied().collect();
+        let needed_blobs: BTreeSet<Digest> = image_index
             .images
             .iter()
             .flat_map(|(id, record)| record.blobs.iter().chain([&id.0]))

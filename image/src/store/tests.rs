@@ -75,7 +75,7 @@ fn user(running: bool) -> impl Fn(&ImageId) -> Vec<ImageUser> {
 }
 
 #[test]
-fn unsynced_image_is_visible_only_in_the_same_boot() {
+fn image_committed_without_fsync_is_ignored_after_reboot() {
     let fixture = fixture();
     let (store, fresh) = (&fixture.store, fixture.store.unsynced_index_path());
     let old = fixture.image(&["a"], &["x", "y"]);
@@ -110,7 +110,7 @@ fn unsynced_image_is_visible_only_in_the_same_boot() {
 }
 
 #[test]
-fn make_image_durable_syncs_only_for_an_unsynced_image() {
+fn make_image_durable_skips_fsync_if_image_is_already_on_disk() {
     let fixture = fixture();
     let (store, fresh) = (&fixture.store, fixture.store.unsynced_index_path());
     let old = fixture.image(&["a"], &["x"]);
@@ -122,7 +122,7 @@ fn make_image_durable_syncs_only_for_an_unsynced_image() {
 }
 
 #[test]
-fn unsynced_image_commit_reserves_disk_space_for_the_index() {
+fn committing_image_without_fsync_preallocates_space_for_index_json() {
     let fixture = fixture();
     for number in 0..20 {
         let text = format!("image{number}");
@@ -135,7 +135,7 @@ fn unsynced_image_commit_reserves_disk_space_for_the_index() {
 }
 
 #[test]
-fn unsynced_image_can_be_removed_with_its_layers() {
+fn removing_image_committed_without_fsync_deletes_its_layers() {
     let fixture = fixture();
     fixture.image_by(&["a"], &["x"], ImageStore::commit_image_without_sync);
     fixture.image(&["b"], &["y"]);

@@ -92,7 +92,8 @@ impl ImageStore {
     ) -> Result<(), StoreError> {
         let current_boot_id = boot_id();
         if current_boot_id.is_empty() {
-            // Without a boot id, `fresh.json` would never be valid.
+            // Fall back to a synced commit if the kernel's boot ID is unavailable. The index of unsynced images (`fresh.json`) is only
+            // trusted if it records the current boot ID.
             return self.commit_image(id, record, names);
         }
         let _lock = self.lock_exclusive()?;
@@ -121,12 +122,12 @@ impl ImageStore {
         };
         // After a power cut, the file may contain garbage.
         let unsynced_index = serde_json::from_slice::<UnsyncedIndex>(&bytes).ok();
-        let is_valid = |unsynced_index: &UnsyncedIndex| {
+        let is_index_usable = |unsynced_index: &UnsyncedIndex| {
             !unsynced_index.boot.is_empty()
                 && unsynced_index.boot == boot_id()
                 && unsynced_index.beside == FileStamp::from_path(&self.index_path())
         };
-        Ok(unsynced_index.filter(is_valid).map(|unsynced_index| unsynced_index.index))
+        Ok(unsynced_index.filter(is_index_usable).map(|unsynced_index| unsynced_index.index))
     }
 
     pub(super) fn unsynced_index_path(&self) -> PathBuf {

@@ -16,7 +16,7 @@ pub(crate) struct ArchiveFiles<R> {
     listed: usize,
 }
 
-/// A file or a link; directories are left out.
+/// A regular file or link in an image archive. The archive's directories are not listed.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct ListedFile {
     /// The path from the archive's root, without `.` and `..`.

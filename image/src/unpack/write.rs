@@ -53,10 +53,10 @@ pub(crate) fn unpack(reader: impl BufRead, root: &Path) -> Result<u64, UnpackErr
         next_check: 0,
     };
     let mut archive = Archive::new(reader, Options::IMAGE);
-    let mut entries = 0;
+    let mut entry_count = 0;
     while let Some(entry) = archive.next_entry()? {
-        entries += 1;
-        if entries > ENTRIES_MAX {
+        entry_count += 1;
+        if entry_count > ENTRIES_MAX {
             return Err(UnpackError::Limit { reason: format!("it has more than {ENTRIES_MAX} entries") });
         }
         writer.write_entry(&mut archive, &entry)?;
@@ -276,9 +276,9 @@ impl Writer {
         archive: &mut Archive<impl BufRead>,
         entry: &Entry,
         file: &OwnedFd,
-        length: u64,
+        bytes_to_copy: u64,
     ) -> Result<(), UnpackError> {
-        archive.read_entry_data(length, |mut chunk| {
+        archive.read_entry_data(bytes_to_copy, |mut chunk| {
             if self.written >= self.next_check {
                 self.next_check = self.written + SPACE_CHECK_BYTES;
                 self.check_free_disk_space(entry)?;
@@ -444,7 +444,7 @@ fn create_or_replace<T>(
             remove_entry_recursively(parent, name)?;
             create()
         }
-        result => result,
+        create_result => create_result,
     }
 }
 
@@ -456,20 +456,20 @@ fn open_directory(parent: BorrowedFd<'_>, name: &[u8]) -> Result<OwnedFd, Errno>
 /// Creates or opens a directory. Also returns whether it replaces a whiteout, in which case it must be opaque.
 fn create_or_open_directory(parent: BorrowedFd<'_>, name: &[u8]) -> Result<(OwnedFd, bool), Errno> {
     let mkdir = || fs::mkdirat(parent, name, Mode::from_raw_mode(0o700));
-    let mut is_opaque = false;
+    let mut is_overlay_opaque = false;
     match mkdir() {
         Ok(()) => {}
         Err(Errno::EXIST) => match open_directory(parent, name) {
             Ok(directory) => return Ok((directory, false)),
             Err(_) => {
-                is_opaque = is_whiteout(parent, name);
+                is_overlay_opaque = is_whiteout(parent, name);
                 remove_entry_recursively(parent, name)?;
                 mkdir()?;
             }
         },
         Err(errno) => return Err(errno),
     }
-    Ok((open_directory(parent, name)?, is_opaque))
+    Ok((open_directory(parent, name)?, is_overlay_opaque))
 }
 
 fn mark_directory_opaque(directory: BorrowedFd<'_>, entry: &Entry, xattr_name: &str) -> Result<(), UnpackError> {
@@ -507,9 +507,9 @@ fn apply_metadata(file: BorrowedFd<'_>, entry: &Entry, owners: Owners) -> Result
 /// Which extended attributes an image may set. The others affect the host, not the container: `trusted.overlay.*` would
 /// expose other host directories, and labels are set at mount time.
 fn is_allowed_xattr(name: &[u8]) -> bool {
-    let is_listed =
+    let is_in_allowlist =
         name == b"security.capability" || name.starts_with(b"user.") || name.starts_with(b"system.posix_acl_");
-    is_listed && !name.starts_with(b"user.overlay.") && !name.contains(&0)
+    is_in_allowlist && !name.starts_with(b"user.overlay.") && !name.contains(&0)
 }
 
 /// Sets the access and modification times, clamped to the range that file systems can store.
@@ -521,7 +521,7 @@ pub(super) fn time_changes((seconds, nanoseconds): (i64, u32)) -> Changes<'stati
 
 /// Removes an entry, recursively if it is a directory. A missing entry is not an error.
 fn remove_entry_recursively(directory: BorrowedFd<'_>, name: &[u8]) -> Result<(), Errno> {
-    // Only the check for mount points fails without an error number.
+    // The only error of `remove_tree_at` that has no errno is finding a mount point in the tree, so report that as `EBUSY`.
     skep_common::files::remove_tree_at(directory, OsStr::from_bytes(name))
         .map_err(|error| Errno::from_io_error(&error).unwrap_or(Errno::BUSY))
 }

@@ -172,7 +172,7 @@ async fn save_keeps_pulled_manifest_and_reload_skips_existing_layers() {
 }
 
 #[tokio::test]
-async fn shared_layer_is_saved_with_blob_of_first_pulled_image() {
+async fn image_save_uses_first_pulled_blob_for_layer_pulled_with_two_compressions() {
     let registry = Registry::start().await;
     let (plain, compressed) = layer("a", b"a");
     let other_blob = zstd::stream::encode_all(plain.as_slice(), 3).unwrap();

@@ -25,7 +25,7 @@ async fn oci_client_reads_manifest_of_any_size_into_memory() {
 
 /// Compare `faults::pull_handles_rate_limit_with_retry_after`. The errors lack the header, so no caller can honour it either.
 #[tokio::test]
-async fn oci_client_ignores_retry_after() {
+async fn third_party_oci_client_crate_ignores_retry_after_header() {
     let registry = Registry::start().await;
     let blob = registry.blob(b"blob".to_vec()).to_string();
     registry.fault(|seen, _| {
@@ -49,7 +49,7 @@ async fn oci_client_ignores_retry_after() {
 
 /// Compare `faults::pull_rejects_redirect_loops_and_non_http_redirects` and the redirect rules: the crate has no setting for them.
 #[tokio::test]
-async fn oci_client_follows_redirects_that_skep_rejects() {
+async fn third_party_oci_client_crate_follows_redirect_url_containing_credentials() {
     let (registry, other) = (Registry::start().await, Registry::start().await);
     let (blob, address) = (other.blob(b"blob".to_vec()).to_string(), other.address);
     registry.fault(move |seen, _| Some(redirect(&format!("http://user:password@{address}{}", seen.path))));
