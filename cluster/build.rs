@@ -30,7 +30,8 @@ fn main() -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-/// The tables of `src/store/schema_version.rs`: every message that a transaction can hold, with the release that first knew each field.
+/// Generates the Rust tables that `src/store/schema_version.rs` includes. They list every protobuf message that a store transaction can
+/// contain, and the skep release that introduced each field.
 fn generate_schema_tables(
     current_pool: &DescriptorPool,
     earlier_pools: &[DescriptorPool],
@@ -39,21 +40,21 @@ fn generate_schema_tables(
         current_pool.get_message_by_name("skep.v1.StoreTransaction").ok_or("there is no StoreTransaction")?;
     let mut message_queue = vec![root_message];
     let mut index_by_message = BTreeMap::from([(message_queue[0].full_name().to_owned(), 0)]);
-    let mut text =
+    let mut generated_code =
         format!("pub(crate) const LEVEL: u32 = {};\nstatic MESSAGES: &[Message] = &[\n", earlier_pools.len());
     let mut queue_index = 0;
     while let Some(message) = message_queue.get(queue_index).cloned() {
         queue_index += 1;
-        writeln!(text, "    Message {{ name: {:?}, fields: &[", message.name())?;
+        writeln!(generated_code, "    Message {{ name: {:?}, fields: &[", message.name())?;
         for field in message.fields() {
             let field_kind = match field.kind() {
                 Kind::Message(nested_message) => {
-                    let index =
+                    let message_index =
                         *index_by_message.entry(nested_message.full_name().to_owned()).or_insert(message_queue.len());
-                    if index == message_queue.len() {
+                    if message_index == message_queue.len() {
                         message_queue.push(nested_message);
                     }
-                    format!("Kind::Message({index})")
+                    format!("Kind::Message({message_index})")
                 }
                 Kind::Enum(enum_values) => {
                     let find_first_release = |number| {
@@ -73,14 +74,14 @@ fn generate_schema_tables(
                 earlier_pools.iter().position(|pool| has_field(pool, &message, &field)).unwrap_or(earlier_pools.len());
             let (number, name) = (field.number(), field.name());
             writeln!(
-                text,
+                generated_code,
                 "        Field {{ number: {number}, name: {name:?}, since: {find_first_release}, kind: {field_kind} }},"
             )?;
         }
-        writeln!(text, "    ] }},")?;
+        writeln!(generated_code, "    ] }},")?;
     }
-    writeln!(text, "];")?;
-    Ok(text)
+    writeln!(generated_code, "];")?;
+    Ok(generated_code)
 }
 
 fn has_field(pool: &DescriptorPool, message: &MessageDescriptor, field: &FieldDescriptor) -> bool {

@@ -210,9 +210,9 @@ impl Client {
         let target = TunnelTarget { r#ref: task.to_owned(), end: Some(tunnel_end.into()) };
         // Cannot fail: the channel has free capacity.
         let _ = sender.try_send(tunnel::tunnel_message(Part::Open(target)));
-        let response =
+        let tunnel_response =
             self.control_api_client().open_tunnel(ReceiverStream::new(receiver)).await.map_err(Error::from)?;
-        let mut tunnel_messages = response.into_inner();
+        let mut tunnel_messages = tunnel_response.into_inner();
         match tunnel_messages.message().await.map_err(Error::from)?.and_then(|first_message| first_message.part) {
             Some(Part::Opened(open_response)) => {
                 Ok(Tunnel { opened: open_response, parts: tunnel_messages.boxed(), sender })

@@ -1,7 +1,8 @@
 //! Decides whether a node's volume has the data that the swarm expects. Pure.
 //!
-//! The scheduler attaches its expectations to a task. The node [`inspect`]s each volume before it creates the task's container, and
-//! again before it starts it. The leader's probes apply the same rules, so both come to the same result.
+//! The scheduler records in each task which data its volumes should hold. The node checks each volume with [`inspect`] before it creates
+//! the task's container, and again before it starts the container. Volume checks that the leader requests (probes) use the same rules, so
+//! the results agree.
 
 use std::collections::BTreeMap;
 
@@ -16,8 +17,8 @@ use crate::model::{Task, TaskReason, TaskState};
 
 /// The prefix of the task labels that hold data expectations. A volume's name follows it. Users neither set nor see these labels.
 const LABEL_PREFIX: &str = "skep.data/";
-/// The amount by which a probe raises a volume's generation. It is large, so that an old copy does not catch up through local backups, each
-/// of which adds one.
+/// The amount added to a volume's generation counter when the leader probes the volume. Each local backup adds only one, so this large step
+/// keeps a stale copy from catching up and appearing current.
 const GENERATION_STEP: u64 = 256;
 
 /// An existing volume on a node.
@@ -32,22 +33,22 @@ pub struct LocalData {
 
 impl LocalData {
     /// Describes a local volume whose data has the given identity.
-    pub fn new(identity: DataIdentity, is_emptied: bool) -> Self {
-        Self { identity, is_emptied }
+    pub fn new(data_identity: DataIdentity, is_volume_emptied: bool) -> Self {
+        Self { identity: data_identity, is_emptied: is_volume_emptied }
     }
 }
 
-/// Compares a volume with the expected data, and returns the problem that remains after applying the expectation's rule. If the rule
-/// accepts other data instead, that data may get `new_id`, so that its backups never displace those of the expected data.
-pub fn inspect(expectation: &DataExpectation, local_data: Option<&mut LocalData>, new_id: &str) -> DataProblem {
+/// Checks that a local volume holds the data described by `expected_data`, and returns any mismatch that its rule does not tolerate. If the
+/// rule accepts different data, that data may be assigned `new_id`, so that its backups never displace the backups of the expected data.
+pub fn inspect(expected_data: &DataExpectation, local_data: Option<&mut LocalData>, new_id: &str) -> DataProblem {
     let Some(local_data) = local_data else { return DataProblem::Missing };
-    let problem = find_problem(expectation, local_data);
-    if problem == DataProblem::None || blocks(expectation.rule(), problem) {
+    let problem = find_problem(expected_data, local_data);
+    if problem == DataProblem::None || blocks(expected_data.rule(), problem) {
         return problem;
     }
-    if expectation.rule() == DataRule::Replace {
+    if expected_data.rule() == DataRule::Replace {
         local_data.identity =
-            replacement_identity(new_id, expectation.identity.as_ref().unwrap_or(&local_data.identity));
+            replacement_identity(new_id, expected_data.identity.as_ref().unwrap_or(&local_data.identity));
     } else if problem != DataProblem::OtherData || local_data.is_emptied {
         local_data.identity = DataIdentity { id: new_id.to_owned(), ..DataIdentity::default() };
     }
@@ -64,13 +65,13 @@ pub fn probe(request: &VolumeProbe, mut local_data: Option<&mut LocalData>, new_
     problem
 }
 
-fn find_problem(expectation: &DataExpectation, local_data: &LocalData) -> DataProblem {
+fn find_problem(expected_data: &DataExpectation, local_data: &LocalData) -> DataProblem {
     let actual_identity = &local_data.identity;
-    let expected_identity = expectation.identity.as_ref().unwrap_or(actual_identity);
+    let expected_identity = expected_data.identity.as_ref().unwrap_or(actual_identity);
     if actual_identity.id != expected_identity.id && !replaces(actual_identity, expected_identity) {
         DataProblem::OtherData
     } else if actual_identity.id == expected_identity.id
-        && (expectation.is_superseded || actual_identity.generation < expected_identity.generation)
+        && (expected_data.is_superseded || actual_identity.generation < expected_identity.generation)
     {
         DataProblem::Outdated
     } else if local_data.is_emptied {
@@ -109,7 +110,7 @@ pub fn describe(problem: DataProblem, volume: &str, host: &str) -> Option<String
     ))
 }
 
-/// The command that accepts a volume's data, enclosed in backticks.
+/// Formats the `skep volume accept-loss` command for `volume` on `host`, in backticks, for use in a message to the user.
 pub(crate) fn accept_command(volume: &str, host: &str) -> String {
     format!("`skep volume accept-loss {volume} --from {host}`")
 }
@@ -121,10 +122,11 @@ pub(crate) fn waits_for_data(task: &Task) -> bool {
         && task.error_reason() == Some(TaskReason::DataUnavailable)
 }
 
-/// The data that an assigned task expects, by volume. A volume without an entry may be created.
+/// Decodes from the task's labels which data each of its volumes must hold, keyed by volume name. A volume without an entry has no such
+/// requirement and may be created.
 ///
 /// # Errors
-/// An expectation cannot be decoded.
+/// Fails if a task label that describes a volume's expected data is not a valid base64-encoded `DataExpectation`.
 pub fn expectations(task: &Task) -> Result<BTreeMap<String, DataExpectation>, Error> {
     let labels =
         task.annotations.labels.iter().filter_map(|(key, value)| Some((key.strip_prefix(LABEL_PREFIX)?, value)));
@@ -154,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn unexpected_volume_data_is_either_rejected_or_adopted_under_a_new_id() {
+    fn volume_check_blocks_mismatched_data_or_assigns_new_id_depending_on_rule() {
         for (identity, is_emptied, problem) in [
             (data("a", 5, &[]), false, DataProblem::None),
             (data("imported", 0, &["a"]), false, DataProblem::None),

@@ -89,8 +89,8 @@ pub type Work = Box<dyn FnOnce() + Send>;
 
 /// Runs blocking work outside the async threads.
 pub trait Threads: Debug + Send + Sync + 'static {
-    /// Runs `work` to completion, even if the caller stops waiting.
-    fn begin(&self, work: Work);
+    /// Runs `blocking_job` to completion, even if the caller stops waiting.
+    fn begin(&self, blocking_job: Work);
 }
 
 /// Passes `work` to `spawn` at once and returns a receiver for its result, which fails if the work does not complete.
@@ -205,8 +205,8 @@ impl Chance for SystemRng {
 struct SystemThreads;
 
 impl Threads for SystemThreads {
-    fn begin(&self, work: Work) {
-        drop(tokio::task::spawn_blocking(work));
+    fn begin(&self, blocking_job: Work) {
+        drop(tokio::task::spawn_blocking(blocking_job));
     }
 }
 
@@ -228,8 +228,8 @@ mod by_hand {
     pub(super) struct InlineThreads;
 
     impl Threads for InlineThreads {
-        fn begin(&self, work: Work) {
-            work();
+        fn begin(&self, blocking_job: Work) {
+            blocking_job();
         }
     }
 
@@ -246,10 +246,10 @@ mod by_hand {
 
     impl Chance for SeededRng {
         fn number(&self) -> u64 {
-            let mut z = self.0.fetch_add(0x9e37_79b9_7f4a_7c15, Ordering::SeqCst);
-            z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-            z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-            z ^ (z >> 31)
+            let mut mixed_bits = self.0.fetch_add(0x9e37_79b9_7f4a_7c15, Ordering::SeqCst);
+            mixed_bits = (mixed_bits ^ (mixed_bits >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+            mixed_bits = (mixed_bits ^ (mixed_bits >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+            mixed_bits ^ (mixed_bits >> 31)
         }
     }
 

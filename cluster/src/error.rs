@@ -130,7 +130,7 @@ pub(crate) fn status_with_kind(code: Code, kind: ErrorKind, message: impl Into<S
     Status::with_metadata(code, message, metadata)
 }
 
-/// The kind that a status carries, or the one that its code suggests.
+/// Returns the `ErrorKind` named in the metadata of a gRPC status. If there is none, derives the kind from the gRPC status code.
 pub(crate) fn error_kind_of_status(status: &Status) -> ErrorKind {
     let kind_name = status.metadata().get(KIND_METADATA).and_then(|value| value.to_str().ok());
     kind_name.and_then(ErrorKind::from_name).unwrap_or_else(|| match status.code() {

@@ -104,7 +104,7 @@ fn named(text: &str) -> BTreeSet<String> {
 }
 
 #[test]
-fn cluster_pipeline_stages_do_not_import_each_other() {
+fn cluster_modules_import_only_their_allowed_modules() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
     let mut rules: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
     for (part, allowed) in RULES.into_iter().chain([("control", CONTROL.as_slice())]) {

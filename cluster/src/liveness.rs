@@ -56,9 +56,9 @@ struct Wait {
 #[serde(default)]
 #[non_exhaustive]
 pub struct LoopReport {
-    /// The name of the loop.
+    /// The name under which the agent's long-running async task is monitored for stalls, such as `allocator`.
     pub name: String,
-    /// The operation that the loop is waiting for.
+    /// A description of the operation that the monitored async task is waiting for, such as acquiring a lock.
     pub waits_for: String,
     /// How long the loop has been waiting.
     pub seconds: u64,
@@ -73,20 +73,21 @@ impl std::fmt::Display for LoopReport {
 }
 
 impl Liveness {
-    /// Advances the registry's clock by `elapsed`, and sets the time after which a loop counts as stalled.
+    /// Advances the stall detector's internal clock by `elapsed`. Also sets how long a monitored async task may be blocked before it is
+    /// reported as stalled.
     pub fn advance(&self, elapsed: Duration, stall_limit: Duration) {
         let to_millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
         self.0.limit_ms.store(to_millis(stall_limit), SeqCst);
         self.0.now_ms.fetch_add(to_millis(elapsed), SeqCst);
     }
 
-    /// Registers `future` as a loop until it is dropped.
+    /// Wraps a long-running `future` so that it is monitored for stalls under `name`. Monitoring ends when the returned future is dropped.
     pub fn watch<F: Future>(&self, name: &'static str, future: F) -> impl Future<Output = F::Output> + use<F> {
-        let (liveness, id) = (self.clone(), self.0.next_id.fetch_add(1, SeqCst));
+        let (liveness, loop_id) = (self.clone(), self.0.next_id.fetch_add(1, SeqCst));
         let loop_state = Arc::new(Loop { name, polled_ms: self.now_ms().into(), ..Loop::default() });
-        lock(&self.0.loops).insert(id, loop_state.clone());
+        lock(&self.0.loops).insert(loop_id, loop_state.clone());
         let mut future = Box::pin(CURRENT.scope((self.clone(), loop_state.clone()), future));
-        let loop_guard = LoopGuard { liveness, id };
+        let loop_guard = LoopGuard { liveness, id: loop_id };
         poll_fn(move |context| {
             loop_state.polled_ms.store(loop_guard.liveness.now_ms(), SeqCst);
             loop_state.is_being_polled.store(true, SeqCst);
@@ -152,11 +153,13 @@ impl Liveness {
                 (loop_state.is_being_polled.load(SeqCst), loop_state.polled_ms.load(SeqCst));
             let loop_wait =
                 Wait { subject: if has_time_limit { BLOCKED } else { IDLE }, since_ms, must_end: has_time_limit };
-            for wait in active_waits.values().chain((has_time_limit || active_waits.is_empty()).then_some(&loop_wait)) {
-                let age_ms = now_ms.saturating_sub(wait.since_ms);
-                let is_stalled = wait.must_end && age_ms > limit_ms;
+            for tracked_wait in
+                active_waits.values().chain((has_time_limit || active_waits.is_empty()).then_some(&loop_wait))
+            {
+                let age_ms = now_ms.saturating_sub(tracked_wait.since_ms);
+                let is_stalled = tracked_wait.must_end && age_ms > limit_ms;
                 if is_stalled || !only_stalls {
-                    let (name, waits_for) = (loop_state.name.to_owned(), wait.subject.to_owned());
+                    let (name, waits_for) = (loop_state.name.to_owned(), tracked_wait.subject.to_owned());
                     reports.push(LoopReport { name, waits_for, seconds: age_ms / 1000, is_stalled });
                 }
             }
@@ -165,27 +168,32 @@ impl Liveness {
     }
 }
 
-/// Registers `future` as a loop in the registry of the calling loop, if there is one.
+/// Monitors `future` for stalls, using the same `Liveness` registry as the calling async task. Has no effect if the caller is not itself
+/// monitored.
 pub(crate) fn watch<F: Future>(name: &'static str, future: F) -> impl Future<Output = F::Output> {
     CURRENT.try_with(|(liveness, _)| liveness.clone()).unwrap_or_default().watch(name, future)
 }
 
-/// Marks work of the calling loop that must finish soon regardless of other hosts. If it does not, the agent is restarted.
+/// Marks `future` as an operation that does not depend on other hosts, and so must finish within the stall limit. If it takes longer, the
+/// watchdog restarts the agent.
 pub fn step<F: Future>(description: &'static str, future: F) -> impl Future<Output = F::Output> {
     track(description, true, future)
 }
 
-/// Names a wait of the calling loop that may last for any time, such as for a quorum or a registry.
+/// Labels `future` with `description` for diagnostics, without ever reporting it as stalled. Use this for waits of unbounded length, such
+/// as for a Raft quorum or an image registry.
 pub fn waiting<F: Future>(description: &'static str, future: F) -> impl Future<Output = F::Output> {
     track(description, false, future)
 }
 
 fn track<F: Future>(description: &'static str, has_time_limit: bool, future: F) -> impl Future<Output = F::Output> {
-    let wait_guard = CURRENT.try_with(|(liveness, state)| {
-        let id = liveness.0.next_id.fetch_add(1, SeqCst);
-        lock(&state.waits)
-            .insert(id, Wait { subject: description, since_ms: liveness.now_ms(), must_end: has_time_limit });
-        WaitGuard { state: state.clone(), id }
+    let wait_guard = CURRENT.try_with(|(liveness_registry, loop_state)| {
+        let wait_id = liveness_registry.0.next_id.fetch_add(1, SeqCst);
+        lock(&loop_state.waits).insert(
+            wait_id,
+            Wait { subject: description, since_ms: liveness_registry.now_ms(), must_end: has_time_limit },
+        );
+        WaitGuard { state: loop_state.clone(), id: wait_id }
     });
     future.inspect(move |_| drop(wait_guard))
 }
@@ -225,7 +233,7 @@ mod tests {
     const LIMIT: Duration = Duration::from_secs(60);
 
     #[test]
-    fn liveness_reports_stalled_step_but_not_idle_loop_or_external_wait() {
+    fn stall_detector_reports_overdue_local_work_but_not_idle_tasks_or_network_waits() {
         let (liveness, (finish, finished)) = (Liveness::default(), tokio::sync::oneshot::channel::<()>());
         let mut loops = Box::pin(liveness.watch("idle", async {
             let pulling = watch("task", async { waiting("a registry", pending::<()>()).await });

@@ -67,7 +67,7 @@ fn latency_histogram() -> Histogram {
 }
 
 impl AgentMetrics {
-    /// Metrics for an agent that is scraped: container usage is collected too.
+    /// Creates agent metrics that also collect the resource usage of containers. Used when the agent serves metrics to Prometheus.
     pub fn with_container_metrics() -> Self {
         Self { containers: Some(Arc::default()), ..Self::default() }
     }
@@ -111,8 +111,8 @@ impl AgentMetrics {
         registry.register("skep_network_apply_seconds", networks, self.networks.clone());
         let drift_help = "Outside changes to this node's networks and load balancers that were repaired";
         registry.register("skep_network_repaired", drift_help, self.drift.clone());
-        if let Some(services) = &self.containers {
-            register_service_metrics(&services.lock().unwrap_or_else(PoisonError::into_inner), registry);
+        if let Some(usage_by_service) = &self.containers {
+            register_service_metrics(&usage_by_service.lock().unwrap_or_else(PoisonError::into_inner), registry);
         }
     }
 }

@@ -49,12 +49,12 @@ impl NodeReports {
             .as_ref()
             .map_or(0, |health| health.time_ns.saturating_sub(now_ns).clamp(-max_offset_ns, max_offset_ns));
         let health = health.map(bounded);
-        let mut reports = self.lock();
+        let mut health_reports = self.lock();
         // A delayed heartbeat makes the node's clock look slow, so the smaller of the last two measured clock offsets is used.
-        let previous_sample = reports.get(node).filter(|report| report.health.is_some());
+        let previous_sample = health_reports.get(node).filter(|report| report.health.is_some());
         let previous_sample = previous_sample.map_or(offset_sample_ns, |report| report.last_clock_sample_ns);
         let clock_offset_ns = std::cmp::min_by_key(previous_sample, offset_sample_ns, |offset| offset.abs());
-        reports.insert(
+        health_reports.insert(
             node.clone(),
             Arc::new(NodeReport { health, clock_offset_ns, last_clock_sample_ns: offset_sample_ns }),
         );
@@ -62,7 +62,7 @@ impl NodeReports {
 
     /// Forgets the reports of all nodes for which `should_keep` is false.
     pub(crate) fn retain(&self, should_keep: impl Fn(&NodeId) -> bool) {
-        self.lock().retain(|id, _| should_keep(id));
+        self.lock().retain(|node_id, _| should_keep(node_id));
     }
 }
 

@@ -91,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn abandoned_one_off_job_with_future_timestamp_is_removed() {
+    fn reaper_removes_one_off_job_whose_creation_time_is_far_in_the_future() {
         let mut job = Service { id: "job".into(), ..Service::default() };
         job.spec.mode = Mode::ReplicatedJob(ReplicatedJob::default());
         job.spec.annotations.labels.insert(LABEL.into(), "web".into());

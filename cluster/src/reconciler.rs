@@ -44,7 +44,7 @@ pub(crate) struct Decision {
 }
 
 impl Decision {
-    /// Merges another decision into this one.
+    /// Appends the store changes of `other` to this reconciler result, and also schedules the wake-up that `other` requested.
     pub(crate) fn merge_decision(&mut self, other: Self) {
         self.changes.extend(other.changes);
         other.wake_at.into_iter().for_each(|time_ns| self.schedule_wakeup(time_ns));
@@ -83,7 +83,7 @@ pub(crate) trait Reconciler: Send + 'static {
 pub(crate) struct ReconcileTiming {
     /// How long no commit must arrive before the reconciler runs.
     pub debounce: Duration,
-    /// Maximum delay between the first commit and the decision.
+    /// The longest time that debouncing may delay a reconciler run, measured from the first unprocessed store commit.
     pub debounce_max: Duration,
     /// Up to this many changes after an idle period, or a service change, bypass the debounce.
     pub at_once: usize,
@@ -148,7 +148,7 @@ async fn reconcile_loop(
                     .await
                 {
                     None => return,
-                    guard => guard,
+                    lock_guard => lock_guard,
                 }
             }
             None => None,
@@ -219,7 +219,8 @@ async fn reconcile_loop(
     }
 }
 
-/// Waits until commits pause, or something is urgent.
+/// Debounces the reconciler: waits until the store has had no commits for a short period. Returns early if `bypass` reports an urgent
+/// change.
 async fn wait_for_commit_pause(
     watch: &mut tokio::sync::watch::Receiver<Arc<View>>,
     bypass: &mut DebounceBypass,
@@ -236,7 +237,7 @@ async fn wait_for_commit_pause(
         tokio::select! {
             biased;
             () = clock.sleep(quiet_period) => return,
-            // The caller also notices that the store is gone.
+            // An error means that the store was dropped. Just return, because the reconciler loop detects this too.
             changed = next_commit => if changed.is_err() { return },
         }
         if bypass.poll_urgent_change(&watch.borrow(), clock.instant()) {
@@ -289,20 +290,22 @@ async fn submit_until_resolved(
 
 async fn commit_decision(
     store: &dyn Store,
-    decision: Decision,
+    reconciler_output: Decision,
     actions_max: usize,
     env: &AgentEnv,
     timing: ReconcileTiming,
 ) -> CommitOutcome {
-    for TransactionBatch { actions, units } in batch_into_transactions(decision.changes, actions_max) {
+    for TransactionBatch { actions, units: change_count } in
+        batch_into_transactions(reconciler_output.changes, actions_max)
+    {
         let action_count = actions.len();
-        let tasks =
+        let task_states =
             if tracing::enabled!(tracing::Level::DEBUG) { task_states_in_actions(&actions) } else { Vec::new() };
         let transaction = StoreTransaction { actions, request_id: env.chance.id(), ..StoreTransaction::default() };
         match submit_until_resolved(store, transaction, env.clock.as_ref(), timing.retry).await {
             Ok(version) => {
                 tracing::debug!(count = action_count, version, "committed");
-                for (id, state) in tasks {
+                for (id, state) in task_states {
                     let _task_span = tracing::debug_span!("task", task.id = %id).entered();
                     tracing::debug!(state = state.as_str_name(), "decided");
                 }
@@ -311,8 +314,11 @@ async fn commit_decision(
                 tracing::debug!(error = format_error_chain(&error), "write conflict; reconciling again");
                 return CommitOutcome::Smaller;
             }
-            Err(ProposeError::TooLarge { .. } | ProposeError::NotYet(_)) if units > 1 => return CommitOutcome::Smaller,
-            // Retrying cannot make this change acceptable, and it must not block the other changes.
+            Err(ProposeError::TooLarge { .. } | ProposeError::NotYet(_)) if change_count > 1 => {
+                return CommitOutcome::Smaller;
+            }
+            // Drop a change that is too large or that the swarm does not support yet. A retry would fail again, and would block the
+            // reconciler's other changes.
             Err(error @ (ProposeError::TooLarge { .. } | ProposeError::NotYet(_))) => {
                 tracing::error!(
                     count = action_count,

@@ -33,7 +33,7 @@ impl Store for Narrow {
 }
 
 #[tokio::test]
-async fn reconciler_splits_oversized_decision_and_skips_change_that_never_fits() {
+async fn reconciler_splits_large_transaction_and_drops_single_change_over_size_limit() {
     let store = Arc::new(Narrow(MemoryStore::new()));
     for id in ["a".repeat(400), "b".into(), "c".repeat(100), "d".repeat(100), "e".repeat(100)] {
         let node = Node { id: id.into(), ..Node::default() };
@@ -272,7 +272,7 @@ async fn first_changes_after_idle_period_skip_reconciler_debounce() {
 }
 
 #[tokio::test]
-async fn service_change_and_its_follow_ups_skip_reconciler_debounce() {
+async fn reconciler_runs_without_debounce_after_service_create_and_the_next_commit() {
     let world = ByHand::start_with(ReconcileTiming { at_once: 2, ..ReconcileTiming::default() }).await;
     for id in ["a", "b", "c"] {
         world.add_node(id).await;
@@ -288,7 +288,7 @@ async fn service_change_and_its_follow_ups_skip_reconciler_debounce() {
 }
 
 #[tokio::test]
-async fn reconciler_resubmits_same_proposal_after_no_quorum() {
+async fn reconciler_retries_commit_after_quorum_loss_without_recomputing_changes() {
     let world = ByHand::start().await;
     world.store.cut_off.store(true, Ordering::SeqCst);
     world.add_node("a").await;
@@ -334,7 +334,7 @@ impl Reconciler for Sleeper {
 }
 
 #[tokio::test]
-async fn reconciler_is_notified_of_forward_clock_jump_before_deciding() {
+async fn reconciler_loop_reports_forward_wall_clock_jump_before_the_next_run() {
     let (clock, times) = (ManualClock::starting_at(1_000_000_000_000), Arc::new(AtomicUsize::new(0)));
     let env = AgentEnv::simulated(Arc::new(clock.clone()), Arc::new(SystemRng));
     let cancel = CancellationToken::new();

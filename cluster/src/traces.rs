@@ -1,7 +1,7 @@
 //! Tracing support: the spans that are exported to a trace collector when they end.
 //!
-//! They are ordinary spans, so they also appear in the log. An exporter recognizes them by their target. They inherit
-//! the fields of enclosing spans, so they need not name their task again.
+//! Exported spans are ordinary `tracing` spans, so they also appear in the log. The exporter selects them by their `tracing` target. They
+//! inherit the fields of enclosing spans, so a nested span need not repeat which swarm task it belongs to.
 
 use std::fmt::Display;
 

@@ -155,7 +155,8 @@ async fn relay_both_ways<F: Future<Output = ()> + Send>(
         sender.closed().await;
         drain_timeout.await;
     };
-    // Cancel safe: the dropped data was for a process that does not read it and that no client waits for.
+    // Cancelling `write_future` on timeout discards the unwritten data. This is safe because the receiving process is not reading that
+    // data, and the client has disconnected.
     tokio::select! {
         () = write_future => {}
         () = drain_expired => {}
@@ -216,7 +217,7 @@ async fn write_remote_data(
     mut writer: impl AsyncWrite + Unpin,
     mut data_receiver: mpsc::UnboundedReceiver<Vec<u8>>,
     sender: &mpsc::Sender<TunnelPart>,
-    window: &Window,
+    flow_control_window: &Window,
     reader_closed: &Notify,
 ) {
     let mut is_writable = true;
@@ -226,8 +227,9 @@ async fn write_remote_data(
             is_writable = false;
             reader_closed.notify_one();
         }
-        window.waiting.fetch_sub(data.len(), Ordering::Relaxed);
-        // If the other side is gone, it needs no more credit.
+        flow_control_window.waiting.fetch_sub(data.len(), Ordering::Relaxed);
+        // Acknowledge the data, so that the remote end of the tunnel may send more. Ignore a send error, which means that the remote end
+        // has disconnected.
         let _ = sender.send(tunnel_message(Part::Taken(data.len() as u64))).await;
     }
     // The writer may already be closed.
@@ -238,14 +240,14 @@ async fn write_remote_data(
 async fn receive_messages<F: Future<Output = ()> + Send>(
     parts: &mut (impl Stream<Item = Result<TunnelPart, Status>> + Unpin + Send),
     data_sender: mpsc::UnboundedSender<Vec<u8>>,
-    window: &Window,
+    flow_control_window: &Window,
     on_signal: impl Fn(i32) -> F + Send + Sync,
 ) -> Result<(), Error> {
-    let mut has_ended = false;
+    let mut remote_has_ended = false;
     loop {
         let next_message = match parts.next().await {
             Some(Ok(next_message)) => next_message.part,
-            _ if has_ended => return Ok(()),
+            _ if remote_has_ended => return Ok(()),
             // A local transport error, not a status from the peer.
             Some(Err(status)) if std::error::Error::source(&status).is_some() => {
                 let reason = "the connection through a manager was lost: run the command again";
@@ -255,9 +257,9 @@ async fn receive_messages<F: Future<Output = ()> + Send>(
             None => return Err(Error::new(ErrorKind::Unavailable, "the other end of the connection is gone")),
         };
         match next_message {
-            Some(Part::Data(data)) if !has_ended => {
-                has_ended = data.is_empty();
-                if window.waiting.fetch_add(data.len(), Ordering::Relaxed) + data.len() > WINDOW {
+            Some(Part::Data(data)) if !remote_has_ended => {
+                remote_has_ended = data.is_empty();
+                if flow_control_window.waiting.fetch_add(data.len(), Ordering::Relaxed) + data.len() > WINDOW {
                     return Err(Error::new(
                         ErrorKind::Internal,
                         "the other end exceeded the tunnel's flow control window",
@@ -266,7 +268,7 @@ async fn receive_messages<F: Future<Output = ()> + Send>(
                 // The writer reads the queue until it gets an empty chunk.
                 let _ = data_sender.send(data);
             }
-            Some(Part::Taken(count)) => window.acknowledge_bytes(count),
+            Some(Part::Taken(count)) => flow_control_window.acknowledge_bytes(count),
             Some(Part::Signal(number)) => on_signal(number).await,
             Some(Part::Failed(failure)) => return Err(Error::conflict(failure.message)),
             // A message type from a newer release.
@@ -325,7 +327,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn tunnel_signal_overtakes_unread_input() {
+    async fn tunnel_delivers_signal_while_process_is_not_reading_its_input() {
         let (remote_tx, remote_rx) = mpsc::channel(SEND_QUEUE_DEPTH);
         let (local_tx, mut local_rx) = mpsc::channel(1 << 10);
         let (_process, remote_io) = duplex(16);

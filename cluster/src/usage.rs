@@ -34,17 +34,17 @@ pub(crate) fn filter_usage_by_node(
     node: &NodeId,
     reported_usage: Vec<TaskUsage>,
 ) -> impl Iterator<Item = (TaskId, TaskUsage)> {
-    let is_on_node =
+    let is_task_on_node =
         move |usage: &TaskUsage| view.tasks().get(usage.task_id.as_str()).is_some_and(|t| t.node_id == *node);
-    reported_usage.into_iter().filter(is_on_node).map(|usage| (TaskId::from(usage.task_id.as_str()), usage))
+    reported_usage.into_iter().filter(is_task_on_node).map(|usage| (TaskId::from(usage.task_id.as_str()), usage))
 }
 
 impl UsageHub {
     /// Adds a subscriber.
     pub(crate) fn subscribe(&self) -> UsageSubscription {
-        self.0.lookers.send_if_modified(|count| {
-            *count += 1;
-            *count == 1
+        self.0.lookers.send_if_modified(|subscriber_count| {
+            *subscriber_count += 1;
+            *subscriber_count == 1
         });
         UsageSubscription(self.clone())
     }

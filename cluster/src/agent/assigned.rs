@@ -15,7 +15,7 @@ use crate::model::{
 pub(crate) struct OutOfSequence {
     /// The assignment set that the update applies to.
     pub expected: String,
-    /// The assignment set that this node has.
+    /// The ID of the version of its assignments that this node currently has.
     pub present: String,
 }
 

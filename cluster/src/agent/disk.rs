@@ -27,12 +27,12 @@ use crate::timing::Timing;
 
 /// State file writes that keep failing for this many milliseconds (before the time scale is applied) are reported to the leader.
 const WRITE_FAILURE_MS: u64 = 10_000;
-/// A write that hangs for this many milliseconds is reported too. The limit is longer because a disk is also slow while
-/// an image is unpacked.
+/// A state file write that blocks for this many milliseconds is reported to the swarm leader. This is longer than `WRITE_FAILURE_MS`,
+/// because a healthy disk is also slow while an image is being unpacked.
 const WRITE_HANG_MS: u64 = 60_000;
 /// Roughly the space needed to create a container.
 const PROBE_BYTES: usize = 64 << 10;
-/// Twice the number of inodes needed to create a container.
+/// The number of test files that the disk health probe creates. It is twice the number of inodes needed to create a container.
 const PROBE_FILES: usize = 32;
 
 /// The worker's directory. A dedicated thread does the writes in order, so that a slow disk does not block the async
@@ -61,7 +61,7 @@ struct State {
     is_urgent: bool,
     closed: bool,
     is_writing: bool,
-    /// A disk probe was requested although no write to this directory has failed.
+    /// Whether the next health check should test the disk for free space even though no state file write has failed.
     is_doubted: bool,
     /// The first write error since the last successful disk probe.
     refusal: Option<String>,
@@ -73,14 +73,16 @@ struct State {
 #[derive(Debug)]
 enum Content {
     Bytes(Vec<u8>),
-    /// A task's record. A power cut may undo this write, which is safe because the managers know the task and its container shows its
-    /// status.
+    /// An encoded task. The write may be lost in a power failure. That is safe because the managers still have the task, and its status can
+    /// be recovered from its container.
     Task(Vec<u8>),
-    /// The network tables, encoded only when written: they may be large, and change faster than the disk accepts them.
+    /// The node's network configuration. It is encoded just before the write instead of when queued, because it can be large and can change
+    /// faster than it can be written.
     Tables(Arc<NodeNetwork>),
     /// Remove the file.
     Nothing,
-    /// Test that the disks accept writes by creating and removing files, both at the queued path and at this second path.
+    /// A disk health test that creates and removes files in two locations: the path under which this entry is queued (in the state
+    /// directory), and the path in this variant (in the run directory).
     Probe(PathBuf),
 }
 
@@ -272,8 +274,8 @@ impl WorkerStateDir {
 
     /// Stores the network tables; `previous_network` is their previous value.
     pub(super) fn store_network_tables(&self, network: Arc<NodeNetwork>, previous_network: Option<&NodeNetwork>) {
-        // A change of the networks is written urgently. Otherwise the next agent would not know a new overlay, and would remove it from the
-        // containers that use it.
+        // Skip the write throttling delay if the list of networks changed. Otherwise a restarted agent might not know a new overlay
+        // network, and would disconnect the containers that use it.
         let networks_changed =
             previous_network.is_none_or(|previous_network| previous_network.tables.networks != network.tables.networks);
         self.queue.enqueue_write(self.root.join("tables"), Content::Tables(network));
@@ -423,7 +425,7 @@ mod tests {
     }
 
     #[test]
-    fn worker_write_queue_skips_delay_on_flush_or_close() {
+    fn state_file_queue_returns_pending_writes_immediately_when_flushed_or_closed() {
         let (queue, for_ever) = (Queue::default(), Duration::from_secs(3600));
         queue.enqueue_write("a".into(), Content::Nothing);
         queue.enqueue_write("b".into(), Content::Nothing);

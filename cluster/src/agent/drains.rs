@@ -25,7 +25,8 @@ pub(super) type Session = (Arc<dyn ManagerLink>, watch::Receiver<Option<SessionM
 
 /// Waits for tasks to be drained.
 pub(super) struct TaskDrainer {
-    /// The session in which managers are asked to confirm a drain. If `None`, they are not asked.
+    /// The agent's session with the managers, used to confirm that no node still routes traffic to a stopping task. If `None`, the agent
+    /// does not ask for that confirmation.
     managers: Option<Session>,
     /// The fixed delay to use if no manager can confirm that the task is drained.
     usually: Duration,
@@ -35,15 +36,15 @@ pub(super) struct TaskDrainer {
 }
 
 impl TaskDrainer {
-    /// Creates a drainer that asks `managers`, in the current session, to confirm each drain, and gives up after `max_wait`. If they cannot
+    /// Creates a drainer that asks `manager_session`, in the current session, to confirm each drain, and gives up after `max_wait`. If they cannot
     /// be asked or are unsure, the drainer waits for the fixed delay `default_wait`.
     pub(super) fn new(
-        managers: Option<Session>,
+        manager_session: Option<Session>,
         default_wait: Duration,
         max_wait: Duration,
         clock: Arc<dyn Clock>,
     ) -> Self {
-        Self { managers, usually: default_wait, longest: max_wait, clock }
+        Self { managers: manager_session, usually: default_wait, longest: max_wait, clock }
     }
 
     /// Waits until no node sends new traffic to the task.

@@ -75,9 +75,9 @@ impl HealthState {
 
     /// Records the expiry of the node's certificate. A new certificate clears any renewal error.
     pub(crate) fn set_certificate_expiry(&self, expires_ns: i64) {
-        let mut state = self.lock();
-        if std::mem::replace(&mut state.certificate_expires_ns, expires_ns) != expires_ns {
-            state.renewal_error = None;
+        let mut health_state = self.lock();
+        if std::mem::replace(&mut health_state.certificate_expires_ns, expires_ns) != expires_ns {
+            health_state.renewal_error = None;
         }
     }
 
@@ -99,21 +99,21 @@ impl HealthState {
     ) -> Result<NetworkConfigResult, ExecutorError> {
         let started_at = clock.instant();
         self.lock().network.started = Some(started_at);
-        let result = apply_change.await;
+        let apply_result = apply_change.await;
         let (now, limit) = (clock.instant(), self.timing.scaled_millis(NETWORK_FAILURE_MS));
         let update_failure = |failure: &mut Failure, error: Option<String>| {
             failure.since = error.is_some().then(|| failure.since.unwrap_or(started_at));
-            failure.error = error.filter(|_| failure.since.is_some_and(|since| now >= since + limit));
+            failure.error = error.filter(|_| failure.since.is_some_and(|failing_since| now >= failing_since + limit));
         };
         let network_state = &mut self.lock().network;
         network_state.started = None;
-        update_failure(&mut network_state.all, result.as_ref().err().map(ToString::to_string));
-        if let Ok(config_result) = &result {
+        update_failure(&mut network_state.all, apply_result.as_ref().err().map(ToString::to_string));
+        if let Ok(config_result) = &apply_result {
             network_state.has_succeeded = true;
             update_failure(&mut network_state.part, config_result.trouble.clone());
             update_failure(&mut network_state.ingress, ingress_error(network, config_result));
         }
-        result
+        apply_result
     }
 
     /// The error that prevents the node from changing any of its networks, if there is one.
@@ -167,8 +167,8 @@ impl HealthState {
 
     /// Measures the host periodically until this future is dropped. Returns at once if the executor measures nothing.
     pub(super) async fn measure_host_periodically(self, executor: Arc<dyn Executor>, clock: Arc<dyn Clock>) {
-        while let Some(host) = executor.measure_health().await {
-            self.lock().host = Some(host);
+        while let Some(host_health) = executor.measure_health().await {
+            self.lock().host = Some(host_health);
             clock.sleep(MEASURE_INTERVAL).await;
         }
         self.lock().host = Some(NodeHealth::default());
@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn network_failure_fails_node_health_only_for_an_ingress_network_with_ports() {
+    fn node_health_fails_on_network_error_only_for_ingress_with_published_ports() {
         let mut node = Fixture::new();
         node.network.tables.networks.push(AssignedNetwork { id: "mesh".into(), ingress: true, ..Default::default() });
         let fail = |node: &Fixture, id: &str| {

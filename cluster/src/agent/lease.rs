@@ -6,8 +6,8 @@
 //!
 //! **The shim also enforces the lease:** it stops the container slightly later than the agent would, in case the agent is gone.
 //!
-//! **It expires by whichever of two clocks is first:** the monotonic clock stops while the host is suspended, and the
-//! wall clock can be set back.
+//! **The lease expires as soon as either the monotonic clock or the wall clock reaches its deadline.** Neither is enough alone: the
+//! monotonic clock stops while the host is suspended, and the wall clock can be set back.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -77,7 +77,8 @@ impl Lease {
         self.renewals.subscribe()
     }
 
-    /// How long a container may still run if this agent, which would stop it earlier, dies.
+    /// The time until the shim stops a `--single` task's container by itself: the remaining lease time plus a margin. This is a fallback in
+    /// case the agent dies; normally the agent stops the container first.
     pub(super) fn time_until_shim_deadline(&self) -> Duration {
         self.time_until_expiry() + self.length / 8
     }

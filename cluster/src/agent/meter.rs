@@ -25,8 +25,8 @@ pub(super) struct UsageSampler {
 
 impl UsageSampler {
     /// Creates a sampler with no previous samples.
-    pub(super) fn new(executor: Arc<dyn Executor>, local: LocalTasks, clock: Arc<dyn Clock>) -> Self {
-        Self { executor, local, clock, last: BTreeMap::new() }
+    pub(super) fn new(executor: Arc<dyn Executor>, local_tasks: LocalTasks, clock: Arc<dyn Clock>) -> Self {
+        Self { executor, local: local_tasks, clock, last: BTreeMap::new() }
     }
 
     /// The usage of these tasks since their previous sample. Tasks sampled for the first time are omitted.

@@ -71,7 +71,7 @@ pub(crate) trait ManagerLink: Send + Sync + 'static {
     async fn find(&self) {}
 
     /// Whether a preferred manager, other than the one in use, is ready to forward this session.
-    async fn has_better(&self, _session: &str) -> bool {
+    async fn has_better(&self, _session_id: &str) -> bool {
         false
     }
 }
@@ -166,14 +166,14 @@ impl Agent {
         let mut backoff = BACKOFF_MIN;
         let mut lost_at = None;
         loop {
-            let mut is_registered = false;
+            let mut registered_with_leader = false;
             let on_registered = || {
-                is_registered = true;
+                registered_with_leader = true;
                 self.config.session_error.send_replace(None);
             };
             crate::liveness::waiting("a manager that answers", self.config.managers.find()).await;
             let error = session::run_leader_session(&self.config, worker, on_registered).await;
-            if is_registered {
+            if registered_with_leader {
                 backoff = BACKOFF_MIN;
                 lost_at = None;
             }

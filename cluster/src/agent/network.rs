@@ -30,7 +30,7 @@ pub(super) struct DataPlaneStatus {
     pub networks: BTreeSet<NetworkId>,
     /// The networks that should be configured but are not, and why.
     pub missing: BTreeMap<NetworkId, String>,
-    /// Why the last attempt could not change anything.
+    /// The error of the last attempt to apply the node's network configuration, if that attempt failed without changing anything.
     pub error: Option<String>,
     /// The latest assignment set that is fully applied, apart from persistent failures.
     pub applied: Option<AssignmentSetId>,
@@ -41,7 +41,7 @@ pub(super) struct DataPlaneStatus {
 pub(super) struct AssignmentSetId {
     /// The ID of the session in which the assignment set arrived.
     pub session_id: String,
-    /// The name of the assignment set within its session.
+    /// Identifies one version of this node's assignments within a session with the leader.
     pub name: String,
 }
 
@@ -49,31 +49,33 @@ pub(super) struct AssignmentSetId {
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(super) struct DesiredNetwork {
     pub network: Arc<NodeNetwork>,
-    /// The assignment set that this network state comes from; `None` if it was loaded from the worker's stored state.
+    /// The version of the leader's assignments from which this network configuration was built. `None` if the configuration was loaded from
+    /// the worker's state directory.
     pub set: Option<AssignmentSetId>,
 }
 
-/// Schedules the periodic resync: passing the executor the same tables again makes it check everything. Changes do not
-/// postpone a resync, and a change that arrived earlier does not wait for it.
+/// Schedules the periodic full check (resync) of the node's network configuration, which is triggered by passing unchanged network tables
+/// to the executor. Configuration changes do not postpone a resync. A change that arrives before the resync is due is applied first.
 #[derive(Debug, Default)]
 struct ResyncSchedule {
     last_desired: Option<DesiredNetwork>,
     /// When the next resync is due; `None` during one.
     due: Option<Instant>,
-    /// A change finished after the resync was due.
+    /// Whether the periodic network resync was already due when the last configuration change finished. If so, the resync runs next.
     is_overdue: bool,
 }
 
 impl ResyncSchedule {
-    /// The state to pass to the executor in this iteration.
+    /// Returns the network configuration to apply next. This is the previous configuration if the periodic resync is overdue, and otherwise
+    /// the result of `latest_state`.
     fn next_desired_state(&mut self, latest_state: impl FnOnce() -> Option<DesiredNetwork>) -> Option<DesiredNetwork> {
         let next_state = if std::mem::take(&mut self.is_overdue) { self.last_desired.clone() } else { latest_state() };
-        let is_same = self
+        let is_network_unchanged = self
             .last_desired
             .iter()
             .zip(&next_state)
             .all(|(last_desired, next_state)| Arc::ptr_eq(&last_desired.network, &next_state.network));
-        if is_same {
+        if is_network_unchanged {
             self.due = None;
         }
         self.last_desired.clone_from(&next_state);
@@ -118,12 +120,13 @@ pub(super) async fn reconcile_data_plane(
     loop {
         let started_at = clock.instant();
         let latest_state = resync_schedule.next_desired_state(|| desired.borrow_and_update().clone());
-        let is_configured = |latest_state: &DesiredNetwork| {
+        let matches_configured_network = |latest_state: &DesiredNetwork| {
             configured_network
                 .as_ref()
                 .is_some_and(|configured_network| Arc::ptr_eq(configured_network, &latest_state.network))
         };
-        let has_new_tables = latest_state.as_ref().is_some_and(|latest_state| !is_configured(latest_state));
+        let has_new_tables =
+            latest_state.as_ref().is_some_and(|latest_state| !matches_configured_network(latest_state));
         if let Some(latest_state) = latest_state.as_ref().filter(|_| has_new_tables) {
             // No task may join a network that is about to be removed.
             let retained_networks: BTreeSet<&NetworkId> =
@@ -153,7 +156,7 @@ pub(super) async fn reconcile_data_plane(
                         let networks = ready_networks.map(|n| n.id.clone()).collect();
                         // If a retry fails with the same error, count the assignment set as applied: a task drain that waits for this node
                         // would otherwise wait in vain.
-                        let is_applied = failure.is_none() || failure == previous_error;
+                        let no_new_failure = failure.is_none() || failure == previous_error;
                         let new_status = DataPlaneStatus {
                             networks,
                             missing: missing_networks,
@@ -162,7 +165,7 @@ pub(super) async fn reconcile_data_plane(
                         };
                         data_plane.send_if_modified(|data_plane| {
                             let applied_set =
-                                if is_applied { new_status.applied.clone() } else { data_plane.applied.clone() };
+                                if no_new_failure { new_status.applied.clone() } else { data_plane.applied.clone() };
                             let new_status = DataPlaneStatus { applied: applied_set, ..new_status.clone() };
                             std::mem::replace(data_plane, new_status.clone()) != new_status
                         });
@@ -189,7 +192,8 @@ pub(super) async fn reconcile_data_plane(
         tokio::select! {
             () = stop_token.cancelled() => return,
             () = clock.sleep(wait_time) => continue,
-            // A pending change is left for the iteration after the resync.
+            // While the periodic resync is overdue, do not consume network configuration changes. They are applied in the iteration after
+            // the resync.
             changed = desired.changed(), if !resync_schedule.is_overdue => if changed.is_err() { return },
         }
         if let Some(remaining_debounce) = DEBOUNCE.checked_sub(clock.instant().saturating_duration_since(ended_at)) {
@@ -199,8 +203,8 @@ pub(super) async fn reconcile_data_plane(
 }
 
 /// Resyncs are not traced, as there is one every few seconds.
-fn network_apply_span(is_change: bool) -> Span {
-    match is_change {
+fn network_apply_span(has_new_tables: bool) -> Span {
+    match has_new_tables {
         true => tracing::info_span!(target: TRACED, "networks", error = Empty),
         false => Span::none(),
     }

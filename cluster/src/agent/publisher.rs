@@ -98,7 +98,7 @@ async fn listen_for_subscriptions(publisher: &Arc<Publisher>) -> Result<(), Stat
                 let publisher = publisher.clone();
                 let span = tracing::info_span!("tunnel", subscription.id = id, task.id = %task_id);
                 let serve_tunnel = async move {
-                    let _open = publisher.tunnels.subscribe();
+                    let _open_tunnel_guard = publisher.tunnels.subscribe();
                     let container = publisher.tasks.get(&task_id).map(|task| publisher.executor.controller(&task));
                     let (managers, clock) = (&*publisher.managers, &*publisher.clock);
                     let open_result =
@@ -178,7 +178,8 @@ fn read_logs(publisher: &Publisher, task_ids: &[TaskId], options: &LogOptions, s
 }
 
 async fn send_batches(id: &str, mut batches: Batches, sender: mpsc::Sender<PublishLogsMessage>) {
-    let to_message = |lines, end| PublishLogsMessage::from(LogBatch { id: id.to_owned(), lines, end });
+    let to_message =
+        |lines, end_of_stream| PublishLogsMessage::from(LogBatch { id: id.to_owned(), lines, end: end_of_stream });
     let mut error = String::new();
     while let Some(chunk) = batches.next().await {
         let mut lines = Vec::new();

@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn status_reporter_waits_until_no_task_is_starting() {
+    fn wait_until_none_starting_returns_once_starting_tasks_have_run_or_failed() {
         let reporter = Reporter::default();
         let report = |task: &str, state| {
             reporter.queue_task_status(&task.into(), TaskReport::from(TaskStatus { state, ..TaskStatus::default() }))

@@ -41,7 +41,8 @@ const RESPONSE_TIMEOUT_MS: u64 = 5000;
 /// Timeout for a status report to be committed, in milliseconds before scaling. A busy leader responds late, and new
 /// sessions would add to its load; a dead leader is detected earlier by the heartbeats.
 const COMMIT_TIMEOUT_MS: u64 = 30_000;
-/// Response timeout of the final heartbeat, which announces the agent's restart, in milliseconds before scaling.
+/// How long a restarting agent waits for the leader to respond to its last heartbeat, which announces the restart. In milliseconds, before
+/// the configured time scale is applied.
 const LAST_HEARTBEAT_TIMEOUT_MS: u64 = 300;
 /// The minimum heartbeat interval, even if the managers request a shorter one.
 const HEARTBEAT_MIN: Duration = Duration::from_millis(100);
@@ -211,9 +212,9 @@ async fn next_message<T>(stream: &mut Streaming<T>) -> Result<T, SessionError> {
 }
 
 /// Why the node can start no task; empty if it can.
-fn check_readiness(config: &AgentConfig, shared: &Shared) -> String {
+fn check_readiness(config: &AgentConfig, shared_state: &Shared) -> String {
     let now = config.env.clock.instant();
-    config.health.set_disk_error(shared.disk.check_health(now, config.timing));
+    config.health.set_disk_error(shared_state.disk.check_health(now, config.timing));
     config.health.unready_reason(now)
 }
 
@@ -227,7 +228,7 @@ async fn send_heartbeats(
     let clock = config.env.clock.as_ref();
     let mut measured_tasks = Vec::new();
     loop {
-        let usage =
+        let task_usage =
             crate::liveness::step("the tasks' resource usage", sampler.sample_task_usage(&measured_tasks)).await;
         let read_network_report = config.env.clock.timeout(NETWORK_REPORT_TIMEOUT, config.executor.network_report());
         let network_report = read_network_report.await.ok();
@@ -238,7 +239,7 @@ async fn send_heartbeats(
             session_id,
             returns: false,
             network_report,
-            usage,
+            usage: task_usage,
             busy_quarters,
             disk_trouble: disk_error,
             restart_pending,
@@ -246,17 +247,19 @@ async fn send_heartbeats(
         };
         let sent_at = shared_state.lease.current_time();
         match call_with_timeout(config, "a heartbeat", client.heartbeat(request)).await {
-            Ok(response) => {
-                measured_tasks = response.measured_tasks;
+            Ok(heartbeat_response) => {
+                measured_tasks = heartbeat_response.measured_tasks;
                 let until_ns = shared_state.lease.renew(sent_at);
                 if local_tasks.has_single_instance_task() {
                     shared_state.disk.store_lease_expiry(until_ns);
                 }
-                let mut heartbeat_period = Duration::from_nanos(response.period_ns.unsigned_abs()).max(HEARTBEAT_MIN);
+                let mut heartbeat_period =
+                    Duration::from_nanos(heartbeat_response.period_ns.unsigned_abs()).max(HEARTBEAT_MIN);
                 while !heartbeat_period.is_zero() {
                     let heartbeat_delay = heartbeat_period.min(shared_state.lease.renewal_interval());
                     let network_changed = clock.timeout(heartbeat_delay, config.executor.network_news()).await.is_ok();
-                    // A `--single` task, which depends on the lease, may have been assigned meanwhile.
+                    // Send the next heartbeat now if the network changed or this node has a `--single` task, which may have been assigned
+                    // during the wait. Such a task is stopped unless heartbeats renew its lease in time.
                     heartbeat_period = if network_changed || local_tasks.has_single_instance_task() {
                         Duration::ZERO
                     } else {
@@ -357,7 +360,7 @@ async fn acknowledge_applied_assignments(
             let request = AppliedRequest { session_id: session_id.to_owned(), set: assignment_set.name.clone() };
             match call_with_timeout(config, "an acknowledgement of assignments", client.applied(request)).await {
                 Ok(_) => acknowledged_set = Some(assignment_set.name),
-                // A leader of an earlier release does not use acknowledgements.
+                // The leader runs an older skep version that does not support assignment acknowledgements, so stop sending them.
                 Err(SessionError::Refused(status)) if status.code() == Code::Unimplemented => break,
                 Err(error) => return error,
             }
@@ -375,8 +378,8 @@ fn to_status_update((id, report): &(TaskId, TaskReport)) -> TaskStatusUpdate {
     TaskStatusUpdate { task_id: id.to_string(), status: Some(status.into()), reason, volume }
 }
 
-/// Returns when another manager should relay the session. Never while a tunnel is open, so that clients attached to a
-/// container are not disconnected.
+/// Waits until the agent should move its session with the leader to a preferable manager. It does not return while a tunnel to a container
+/// is open, because switching managers would disconnect the attached clients.
 async fn wait_for_better_manager(
     managers: &dyn ManagerLink,
     AgentEnv { clock, chance: rng, .. }: &AgentEnv,
@@ -398,7 +401,9 @@ async fn wait_for_description_change(
     loop {
         config.env.clock.sleep(DESCRIBE_INTERVAL).await;
         match crate::liveness::step("the node's description", config.executor.describe(&config.data_path_addr)).await {
-            Ok(now) if Some(&now) != registered_description.as_ref() => return SessionError::Described,
+            Ok(current_description) if Some(&current_description) != registered_description.as_ref() => {
+                return SessionError::Described;
+            }
             Ok(_) => {}
             Err(error) => {
                 tracing::debug!(%error, "cannot read this node's description (host name, platform, resources)")
@@ -442,7 +447,7 @@ mod tests {
     }
 
     #[test]
-    fn agent_switches_to_a_preferred_manager_only_while_no_tunnel_is_open() {
+    fn agent_defers_switching_managers_until_container_tunnels_are_closed() {
         let (clock, tunnels) = (ManualClock::starting_at(0), watch::Sender::new(()));
         let env = AgentEnv::simulated(Arc::new(clock.clone()), Arc::new(SystemRng));
         let mut moving = Box::pin(wait_for_better_manager(&Better, &env, "session", &tunnels));

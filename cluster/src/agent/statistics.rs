@@ -16,7 +16,7 @@ const SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
 /// Samples usage periodically, if container metrics are enabled.
 pub(super) async fn sample_service_usage_periodically(
     executor: Arc<dyn Executor>,
-    local: LocalTasks,
+    local_tasks: LocalTasks,
     AgentEnv { clock, measures: metrics, .. }: AgentEnv,
 ) {
     if !metrics.has_container_metrics() {
@@ -24,7 +24,7 @@ pub(super) async fn sample_service_usage_periodically(
     }
     let mut totals = UsageTotals::default();
     loop {
-        let samples = executor.usage(local.all_assigned_tasks()).await;
+        let samples = executor.usage(local_tasks.all_assigned_tasks()).await;
         metrics.set_service_usage(totals.add_sample(&samples));
         clock.sleep(SAMPLE_INTERVAL).await;
     }

@@ -150,12 +150,12 @@ pub(crate) fn advanced_task_status(
 /// The status of a starting task, including its container once the container runs. Some clients wait only for the container, not for the
 /// health check.
 pub(crate) fn status_with_started_container(task: &Task, observation: &ContainerObservation) -> Option<TaskStatus> {
-    let is_reported = task
+    let is_pid_reported = task
         .status
         .container
         .as_ref()
         .is_some_and(|reported_container| reported_container.pid == observation.container.pid);
-    let needs_report = task.state() == TaskState::Starting && observation.running && !is_reported;
+    let needs_report = task.state() == TaskState::Starting && observation.running && !is_pid_reported;
     needs_report.then(|| TaskStatus { container: Some(observation.container.clone()), ..task.status.clone() })
 }
 

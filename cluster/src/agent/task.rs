@@ -37,7 +37,8 @@ const DRAIN_REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout for forwarding the lease to a container's shim, so that an unresponsive shim cannot prevent its task from being stopped.
 const LEASE_UPDATE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Prevents a busy loop if the executor signals a change that cannot be observed.
+/// A short pause in the task manager's loop. It prevents spinning if the executor signals that a container changed, but inspecting the
+/// container shows no change.
 const BUSY_LOOP_DELAY: Duration = Duration::from_millis(10);
 
 /// Status error of a single-instance task that was stopped because its lease expired.
@@ -89,8 +90,8 @@ pub(super) struct TaskManager {
     was_started: bool,
     /// The container's updatable settings match the assignment.
     adjusted: bool,
-    /// The container was updated before its networks were ready, as after an agent start, so its routing mesh ports
-    /// were left out.
+    /// Whether the container's settings were updated before its networks were ready, as can happen after the agent starts. That update
+    /// omitted the routing mesh ports, so it is repeated once the networks are ready.
     adjusted_early: bool,
     /// The task is being stopped because no leader responded. The stop completes even if one responds meanwhile: a
     /// container that was asked to stop has not exited by itself.
@@ -103,19 +104,20 @@ pub(super) struct TaskManager {
 }
 
 impl TaskManager {
-    /// Creates the manager for `task`, whose status is the one this node reached earlier or the one the managers know.
+    /// Creates the task manager for `task`. It resumes from `task.status`, which is either the status that this node recorded earlier or
+    /// the one that the swarm managers sent.
     pub(super) fn new(
         task: Task,
         desired: watch::Receiver<DesiredTask>,
         controller: Arc<dyn Controller>,
-        shared: Arc<Shared>,
+        shared_state: Arc<Shared>,
     ) -> Self {
-        let (secrets, renewals) = (shared.secrets.clone(), shared.lease.subscribe_to_renewals());
+        let (secrets, renewals) = (shared_state.secrets.clone(), shared_state.lease.subscribe_to_renewals());
         Self {
             task,
             desired,
             controller,
-            shared,
+            shared: shared_state,
             secrets,
             mounted_versions: None,
             retry: RETRY_MIN,
@@ -134,8 +136,8 @@ impl TaskManager {
     pub(super) async fn run_until_task_removed(mut self) {
         self.queue_report();
         loop {
-            let desired = self.desired.borrow_and_update().clone();
-            match desired {
+            let desired_task = self.desired.borrow_and_update().clone();
+            match desired_task {
                 DesiredTask::Removed => return self.remove_container_and_state().await,
                 DesiredTask::Assigned(task) => self.apply_assignment(&task),
             }
@@ -179,7 +181,8 @@ impl TaskManager {
         let observation = if self.state() < TaskState::Preparing && self.task.is_desired_to_run() {
             Ok(ContainerObservation::default())
         } else {
-            // Keep forwarding the lease, because this call may be queued behind calls that wait for the disk.
+            // Keep passing `--single` lease renewals to the container's shim while inspecting the container. The inspection may be queued
+            // behind calls that are blocked on disk I/O.
             self.run_while_forwarding_lease(self.controller.observe()).await
         };
         let observation = match observation {
@@ -234,8 +237,8 @@ impl TaskManager {
                     self.wait_for_task_change(true).await
                 }
                 Err(error) => {
-                    // Forget the mounted versions, so that the next secrets and configs are delivered regardless of their versions. That
-                    // delivery clears this error.
+                    // Updating the container's secret and config files failed. Forget which versions are mounted, so that the next update
+                    // is attempted regardless of version. A successful update clears the error reported below.
                     self.mounted_versions = None;
                     self.forward_lease_to_shim().await;
                     self.report_error_and_back_off(
@@ -289,7 +292,8 @@ impl TaskManager {
                     self.queue_report();
                 }
             }
-            // Log only once, because a shim of an earlier release rejects every lease update and is retried at each renewal.
+            // Warn only the first time that the container's shim rejects a lease update. A shim from an older skep version rejects all of
+            // them, and the agent tries again at every renewal.
             Err(error) if !std::mem::replace(&mut self.is_lease_refused, true) => {
                 tracing::warn!(%error, "cannot forward the lease to the container; it will not stop by itself if the \
                          agent dies");
@@ -346,10 +350,10 @@ impl TaskManager {
     ) {
         let (cause, err) = error.unzip();
         let err = err.unwrap_or_default();
-        if let Some(status) =
+        if let Some(new_status) =
             advanced_task_status(&self.task, observation, state, message, err, self.shared.clock.now_ns())
         {
-            self.set_status(status, cause);
+            self.set_status(new_status, cause);
         }
     }
 
@@ -361,7 +365,8 @@ impl TaskManager {
         }
         self.retry = RETRY_MIN;
         self.task.set_status(TaskReport { status, cause });
-        // Earlier states are not persisted: they are cheap to repeat, and the container shows whether it was started.
+        // Write the task to disk only once it is past `Starting`. The earlier steps are cheap to repeat after an agent restart, and
+        // inspecting the container shows whether it was started.
         if state > TaskState::Starting {
             self.shared.disk.store_task(&self.task);
         }
@@ -409,8 +414,8 @@ impl TaskManager {
         self.handle_executor_result(start_result, observation).await
     }
 
-    /// Runs the `post_start` hooks. A failed hook fails the task. Hooks are cancelled if the task should no longer run, or is no longer
-    /// allowed to.
+    /// Runs the container's `post_start` hooks, and fails the task if a hook fails. The hooks are cancelled if the task is asked to stop or
+    /// its `--single` lease expires.
     async fn run_post_start_hooks(&mut self, observation: &ContainerObservation) -> bool {
         let controller = self.controller.clone();
         let span = tracing::info_span!(target: TRACED, "post_start", error = Empty);
@@ -551,9 +556,12 @@ impl TaskManager {
         self.set_error(None, String::new());
     }
 
-    fn set_error(&mut self, cause: Option<TaskCause>, err: String) {
-        if self.task.status.err != err || self.task.error_cause() != cause {
-            self.task.set_status(TaskReport { status: TaskStatus { err, ..self.task.status.clone() }, cause });
+    fn set_error(&mut self, cause: Option<TaskCause>, error_message: String) {
+        if self.task.status.err != error_message || self.task.error_cause() != cause {
+            self.task.set_status(TaskReport {
+                status: TaskStatus { err: error_message, ..self.task.status.clone() },
+                cause,
+            });
             self.queue_report();
         }
     }
@@ -592,7 +600,7 @@ impl TaskManager {
     }
 
     fn has_overlay_address(&self) -> bool {
-        self.task.networks.iter().any(|n| !n.address.is_empty())
+        self.task.networks.iter().any(|attachment| !attachment.address.is_empty())
     }
 
     /// Whether clients reach the task through published host ports. With host networking there is no port forwarding.
@@ -676,13 +684,13 @@ impl TaskManager {
             return true;
         }
         let controller = self.controller.clone();
-        let has_files = watch_container && self.mounts_secrets_or_configs();
+        let watch_mounted_files = watch_container && self.mounts_secrets_or_configs();
         let has_lease = watch_container && self.remaining_lease_time().is_some_and(|remaining| !remaining.is_zero());
         tokio::select! {
             () = self.shared.lease.wait_until_expired(), if has_lease => true,
             renewed = self.renewals.changed(), if has_lease => renewed.is_ok(),
             changed = self.desired.changed() => changed.is_ok(),
-            changed = self.secrets.changed(), if has_files => changed.is_ok(),
+            changed = self.secrets.changed(), if watch_mounted_files => changed.is_ok(),
             Ok(()) = data_plane.changed(), if watch_container && self.adjusted_early => true,
             () = controller.changed(), if watch_container => {
                 self.shared.clock.sleep(BUSY_LOOP_DELAY).await;
@@ -698,12 +706,12 @@ impl TaskManager {
         if self.are_task_networks_ready() {
             return true;
         }
-        let failure = {
+        let network_failure = {
             let data_plane = data_plane.borrow();
             let network_error = self.task.networks.iter().find_map(|n| data_plane.missing.get(n.network_id.as_str()));
             network_error.or(data_plane.error.as_ref()).cloned()
         };
-        if let Some(reason) = failure {
+        if let Some(reason) = network_failure {
             if !self.may_retry_start() {
                 self.fail_start(observation, TaskReason::NetworkUnavailable.into(), reason);
                 return true;

@@ -128,7 +128,7 @@ impl Controller for Slow {
 }
 
 #[tokio::test]
-async fn task_stopped_on_lease_expiry_is_not_reported_as_exiting_by_itself() {
+async fn single_task_stop_on_lease_expiry_is_not_reported_as_a_container_exit() {
     let state = tempfile::tempdir().unwrap();
     let clock = ManualClock::starting_at(1_000_000_000_000);
     let (shared, task) = alone(&clock, state.path(), 0);
@@ -271,7 +271,7 @@ async fn task_with_missing_network_is_rejected_after_five_minutes() {
 }
 
 #[tokio::test]
-async fn restarted_agent_readjusts_container_once_networks_are_known() {
+async fn task_manager_updates_container_again_once_its_networks_are_ready() {
     let state = tempfile::tempdir().unwrap();
     let clock = ManualClock::starting_at(1_000_000_000_000);
     let (mut shared, mut task) = alone(&clock, state.path(), i64::MAX);
@@ -316,7 +316,7 @@ async fn open_connection_delays_task_stop_until_stop_drain_expires() {
 }
 
 #[tokio::test]
-async fn container_lease_is_renewed_during_drain_and_stop_hooks() {
+async fn task_manager_renews_single_task_lease_while_draining_and_running_stop_hooks() {
     let state = tempfile::tempdir().unwrap();
     let clock = ManualClock::starting_at(1_000_000_000_000);
     let (shared, mut task) = alone(&clock, state.path(), i64::MAX);

@@ -51,7 +51,7 @@ pub(super) async fn relay_tunnel_to_leader(
     managers: &dyn ManagerLink,
     clock: &dyn Clock,
     opened_tunnel: Result<OpenedTunnel, TunnelOpenError>,
-    id: String,
+    tunnel_id: String,
 ) -> Result<(), Status> {
     let opening_part = match &opened_tunnel {
         Ok(opened_tunnel) => Part::Opened(TunnelOpened {
@@ -64,7 +64,7 @@ pub(super) async fn relay_tunnel_to_leader(
         }
     };
     let (sender, receiver) = mpsc::channel(SEND_QUEUE_DEPTH);
-    for opening_part in [Part::Serves(id), opening_part] {
+    for opening_part in [Part::Serves(tunnel_id), opening_part] {
         // The channel has capacity for both messages.
         let _ = sender.try_send(tunnel_message(opening_part));
     }
@@ -75,7 +75,7 @@ pub(super) async fn relay_tunnel_to_leader(
     let Ok(OpenedTunnel { stream, program: process, .. }) = opened_tunnel else {
         drop(sender);
         // Closing the stream before the leader has read the error would drop the error.
-        while inbound_parts.next().await.is_some_and(|part| part.is_ok()) {}
+        while inbound_parts.next().await.is_some_and(|inbound_message| inbound_message.is_ok()) {}
         return Ok(());
     };
     let forward_signal = |signal_number| {

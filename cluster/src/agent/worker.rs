@@ -57,8 +57,8 @@ impl LocalTasks {
         local_tasks.assigned.contains_key(id) || local_tasks.leaving.contains(id)
     }
 
-    fn replace_tasks(&self, local: Local) {
-        *self.lock() = local;
+    fn replace_tasks(&self, local_tasks: Local) {
+        *self.lock() = local_tasks;
     }
 
     fn lock(&self) -> MutexGuard<'_, Local> {
@@ -185,15 +185,15 @@ impl Worker {
 
     /// Applies the cluster-wide network settings of a session message.
     pub(super) fn apply_session_message(&mut self, message: &SessionMessage) {
-        let settings = NetworkTables {
+        let network_settings = NetworkTables {
             data_path_port: if message.data_path_port == 0 { DATA_PATH_PORT_DEFAULT } else { message.data_path_port },
             keeps_source: message.keeps_source,
             underlay_mtu: message.underlay_mtu,
             untranslated: message.untranslated,
             ..NetworkTables::default()
         };
-        if self.cluster_settings != settings || self.network_keys != message.network_keys {
-            self.cluster_settings = settings;
+        if self.cluster_settings != network_settings || self.network_keys != message.network_keys {
+            self.cluster_settings = network_settings;
             self.network_keys.clone_from(&message.network_keys);
             if self.assigned.complete {
                 self.reconcile_network();
@@ -281,10 +281,10 @@ impl Worker {
         let controller = self.config.executor.controller(&task);
         let manager = TaskManager::new(Task::clone(&task), receiver, controller, self.shared.clone());
         let span = tracing::info_span!("task", task.id = %task.id, service.id = %task.service_id);
-        let handle = self
+        let task_handle = self
             .running
             .spawn(crate::liveness::watch("task manager", manager.run_until_task_removed()).instrument(span));
-        self.managed.insert(task.id.clone(), Managed { desired, task: handle });
+        self.managed.insert(task.id.clone(), Managed { desired, task: task_handle });
     }
 
     /// Removes containers of tasks that are not assigned here, perhaps left from before this agent lost its state.

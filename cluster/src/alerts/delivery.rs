@@ -84,5 +84,7 @@ pub(crate) fn are_alerts_undeliverable(view: &View) -> bool {
         open_alerts.filter_map(|(_, alert)| alert.problem.as_ref()).any(|problem| problem.object_id == target.id)
     };
     let mut targets = view.alert_targets().filter(|target| !is_heartbeat(target)).peekable();
-    targets.peek().is_some() && targets.all(|it| (it.is_paused || !it.error.is_empty()) && has_alert(it))
+    targets.peek().is_some()
+        && targets
+            .all(|alert_target| (alert_target.is_paused || !alert_target.error.is_empty()) && has_alert(alert_target))
 }

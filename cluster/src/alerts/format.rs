@@ -1,4 +1,5 @@
-//! The requests that each kind of webhook expects. Names and causes come from users, and must stay plain text.
+//! Formats alerts as the HTTP request that each kind of webhook expects. Object names and error causes are user-controlled, so they must be
+//! shown as plain text and never interpreted as markup.
 
 use itertools::Itertools;
 use jiff::Timestamp;
@@ -159,7 +160,7 @@ fn rfc3339(time_ns: i64) -> String {
     format!("{:.0}", Timestamp::from_nanosecond(time_ns.into()).unwrap_or_default())
 }
 
-fn to_json(Notice { state, problem, ended_ns, affected }: &Notice) -> Value {
+fn to_json(Notice { state, problem, ended_ns, affected: affected_objects }: &Notice) -> Value {
     json!({
         "id": alert_key(problem),
         "state": state.name(),
@@ -171,8 +172,8 @@ fn to_json(Notice { state, problem, ended_ns, affected }: &Notice) -> Value {
         "remedy": problem.remedy,
         "since": rfc3339(problem.since_ns),
         "ended": ended_ns.map(rfc3339),
-        "affected": &affected[..affected.len().min(AFFECTED_NAMES_MAX)],
-        "affected_count": affected.len(),
+        "affected": &affected_objects[..affected_objects.len().min(AFFECTED_NAMES_MAX)],
+        "affected_count": affected_objects.len(),
     })
 }
 

@@ -1,4 +1,4 @@
-//! When a target gets its next request. All times are monotonic.
+//! Schedules the next HTTP request to each alert webhook, including the backoff after failures. All times come from the monotonic clock.
 
 use skep_common::duration::{SECOND_NS, nanoseconds};
 

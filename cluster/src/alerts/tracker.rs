@@ -18,9 +18,10 @@ use crate::store::{View, remove_record};
 const ENDED_MAX: usize = 1000;
 const NAME_CHARS_MAX: usize = 200;
 const TEXT_CHARS_MAX: usize = 600;
-/// The most time that a gap between two observations adds to the timers.
+/// The maximum time by which one check for swarm problems advances the alert timers, even if more time has passed since the previous check.
 const GAP_MAX_NS: i64 = 30 * SECOND_NS;
-/// How long a new leader observes a problem whose alert delay began before the election.
+/// How long a newly elected leader must observe a problem itself before alerting, if the problem's alert delay had already started before
+/// the election.
 const TAKEOVER_NS: i64 = 30 * SECOND_NS;
 
 /// The state of an alert. Variants are in the order in which a message lists them.
@@ -76,7 +77,7 @@ struct Timers {
 /// Tracks problems and their alerts. All maps are keyed by the alert's key.
 pub(crate) struct Tracker {
     alerts: BTreeMap<String, Alert>,
-    /// The problems of the last observation.
+    /// The swarm problems passed to the most recent call to `observe`, by alert key.
     listed: BTreeMap<String, Problem>,
     timers: BTreeMap<String, Timers>,
     started: Time,
@@ -90,12 +91,12 @@ impl Tracker {
         Self { alerts, listed: BTreeMap::new(), timers: BTreeMap::new(), started: now, observed_ns: now.monotonic_ns }
     }
 
-    /// Updates the alerts from the current problems. `is_unknown` returns true for a problem that may be absent only for lack of evidence.
+    /// Updates the alerts from the current problems. `lacks_evidence` returns true for a problem that may be absent only for lack of evidence.
     pub(crate) fn observe(
         &mut self,
         view: &View,
         problems: &[Problem],
-        is_unknown: impl Fn(&Problem) -> bool,
+        lacks_evidence: impl Fn(&Problem) -> bool,
         now: Time,
     ) {
         let elapsed_ns = (now.monotonic_ns - self.observed_ns).min(GAP_MAX_NS);
@@ -116,18 +117,19 @@ impl Tracker {
             timers.absent_ns = None;
         }
         self.open_alerts(view, now);
-        self.end_alerts(view, is_unknown, elapsed_ns, now);
+        self.end_alerts(view, lacks_evidence, elapsed_ns, now);
         self.forget_delivered(view);
     }
 
-    /// The IDs of the nodes whose outage alert has been sent. After an election or a node's brief recovery, the problems that the alert
-    /// named get one group interval to be observed again.
+    /// Returns the IDs of the nodes whose node-down alert has been sent and that have been continuously down for at least the alert
+    /// grouping interval. After an election or a brief recovery, that wait lets the problems already covered by the alert be detected
+    /// again.
     fn reported_nodes(&self, view: &View) -> BTreeSet<String> {
         let group_interval_ns = Settings::of(view).group_interval_ns;
         let reported_problems = self.listed.iter().filter(|(key, problem)| {
             problem.kind == Kind::NodeDown.name()
                 && self.alerts.get(*key).is_some_and(|alert| alert.ended_ns.is_none() && !alert.notified_ns.is_empty())
-                && self.timers.get(*key).is_some_and(|timers| timers.unbroken_ns >= group_interval_ns)
+                && self.timers.get(*key).is_some_and(|alert_timers| alert_timers.unbroken_ns >= group_interval_ns)
         });
         reported_problems.map(|(_, problem)| problem.object_id.clone()).collect()
     }
@@ -144,17 +146,20 @@ impl Tracker {
     fn open_alerts(&mut self, view: &View, now: Time) {
         let mut alerted_nodes = BTreeSet::new();
         for (key, problem) in self.listed.iter().sorted_by_key(|(_, problem)| !is_node_problem(problem)) {
-            let Some(timers) = self.timers.get_mut(key) else { continue };
-            if problem.object_type != "swarm" && !timers.is_late && alerted_nodes.contains(&problem.caused_by_node) {
+            let Some(alert_timers) = self.timers.get_mut(key) else { continue };
+            if problem.object_type != "swarm"
+                && !alert_timers.is_late
+                && alerted_nodes.contains(&problem.caused_by_node)
+            {
                 // Reset the timer, so that the object has the whole alert delay to recover once the node is back.
-                timers.present_ns = 0;
+                alert_timers.present_ns = 0;
                 continue;
             }
             if view.is_silenced(problem, now.wall_ns) {
                 continue;
             }
             if self.alerts.get(key).is_none_or(|alert| alert.ended_ns.is_some()) {
-                if timers.present_ns < delay_ns(view, problem) {
+                if alert_timers.present_ns < delay_ns(view, problem) {
                     continue;
                 }
                 // If a target was never notified that this alert had ended, the alert simply stays open for that target.
@@ -236,8 +241,13 @@ impl Tracker {
             let affected_objects = affected_objects
                 .get(problem.object_id.as_str())
                 .filter(|_| current_problem.is_some_and(is_node_problem));
-            let affected_objects =
-                affected_objects.into_iter().flatten().map(|it| it.object.clone()).sorted().dedup().collect();
+            let affected_objects = affected_objects
+                .into_iter()
+                .flatten()
+                .map(|affected_problem| affected_problem.object.clone())
+                .sorted()
+                .dedup()
+                .collect();
             notices.push(Notice {
                 state,
                 problem: problem.clone(),

@@ -1,4 +1,4 @@
-//! The secrets that hold the targets' URLs. No error quotes any part of one.
+//! Handles the swarm secrets that store alert webhook URLs. Error messages never include any part of such a secret.
 
 use hyper::Uri;
 use itertools::Itertools;

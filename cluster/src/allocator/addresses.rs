@@ -23,7 +23,8 @@ pub(crate) struct AddressSpaces {
     read: BTreeMap<NetworkId, AddressSpace>,
 }
 
-/// Address spaces kept from one allocation to the next. Valid only while those allocations are the only changes to the state.
+/// Caches each network's used IP addresses between allocations. The cache is valid only as long as nothing but those allocations changes
+/// the swarm state.
 #[derive(Debug, Default)]
 pub(crate) struct AddressCache(BTreeMap<NetworkId, AddressSpace>);
 
@@ -53,8 +54,8 @@ struct SubnetPool {
     cursor_time: i64,
 }
 
-/// Whether the task is waiting to be scheduled, and so may still make a node join its networks. A node's existing tasks are handled before
-/// any address is allocated.
+/// Whether the task is pending and not yet assigned to a node. Scheduling it may make a node join the task's networks, which takes an IP
+/// address on each. Tasks that already have a node are handled before any address is allocated.
 fn is_task_awaiting_node(task: &Task) -> bool {
     task.state() == TaskState::Pending && task.node_id.is_empty()
 }
@@ -65,12 +66,14 @@ pub(crate) fn parse_address_without_prefix(address: &str) -> Option<Ipv4Addr> {
 }
 
 impl AddressSpaces {
-    /// The address spaces of `view`; `networks` are its networks, including any that were just allocated.
+    /// Creates the IP address allocation state for the swarm state `view`. `networks` must hold the networks of `view`, including any whose
+    /// subnets were just allocated.
     pub(crate) fn new(view: &View, networks: BTreeMap<NetworkId, Arc<Network>>) -> Self {
         Self { view: view.clone(), networks, read: BTreeMap::new() }
     }
 
-    /// Swaps the loaded address spaces with the cache's.
+    /// Exchanges the per-network IP address usage loaded so far with the contents of `cache`, to save it for a later allocation or to reuse
+    /// it.
     pub(super) fn swap_with_cache(&mut self, cache: &mut AddressCache) {
         std::mem::swap(&mut self.read, &mut cache.0);
     }
@@ -89,7 +92,8 @@ impl AddressSpaces {
         self.networks.get(network).is_some_and(|network| !network.is_overlay())
     }
 
-    /// Loads an address space with all committed allocations and those of this call.
+    /// Returns the IP address usage of `network`, loading it from the committed swarm state on first use. It also includes the addresses
+    /// allocated through `self` since then.
     fn load_address_space(&mut self, network: &str) -> Option<&mut AddressSpace> {
         if !self.read.contains_key(network) {
             let network = self.networks.get(network)?;
@@ -108,7 +112,8 @@ impl AddressSpaces {
         })
     }
 
-    /// Takes the next free address for a task that may go to any node.
+    /// Allocates the next free IP address on `network` for a task that may be scheduled on any node. Leaves enough addresses free for the
+    /// nodes that may have to join the network.
     ///
     /// # Errors
     /// The same errors as [`AddressSpaces::allocate_address`].
@@ -118,7 +123,8 @@ impl AddressSpaces {
         })
     }
 
-    /// Allocates the next free address for a task that goes to the node where its predecessor released one.
+    /// Allocates the next free IP address on `network` for a replacement task that will run on `node`, where the previous task released its
+    /// address. Leaves one address free if `node` has yet to join the network.
     ///
     /// # Errors
     /// The same errors as [`AddressSpaces::allocate_address`].
@@ -148,7 +154,8 @@ impl AddressSpaces {
         Ok(address)
     }
 
-    /// Allocates the next free address for a node's load balancer, from the reserve that other allocations leave.
+    /// Allocates the next free IP address on `network` for the load balancer of `node`. It may use the last free addresses, which other
+    /// allocations leave for this purpose.
     ///
     /// # Errors
     /// The same errors as [`AddressSpaces::allocate_address`].
@@ -160,7 +167,8 @@ impl AddressSpaces {
         Ok(address)
     }
 
-    /// Allocates the next free address, provided that the number of addresses returned by `reserve_size` stays free.
+    /// Allocates the next free IP address on `network`. Fails if fewer addresses would remain free than the `reserve_size` callback
+    /// returns.
     fn allocate_address_leaving_reserve(
         &mut self,
         network: &str,
@@ -284,8 +292,8 @@ impl AddressSpace {
                 .for_each(|vip| address_space.record_address_use(&vip.address, service.meta.created_at_ns, true));
         }
         for task in view.tasks_of_network(&network.id) {
-            // Dead tasks show which address was allocated last, and hold theirs only until their replacements are
-            // created.
+            // A terminated task holds its IP address only until its replacement is created. It is still recorded after that, to determine
+            // which address was allocated most recently.
             let holds_address = task.state() <= TaskState::Running || task.is_desired_to_run() && !task.has_completed();
             for addresses_on_network in
                 task.networks.iter().filter(|addresses_on_network| addresses_on_network.network_id == network.id)

@@ -79,8 +79,8 @@ impl EndpointAllocator {
     /// and on the swarm's settings.
     fn reopen_changed_route_targets(&mut self, view: &View) {
         let previous_routes = std::mem::replace(&mut self.routes, self.resolver.resolve(view));
-        let settings = (view.enabled_proxy().is_some(), view.reads_traefik_labels());
-        if std::mem::replace(&mut self.proxy_settings, settings) != settings {
+        let proxy_flags = (view.enabled_proxy().is_some(), view.reads_traefik_labels());
+        if std::mem::replace(&mut self.proxy_settings, proxy_flags) != proxy_flags {
             self.open.extend(self.routes.ports.keys().map(|id| ServiceId::from(id.as_str())));
         }
         if !Arc::ptr_eq(&previous_routes, &self.routes) {
@@ -103,16 +103,16 @@ impl EndpointAllocator {
             .filter(|changes| self.ingress.as_ref() == ingress_network && !changes.networks.iter().any(is_ingress));
         let Some(changes) = changes else { return live_services(view).collect() };
         if changes.networks.is_empty() {
-            let ids: BTreeSet<&ServiceId> = changes.services.iter().chain(&self.open).collect();
-            let services = ids.into_iter().filter_map(|id| view.services().get(id)).map(AsRef::as_ref);
+            let service_ids: BTreeSet<&ServiceId> = changes.services.iter().chain(&self.open).collect();
+            let services = service_ids.into_iter().filter_map(|id| view.services().get(id)).map(AsRef::as_ref);
             return services.filter(|service| !service.pending_delete).collect();
         }
-        let is_affected = |service: &&Service| {
+        let is_service_affected = |service: &&Service| {
             changes.services.contains(&service.id)
                 || self.open.contains(&service.id)
                 || changes.networks.iter().any(|network| service.is_attached_to_network(network))
         };
-        live_services(view).filter(is_affected).collect()
+        live_services(view).filter(is_service_affected).collect()
     }
 
     /// A service's endpoint or allocation error; `None` if it is being deleted.
@@ -174,10 +174,11 @@ pub(crate) fn preview_endpoint(
     let networks = networks::live_networks(view);
     let lacks_subnet = |network: &Network| network.ipam.is_empty() && network.is_overlay();
     let needs_ingress = !route_ports.is_empty() || service.ingress_ports().next().is_some();
-    if networks
-        .values()
-        .any(|n| lacks_subnet(n) && (service.is_attached_to_network(&n.id) || needs_ingress && n.spec.ingress))
-    {
+    if networks.values().any(|candidate_network| {
+        lacks_subnet(candidate_network)
+            && (service.is_attached_to_network(&candidate_network.id)
+                || needs_ingress && candidate_network.spec.ingress)
+    }) {
         return Ok(None);
     }
     let ingress_id = networks::ingress_network(&networks);
@@ -233,8 +234,9 @@ fn allocate_endpoint(
         Some(attachment.virtual_address.as_str()).filter(|address| !address.is_empty())
     };
     for network in needed_networks {
-        let existing_vip =
-            current_vips.iter().find(|v| v.network_id == *network && address_spaces.is_network_ready(network));
+        let existing_vip = current_vips
+            .iter()
+            .find(|current_vip| current_vip.network_id == *network && address_spaces.is_network_ready(network));
         let existing_vip = existing_vip.filter(|vip| {
             requested_address(network).is_none_or(|address| {
                 parse_address_without_prefix(address) == parse_address_without_prefix(&vip.address)
@@ -251,10 +253,9 @@ fn allocate_endpoint(
             Ok(address) => virtual_ips.push(VirtualIp { network_id: network.clone(), address }),
             Err(reason) => {
                 // The addresses just allocated will not be committed: release them, except requested ones, which may be reserved.
-                for vip in virtual_ips
-                    .iter()
-                    .filter(|v| !current_vips.contains(v) && requested_address(&v.network_id).is_none())
-                {
+                for vip in virtual_ips.iter().filter(|current_vip| {
+                    !current_vips.contains(current_vip) && requested_address(&current_vip.network_id).is_none()
+                }) {
                     address_spaces.release_uncommitted_address(&vip.network_id, &vip.address);
                 }
                 return Err(reason);

@@ -8,10 +8,11 @@ use crate::store::{NodeGroup, View};
 
 const VNI_MIN: u32 = 4096;
 const VNI_MAX: u32 = (1 << 24) - 1;
-/// The base-2 logarithm of the largest step between VNIs.
+/// The allocator advances by at most `2^STEP_MAX` VXLAN IDs at a time. The step doubles with each ID that other software is known to use,
+/// because such IDs are often consecutive.
 const STEP_MAX: usize = 12;
-/// A node that reports more foreign VNIs than this is assumed to share its host with another skep node, which would take the next VNIs too.
-/// Its report is ignored.
+/// The maximum number of VXLAN IDs that a node may report as used by other software; a longer list is ignored. Such a node is assumed to
+/// share its host with another skep node, so any replacement IDs would conflict as well.
 const FOREIGN_MAX: usize = 8;
 
 /// The VNIs that other software uses on the nodes.
@@ -43,7 +44,7 @@ impl<'a> VniAllocator<'a> {
         let networks_with_vni = || networks.iter().filter(|network| network.vni != 0);
         let newest_network = networks_with_vni()
             .filter(|network| !has_user_chosen_vni(network))
-            .max_by_key(|n| (n.meta.created_at_ns, n.vni));
+            .max_by_key(|existing_network| (existing_network.meta.created_at_ns, existing_network.vni));
         Self {
             used: networks_with_vni().map(|network| (network.vni, network.name())).collect(),
             foreign: external_vnis,

@@ -54,7 +54,7 @@ mod tests {
     use crate::store::create;
 
     #[test]
-    fn network_key_is_distributed_before_use() {
+    fn overlay_key_rotation_distributes_new_key_before_encrypting_with_it() {
         let mut view = View::default();
         let apply = |actions, view: &mut View| {
             let version = view.version() + 1;

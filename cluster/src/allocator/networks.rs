@@ -33,8 +33,9 @@ pub(super) fn ingress_network(networks: &BTreeMap<NetworkId, Arc<Network>>) -> O
     networks.values().find(|n| n.spec.ingress && !n.pending_delete && !n.ipam.is_empty()).map(|n| n.id.clone())
 }
 
-/// The networks present on every node: the ingress network and the attachable node-local ones. The latter cost a node only a file. They
-/// must exist in advance, because a container joins them without requesting an address from the managers.
+/// Returns the networks that every node must have: the ingress network and the attachable non-overlay networks. A non-overlay network must
+/// be created in advance, because a container joins it without requesting an address from the managers. Creating it is cheap, as the node
+/// only stores a file.
 pub(super) fn networks_on_all_nodes(networks: &BTreeMap<NetworkId, Arc<Network>>) -> Vec<NetworkId> {
     let node_local = networks.values().filter(|network| network.spec.attachable && !network.is_overlay());
     node_local.map(|network| network.id.clone()).chain(ingress_network(networks)).collect()
@@ -43,36 +44,43 @@ pub(super) fn networks_on_all_nodes(networks: &BTreeMap<NetworkId, Arc<Network>>
 /// Allocates missing subnets, and replaces VXLAN IDs that other software uses on a node. Returns all live networks.
 pub(super) fn allocate_subnets_and_vnis(view: &View, decision: &mut Decision) -> BTreeMap<NetworkId, Arc<Network>> {
     let mut networks = live_networks(view);
-    let mut unallocated_networks: Vec<Arc<Network>> =
-        networks.values().filter(|n| n.ipam.is_empty() && n.is_overlay()).cloned().collect();
+    let mut unallocated_networks: Vec<Arc<Network>> = networks
+        .values()
+        .filter(|stored_network| stored_network.ipam.is_empty() && stored_network.is_overlay())
+        .cloned()
+        .collect();
     let foreign_ids = identifiers::foreign_vnis(view);
     let has_conflict = |network: &&Arc<Network>| identifiers::has_vni_conflict(network, &foreign_ids);
     let conflicting_networks: Vec<Arc<Network>> = networks.values().filter(has_conflict).cloned().collect();
     if unallocated_networks.is_empty() && conflicting_networks.is_empty() {
         return networks;
     }
-    unallocated_networks.sort_by_key(|n| (!n.spec.ingress, n.meta.created_at_ns, n.id.clone()));
+    unallocated_networks.sort_by_key(|stored_network| {
+        (!stored_network.spec.ingress, stored_network.meta.created_at_ns, stored_network.id.clone())
+    });
     let all_networks: Vec<Arc<Network>> = networks.values().cloned().collect();
     let mut used_subnets = UsedSubnets::new(
         view,
-        subnet::subnets_with_network_names(all_networks.iter().map(|n| (n.ipam.as_slice(), n.name()))),
+        subnet::subnets_with_network_names(
+            all_networks.iter().map(|stored_network| (stored_network.ipam.as_slice(), stored_network.name())),
+        ),
     );
     let mut identifiers = VniAllocator::new(&all_networks, foreign_ids);
     let mut changed_networks: Vec<Network> = Vec::new();
     for network in &unallocated_networks {
         let allocation = choose_subnets(view, network, &used_subnets)
             .and_then(|ipam| Ok((ipam, identifiers.allocate_network_vni(network)?)));
-        let mut now = Network::clone(network);
+        let mut updated_network = Network::clone(network);
         match allocation {
             Ok((ipam, vni)) => {
                 let allocation = ipam.iter().filter_map(|ipam| ipam.subnet.parse::<Ipv4Net>().ok());
                 allocation.for_each(|subnet| used_subnets.mark_subnet_used(subnet, network.name()));
-                (now.ipam, now.vni) = (ipam, vni);
-                now.allocation_error.clear();
+                (updated_network.ipam, updated_network.vni) = (ipam, vni);
+                updated_network.allocation_error.clear();
             }
-            Err(reason) => now.allocation_error = reason,
+            Err(reason) => updated_network.allocation_error = reason,
         }
-        changed_networks.extend(Some(now).filter(|now| *now != **network));
+        changed_networks.extend(Some(updated_network).filter(|updated_network| *updated_network != **network));
     }
     for network in &conflicting_networks {
         // If no other VNI is free, the network keeps its current one, which works on most nodes.
@@ -198,12 +206,17 @@ fn prefix_len_for_nodes(nodes: usize) -> u8 {
 }
 
 fn default_address_pools(cluster: Option<&Cluster>) -> (Vec<Ipv4Net>, u8) {
-    let mut pools: Vec<Ipv4Net> =
-        cluster.iter().flat_map(|c| &c.default_address_pool).filter_map(|p| p.parse().ok()).collect();
+    let mut pools: Vec<Ipv4Net> = cluster
+        .iter()
+        .flat_map(|cluster_config| &cluster_config.default_address_pool)
+        .filter_map(|p| p.parse().ok())
+        .collect();
     if pools.is_empty() {
         pools.extend(POOL_DEFAULT.parse::<Ipv4Net>());
     }
-    let size = cluster.and_then(|c| u8::try_from(c.subnet_size).ok()).filter(|s| (1..=29).contains(s));
+    let size = cluster
+        .and_then(|cluster_config| u8::try_from(cluster_config.subnet_size).ok())
+        .filter(|s| (1..=29).contains(s));
     (pools, size.unwrap_or(SUBNET_SIZE_DEFAULT))
 }
 

@@ -29,12 +29,12 @@ impl NodeAddressAllocator {
     ) {
         let changes = changes.filter(|_| self.everywhere == all_node_networks);
         self.everywhere = all_node_networks;
-        let nodes = match changes {
+        let nodes_to_allocate = match changes {
             Some(changes) => self.affected_nodes(view, changes, address_spaces),
             None => view.nodes().keys().cloned().collect(),
         };
         self.open.clear();
-        for node in nodes.iter().filter_map(|id| view.nodes().get(id)) {
+        for node in nodes_to_allocate.iter().filter_map(|id| view.nodes().get(id)) {
             if !allocate_balancer_addresses(view, node, &self.everywhere, address_spaces, decision) {
                 self.open.insert(node.id.clone());
             }
@@ -43,14 +43,16 @@ impl NodeAddressAllocator {
 
     fn affected_nodes(&self, view: &View, changes: &ViewChanges, spaces: &AddressSpaces) -> BTreeSet<NodeId> {
         let mut nodes: BTreeSet<NodeId> = changes.nodes.iter().chain(&self.open).cloned().collect();
-        // Only removed networks matter here: nodes that wait for a new network are already queued for another pass in `open`.
+        // Also revisit the nodes attached to removed networks. New networks need no such step, because the nodes that wait for an address
+        // on them are already in the retry set `self.open`.
         let removed_networks = changes.networks.iter().filter(|network| !spaces.is_network_ready(network));
         nodes.extend(removed_networks.flat_map(|network| view.nodes_of_network(network)).map(|node| node.id.clone()));
         nodes
     }
 }
 
-/// Allocates the addresses that a node needs. Returns whether it already had exactly those.
+/// Allocates the node's load balancer IP address on each network that the node needs. Returns true if the node's addresses were already
+/// correct.
 fn allocate_balancer_addresses(
     view: &View,
     node: &Arc<Node>,
@@ -60,27 +62,28 @@ fn allocate_balancer_addresses(
 ) -> bool {
     let is_registered = node.description.is_some();
     let needed_networks = networks_needed_by_node(view, &node.id, if is_registered { all_node_networks } else { &[] });
-    let is_retained = |attachment: &&NodeAttachment| {
+    let should_keep_attachment = |attachment: &&NodeAttachment| {
         needed_networks.contains(&attachment.network_id) && address_spaces.is_network_ready(&attachment.network_id)
     };
-    let mut attachments: Vec<NodeAttachment> = node.attachments.iter().filter(is_retained).cloned().collect();
+    let mut attachments: Vec<NodeAttachment> =
+        node.attachments.iter().filter(should_keep_attachment).cloned().collect();
     let attached_networks: BTreeSet<NetworkId> =
         attachments.iter().map(|attachment| attachment.network_id.clone()).collect();
-    let mut has_all = true;
+    let mut has_all_addresses = true;
     for network in needed_networks.into_iter().filter(|network| !attached_networks.contains(*network)) {
         match address_spaces.allocate_node_balancer_address(network, node) {
             Ok(address) => attachments.push(NodeAttachment { network_id: network.clone(), address }),
             Err(reason) => {
-                has_all = false;
+                has_all_addresses = false;
                 report_missing_address(view, node, network, &reason, decision);
             }
         }
     }
     if attachments != node.attachments {
         decision.push_action(update(Node { attachments, ..Node::clone(node) }));
-        has_all = false;
+        has_all_addresses = false;
     }
-    has_all
+    has_all_addresses
 }
 
 /// Sets the error of tasks that cannot start because their node has no address. The node normally writes their status,
@@ -105,12 +108,12 @@ fn networks_needed_by_node<'a>(
     let tasks = view
         .tasks_of_node(node)
         .filter(|t| (TaskState::Pending..=TaskState::Running).contains(&t.state()))
-        .flat_map(|t| t.networks.iter().map(|n| &n.network_id));
+        .flat_map(|t| t.networks.iter().map(|task_network| &task_network.network_id));
     let containers = view.attachments().values().filter(|a| a.node_id == *node).map(|a| &a.network_id);
     all_node_networks
         .iter()
         .chain(tasks)
         .chain(containers)
-        .filter(|n| !PREDEFINED_NETWORKS.contains(&n.as_str()))
+        .filter(|task_network| !PREDEFINED_NETWORKS.contains(&task_network.as_str()))
         .collect()
 }

@@ -44,7 +44,7 @@ impl AddressRanges {
         Ipv4Net::new(u32::try_from(candidate_start).ok()?.into(), prefix_length).ok()
     }
 
-    /// The last range that starts at or before this address.
+    /// Returns the bounds of the used IPv4 address range with the highest start that is not above `address`.
     fn last_range_starting_by(&self, address: u64) -> Option<(u64, u64)> {
         self.0.range(..=address).next_back().map(|(first, end)| (*first, *end))
     }

@@ -37,7 +37,8 @@ impl<'a> PortAllocator<'a> {
         let proxy_ports = view.enabled_proxy().into_iter().flat_map(|proxy| proxy.ports());
         ports.of_hosts.extend(proxy_ports.map(|port| (PortProtocol::Tcp, port)));
         for service in services {
-            // Includes ports that the service no longer requests: the nodes publish them until new ones are allocated.
+            // Reserve every ingress port currently allocated to the service, even if its spec no longer requests the port. Nodes keep
+            // publishing the old ports until the new ones are allocated.
             for port in service.allocated_ports().iter().filter(|port| port.is_ingress()) {
                 ports
                     .owners
@@ -91,11 +92,11 @@ impl<'a> PortAllocator<'a> {
         // Skip ports that a host process listens on: the service would be unreachable on that node.
         let has_host_listener =
             |number| self.view.nodes().values().any(|node| node.has_host_listener_on_port(protocol, number));
-        let is_taken =
+        let is_port_taken =
             |port| self.owners.contains_key(&port) || self.of_hosts.contains(&port) || claimed_ports.contains(&port);
         let mut dynamic_ports = DYNAMIC_PORTS;
         dynamic_ports
-            .find(|number| !is_taken((protocol, *number)) && !has_host_listener(*number))
+            .find(|number| !is_port_taken((protocol, *number)) && !has_host_listener(*number))
             .ok_or_else(|| "all dynamic ports (30000-32767) are in use: specify a published port".to_owned())
     }
 }

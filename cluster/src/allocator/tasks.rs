@@ -42,8 +42,10 @@ pub(super) fn allocate_new_tasks(
             .and_then(|predecessor| Some((predecessor, node_for_replacement_task(view, task, predecessor)?)));
         let Some(endpoint) = endpoints.service_endpoint_or_error(view, &task.service_id) else { continue };
         let allocation_result = endpoint.and_then(|endpoint| {
-            let has_current_spec =
-                view.services().get(&task.service_id).is_some_and(|s| s.spec_version == task.spec_version);
+            let has_current_spec = view
+                .services()
+                .get(&task.service_id)
+                .is_some_and(|task_service| task_service.spec_version == task.spec_version);
             let endpoint = if has_current_spec { endpoint } else { task.endpoint.clone() };
             Ok((
                 allocate_task_addresses(task, predecessor_and_node, &endpoint, ingress_network, address_spaces)?,
@@ -90,8 +92,8 @@ fn networks_low_on_addresses(
     addresses_needed.into_keys().cloned().collect()
 }
 
-/// The predecessor of each slot, among the tasks that were given addresses. It is a task that still holds them, or else the latest that
-/// ran, or else the latest.
+/// Maps each replica slot to the task that a new task would replace. Among the slot's tasks that were allocated IP addresses, this is one
+/// that still holds its addresses, otherwise the latest that ran, otherwise the latest.
 type Predecessors<'a> = BTreeMap<(ServiceId, TaskSlot), &'a Task>;
 
 /// For each replica slot in the services of `tasks`, finds the task that a new task would replace.
@@ -113,8 +115,9 @@ fn has_task_ended(task: &Task) -> bool {
     task.state() > TaskState::Running
 }
 
-/// Returns the node of `predecessor` if `task` may run there, where it needs only the addresses that `predecessor` released. Otherwise
-/// returns another node that already has the load balancers, because the scheduler looks for such a node after rejecting the first.
+/// Finds a node on which the replacement `task` needs only the IP addresses that `predecessor` released. The predecessor's node is
+/// preferred. If `task` may not run there, returns another node that already has load balancer addresses on the same networks, which is
+/// also the scheduler's fallback.
 fn node_for_replacement_task<'a>(view: &'a View, task: &Task, predecessor: &Task) -> Option<&'a Node> {
     let node = view.node_of(predecessor).filter(|_| has_task_ended(predecessor) && !predecessor.has_completed())?;
     let volume_node = view.services().get(&task.service_id)?.node_holding_slot_volumes(task.slot);
@@ -123,7 +126,8 @@ fn node_for_replacement_task<'a>(view: &'a View, task: &Task, predecessor: &Task
     if is_eligible(node) && volume_node.is_none_or(|id| id == node.id.as_str()) {
         return Some(node);
     }
-    // A task that does not fit on the nodes with load balancers would hold the address that another node's load balancer needs.
+    // Do not fall back to another node if the task has capacity needs or is tied to a node. The task might fit only on a node without a
+    // load balancer, while holding the IP address that this load balancer would need.
     let needs_capacity = task.spec.resources.reservations != Resources::default()
         || task.spec.placement.max_replicas_per_node > 0
         || task.host_ports().next().is_some();
@@ -169,7 +173,9 @@ fn allocate_task_addresses(
         match address {
             Ok(address) => allocated_attachments.push(NetworkAttachment { network_id, address, aliases }),
             Err(reason) => {
-                allocated_attachments.iter().for_each(|t| address_spaces.free_task_address(&t.network_id, &t.address));
+                allocated_attachments.iter().for_each(|allocated_attachment| {
+                    address_spaces.free_task_address(&allocated_attachment.network_id, &allocated_attachment.address)
+                });
                 return Err(reason);
             }
         }

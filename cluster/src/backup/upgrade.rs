@@ -1,7 +1,7 @@
 //! `ROOT/upgrade-snapshots`: the snapshots that `swarm upgrade` saves, as `TIME` and `TIME.key`.
 //!
-//! The snapshots are a second copy of the Raft state, so they are protected like that state and removed with it. Files with other names
-//! belong to the user, and are never changed.
+//! An upgrade snapshot is a full copy of the Raft state, so it gets the same protection and is deleted along with that state. Files in the
+//! directory that are not named `TIME` or `TIME.key` belong to the user, and are never changed.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -30,8 +30,8 @@ pub struct UpgradeSnapshots {
 
 impl UpgradeSnapshots {
     /// The snapshots below a node's persistent data directory.
-    pub fn new(root: &Path) -> Self {
-        Self { directory: root.join("upgrade-snapshots") }
+    pub fn new(root_dir: &Path) -> Self {
+        Self { directory: root_dir.join("upgrade-snapshots") }
     }
 
     /// The directory of the upgrade snapshots, which may not exist.
@@ -72,8 +72,8 @@ impl UpgradeSnapshots {
     /// unchanged. If one file fails, the others are still processed.
     pub(crate) fn encrypt_keys(&self, old_keys: &[UnlockKey], new_keys: &[UnlockKey]) -> Result<(), Error> {
         let all_keys = [old_keys, new_keys].concat();
-        self.for_each(|time| {
-            let path = self.key_path(time);
+        self.for_each(|snapshot_time| {
+            let path = self.key_path(snapshot_time);
             let Some(content) = read(&path)? else { return Ok(()) };
             match key_file::decode(&content, &all_keys) {
                 Some(key) if !key_file::is_encoded_for(&content, new_keys) => {
@@ -89,7 +89,7 @@ impl UpgradeSnapshots {
     /// # Errors
     /// If a file cannot be removed.
     pub fn remove_all(&self) -> Result<(), Error> {
-        self.for_each(|time| self.remove(time))?;
+        self.for_each(|snapshot_time| self.remove(snapshot_time))?;
         // The directory stays if it is a mount point or has other files.
         fs::remove_dir(&self.directory).ok();
         Ok(())
@@ -98,14 +98,14 @@ impl UpgradeSnapshots {
     /// Removes all snapshots except the latest ones and the last one from a skep release other than `release`. A downgrade needs that one,
     /// however often the upgrade was repeated.
     fn prune(&self, existing_times: BTreeSet<DateTime>, release: &str) -> Result<(), Error> {
-        let (mut retained_count, mut has_other_release) = (1, false);
+        let (mut retained_count, mut retained_other_version) = (1, false);
         for time in existing_times.into_iter().rev() {
             let content = read(&self.path(time))?;
             let description = content.as_ref().and_then(|content| describe(content, None).ok());
             let is_other_release = description.is_some_and(|description| description.release != release);
-            if content.is_some() && (retained_count < LATEST_KEPT || is_other_release && !has_other_release) {
+            if content.is_some() && (retained_count < LATEST_KEPT || is_other_release && !retained_other_version) {
                 retained_count += 1;
-                has_other_release |= is_other_release;
+                retained_other_version |= is_other_release;
             } else {
                 self.remove(time)?;
             }

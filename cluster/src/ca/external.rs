@@ -274,11 +274,11 @@ fn verify_signed_certificate(
         return Err("its certificate is for another key".to_owned());
     }
     let names = certificate.subject_alternative_name().ok().flatten();
-    let has_name = |name: &str| {
+    let has_alt_name = |name: &str| {
         let alt_name = names.iter().flat_map(|names| &names.value.general_names);
         alt_name.into_iter().any(|alt_name| matches!(alt_name, GeneralName::DNSName(alt_name) if *alt_name == name))
     };
-    if let Some(missing_name) = super::issue::subject_alt_names(node).iter().find(|name| !has_name(name)) {
+    if let Some(missing_name) = super::issue::subject_alt_names(node).iter().find(|name| !has_alt_name(name)) {
         return Err(format!("its certificate lacks the name {missing_name}"));
     }
     let root = CertificateDer::from_pem_slice(root_pem).map_err(|_| "the root certificate is not PEM".to_owned())?;

@@ -47,7 +47,7 @@ pub enum CaError {
     /// Generating a key, a signing request or a certificate failed.
     #[error("cannot create {what}")]
     Make {
-        /// The item that could not be generated.
+        /// The name of the key or certificate that could not be generated, for the error message.
         what: &'static str,
         /// The error from the `rcgen` library.
         #[source]

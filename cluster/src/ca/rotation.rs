@@ -40,15 +40,16 @@ pub(crate) fn requested_root_ca(request: &RotateRoot, now: SystemTime) -> Result
     if request.cert_pem.is_empty() && request.key_pem.is_empty() {
         return root_ca_from_key(new_root(now)?);
     }
-    let text = |pem: &[u8], label: &str| {
-        let text = String::from_utf8(pem.to_vec()).map_err(|_| CaError::GivenRoot(format!("{label} is not PEM")))?;
+    let text = |pem: &[u8], pem_description: &str| {
+        let text =
+            String::from_utf8(pem.to_vec()).map_err(|_| CaError::GivenRoot(format!("{pem_description} is not PEM")))?;
         let text = text.trim();
         Ok::<_, CaError>(if text.is_empty() { String::new() } else { format!("{text}\n") })
     };
-    let root =
+    let supplied_root_ca =
         RootKey { cert_pem: text(&request.cert_pem, "the certificate")?, key_pem: text(&request.key_pem, "the key")? };
-    match CertificateDer::pem_slice_iter(root.cert_pem.as_bytes()).filter(Result::is_ok).count() {
-        1 => root_ca_from_key(root),
+    match CertificateDer::pem_slice_iter(supplied_root_ca.cert_pem.as_bytes()).filter(Result::is_ok).count() {
+        1 => root_ca_from_key(supplied_root_ca),
         count => Err(CaError::GivenRoot(format!("there has to be one certificate in the file, not {count}"))),
     }
 }
@@ -123,7 +124,8 @@ pub(crate) fn start_rotation(
     now: SystemTime,
 ) -> Result<RootCa, CaError> {
     let updated_root = if current_root.cert_digest == next_root.cert_digest {
-        // The root stays the same. Only whether the managers or an external CA hold its key may change.
+        // The root CA certificate is unchanged, so no rotation is needed. Update only the stored private key, which determines whether the
+        // managers or an external CA sign certificates.
         RootCa { rotation: None, key_pem: next_root.key_pem, ..current_root }
     } else {
         let cross_signed = match &signatures.next {
@@ -186,9 +188,9 @@ pub(super) fn append_cross_signed_certificate(signed_pem: &str, root: &RootCa) -
 }
 
 fn to_root_key(root: &RootCa) -> Result<RootKey, CaError> {
-    let text =
+    let pem_to_string =
         |pem: &[u8]| String::from_utf8(pem.to_vec()).map_err(|_| CaError::Malformed { what: "the root certificate" });
-    Ok(RootKey { cert_pem: text(&root.cert_pem)?, key_pem: text(&root.key_pem)? })
+    Ok(RootKey { cert_pem: pem_to_string(&root.cert_pem)?, key_pem: pem_to_string(&root.key_pem)? })
 }
 
 /// Which of the roots in `root_pem` signed the certificate in `chain_pem`, and which are trusted.
@@ -256,7 +258,8 @@ impl Reconciler for RootRotationReconciler {
                 );
                 decision.push_action(update(Cluster {
                     root_ca: Some(next_root.clone()),
-                    // Limited join tokens are dropped: they contain the digest of the former root.
+                    // Discard the limited-use join tokens. They embed the digest of the old root CA certificate, so they are invalid after
+                    // the rotation.
                     limited_tokens: Vec::new(),
                     ..Cluster::clone(cluster)
                 }));

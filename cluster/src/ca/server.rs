@@ -36,11 +36,11 @@ pub(crate) struct CaService {
 }
 
 impl CaService {
-    /// Creates a CA service that issues certificates with the root key in `store`. `root` (PEM) is the root certificate that this manager
+    /// Creates a CA service that issues certificates with the root key in `store`. `root_cert_pem` (PEM) is the root certificate that this manager
     /// trusts, and is served while the store is still empty.
-    pub(crate) fn new(store: Arc<dyn Store>, env: AgentEnv, root: Vec<u8>) -> Self {
+    pub(crate) fn new(store: Arc<dyn Store>, env: AgentEnv, root_cert_pem: Vec<u8>) -> Self {
         let log_throttle = LogThrottle::new(env.clock.clone());
-        Self { store, env, root, outside: None, recent: Mutex::default(), log_throttle }
+        Self { store, env, root: root_cert_pem, outside: None, recent: Mutex::default(), log_throttle }
     }
 
     /// Sets the client for external CAs.
@@ -74,7 +74,7 @@ impl CaService {
         peer: Option<Peer>,
     ) -> Result<(Caller, String), Status> {
         let clock = &self.env.clock;
-        let mut is_counted = false;
+        let mut join_rate_checked = false;
         for _ in 0..ATTEMPTS {
             let cluster = self.cluster_or_unavailable()?;
             let entry = validate_join_token(&cluster, &request.token, clock.now_ns())
@@ -82,7 +82,7 @@ impl CaService {
             if entry.role == NodeRole::Manager && !request.unable_to_manage.is_empty() {
                 return Err(Status::failed_precondition(request.unable_to_manage.clone()));
             }
-            if !std::mem::replace(&mut is_counted, true) {
+            if !std::mem::replace(&mut join_rate_checked, true) {
                 self.check_join_rate()?;
             }
             let node = Caller {
@@ -96,7 +96,7 @@ impl CaService {
             let actions = std::iter::once(create(node_object)).chain(entry.spent.map(update)).collect();
             match self.store.propose(actions).await {
                 Ok(_) => return Ok((node, certificate_chain)),
-                // Another node has used the token, or the swarm has changed meanwhile.
+                // Retry after a store write conflict: another node used the same join token, or the swarm's state changed concurrently.
                 Err(ProposeError::Conflict(_)) => {}
                 Err(error) => return Err(Status::unavailable(error.to_string())),
             }
@@ -134,7 +134,7 @@ impl Ca for CaService {
         let root = view.cluster().and_then(|cluster| cluster.root_ca.as_ref());
         // The root certificate whose digest is in the join tokens.
         Ok(Response::new(GetRootCaResponse {
-            cert_pem: root.map_or_else(|| self.root.clone(), |r| r.cert_pem.clone()),
+            cert_pem: root.map_or_else(|| self.root.clone(), |root_ca| root_ca.cert_pem.clone()),
         }))
     }
 
@@ -222,12 +222,13 @@ pub(crate) async fn self_issue_certificate(
     if !is_manager || cluster.blacklisted_nodes.contains_key(node_id) {
         return Err(conflict_error("this node is not a manager according to its copy of the swarm's state"));
     }
-    let identity =
+    let manager_identity =
         Caller { node_id: node_id.into(), role: NodeRole::Manager, cluster_id: cluster.id.to_string(), addr: None };
     let key = NodeKey::generate()?;
     let has_key = cluster.root_ca.as_ref().is_some_and(|root| !root.signer().key_pem.is_empty());
     let certificate_chain =
-        sign_node_csr(cluster, &key.request_pem, &identity, Some(external_ca).filter(|_| !has_key), now).await?;
+        sign_node_csr(cluster, &key.request_pem, &manager_identity, Some(external_ca).filter(|_| !has_key), now)
+            .await?;
     Ok((key, certificate_chain.into_bytes()))
 }
 
@@ -278,7 +279,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn only_manager_in_stored_state_can_self_issue_certificate() {
+    async fn self_issue_certificate_succeeds_only_for_node_stored_as_manager() {
         let clock = AgentEnv::system().clock;
         let host = Arc::new(crate::sim::Machine::new("m"));
         let outside = ExternalCaClient { tls: None, executor: host, timing: crate::timing::Timing::default(), clock };

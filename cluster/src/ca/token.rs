@@ -91,11 +91,11 @@ pub(crate) fn generate_token_secret() -> String {
 }
 
 fn encode_base36(bytes: &[u8], length: usize) -> String {
-    let mut number = bytes.to_vec();
+    let mut dividend_bytes = bytes.to_vec();
     let mut digits = vec![b'0'; length];
     for digit in digits.iter_mut().rev() {
         let mut remainder = 0u32;
-        for byte in &mut number {
+        for byte in &mut dividend_bytes {
             let value = remainder * 256 + u32::from(*byte);
             *byte = u8::try_from(value / 36).unwrap_or(u8::MAX);
             remainder = value % 36;

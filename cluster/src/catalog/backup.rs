@@ -1,4 +1,5 @@
-//! Decides which origin a new snapshot belongs to, and writes its tags.
+//! Plans a new backup snapshot: chooses the snapshot chain (origin) that it extends or starts, and builds the tags that record its owner
+//! and ancestry.
 
 use super::identity::{advance, position_of};
 use super::snapshot::{SKEP_TAG, Sets, Snapshot, heads, snapshots_of};
@@ -12,7 +13,7 @@ pub struct BackupRequest<'a> {
     pub writer: &'a BackupWriter,
     /// The backup policy. Its schedule is empty for an on-demand backup.
     pub policy: &'a BackupPolicy,
-    /// The other scheduled policies of these volumes in this repository.
+    /// The policies of the other scheduled backups that save the same volumes to the same backup repository.
     pub other_policies: &'a [BackupPolicy],
     /// The names of the volumes that are saved together as one set.
     pub volumes: &'a [String],
@@ -22,7 +23,8 @@ pub struct BackupRequest<'a> {
     pub series: &'a str,
     /// The ID of the swarm's backup operation. Empty without a swarm.
     pub operation_id: &'a str,
-    /// The set's ID. Each attempt gets a new one, so that a set never mixes snapshots from different points in time.
+    /// The ID shared by the snapshots of all volumes in this backup. Each attempt gets a new ID, so that snapshots taken at different times
+    /// are never grouped as one backup.
     pub set: &'a str,
     /// The timestamp to record in the new backup snapshots.
     pub now_ns: i64,
@@ -46,19 +48,22 @@ impl BackupRequest<'_> {
     pub fn find_saved(&self, entries: &[CatalogEntry], identity: &DataIdentity) -> Option<Vec<CatalogEntry>> {
         let snapshot_sets = Sets::new(entries);
         // A restored or cloned swarm has the same scheduled operations as the original.
-        let is_saved = |snapshot: &Snapshot<'_>| {
+        let saved_by_operation = |snapshot: &Snapshot<'_>| {
             snapshot.values("operation").any(|id| id == self.operation_id)
                 && self.has_written(snapshot, identity)
-                && identity.positions.iter().any(|it| it.set == snapshot.set() || it.pending_set == snapshot.set())
+                && identity.positions.iter().any(|chain_position| {
+                    chain_position.set == snapshot.set() || chain_position.pending_set == snapshot.set()
+                })
                 && snapshot_sets.missing_member(snapshot).is_none()
         };
-        let saved_snapshot =
-            snapshots_of(entries, self.volumes.first().map_or("", String::as_str)).into_iter().rfind(is_saved)?;
+        let saved_snapshot = snapshots_of(entries, self.volumes.first().map_or("", String::as_str))
+            .into_iter()
+            .rfind(saved_by_operation)?;
         Some(snapshot_sets.entries(&saved_snapshot).into_iter().cloned().collect())
     }
 
-    /// Plans the snapshot of one volume. The caller stores `identity` before it saves the snapshot, so that this copy of the volume
-    /// recognizes the snapshot as its own even if the process is killed.
+    /// Plans the backup snapshot of one volume, and records the pending snapshot in `identity`. The caller must persist `identity` before
+    /// uploading. A later backup can then tell that the snapshot came from this copy of the volume, even if this process is killed.
     pub fn plan(&self, entries: &[CatalogEntry], volume: &str, identity: &mut DataIdentity) -> SnapshotPlan {
         let snapshots = snapshots_of(entries, volume);
         for snapshot in snapshots.iter().filter(|snapshot| !snapshot.is_legacy()) {
@@ -66,33 +71,36 @@ impl BackupRequest<'_> {
                 self.record_saved(identity, snapshot.entry);
             }
         }
-        let heads = heads(&snapshots);
-        let continued_origin = identity.positions.iter().rev().find_map(|position| {
-            let newest_snapshot = heads
-                .get(position.origin.as_str())
+        let newest_by_origin = heads(&snapshots);
+        let continued_origin = identity.positions.iter().rev().find_map(|chain_position| {
+            let newest_snapshot = newest_by_origin
+                .get(chain_position.origin.as_str())
                 .filter(|newest_snapshot| self.has_written(newest_snapshot, identity))?;
-            // Backups that overlap in time have the same sequence number.
-            let is_at_head =
-                snapshots.iter().any(|it| it.sequence() == newest_snapshot.sequence() && it.set() == position.set);
-            (is_at_head || newest_snapshot.sequence() < position.sequence).then_some((position, newest_snapshot))
+            // Check every snapshot that has the newest sequence number, because concurrent backups can produce several snapshots with the
+            // same number.
+            let is_chain_tip = snapshots
+                .iter()
+                .any(|it| it.sequence() == newest_snapshot.sequence() && it.set() == chain_position.set);
+            (is_chain_tip || newest_snapshot.sequence() < chain_position.sequence)
+                .then_some((chain_position, newest_snapshot))
         });
-        let (position, parent) = match continued_origin {
-            Some((position, newest_snapshot)) => (position.clone(), Some(newest_snapshot.entry.id.clone())),
+        let (chain_position, parent_snapshot_id) = match continued_origin {
+            Some((chain_position, newest_snapshot)) => (chain_position.clone(), Some(newest_snapshot.entry.id.clone())),
             None => (OriginPosition { origin: short_digest(&[self.set, volume]), ..OriginPosition::default() }, None),
         };
         let mut notes = Vec::from_iter(self.clock_note(&snapshots));
-        if parent.is_none() {
-            notes.extend(self.branch_note(&snapshots, identity, &position.origin));
+        if parent_snapshot_id.is_none() {
+            notes.extend(self.branch_note(&snapshots, identity, &chain_position.origin));
         }
-        // Only a swarm backup checks that this is the current copy of the volume. An outdated copy must not come to look current through
-        // local backups.
+        // Increment the volume's data generation only for backups run by the swarm, which verify that this copy of the volume is the
+        // current one. Otherwise repeated local backups could make an outdated copy appear to be the newest.
         if !self.operation_id.is_empty() {
             identity.generation = identity.generation.saturating_add(1);
         }
         let mut tags = self.owner_tags(volume, identity);
-        tags.extend(self.lineage_tags(&snapshots, identity, &position.origin));
-        advance(identity, OriginPosition { pending_set: self.set.to_owned(), ..position });
-        SnapshotPlan { tags, parent, notes }
+        tags.extend(self.lineage_tags(&snapshots, identity, &chain_position.origin));
+        advance(identity, OriginPosition { pending_set: self.set.to_owned(), ..chain_position });
+        SnapshotPlan { tags, parent: parent_snapshot_id, notes }
     }
 
     /// Records that the data was saved as this snapshot.
@@ -141,9 +149,14 @@ impl BackupRequest<'_> {
             snapshots.iter().map(Snapshot::sequence).chain(origin_positions().map(|it| it.sequence)).max();
         let next_sequence = last_sequence.unwrap_or_default().saturating_add(1);
         let mut tags = vec![format!("origin={origin}"), format!("sequence={next_sequence}")];
-        let is_listed = |position: &&OriginPosition| snapshots.iter().any(|it| it.origin() == position.origin);
-        let ancestor_positions = origin_positions().filter(|position| position.origin != origin).filter(is_listed);
-        tags.extend(ancestor_positions.map(|position| format!("from={}:{}", position.origin, position.sequence)));
+        let is_listed =
+            |chain_position: &&OriginPosition| snapshots.iter().any(|it| it.origin() == chain_position.origin);
+        let ancestor_positions =
+            origin_positions().filter(|chain_position| chain_position.origin != origin).filter(is_listed);
+        tags.extend(
+            ancestor_positions
+                .map(|chain_position| format!("from={}:{}", chain_position.origin, chain_position.sequence)),
+        );
         let snapshot_times = snapshots.iter().filter(|it| it.origin() == origin).map(|it| it.entry.time_ns);
         tags.extend(snapshot_times.max().filter(|date| *date > self.now_ns).map(|date| format!("behind={date}")));
         tags
@@ -168,7 +181,9 @@ impl BackupRequest<'_> {
     /// A note that tells the user that this backup starts a new origin (chain of snapshots), if they may expect it to continue an existing
     /// one.
     fn branch_note(&self, snapshots: &[Snapshot<'_>], identity: &DataIdentity, origin: &str) -> Option<String> {
-        if let Some(other_snapshot) = snapshots.iter().rfind(|snapshot| self.has_written(snapshot, identity)) {
+        if let Some(other_snapshot) =
+            snapshots.iter().rfind(|existing_snapshot| self.has_written(existing_snapshot, identity))
+        {
             return Some(format!(
                 "{} does not descend from its newest snapshot {:.8}, as on a reverted or cloned host: this backup starts the new \
                  origin {origin}, and the snapshots of origin {} stay",
@@ -177,8 +192,10 @@ impl BackupRequest<'_> {
                 other_snapshot.origin()
             ));
         }
-        let is_unrelated = |it: &&Snapshot<'_>| it.data_id() != identity.id && it.series() == self.series;
-        let other_snapshot = snapshots.iter().rfind(is_unrelated)?;
+        let has_different_data = |candidate_snapshot: &&Snapshot<'_>| {
+            candidate_snapshot.data_id() != identity.id && candidate_snapshot.series() == self.series
+        };
+        let other_snapshot = snapshots.iter().rfind(has_different_data)?;
         Some(format!(
             "this backup of {} starts the new origin {origin}: its retention leaves the snapshots of {} (origin {})",
             describe_volume(other_snapshot.volume()),

@@ -5,8 +5,8 @@ use crate::api::{BackupWriter, CatalogEntry, DataIdentity, OriginPosition, Resto
 use crate::data_guard;
 use crate::error::Error;
 
-/// How far the generation of a volume's new copy is above that of the old copy. The gap is needed because the old generation may have risen
-/// on a lost node without the store's knowledge.
+/// The amount added to a volume's generation counter when a new copy of the volume replaces the old one. The step is large because an
+/// unreachable node may have incremented the old copy's counter without the managers knowing.
 const GENERATION_STEP: u64 = 1024;
 const POSITIONS_MAX: usize = 16;
 const REPLACED_IDS_MAX: usize = 16;
@@ -38,45 +38,53 @@ pub fn moved_identity(source: &DataIdentity) -> DataIdentity {
     DataIdentity { generation: source.generation.saturating_add(GENERATION_STEP), ..source.clone() }
 }
 
-/// The identity of unrelated data that an operator puts in the place of `previous`.
+/// Returns the `DataIdentity` of a volume whose contents an operator has replaced with unrelated data. The result has the ID `new_id` and
+/// supersedes `previous`.
 pub fn replacement_identity(new_id: &str, previous: &DataIdentity) -> DataIdentity {
     let mut identity = DataIdentity { id: new_id.to_owned(), ..DataIdentity::default() };
     succeed(&mut identity, previous);
     identity
 }
 
-/// The data identity of a restored volume. `local_identity` belongs to the volume that it replaces on the node.
+/// Returns the `DataIdentity` (data ID, generation and backup ancestry) for a volume restored from a snapshot. `local_identity` is that of
+/// the node's existing volume, which the restore overwrites.
 pub fn restored_identity(
     item: &RestoreItem,
     entries: &[CatalogEntry],
     local_identity: Option<&DataIdentity>,
     new_id: &str,
 ) -> DataIdentity {
-    let entry = item.snapshot.clone().unwrap_or_default();
-    let snapshot = Snapshot::parse(&entry);
-    let previous = || item.replaces.iter().chain(local_identity).filter(|previous| !previous.id.is_empty());
-    let id = match (item.is_fork, snapshot.is_legacy()) {
+    let catalog_entry = item.snapshot.clone().unwrap_or_default();
+    let snapshot = Snapshot::parse(&catalog_entry);
+    let prior_identity =
+        || item.replaces.iter().chain(local_identity).filter(|prior_identity| !prior_identity.id.is_empty());
+    let data_id = match (item.is_fork, snapshot.is_legacy()) {
         (true, _) => new_id,
         (false, false) => snapshot.data_id(),
-        (false, true) => previous().next().filter(|it| it.predates_ids).map_or(new_id, |it| &it.id),
+        (false, true) => prior_identity()
+            .next()
+            .filter(|replaced_identity| replaced_identity.predates_ids)
+            .map_or(new_id, |replaced_identity| &replaced_identity.id),
     };
     let mut identity = DataIdentity {
-        id: id.to_owned(),
+        id: data_id.to_owned(),
         generation: snapshot.value("generation").parse().unwrap_or(0_u64).saturating_add(GENERATION_STEP),
-        parent_snapshot: entry.id.clone(),
+        parent_snapshot: catalog_entry.id.clone(),
         predates_ids: !item.is_fork && (snapshot.is_legacy() || snapshot.has_tag("migrated")),
         ..DataIdentity::default()
     };
     inherit_ancestors(&mut identity, &snapshot);
-    previous().for_each(|previous| succeed(&mut identity, previous));
-    // A deliberate restore continues the snapshot's origin, even if the snapshot is not the newest in it.
+    prior_identity().for_each(|prior_identity| succeed(&mut identity, prior_identity));
+    // Unless the restore is a fork, position the restored volume at the end of the snapshot's backup chain, even if an older snapshot was
+    // restored. Its next backup then extends that chain instead of starting a new one.
     let snapshots = snapshots_of(entries, snapshot.volume());
     let newest_snapshot = snapshots.iter().rfind(|other| !item.is_fork && other.origin() == snapshot.origin());
     advance(&mut identity, position_of(newest_snapshot.unwrap_or(&snapshot)));
     identity
 }
 
-/// The data identity of the swarm's state. It is not stored, because it can be derived from the snapshots of `writer` or its ancestors.
+/// Computes the `DataIdentity` used for backups of the swarm's Raft state. It is not stored, because it can be derived from the snapshots
+/// saved by this swarm (`writer`) or by the swarms that it was restored from.
 pub fn swarm_identity(entries: &[CatalogEntry], writer: &BackupWriter) -> DataIdentity {
     let mut identity = DataIdentity { id: "swarm".to_owned(), ..DataIdentity::default() };
     let snapshots = snapshots_of(entries, "");
@@ -93,8 +101,8 @@ pub fn swarm_identity(entries: &[CatalogEntry], writer: &BackupWriter) -> DataId
     identity
 }
 
-/// Marks the swarm's state as a descendant of the state snapshots that release 0.2.0 saved on one of `nodes`, given as host name and join
-/// time. This only decides which snapshot is the latest. Retention never removes those snapshots.
+/// Records as ancestors in `identity` the swarm state backups that skep 0.2.0 saved on one of `nodes` (pairs of host name and join time).
+/// This affects only which backup counts as the latest. The retention policy never deletes the 0.2.0 backups.
 pub fn adopt_legacy_states(identity: &mut DataIdentity, entries: &[CatalogEntry], nodes: &[(String, i64)]) {
     for newest_snapshot in
         heads(&snapshots_of(entries, "")).into_values().filter(|newest_snapshot| newest_snapshot.is_legacy())
@@ -107,16 +115,21 @@ pub fn adopt_legacy_states(identity: &mut DataIdentity, entries: &[CatalogEntry]
     }
 }
 
-/// Whether `writer` was restored from the swarm that saved the snapshot.
-pub(super) fn is_ancestor(writer: &BackupWriter, snapshot: &Snapshot<'_>) -> bool {
-    writer.predecessors.iter().chain(&writer.ancestors).any(|id| id == snapshot.writer())
+/// Whether the snapshot was saved by an earlier swarm from whose backup the swarm `backup_writer` was restored.
+pub(super) fn is_ancestor(backup_writer: &BackupWriter, snapshot: &Snapshot<'_>) -> bool {
+    backup_writer
+        .predecessors
+        .iter()
+        .chain(&backup_writer.ancestors)
+        .any(|ancestor_id| ancestor_id == snapshot.writer())
 }
 
-/// Makes `identity` the successor of `previous` in the same volume.
+/// Records in `identity` that its data replaces the volume's `previous` data. Raises the generation above the previous one, and carries
+/// over the IDs of replaced data.
 fn succeed(identity: &mut DataIdentity, previous: &DataIdentity) {
     identity.generation = identity.generation.max(previous.generation.saturating_add(GENERATION_STEP));
     if identity.id == previous.id {
-        previous.positions.iter().for_each(|position| advance(identity, position.clone()));
+        previous.positions.iter().for_each(|chain_position| advance(identity, chain_position.clone()));
     }
     for id in previous.replaced_ids.iter().chain([&previous.id]) {
         if !id.is_empty() && *id != identity.id && !identity.replaced_ids.contains(id) {
@@ -127,8 +140,8 @@ fn succeed(identity: &mut DataIdentity, previous: &DataIdentity) {
 }
 
 fn inherit_ancestors(identity: &mut DataIdentity, snapshot: &Snapshot<'_>) {
-    for (origin, sequence) in snapshot.ancestors() {
-        advance(identity, OriginPosition { origin: origin.to_owned(), sequence, ..OriginPosition::default() });
+    for (chain_id, sequence) in snapshot.ancestors() {
+        advance(identity, OriginPosition { origin: chain_id.to_owned(), sequence, ..OriginPosition::default() });
     }
 }
 
@@ -144,18 +157,19 @@ pub(super) fn position_of(snapshot: &Snapshot<'_>) -> OriginPosition {
 /// Records `position` as the identity's most recent position in a chain of snapshots (an origin). If the identity is already further along
 /// in that chain, it keeps that position.
 pub(super) fn advance(identity: &mut DataIdentity, position: OriginPosition) {
-    let positions = &mut identity.positions;
-    let existing_position = positions
+    let chain_positions = &mut identity.positions;
+    let existing_position = chain_positions
         .iter()
         .position(|existing_position| existing_position.origin == position.origin)
-        .map(|index| positions.remove(index));
-    if positions.len() >= POSITIONS_MAX {
-        // Evict a position with sequence 0 first, so that backups that keep failing in one repository do not displace the position recorded
-        // for another repository.
-        positions
-            .remove(positions.iter().position(|existing_position| existing_position.sequence == 0).unwrap_or_default());
+        .map(|index| chain_positions.remove(index));
+    if chain_positions.len() >= POSITIONS_MAX {
+        // The list of backup chain positions is full. Prefer to evict a chain with no saved snapshot (sequence 0), so that repeatedly
+        // failing backups to one repository do not evict the entry for another repository.
+        chain_positions.remove(
+            chain_positions.iter().position(|existing_position| existing_position.sequence == 0).unwrap_or_default(),
+        );
     }
-    positions.push(
+    chain_positions.push(
         existing_position
             .filter(|existing_position| existing_position.sequence > position.sequence)
             .unwrap_or(position),

@@ -1,10 +1,13 @@
-//! The catalog of a backup repository: whose data each snapshot is, which one a restore takes, and which ones expire. Pure.
+//! Interprets the snapshot list of a backup repository: which volume's data each snapshot holds, which snapshot to restore, and which
+//! snapshots have expired. This module does no I/O.
 //!
-//! An *origin* is a chain of snapshots that one writer has made of one copy of some data. The copy's identity records its position in
-//! each origin that it descends from. Only a copy at the end of an origin continues it; any other starts a new one. A *set* is the
-//! snapshots that one backup has made of several volumes at the same instant.
+//! An *origin* is a chain of backup snapshots that one swarm or standalone host (the *writer*) has taken of one copy of a volume. Each
+//! copy's `DataIdentity` records its position in every chain that its data descends from. A backup extends a chain only if the copy is at
+//! the end of that chain, and otherwise starts a new chain. A *set* is the group of snapshots that one backup took of several volumes at
+//! the same instant.
 //!
-//! Functions take the whole listing of a repository, oldest first. The volume "" stands for the swarm's state.
+//! The functions in this module take the list of all snapshots in a backup repository, oldest first. An empty volume name selects the
+//! backups of the swarm's Raft state.
 
 mod backup;
 mod identity;

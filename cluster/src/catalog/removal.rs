@@ -20,24 +20,30 @@ pub fn select_for_removal(
     removal: &SnapshotRemoval,
 ) -> Result<Vec<CatalogEntry>, Error> {
     let (snapshot_sets, mut selected_snapshots) = (Sets::new(entries), Vec::new());
-    for id in &removal.ids {
-        let matching_entries = entries.iter().filter(|entry| id.len() >= ID_CHARS_MIN && entry.id.starts_with(id));
+    for snapshot_id_prefix in &removal.ids {
+        let matching_entries = entries
+            .iter()
+            .filter(|entry| snapshot_id_prefix.len() >= ID_CHARS_MIN && entry.id.starts_with(snapshot_id_prefix));
         let entry = matching_entries.exactly_one().map_err(|_| {
-            Error::not_found(format!("{id:?} is not the ID of exactly one snapshot: see `skep backup ls`"))
+            Error::not_found(format!(
+                "{snapshot_id_prefix:?} is not the ID of exactly one snapshot: see `skep backup ls`"
+            ))
         })?;
         selected_snapshots.extend(snapshot_sets.entries(&Snapshot::parse(entry)));
     }
     for snapshot in selected_snapshots.iter().copied().map(Snapshot::parse) {
-        let id = &snapshot.entry.id;
+        let snapshot_id_prefix = &snapshot.entry.id;
         if writer.is_drill && !snapshot.is_drill() {
-            return Err(Error::conflict(format!("this swarm is a drill: remove snapshot {id:.8} from the original")));
+            return Err(Error::conflict(format!(
+                "this swarm is a drill: remove snapshot {snapshot_id_prefix:.8} from the original"
+            )));
         }
         if !removal.force
             && let Some(reason) = foreign_reason(&snapshot, writer)
                 .or_else(|| needed_reason(&snapshot, entries, &snapshot_sets, damaged_ids))
         {
             return Err(Error::conflict(format!(
-                "snapshot {id:.8} {reason}, so nothing was removed: pass --force to remove it"
+                "snapshot {snapshot_id_prefix:.8} {reason}, so nothing was removed: pass --force to remove it"
             )));
         }
     }
@@ -52,29 +58,29 @@ fn foreign_reason(snapshot: &Snapshot<'_>, writer: &BackupWriter) -> Option<&'st
         .predecessors
         .iter()
         .chain([&writer.id])
-        .all(|id| id != snapshot.writer())
+        .all(|writer_id| writer_id != snapshot.writer())
         .then_some("was saved by another swarm or host")
 }
 
 fn needed_reason<'a>(
     snapshot: &Snapshot<'a>,
     entries: &'a [CatalogEntry],
-    sets: &Sets<'a>,
+    snapshot_sets: &Sets<'a>,
     damaged_ids: &[String],
 ) -> Option<&'static str> {
     let mut origin_snapshots = snapshots_of(entries, snapshot.volume());
     origin_snapshots.retain(|other_snapshot| {
         other_snapshot.origin() == snapshot.origin() && !damaged_ids.contains(&other_snapshot.entry.id)
     });
-    let is_set_intact = |other_snapshot: &&Snapshot<'a>| {
-        sets.missing_member(other_snapshot).is_none()
-            && sets.entries(other_snapshot).iter().all(|set_entry| !damaged_ids.contains(&set_entry.id))
+    let is_backup_intact = |other_snapshot: &&Snapshot<'a>| {
+        snapshot_sets.missing_member(other_snapshot).is_none()
+            && snapshot_sets.entries(other_snapshot).iter().all(|set_entry| !damaged_ids.contains(&set_entry.id))
     };
     let newest_snapshot = origin_snapshots.last()?;
     // If no set is complete and undamaged, this volume can still be restored alone from its newest snapshot.
-    if origin_snapshots.iter().rfind(is_set_intact).unwrap_or(newest_snapshot).entry.id == snapshot.entry.id {
+    if origin_snapshots.iter().rfind(is_backup_intact).unwrap_or(newest_snapshot).entry.id == snapshot.entry.id {
         return Some("is the newest good one of its origin");
     }
-    (newest_snapshot.entry.id == snapshot.entry.id && sets.missing_member(snapshot).is_some())
+    (newest_snapshot.entry.id == snapshot.entry.id && snapshot_sets.missing_member(snapshot).is_some())
         .then_some("may belong to a backup that is still running")
 }

@@ -53,21 +53,23 @@ impl BackupRequest<'_> {
             .collect()
     }
 
-    /// The snapshots that the retention may remove, oldest first, and then `newest_snapshot`.
+    /// Returns the snapshots that this backup's retention policy applies to, oldest first, with `newest_snapshot` appended last.
     fn governed<'a>(&self, entries: &'a [CatalogEntry], newest_snapshot: &Snapshot<'a>) -> Vec<Snapshot<'a>> {
         let snapshots = snapshots_of(entries, newest_snapshot.volume());
         let first_writer_snapshot = snapshots
             .iter()
             .find(|snapshot| snapshot.writer() == self.writer.id && snapshot.origin() == newest_snapshot.origin());
-        // If a swarm that this one replaced has saved a snapshot since the takeover, it is still running and keeps its snapshots.
+        // Apply retention to the snapshots of a swarm that this swarm replaced, but only if the old swarm has saved none since the
+        // replacement. A newer snapshot means that the old swarm is still running, so its snapshots must stay.
         let mut inherited_heads = heads(&snapshots);
-        inherited_heads.retain(|_, head| {
-            self.predecessors().iter().any(|id| id == head.writer())
-                && first_writer_snapshot.is_some_and(|snapshot| snapshot.descends_from(head))
+        inherited_heads.retain(|_, chain_head| {
+            self.predecessors().iter().any(|predecessor_id| predecessor_id == chain_head.writer())
+                && first_writer_snapshot.is_some_and(|snapshot| snapshot.descends_from(chain_head))
         });
-        // Two clones that back up at the same time use the same sequence number.
+        // Count the snapshots per backup chain and sequence number. Duplicates occur when two clones of a volume are backed up
+        // concurrently.
         let counts_by_position = snapshots.iter().counts_by(|snapshot| (snapshot.origin(), snapshot.sequence()));
-        let is_managed = |snapshot: &&Snapshot<'_>| {
+        let is_under_retention = |snapshot: &&Snapshot<'_>| {
             (snapshot.origin() == newest_snapshot.origin() && snapshot.writer() == self.writer.id
                 || inherited_heads.contains_key(snapshot.origin()))
                 && snapshot.data_id() == newest_snapshot.data_id()
@@ -75,7 +77,7 @@ impl BackupRequest<'_> {
                 && (1..newest_snapshot.sequence()).contains(&snapshot.sequence())
                 && counts_by_position.get(&(snapshot.origin(), snapshot.sequence())) == Some(&1)
         };
-        snapshots.iter().filter(is_managed).chain([newest_snapshot]).cloned().collect()
+        snapshots.iter().filter(is_under_retention).chain([newest_snapshot]).cloned().collect()
     }
 
     /// The IDs of the snapshots that at least one policy retains. Each policy applies to its own snapshots and to those of schedules that
@@ -83,7 +85,7 @@ impl BackupRequest<'_> {
     fn retained_ids<'a>(
         &self,
         managed_snapshots: &[Snapshot<'a>],
-        is_intact: impl Fn(&Snapshot<'a>) -> bool,
+        is_backup_intact: impl Fn(&Snapshot<'a>) -> bool,
     ) -> Result<BTreeSet<&'a str>, Error> {
         let policies = Vec::from_iter(
             self.other_policies
@@ -94,7 +96,7 @@ impl BackupRequest<'_> {
         let is_orphan = |snapshot: &Snapshot<'_>| policies.iter().all(|(key, _)| key != snapshot.value("policy"));
         // A volume may be empty only because its disk is missing, so the last snapshot with content is always retained.
         let last_with_content =
-            managed_snapshots.iter().rfind(|snapshot| snapshot.entry.bytes > 0 && is_intact(snapshot));
+            managed_snapshots.iter().rfind(|snapshot| snapshot.entry.bytes > 0 && is_backup_intact(snapshot));
         let mut ids_to_retain = BTreeSet::from_iter(last_with_content.map(|snapshot| snapshot.entry.id.as_str()));
         for (key, policy) in &policies {
             let mut policy_snapshots = Vec::from_iter(
@@ -102,9 +104,10 @@ impl BackupRequest<'_> {
                     .iter()
                     .filter(|backup_policy| backup_policy.value("policy") == key || is_orphan(backup_policy)),
             );
-            // A damaged or incomplete set is retained as long as an intact one would be, but never displaces an intact one.
+            // Apply the retention policy twice: to all backups, and then to the intact ones only. A damaged or incomplete backup is thus
+            // retained for the usual time, but never causes an intact backup to be deleted.
             ids_to_retain.extend(kept_by_policy(&policy_snapshots, policy)?);
-            policy_snapshots.retain(|snapshot| is_intact(snapshot));
+            policy_snapshots.retain(|snapshot| is_backup_intact(snapshot));
             ids_to_retain.extend(kept_by_policy(&policy_snapshots, policy)?);
         }
         Ok(ids_to_retain)
@@ -147,13 +150,13 @@ fn kept_by_policy<'a>(snapshots: &[&Snapshot<'a>], policy: &BackupPolicy) -> Res
 
 /// Returns two lists of the snapshots whose dates agree with the order in which they were saved, each newest first. The first omits those
 /// dated after a snapshot that was saved later. The second omits those dated before a snapshot that was saved earlier.
-fn believed_dates<'s, 'a>(snapshots: &[&'s Snapshot<'a>]) -> [Vec<&'s Snapshot<'a>>; 2] {
+fn believed_dates<'s, 'a>(ordered_snapshots: &[&'s Snapshot<'a>]) -> [Vec<&'s Snapshot<'a>>; 2] {
     let (mut earliest_ns, mut latest_ns) = (i64::MAX, i64::MIN);
-    let not_ahead = Vec::from_iter(snapshots.iter().copied().rev().filter(|snapshot| {
+    let not_ahead = Vec::from_iter(ordered_snapshots.iter().copied().rev().filter(|snapshot| {
         earliest_ns = earliest_ns.min(snapshot.entry.time_ns);
         earliest_ns == snapshot.entry.time_ns
     }));
-    let mut not_behind = Vec::from_iter(snapshots.iter().copied().filter(|snapshot| {
+    let mut not_behind = Vec::from_iter(ordered_snapshots.iter().copied().filter(|snapshot| {
         latest_ns = latest_ns.max(snapshot.entry.time_ns);
         latest_ns == snapshot.entry.time_ns && snapshot.contradicting_time_ns().is_none()
     }));

@@ -10,7 +10,8 @@ use crate::error::Error;
 
 const IN_THE_FUTURE: &str = "which is in the future by this host's clock";
 
-/// The user's restore request and the known facts about the volume. Empty fields do not restrict the choice.
+/// The criteria for choosing the backup snapshot to restore: the user's options, and information about the existing volume. An empty field
+/// matches any snapshot.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct RestoreQuery<'a> {
     /// The name of the volume in the snapshots; empty for the swarm's state.
@@ -24,9 +25,9 @@ pub struct RestoreQuery<'a> {
     pub host: &'a str,
     /// The identity of the data that the volume currently has, or has lost.
     pub current: Option<&'a DataIdentity>,
-    /// The host name of the node that has, or had, the `current` data.
+    /// The host name of the node that holds, or last held, the volume data identified by the `current` field.
     pub current_host: &'a str,
-    /// The IDs of the data that other slots have under this volume name.
+    /// The data IDs of the volumes with the same name that belong to other service replicas. Their snapshots are not chosen automatically.
     pub others: &'a [String],
     /// The identity of the swarm or standalone host that performs the restore.
     pub writer: Option<&'a BackupWriter>,
@@ -111,7 +112,8 @@ impl<'a> Selector<'a> {
             .partition(|candidate| candidate.origin() == origin_head.origin() || origin_head.descends_from(candidate));
         other_snapshots.retain(|snapshot| !query.is_excluded(snapshot));
         let Some(time) = time else {
-            // Release 0.2.0 does not record the order, so it may have saved another snapshot after this one.
+            // Fail if the apparently newest snapshot is from skep 0.2.0 and is dated in the future. That version records no sequence
+            // numbers, so another snapshot may really be the newest.
             if origin_head.is_legacy() && lineage.len() > 1 && is_clearly_later(origin_head.entry.time_ns, query.now_ns)
             {
                 return Err(query.wrong_date_error(origin_head, IN_THE_FUTURE));
@@ -119,7 +121,8 @@ impl<'a> Selector<'a> {
             self.note_newer_backups(origin_head, &other_snapshots);
             return self.last_usable(&lineage);
         };
-        // `backup ls` prints whole seconds.
+        // Also match snapshot times truncated to whole seconds, because the user may have copied the time from `backup ls`, which prints no
+        // fractions.
         let has_requested_time = |candidate: &Snapshot<'_>| {
             candidate.time() == time || Timestamp::from_second(candidate.time().as_second()).ok() == Some(time)
         };
@@ -162,8 +165,9 @@ impl<'a> Selector<'a> {
         }
     }
 
-    /// Chooses the newest usable snapshot. An incomplete set is skipped, because it was never reported as a backup. A damaged set was
-    /// reported as one, so the user has to decide.
+    /// Returns the newest snapshot whose backup includes all its volumes. Incomplete backups are skipped, because they were never reported
+    /// as successful. If the chosen backup is damaged, fails instead of falling back: it was reported as successful, so the user must
+    /// choose an older one explicitly.
     fn last_usable(&mut self, lineage: &[Snapshot<'a>]) -> Result<Snapshot<'a>, Error> {
         let newest_snapshot =
             lineage.last().ok_or_else(|| self.query.not_found_error(&format!(" before {}", self.query.at)))?;
@@ -213,14 +217,20 @@ impl<'a> Selector<'a> {
 }
 
 impl RestoreQuery<'_> {
-    /// Refuses to choose the last of the first `count` snapshots if its date, or that of the next one, contradicts the order.
-    fn check_dates_around(&self, snapshots: &[Snapshot<'_>], count: usize) -> Result<(), Error> {
+    /// Checks the timestamps around the snapshot chosen for a restore, `snapshots[split_index - 1]`. Fails if its timestamp, or that of the
+    /// next snapshot, contradicts the order in which the snapshots were saved.
+    fn check_dates_around(&self, snapshots: &[Snapshot<'_>], split_index: usize) -> Result<(), Error> {
         let date_of = |snapshot: &Snapshot<'_>| snapshot.entry.time_ns;
-        let (earlier_snapshots, later_snapshots) = snapshots.split_at(count);
-        // A snapshot date in the future is certainly wrong, so it is no evidence that another snapshot's date is wrong.
+        let (earlier_snapshots, later_snapshots) = snapshots.split_at(split_index);
+        // Fail if a snapshot saved before the chosen one has a later timestamp. Ignore timestamps in the future, which are certainly wrong
+        // and so prove nothing about the chosen snapshot.
         if let Some(chosen_snapshot) = earlier_snapshots.last()
-            && (earlier_snapshots.iter().map(date_of).chain(chosen_snapshot.contradicting_time_ns()))
-                .any(|other| is_clearly_later(other, date_of(chosen_snapshot)) && !is_clearly_later(other, self.now_ns))
+            && (earlier_snapshots.iter().map(date_of).chain(chosen_snapshot.contradicting_time_ns())).any(
+                |other_time_ns| {
+                    is_clearly_later(other_time_ns, date_of(chosen_snapshot))
+                        && !is_clearly_later(other_time_ns, self.now_ns)
+                },
+            )
         {
             return Err(self.wrong_date_error(chosen_snapshot, "but was saved after one with a later date"));
         }
@@ -229,7 +239,9 @@ impl RestoreQuery<'_> {
                 Err(self.wrong_date_error(next_snapshot, IN_THE_FUTURE))
             }
             Some(next_snapshot)
-                if later_snapshots.iter().any(|other| is_clearly_later(date_of(next_snapshot), date_of(other))) =>
+                if later_snapshots
+                    .iter()
+                    .any(|other_time_ns| is_clearly_later(date_of(next_snapshot), date_of(other_time_ns))) =>
             {
                 Err(self.wrong_date_error(next_snapshot, "but was saved before one with an earlier date"))
             }

@@ -20,7 +20,8 @@ pub struct Snapshot<'a> {
 }
 
 impl<'a> Snapshot<'a> {
-    /// Reads the tags. A snapshot that does not name its owner completely counts as one of release 0.2.0.
+    /// Parses the tags of a backup snapshot. If the `data`, `writer`, `origin` or `set` tag is missing, the snapshot is treated as a legacy
+    /// snapshot from skep 0.2.0.
     pub fn parse(entry: &'a CatalogEntry) -> Self {
         let mut snapshot = Self { entry, origin: String::new(), sequence: 0 };
         if ["data", "writer", "origin", "set"].iter().all(|key| !snapshot.value(key).is_empty()) {
@@ -48,7 +49,8 @@ impl<'a> Snapshot<'a> {
         self.value("writer")
     }
 
-    /// The short name of the chain that this snapshot belongs to. Snapshots of release 0.2.0 are grouped by series and host.
+    /// Returns the short ID of the chain of successive backups that this snapshot belongs to. For snapshots from skep 0.2.0, the ID is
+    /// derived from the replica name (`series`) and the host name.
     pub fn origin(&self) -> &str {
         &self.origin
     }
@@ -120,7 +122,8 @@ impl<'a> Snapshot<'a> {
 
     /// Whether this snapshot's data descends from `other`, a snapshot of another origin (chain of snapshots).
     pub(super) fn descends_from(&self, other: &Snapshot<'_>) -> bool {
-        self.ancestors().any(|(origin, sequence)| origin == other.origin && sequence >= other.sequence)
+        self.ancestors()
+            .any(|(ancestor_chain_id, sequence)| ancestor_chain_id == other.origin && sequence >= other.sequence)
     }
 
     /// Whether this snapshot's data descends from any snapshot in the chain (origin) of `other`.

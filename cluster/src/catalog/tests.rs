@@ -171,7 +171,7 @@ fn restore_never_selects_backup_of_another_slot() {
 }
 
 #[test]
-fn replacement_swarm_continues_the_backup_history_but_a_recovery_drill_does_not() {
+fn restored_swarm_takes_over_existing_backups_unless_in_drill_mode() {
     for volume in ["data", ""] {
         let (mut repository, mut production) =
             (Repository::default(), Host::with_volumes("production", "a", &[volume]));
@@ -195,7 +195,7 @@ fn replacement_swarm_continues_the_backup_history_but_a_recovery_drill_does_not(
 }
 
 #[test]
-fn original_and_replacement_swarms_each_select_their_latest_backup() {
+fn restore_picks_snapshot_saved_by_requesting_swarm_when_two_swarms_share_a_repository() {
     let (mut repository, mut original) = (Repository::default(), Host::new("original", "a"));
     repository.back_up(&mut original);
     let mut replacement = original.restored_swarm("next", false);
@@ -204,7 +204,7 @@ fn original_and_replacement_swarms_each_select_their_latest_backup() {
 }
 
 #[test]
-fn backup_history_branches_after_a_volume_is_reverted_but_not_after_a_restore() {
+fn backup_starts_new_chain_after_disk_rollback_but_not_after_volume_restore() {
     let (mut repository, mut host) = (Repository::default(), Host::new("host", "a"));
     host.policy = keep_last(2, "");
     let first = repository.back_up(&mut host);
@@ -221,7 +221,7 @@ fn backup_history_branches_after_a_volume_is_reverted_but_not_after_a_restore() 
 }
 
 #[test]
-fn backup_history_stays_linear_after_killed_backups_or_backups_to_another_repository() {
+fn backup_extends_same_snapshot_chain_after_interruption_or_use_of_second_repository() {
     let (mut near, mut far) = (Repository::default(), Repository { count: 1000, ..Repository::default() });
     let mut host = Host::new("host", "a");
     let clone = host.clone();
@@ -308,7 +308,7 @@ fn backup_retention_periods_use_policy_time_zone() {
 }
 
 #[test]
-fn backup_retention_does_not_let_wrongly_dated_snapshots_displace_correct_ones() {
+fn backup_retention_keeps_correctly_dated_snapshots_after_clock_jumps() {
     let remaining = |days: &[i64], daily| {
         let repository = Repository::back_up_on_days(&mut Host::new("host", "a"), days, daily);
         Vec::from_iter(repository.entries.iter().map(|entry| entry.time_ns / DAY_NS))
@@ -370,7 +370,7 @@ fn backups_from_0_2_0_are_retained_and_selected_only_if_unambiguous() {
 }
 
 #[test]
-fn upgraded_swarm_adopts_its_legacy_state_backups_but_a_rebuilt_swarm_does_not() {
+fn swarm_inherits_v0_2_state_backups_only_if_saved_by_a_member_node_after_joining() {
     for (node, joined_ns, expected) in
         [("node1", 0, "a0000002"), ("node1", 5, "several origins"), ("node2", 0, "several origins")]
     {
@@ -388,7 +388,7 @@ fn upgraded_swarm_adopts_its_legacy_state_backups_but_a_rebuilt_swarm_does_not()
 proptest! {
     /// Three writers back up, are killed, restore any snapshot, lose their data and are reverted, with arbitrary clocks.
     #[test]
-    fn a_backup_removes_only_its_predecessors_and_becomes_the_latest(
+    fn backup_prunes_only_snapshots_of_same_volume_history_and_is_chosen_by_next_restore(
         actions in prop::collection::vec((0..3_usize, 0..9, 0..9_u8), 1..40),
     ) {
         let new_host = |index: usize, data: usize| Host::with_volumes(&format!("w{index}"), &format!("{index}.{data}"), &["data", "wal"]);

@@ -74,7 +74,7 @@ impl Driver {
             return Ok(Failure::lost_account(&error));
         }
         let (changed_ns, now_ns) = (account_record.meta.unwrap_or_default().updated_at_ns, self.env.clock.now_ns());
-        let is_recent_account =
+        let account_recently_updated =
             now_ns < after(changed_ns, ACCOUNT_AGE_MIN) && changed_ns < after(now_ns, ACCOUNT_AGE_MIN);
         // The key of an external account binding may be valid only once, so registering a new account may be impossible.
         let has_external_binding = self
@@ -82,7 +82,7 @@ impl Driver {
             .view()
             .record::<BoundAccount>(&account_record.id)
             .is_some_and(|bound_account| bound_account.account_url == account.url);
-        if is_recent_account || has_external_binding {
+        if account_recently_updated || has_external_binding {
             let advice = "the ACME server does not accept the swarm's account: if that lasts, replace it with \"skep route renew \
                           --all --new-account\"";
             return Ok(Failure::transient_because(advice, error));
@@ -109,8 +109,8 @@ impl Driver {
         match self.request_despite_lag(send_update).await {
             Ok(()) => (account_record.email, account_record.backoff) = (settings.email.clone(), None),
             Err(error) => {
-                // Storing the back-off makes the account look recently created, so the next attempt waits until the account is old enough
-                // to be replaced.
+                // If the ACME server no longer knows the account, delay the retry beyond `ACCOUNT_AGE_MIN`. Storing the retry delay updates
+                // the account record's timestamp, and an account updated more recently than that is not replaced.
                 let account_is_lost = is_account_lost(&error);
                 let failure = self.account_failure(&account, error, settings).await?;
                 let failure = if account_is_lost { failure.with_retry_after(2 * ACCOUNT_AGE_MIN) } else { failure };
@@ -118,7 +118,7 @@ impl Driver {
                 failure.record(&mut account_record.backoff, &settings.id, self.env.clock.now_ns());
             }
         }
-        // This commit conflicts if the stored account has just been forgotten.
+        // This write fails with a version conflict if `account_failure` has just discarded the stored ACME account.
         self.commit(vec![update(account_record)]).await
     }
 

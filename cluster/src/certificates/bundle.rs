@@ -88,11 +88,11 @@ pub(crate) fn parse_bundle(pem: &[u8], host: &str) -> Result<Bundle, String> {
         .map_err(|error| format!("the certificate cannot be used for TLS: {error}"))?;
 
     let (mut chain, mut chain_end) = (vec![*leaf_der], leaf);
-    while let Some(index) = intermediates
+    while let Some(issuer_index) = intermediates
         .iter()
         .position(|(_, candidate_issuer)| candidate_issuer.subject().as_raw() == chain_end.issuer().as_raw())
     {
-        let (der, issuer) = intermediates.remove(index);
+        let (der, issuer) = intermediates.remove(issuer_index);
         chain.push(der);
         chain_end = issuer;
     }
@@ -135,31 +135,33 @@ fn normalize(pem: &[u8]) -> Result<String, &'static str> {
 /// Checks that the certificate covers `host`. Like browsers, this ignores the common name. Any certificate is accepted for the host `*`.
 fn check_covers(leaf: &X509Certificate<'_>, host: &str) -> Result<(), String> {
     let san_extension = leaf.subject_alternative_name().ok().flatten();
-    let names =
-        san_extension.iter().flat_map(|san_extension| &san_extension.value.general_names).filter_map(
-            |name| match *name {
-                GeneralName::DNSName(name) => Some(name.to_ascii_lowercase()),
-                GeneralName::IPAddress(bytes) => {
-                    let ipv4_address = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
-                    ipv4_address
-                        .or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from))
-                        .ok()
-                        .map(|address| address.to_string())
-                }
-                _ => None,
-            },
-        );
-    let names: Vec<String> = names.collect();
+    let subject_alt_names = san_extension
+        .iter()
+        .flat_map(|san_extension| &san_extension.value.general_names)
+        .filter_map(|name| match *name {
+            GeneralName::DNSName(name) => Some(name.to_ascii_lowercase()),
+            GeneralName::IPAddress(bytes) => {
+                let ipv4_address = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
+                ipv4_address
+                    .or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from))
+                    .ok()
+                    .map(|address| address.to_string())
+            }
+            _ => None,
+        });
+    let subject_alt_names: Vec<String> = subject_alt_names.collect();
     let alternative_name = match unbracketed(host).parse::<IpAddr>() {
         Ok(address) => Some(address.to_string()),
         Err(_) => host.split_once('.').map(|(_, domain)| format!("*.{domain}")),
     };
-    if host == "*" || names.iter().any(|name| name == host || Some(name) == alternative_name.as_ref()) {
+    if host == "*" || subject_alt_names.iter().any(|name| name == host || Some(name) == alternative_name.as_ref()) {
         return Ok(());
     }
-    Err(match names.as_slice() {
+    Err(match subject_alt_names.as_slice() {
         [] => format!("the certificate does not cover {host}: issue it again with the host as its subjectAltName"),
-        names => format!("the certificate does not cover {host}, only {}", printable(&names.join(", "))),
+        subject_alt_names => {
+            format!("the certificate does not cover {host}, only {}", printable(&subject_alt_names.join(", ")))
+        }
     })
 }
 

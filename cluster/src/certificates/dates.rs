@@ -19,10 +19,10 @@ pub(super) fn correct_future_dates(view: &View, now_ns: i64) -> impl Iterator<It
     let certificate_updates = view.route_certificates().values().filter_map(move |record| {
         let error_ns = error_ns(record.meta)?;
         // If a renewal was due only because of the wrong clock, drop its back-off here, because no further attempt would clear its error.
-        let is_current = record.renew_at_ns > now_ns
+        let needs_no_renewal = record.renew_at_ns > now_ns
             && AcmeSettings::from_view(view).is_some_and(|settings| settings.server.directory == record.issuer);
         Some(update(RouteCertificate {
-            backoff: shift_backoff(record.backoff.as_ref().filter(|_| !is_current), error_ns),
+            backoff: shift_backoff(record.backoff.as_ref().filter(|_| !needs_no_renewal), error_ns),
             check_renewal_at_ns: shift(record.check_renewal_at_ns, error_ns),
             ordered_at_ns: record.ordered_at_ns.min(now_ns),
             renew_at_ns: record.renew_at_ns.min(renewal_time_ns(record.valid_from_ns, record.expires_at_ns, now_ns)),

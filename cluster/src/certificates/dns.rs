@@ -43,7 +43,8 @@ impl Driver {
             value: value.clone(),
             ..DnsChallenge::default()
         };
-        // An ACME order that reuses an authorization, or continues with another DNS provider secret, takes over the stored TXT value.
+        // Store the DNS-01 challenge under its TXT name and value, overwriting any existing record. A record can already exist if the ACME
+        // order reuses an authorization, or continues with different DNS provider credentials.
         let action = self.store.view().put_record(&format!("{name}/{value}"), challenge);
         self.commit(vec![action]).await?;
         dns_client.add(&secret, &name, &value).await.map_err(to_failure)?;
@@ -65,7 +66,8 @@ impl Driver {
         let Some(mut challenge) = view.record::<DnsChallenge>(key).cloned() else { return Ok(()) };
         let removal_future = async {
             let (dns_client, secret) = self.dns_provider(&challenge.secret).or_else(|reason| {
-                // Fall back to the host's current DNS provider secret, which may have replaced the original one under another name.
+                // If the secret with the original DNS provider credentials is unusable, use the secret now configured for this domain. The
+                // user may have replaced the original secret with one of a different name.
                 self.dns_provider(&view.proxy_options().dns_solver_for(&challenge.host).ok_or(reason)?.secret)
             })?;
             dns_client.remove(&secret, &challenge.name, &challenge.value).await
@@ -90,7 +92,8 @@ impl Driver {
     }
 }
 
-/// When to try removing the challenge's TXT value. A stored time beyond the longest delay comes from a clock that was ahead.
+/// Returns the time at which to try deleting the DNS-01 challenge's TXT record. Returns 0 (immediately) if the stored time is more than
+/// `REMOVAL_DELAY_MAX` away, because only a clock that was ahead can have produced it.
 pub(super) fn removal_time_ns(challenge: &DnsChallenge, now_ns: i64) -> i64 {
     if challenge.remove_at_ns > after(now_ns, REMOVAL_DELAY_MAX) { 0 } else { challenge.remove_at_ns }
 }

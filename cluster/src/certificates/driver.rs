@@ -41,7 +41,7 @@ const BATCH_SIZE: usize = TRANSACTION_ACTIONS_MAX / 2;
 /// Why a certificate job ended early.
 #[derive(Debug)]
 pub(super) enum Interrupted {
-    /// The job's object has changed in the store, so the job has to be planned again.
+    /// The stored record that the certificate job was updating changed concurrently, so the job must be planned again.
     Conflict,
     Failed(Failure),
 }
@@ -137,7 +137,8 @@ impl Driver {
     fn start_jobs<'a>(&'a self, running_jobs: &mut Running<'a>, certificate_plan: Plan, view: &Arc<View>) {
         let date_corrections = Vec::from_iter(correct_future_dates(view, self.env.clock.now_ns()).take(BATCH_SIZE));
         if !date_corrections.is_empty() {
-            // Cancel the other jobs, because their writes would refresh an object's timestamp, and so hide its wrong deadlines.
+            // Cancel all other certificate jobs while correcting deadlines written by a clock that was ahead. Such records are detected by
+            // their future `updated_at_ns`, which a write by another job would reset.
             running_jobs.retain(|key, _| *key == JobKey::CorrectDates);
             running_jobs.entry(JobKey::CorrectDates).or_insert_with(|| self.commit(date_corrections).boxed());
             return;
@@ -200,8 +201,8 @@ impl Driver {
         let mut actions = Vec::new();
         for record in records {
             let removal = remove(ObjectKind::RouteCertificate, &record.id);
-            // Update the record before removing it, because only an update checks the version. The route may have been recreated with a new
-            // order.
+            // Pair the removal of the certificate record with an update, because only updates detect version conflicts. This avoids
+            // deleting the record if its route was just recreated and has a new ACME order.
             actions.extend([update(record), removal]);
         }
         self.commit(actions).await
@@ -231,7 +232,7 @@ impl Driver {
         loop {
             let problem = match self.request(send_request()).await {
                 Err(AcmeError::Problem(problem)) if may_be_lag(&problem) => problem,
-                result => return result,
+                acme_result => return acme_result,
             };
             let delay = retry_delay.max(problem.retry_after.unwrap_or_default());
             if delay > deadline.saturating_duration_since(clock.instant()) {

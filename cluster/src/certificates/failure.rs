@@ -1,4 +1,4 @@
-//! Failures to obtain a certificate: what the operator reads, and how long the leader waits.
+//! Converts failures to obtain a TLS certificate into an error message for the operator and a delay before the swarm leader retries.
 
 use std::time::Duration;
 
@@ -9,9 +9,9 @@ use super::plan::after;
 use crate::api::CertificateBackoff;
 use crate::executor::{AcmeError, AcmeProblem, ChallengeKind};
 
-/// The retry delays after a refusal, which allow at most four attempts in any hour. Let's Encrypt allows five failed validations, which
-/// leaves one for `route retry`. The first delay is short because the second attempt uses the other challenge type. The last delay doubles
-/// with each further failure.
+/// The retry delays after the ACME server rejects a certificate order. They allow at most four attempts per hour, which leaves one of Let's
+/// Encrypt's five permitted failed validations for a manual `route retry`. The first delay is short because the second attempt uses a
+/// different ACME challenge type. The last delay doubles with each further failure.
 const REFUSAL_DELAYS: [Duration; 4] =
     [Duration::from_secs(5), Duration::from_mins(2), Duration::from_mins(15), Duration::from_hours(1)];
 const REFUSAL_DELAY_MAX: Duration = Duration::from_hours(12);
@@ -105,11 +105,11 @@ impl Failure {
             _ => None,
         };
         let error = AcmeError::Problem(problem);
-        let failure = match advice {
+        let order_failure = match advice {
             Some(advice) => Self::refused(advice).quoting(&error),
             None => error.into(),
         };
-        Self { is_refusal: true, failed_challenge: challenge, ..failure }
+        Self { is_refusal: true, failed_challenge: challenge, ..order_failure }
     }
 
     fn from_problem(problem: &AcmeProblem) -> Self {
@@ -139,12 +139,12 @@ impl Failure {
             _ => Self::refused("the ACME server refuses the request"),
         };
         let delay = problem.retry_after.unwrap_or(failure.retry_after);
-        let pause = match (problem.kind.as_str(), problem.status) {
+        let global_pause = match (problem.kind.as_str(), problem.status) {
             (_, 503) => delay.min(RATE_LIMIT_DELAY),
             ("rateLimited", _) | (_, 429) => delay.min(SHARED_PAUSE_MAX),
             _ => Duration::ZERO,
         };
-        Self { pause, ..failure.with_retry_after(delay) }
+        Self { pause: global_pause, ..failure.with_retry_after(delay) }
     }
 
     fn quoting(self, error: &AcmeError) -> Self {

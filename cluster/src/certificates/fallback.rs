@@ -9,10 +9,10 @@ use crate::store::View;
 
 /// The certificate in a secret of `--proxy-fallback-cert`, and when it expires.
 pub(crate) fn fallback_certificate(secret: &Blob) -> Result<(skep_routes::config::Certificate, i64), String> {
-    let mut bundle =
+    let mut cert_bundle =
         parse_bundle(secret_data(secret)?, "*").map_err(|reason| format!("secret {}: {reason}", secret.name()))?;
-    FALLBACK_HOST.clone_into(&mut bundle.certificate.host);
-    Ok((bundle.certificate, bundle.expires_at_ns))
+    FALLBACK_HOST.clone_into(&mut cert_bundle.certificate.host);
+    Ok((cert_bundle.certificate, cert_bundle.expires_at_ns))
 }
 
 /// What `route ls` reports about the fallback certificate.

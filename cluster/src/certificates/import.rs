@@ -1,4 +1,5 @@
-//! Takes over a certificate that another ACME client has obtained. It counts as one from the swarm's directory, and is renewed there.
+//! Imports a TLS certificate obtained by another ACME client. The swarm treats the certificate as issued by its configured ACME server, and
+//! renews it with that server.
 
 use skep_routes::{Resolved, Tls};
 use x509_parser::pem::parse_x509_pem;
@@ -22,7 +23,7 @@ const STAGING_ISSUERS: [&str; 2] = ["(STAGING)", "Fake LE "];
 /// certificate can be imported.
 pub(super) fn decide(
     view: &View,
-    resolved: &Resolved,
+    resolved_routes: &Resolved,
     directory: &str,
     request: &ImportCertificateRequest,
     now_ns: i64,
@@ -49,13 +50,13 @@ pub(super) fn decide(
     };
     let stored_record = record_of(view, &cert_bundle.certificate.host);
     // A stored certificate that was issued later may have replaced a leaked key, so it is kept even if it expires earlier.
-    let is_as_good = |existing_certificate: &RouteCertificate| {
+    let supersedes_import = |existing_certificate: &RouteCertificate| {
         existing_certificate.issuer == directory
             && existing_certificate.expires_at_ns > now_ns
             && (existing_certificate.expires_at_ns >= cert_bundle.expires_at_ns
                 || existing_certificate.valid_from_ns > cert_bundle.valid_from_ns)
     };
-    if is_as_good(&stored_record) || spares::of(view, &stored_record.id).iter().any(is_as_good) {
+    if supersedes_import(&stored_record) || spares::of(view, &stored_record.id).iter().any(supersedes_import) {
         return respond(CertificateImport::Unchanged, "", Vec::new());
     }
     if withdrawn::contains(view, &cert_bundle.certificate.chain_pem) {
@@ -64,8 +65,9 @@ pub(super) fn decide(
     let mut record = stored_record.clone();
     cert_bundle.install(&mut record, directory, now_ns);
     let actions = spares::replace(view, &stored_record, record, now_ns);
-    let uses_internal_ca = |resolved: &Resolved| resolved.certificates.get(&stored_record.id) == Some(&Tls::Internal);
-    if uses_internal_ca(resolved) {
+    let uses_internal_ca =
+        |resolved_routes: &Resolved| resolved_routes.certificates.get(&stored_record.id) == Some(&Tls::Internal);
+    if uses_internal_ca(resolved_routes) {
         // A Traefik router without a resolver uses the internal CA only while its host has no ACME certificate.
         let mut next_view = View::clone(view);
         next_view.apply_speculatively(&actions, now_ns);

@@ -1,7 +1,8 @@
-//! Pauses the work of all hosts when an ACME server reports a rate limit or an overload.
+//! Pauses certificate requests for all domains when the ACME server reports a rate limit or an overload.
 //!
-//! A response does not say whether a limit is that of a name or of the account. Let's Encrypt's limits on an account's orders and
-//! requests refill within a minute, so the other hosts wait at most that long. The pause is the back-off of the stored account.
+//! All domains are paused, because an ACME rate limit error does not specify whether it applies to one domain or to the whole account. The
+//! pause lasts at most a minute, since Let's Encrypt's per-account order and request limits refill within that time. The pause is stored in
+//! the `backoff` field of the ACME account record.
 
 use std::time::Duration;
 
@@ -12,7 +13,8 @@ use super::settings::AcmeSettings;
 use crate::api::{CertificateBackoff, RouteAuthority};
 use crate::store::{View, create, update};
 
-/// The `settings_id` of the back-off that pauses all ACME work. It is constant, so that no change of settings ends the pause.
+/// The `CertificateBackoff::settings_id` that marks a pause of all ACME requests. An ordinary back-off ends when the ACME settings change;
+/// this fixed ID lets the pause survive such a change.
 pub(super) const PAUSE_ID: &str = "pause";
 pub(super) const SHARED_PAUSE_MAX: Duration = Duration::from_mins(1);
 /// For this long after a pause caused by the ACME server's rate limit or overload, only one certificate job runs at a time.
@@ -28,7 +30,7 @@ impl Driver {
         loop {
             let account_record = self.stored_account(settings);
             if current_backoff(account_record.backoff.as_ref(), PAUSE_ID)
-                .is_some_and(|it| it.next_attempt_at_ns >= end_ns)
+                .is_some_and(|existing_pause| existing_pause.next_attempt_at_ns >= end_ns)
             {
                 return;
             }

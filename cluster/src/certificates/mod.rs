@@ -1,7 +1,7 @@
 //! The certificates of routes: from an ACME server, from the internal CA, or from a secret.
 //!
-//! `plan` decides what is due, and `driver` runs it on the leader. Orders and back-off are in the store, and each write names the
-//! version that it was decided on, so a new leader continues where the previous one stopped.
+//! The `plan` module decides which certificates need work, and the `driver` module does that work on the swarm leader. ACME orders and
+//! retry delays are saved in the Raft store with version-checked writes, so a new leader resumes where the previous one stopped.
 
 mod account;
 mod binding;
@@ -48,7 +48,7 @@ use crate::error::Error;
 use crate::executor::{AcmeClient, DnsClient};
 use crate::store::{ProposeError, Store, View, update};
 
-/// The swarm's proxies, as the leader sees them.
+/// Lets the swarm leader wait until the nodes' HTTP proxies have applied a configuration change.
 #[async_trait]
 pub(crate) trait Proxies: Send + Sync + 'static {
     /// Returns when at least one proxy is connected, and all connected ones have applied this version of the store. The caller
@@ -65,9 +65,9 @@ pub(crate) async fn run(
     env: AgentEnv,
     stop: CancellationToken,
 ) {
-    let mut driver = driver::Driver::new(store, client, proxies, env);
-    driver.dns = dns;
-    stop.run_until_cancelled(driver.run()).await;
+    let mut certificate_driver = driver::Driver::new(store, client, proxies, env);
+    certificate_driver.dns = dns;
+    stop.run_until_cancelled(certificate_driver.run()).await;
 }
 
 /// What proxies hold for a host: its certificate and its pending challenge.
@@ -103,7 +103,7 @@ pub(crate) async fn root_ca(store: &dyn Store, clock: &dyn Clock) -> Result<Stri
 pub(crate) async fn retry(store: &dyn Store, host: &str) -> Result<(), Error> {
     decide_and_commit(store, |view| {
         let hosts = [host.to_owned()].into_iter().chain(reuse::wildcard_above(host));
-        let records =
+        let failed_certificates =
             hosts.filter_map(|host| view.route_certificates().get(&host)).filter(|record| record.backoff.is_some());
         let accounts = view.route_authorities().values().filter(|account| account.backoff.is_some());
         accounts
@@ -113,7 +113,7 @@ pub(crate) async fn retry(store: &dyn Store, host: &str) -> Result<(), Error> {
                     ..RouteAuthority::clone(account)
                 })
             })
-            .chain(records.map(|record| {
+            .chain(failed_certificates.map(|record| {
                 update(RouteCertificate {
                     backoff: record.backoff.clone().map(end_delay),
                     ..RouteCertificate::clone(record)
@@ -132,7 +132,8 @@ fn end_delay(backoff: CertificateBackoff) -> CertificateBackoff {
     CertificateBackoff { next_attempt_at_ns: 0, error: String::new(), ..backoff }
 }
 
-/// Commits the actions that `plan_actions` returns, and calls it again if the driver has changed an object in the meantime.
+/// Commits the store actions that `plan_actions` returns. If the background certificate task changed one of the records concurrently, calls
+/// `plan_actions` again with the new state and retries.
 async fn decide_and_commit(
     store: &dyn Store,
     mut plan_actions: impl FnMut(&View) -> Vec<StoreAction>,
@@ -145,7 +146,7 @@ async fn decide_and_commit(
         }
         match store.propose(actions).await {
             Err(ProposeError::Conflict(_)) if store.view().version() > view.version() => {}
-            result => return result.map(drop).map_err(store_error),
+            commit_result => return commit_result.map(drop).map_err(store_error),
         }
     }
 }

@@ -52,7 +52,8 @@ impl Driver {
                 if after(record.ordered_at_ns, UNFINISHED_RETENTION) < now_ns {
                     record.clear_order();
                 }
-                // Store the pause first, because storing the host's back-off cancels this job.
+                // Store the swarm-wide ACME pause before this domain's retry delay. Saving the retry delay cancels the current job, so
+                // later code might never run.
                 self.pause_after(&failure, settings).await;
                 failure.record(&mut record.backoff, &settings.id, now_ns);
                 self.save(&mut record).await
@@ -93,8 +94,9 @@ impl Driver {
                 OrderState::Pending(_) | OrderState::Ready | OrderState::Processing => {}
                 OrderState::Valid(chain_pem) => return Ok(accept_chain(record, &chain_pem, settings, clock.now_ns())?),
                 OrderState::Invalid(problem) => {
-                    let by_dns = settings.dns_secret(&record.id).map(|_| ChallengeKind::Dns);
-                    let failure = Failure::invalid_order(&record.id, by_dns.or(stored_challenge(record)), problem);
+                    let dns_challenge_kind = settings.dns_secret(&record.id).map(|_| ChallengeKind::Dns);
+                    let failure =
+                        Failure::invalid_order(&record.id, dns_challenge_kind.or(stored_challenge(record)), problem);
                     record.clear_order();
                     return Err(failure.into());
                 }
@@ -109,7 +111,8 @@ impl Driver {
         }
     }
 
-    /// Makes a request about the record's order, and drops the order if the server has lost it for good.
+    /// Sends a request about the ACME order stored in `record`. Clears the stored order if the ACME server reports that the order or its
+    /// account no longer exists.
     async fn order_request<T, F>(
         &self,
         record: &mut RouteCertificate,
@@ -123,7 +126,7 @@ impl Driver {
             if may_be_lag(problem) && self.env.clock.now_ns() < after(record.ordered_at_ns, ORDER_AGE_MIN) {
                 return Failure::transient_because("the ACME server does not find its new order yet", error);
             }
-            // The next order shows whether the account is gone too.
+            // Discard only the ACME order here. If the ACME account is also gone, creating the next order will detect that.
             if is_account_lost(&error) || matches!(problem.status, 404 | 410) {
                 record.clear_order();
                 return Failure::invalid_order(&record.id, None, None);
@@ -152,7 +155,8 @@ impl Driver {
         self.save(record).await
     }
 
-    /// Returns when all proxies, or all DNS servers, answer one of the challenges.
+    /// Publishes the response to one of the offered ACME challenges, and waits until all HTTP proxies (or, for DNS-01, all DNS servers)
+    /// serve it.
     async fn publish_challenge(
         &self,
         record: &mut RouteCertificate,
@@ -191,18 +195,18 @@ impl Driver {
         mut record: RouteCertificate,
         settings: &AcmeSettings,
     ) -> Result<(), Interrupted> {
-        let info = async {
+        let renewal_info = async {
             let account = self.account(settings).await?;
             Ok::<_, Interrupted>(self.request(self.client()?.renewal_info(&account, &record.chain_pem)).await?)
         };
-        let check_interval = match info.await {
-            Ok(Some(info)) => {
-                let renewal_window = info.window_ns;
+        let check_interval = match renewal_info.await {
+            Ok(Some(renewal_info)) => {
+                let renewal_window = renewal_info.window_ns;
                 if !renewal_window.is_empty() && renewal_window.end < record.renew_at_ns {
                     let offset = self.env.chance.number() % renewal_window.end.abs_diff(renewal_window.start);
                     record.renew_at_ns = renewal_window.start.saturating_add_unsigned(offset);
                 }
-                info.retry_after.clamp(CHECK_INTERVAL_MIN, CHECK_INTERVAL_MAX)
+                renewal_info.retry_after.clamp(CHECK_INTERVAL_MIN, CHECK_INTERVAL_MAX)
             }
             Ok(None) => CHECK_INTERVAL_MAX,
             Err(Interrupted::Conflict) => return Err(Interrupted::Conflict),
@@ -269,7 +273,8 @@ fn accept_chain(
             "the ACME server's new certificate has already expired: check the leader's clock",
         ));
     }
-    // Delay the first renewal check: a server that always advises renewal would cause a loop.
+    // Wait before first asking the ACME server whether to renew the new certificate. Otherwise a server that always advises renewal would
+    // cause certificates to be ordered in a tight loop.
     let first_check_ns = nanoseconds(CHECK_INTERVAL).min((cert_bundle.expires_at_ns - now_ns) / 10);
     let mut issued_record = record.clone();
     cert_bundle.install(&mut issued_record, &settings.server.directory, now_ns);

@@ -34,12 +34,12 @@ pub(super) struct Plan {
     pub acme: Vec<AcmeJob>,
     /// No further ACME job starts while this many jobs are running.
     pub job_limit: usize,
-    /// The stored certificate that each host should serve. If the only change is that a spare has expired, this is the certificate already
-    /// served.
+    /// For each domain, an already stored certificate to serve instead of ordering a new one. If the domain only needs an expired spare
+    /// certificate removed, the entry is the certificate that it already serves.
     pub reuse: BTreeMap<String, RouteCertificate>,
     /// The store keys of the DNS-01 TXT values to remove.
     pub remove_txt: Vec<String>,
-    /// The settings for which the jobs in `acme` were planned.
+    /// The ACME settings that were in effect when the certificate jobs in the `acme` field were planned.
     pub settings: Option<AcmeSettings>,
     /// Hosts whose stored certificate records are no longer needed.
     pub remove: Vec<String>,
@@ -56,7 +56,7 @@ impl Plan {
         at_ns <= now_ns
     }
 
-    /// The job that a host with `tls=acme` needs, whatever its back-off.
+    /// Returns the next ACME job that a domain with `tls=acme` needs, ignoring any retry delay from earlier failures.
     fn acme_job(
         &mut self,
         view: &View,
@@ -64,20 +64,22 @@ impl Plan {
         settings: &AcmeSettings,
         now_ns: i64,
     ) -> Option<AcmeJob> {
-        let is_preserved = settings.preserves(record, now_ns);
-        if !settings.can_validate(&record.id) || (is_preserved && !spares::are_supported(view)) {
+        let keeps_production_cert = settings.preserves(record, now_ns);
+        if !settings.can_validate(&record.id) || (keeps_production_cert && !spares::are_supported(view)) {
             return None;
         }
-        let candidates = if is_preserved { spares::of(view, &record.id) } else { std::slice::from_ref(record) };
+        let candidates =
+            if keeps_production_cert { spares::of(view, &record.id) } else { std::slice::from_ref(record) };
         let current_certificate = candidates.iter().find(|certificate| certificate.issuer == settings.server.directory);
         if self.is_due(current_certificate.map_or(0, |certificate| certificate.renew_at_ns), now_ns) {
             return Some(AcmeJob::Order(record.id.clone()));
         }
-        (!is_preserved && self.is_due(record.check_renewal_at_ns, now_ns))
+        (!keeps_production_cert && self.is_due(record.check_renewal_at_ns, now_ns))
             .then(|| AcmeJob::CheckRenewal(record.id.clone()))
     }
 
-    /// Plans the removal of obsolete objects. `ordering_hosts` lists the hosts that need an order.
+    /// Plans the removal of certificate records and DNS-01 TXT records that are no longer needed. `ordering_hosts` lists the domains that
+    /// still need an ACME order.
     fn clean_up(
         &mut self,
         view: &View,
@@ -98,10 +100,10 @@ impl Plan {
             }
         }
         for (key, challenge) in view.records::<DnsChallenge>() {
-            let is_needed = ordering_hosts.contains(&challenge.host)
+            let is_challenge_needed = ordering_hosts.contains(&challenge.host)
                 && view.proxy_options().dns_solver_for(&challenge.host).is_some()
                 && records.get(&challenge.host).is_some_and(|record| record.order_url == challenge.order_url);
-            if !is_needed && self.is_due(dns::removal_time_ns(challenge, now_ns), now_ns) {
+            if !is_challenge_needed && self.is_due(dns::removal_time_ns(challenge, now_ns), now_ns) {
                 self.remove_txt.push(key.to_owned());
             }
         }
@@ -116,42 +118,44 @@ pub(super) fn decide(view: &View, hosts: &BTreeMap<String, Tls>, now_ns: i64) ->
     let internal_issuer = current_issuer_id(view);
     for (host, tls) in hosts {
         let empty_record = RouteCertificate::for_host(host);
-        let record = records.get(host).map_or(&empty_record, AsRef::as_ref);
+        let certificate_record = records.get(host).map_or(&empty_record, AsRef::as_ref);
         match (tls, &settings) {
             (Tls::Internal, _) => {
                 // Reissue at once if the certificate is from another issuer or is not valid yet. A leader whose clock was ahead issues
                 // certificates that are not valid yet, which clients refuse.
-                let at_ns = if record.valid_from_ns > now_ns || record.issuer != internal_issuer {
+                let at_ns = if certificate_record.valid_from_ns > now_ns || certificate_record.issuer != internal_issuer
+                {
                     0
                 } else {
-                    record.renew_at_ns
+                    certificate_record.renew_at_ns
                 };
-                if certificate_plan
-                    .is_due(at_ns.max(next_attempt_ns(record.backoff.as_ref(), RouteAuthority::INTERNAL)), now_ns)
-                {
+                if certificate_plan.is_due(
+                    at_ns.max(next_attempt_ns(certificate_record.backoff.as_ref(), RouteAuthority::INTERNAL)),
+                    now_ns,
+                ) {
                     certificate_plan.internal.push(host.clone());
                 }
             }
             (Tls::Acme, Some(settings)) => {
                 // Plan again when the certificate expires, because that can change where the host's next certificate comes from.
-                certificate_plan.is_due(record.expires_at_ns, now_ns);
-                match find_source(view, hosts, record, settings, now_ns) {
+                certificate_plan.is_due(certificate_record.expires_at_ns, now_ns);
+                match find_source(view, hosts, certificate_record, settings, now_ns) {
                     Source::Stored(stored_certificate) => {
                         let reused_certificate = RouteCertificate {
                             id: host.clone(),
-                            meta: record.meta,
+                            meta: certificate_record.meta,
                             ..spares::detached(stored_certificate)
                         };
                         certificate_plan.reuse.insert(host.clone(), reused_certificate);
                     }
                     Source::Wildcard => {}
-                    Source::OwnOrder => match certificate_plan.acme_job(view, record, settings, now_ns) {
+                    Source::OwnOrder => match certificate_plan.acme_job(view, certificate_record, settings, now_ns) {
                         Some(AcmeJob::Order(_)) => {
                             ordering_hosts.insert(host);
                             // Hosts whose orders have not failed go first, and the others are retried in rotation.
-                            let attempt_ns = next_attempt_ns(record.backoff.as_ref(), &settings.id);
+                            let attempt_ns = next_attempt_ns(certificate_record.backoff.as_ref(), &settings.id);
                             if certificate_plan.is_due(attempt_ns, now_ns) {
-                                order_jobs.push((attempt_ns, record.expires_at_ns, host));
+                                order_jobs.push((attempt_ns, certificate_record.expires_at_ns, host));
                             }
                         }
                         renewal_check => renewal_checks.extend(renewal_check),
@@ -177,7 +181,9 @@ pub(super) fn decide(view: &View, hosts: &BTreeMap<String, Tls>, now_ns: i64) ->
     certificate_plan
         .acme
         .extend(order_jobs.into_iter().map(|(.., host)| AcmeJob::Order(host.clone())).chain(renewal_checks));
-    certificate_plan.internal.sort_by_cached_key(|host| records.get(host).map(|record| record.expires_at_ns));
+    certificate_plan
+        .internal
+        .sort_by_cached_key(|host| records.get(host).map(|certificate_record| certificate_record.expires_at_ns));
     Plan { settings, ..certificate_plan }
 }
 

@@ -25,7 +25,7 @@ const SHORT_DELAY_SECONDS: i64 = 10;
 pub(crate) struct CertificateStatus {
     /// When the certificate expires; 0 if there is no certificate.
     pub expires_at_ns: i64,
-    /// The problem and its remedy. Empty during a first attempt.
+    /// Explains why the certificate could not be obtained, and how to fix that. Empty while the first attempt to obtain it is in progress.
     pub error: String,
 }
 
@@ -33,7 +33,7 @@ pub(crate) struct CertificateStatus {
 pub(crate) fn status(view: &View, host: &str, tls: &Tls, now_ns: i64) -> CertificateStatus {
     let record = view.route_certificates().get(host);
     let backoff = record.and_then(|record| record.backoff.as_ref());
-    let problem = match tls {
+    let certificate_error = match tls {
         Tls::Off => return CertificateStatus::default(),
         Tls::Secret(name) => return secret_status(view, host, name, now_ns),
         Tls::Internal => describe_backoff(backoff, RouteAuthority::INTERNAL, now_ns),
@@ -43,7 +43,10 @@ pub(crate) fn status(view: &View, host: &str, tls: &Tls, now_ns: i64) -> Certifi
     };
     let expires_at_ns = record.map_or(0, |record| record.expires_at_ns);
     let expiry_message = (1..=now_ns).contains(&expires_at_ns).then_some("the certificate has expired");
-    CertificateStatus { expires_at_ns, error: expiry_message.into_iter().chain(problem.as_deref()).join("; ") }
+    CertificateStatus {
+        expires_at_ns,
+        error: expiry_message.into_iter().chain(certificate_error.as_deref()).join("; "),
+    }
 }
 
 /// Why the certificate will not be renewed soon. A failure is ignored if the next attempt is only seconds away, as when retrying with the
@@ -64,8 +67,8 @@ pub(super) fn renewal_obstacle(view: &View, hosts: &BTreeMap<String, Tls>, host:
     }
 }
 
-/// Describes what prevents `host` from getting an ACME certificate, if anything. A back-off is reported only if it lasts beyond
-/// `beyond_ns`. A failure of `wildcard` counts as the host's.
+/// Returns the reason, if any, why `host` cannot get an ACME certificate. A failed attempt is reported only if its retry is scheduled after
+/// `beyond_ns`. A failure to obtain the covering `wildcard` certificate is reported as a failure of `host`.
 fn acme_problem(view: &View, host: &str, wildcard: Option<String>, beyond_ns: i64, now_ns: i64) -> Option<String> {
     if host == "*" {
         return Some("no ACME certificate covers all hosts: use tls=internal or tls=secret:NAME".to_owned());
@@ -130,8 +133,9 @@ fn staging_warning(view: &View, hosts: &BTreeMap<String, Tls>, settings: &AcmeSe
     if preserved_certificates.is_empty() {
         return warning.to_owned();
     }
-    let has_staging_certificate =
-        |host: &str| spares::of(view, host).iter().any(|spare| spare.issuer == settings.server.directory);
+    let has_staging_certificate = |host: &str| {
+        spares::of(view, host).iter().any(|spare_certificate| spare_certificate.issuer == settings.server.directory)
+    };
     let tested_certificates = preserved_certificates.iter().filter(|it| {
         has_staging_certificate(&it.id) || wildcard_above(&it.id).is_some_and(|it| has_staging_certificate(&it))
     });

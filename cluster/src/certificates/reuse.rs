@@ -1,4 +1,5 @@
-//! Finds a stored certificate that saves a host an order: that of the wildcard above it, or a spare. Pure.
+//! Finds a stored TLS certificate that a hostname can reuse instead of ordering one from the ACME server. This is either a wildcard
+//! certificate that covers the hostname, or a spare that is stored but not currently served. This module does no I/O.
 //!
 //! The host gets a copy of the wildcard's certificate, so it keeps the certificate when the wildcard's route is removed.
 
@@ -56,7 +57,8 @@ pub(super) fn find_source<'a>(
         Some(candidate) if candidate.issuer == host_record.issuer && candidate.renew_at_ns > now_ns => {
             Source::Stored(candidate)
         }
-        // While the wildcard's orders fail, the host orders its own certificate, so that its current one does not expire.
+        // ACME orders for the wildcard certificate are failing, so order a separate certificate for this hostname. Its current certificate
+        // could expire while it waits for the wildcard.
         Some(candidate)
             if !host_record.chain_pem.is_empty()
                 && current_backoff(candidate.backoff.as_ref(), &settings.id).is_some() =>

@@ -88,23 +88,25 @@ impl KeyRotation {
         let registration_error = |reason: String| {
             Error::conflict(format!("it stays in use, because a new one cannot be registered: {reason}"))
         };
-        let (directory, binding) =
+        let (directory, external_account_binding) =
             (&old_account.server.directory, configured_binding(view).map_err(registration_error)?);
         let stored_email = view.route_authorities().get(directory).map(|acme_settings| acme_settings.email.clone());
         let email =
             AcmeSettings::from_view(view).map(|acme_settings| acme_settings.email).or(stored_email).unwrap_or_default();
-        let register_result = self.driver.register(&old_account.server, &email, binding.as_ref()).await;
-        let new_account = register_result
-            .map_err(|error| registration_error(Failure::registration(error, binding.is_some()).message))?;
-        let has_records = spares::are_supported(view);
-        if !has_records && new_account.url != old_account.url {
+        let register_result =
+            self.driver.register(&old_account.server, &email, external_account_binding.as_ref()).await;
+        let new_account = register_result.map_err(|error| {
+            registration_error(Failure::registration(error, external_account_binding.is_some()).message)
+        })?;
+        let store_supports_records = spares::are_supported(view);
+        if !store_supports_records && new_account.url != old_account.url {
             self.deactivate(old_account).await?;
         }
         decide_and_commit(&*self.driver.store, |view| {
-            let mut actions = store_account(view, &new_account, &email, binding.as_ref());
+            let mut actions = store_account(view, &new_account, &email, external_account_binding.as_ref());
             // Retire the old account only if its URL differs, because an ACME server that has lost its data may assign the same URL again.
             if let Some(account_record) = view.route_authorities().get(directory)
-                && has_records
+                && store_supports_records
                 && !account_record.account_url.is_empty()
                 && account_record.account_url != new_account.url
             {
@@ -122,8 +124,8 @@ impl KeyRotation {
         let (server, mut result) = (configured_server(&view), Ok(()));
         let retired_accounts: Vec<RouteAuthority> = view
             .records::<RetiredAccount>()
-            .filter_map(|(_, it)| it.account.clone())
-            .filter(|it| it.id == server.directory)
+            .filter_map(|(_, retired_account)| retired_account.account.clone())
+            .filter(|retired_account| retired_account.id == server.directory)
             .collect();
         for account_record in retired_accounts {
             let url = &account_record.account_url;
@@ -146,7 +148,7 @@ impl KeyRotation {
     async fn deactivate(&self, account: &AcmeAccount) -> Result<(), Error> {
         match self.driver.request(async { self.driver.client()?.deactivate_account(account).await }).await {
             Err(error) if is_account_lost(&error) => Ok(()),
-            result => result.map_err(acme_error),
+            deactivation_result => deactivation_result.map_err(acme_error),
         }
     }
 
@@ -179,45 +181,49 @@ impl RouteKeys for KeyRotation {
         let request = request.into_inner();
         self.commit(|view| {
             let (host, mut record) = (&request.host, record_of(view, &request.host));
-            let mut actions = withdrawn::add(view, host, self.driver.env.clock.now_ns());
-            actions.extend(spares::discard(view, host));
+            let mut store_actions = withdrawn::add(view, host, self.driver.env.clock.now_ns());
+            store_actions.extend(spares::discard(view, host));
             if find_record(view, &request).is_none() {
-                // The certificate may have become one of the host's spare certificates since the client listed its key.
+                // The requested fingerprint is not that of the served certificate, so check the host's spare (stored but unused)
+                // certificates. The certificate may have been replaced and kept as a spare after the client listed it.
                 if !spares::of(view, host).iter().any(|spare| fingerprint(&spare.chain_pem) == request.fingerprint) {
                     return Vec::new();
                 }
-                actions.push(update(record));
+                store_actions.push(update(record));
             } else if is_served(view, &self.resolve(view), host) {
                 // Discard any unfinished order, because its key may be compromised too.
                 record.clear_order();
                 let backoff = record.backoff.take().map(end_delay);
-                actions.push(update(RouteCertificate { renew_at_ns: 0, backoff, ..record }));
+                store_actions.push(update(RouteCertificate { renew_at_ns: 0, backoff, ..record }));
             } else {
                 // Update the record before removing it, because only an update checks the object's version.
-                actions.extend([update(record), remove(ObjectKind::RouteCertificate, host)]);
+                store_actions.extend([update(record), remove(ObjectKind::RouteCertificate, host)]);
             }
-            actions
+            store_actions
         })
         .await
     }
 
     async fn revoke_route_key(&self, request: Request<RouteKeyRequest>) -> Reply {
         let (request, view, driver) = (request.into_inner(), self.linearizable_view().await?, &self.driver);
-        let record =
+        let certificate_record =
             find_record(&view, &request).ok_or_else(|| Error::conflict("the certificate has just been replaced"))?;
         let now_ns = driver.env.clock.now_ns();
-        if AcmeSettings::from_view(&view).is_some_and(|settings| settings.preserves(&record, now_ns)) {
+        if AcmeSettings::from_view(&view).is_some_and(|settings| settings.preserves(&certificate_record, now_ns)) {
             let reason = "a staging directory cannot replace this certificate: first change --acme-directory";
             return Err(Error::conflict(reason).into());
         }
         // Record the keys as withdrawn first, because a revocation can take effect even if no response arrives.
         self.commit(|view| withdrawn::add(view, &request.host, now_ns)).await?;
-        let is_revocable = spares::is_valid_acme(&record, now_ns);
+        let is_revocable = spares::is_valid_acme(&certificate_record, now_ns);
         if is_revocable {
-            self.revoke(&view, &record).await?;
+            self.revoke(&view, &certificate_record).await?;
             let latest_ns = after(now_ns, REVOKED_RENEWAL_DELAY);
-            let schedule_renewal = |record: RouteCertificate| {
-                update(RouteCertificate { renew_at_ns: record.renew_at_ns.min(latest_ns), ..record })
+            let schedule_renewal = |certificate_record: RouteCertificate| {
+                update(RouteCertificate {
+                    renew_at_ns: certificate_record.renew_at_ns.min(latest_ns),
+                    ..certificate_record
+                })
             };
             self.commit(|view| Vec::from_iter(find_record(view, &request).map(schedule_renewal))).await?;
         }
@@ -255,7 +261,7 @@ impl RouteKeys for KeyRotation {
 
     async fn deactivate_acme_account(&self, request: Request<DeactivateAcmeAccountRequest>) -> Reply {
         let url = request.into_inner().account_url;
-        let _registration = self.driver.registration.lock().await;
+        let _registration_guard = self.driver.registration.lock().await;
         let view = self.linearizable_view().await?;
         let replace_result = match current_account(&view).filter(|account| account.url == url) {
             Some(account) => self.replace_account(&view, &account).await,
@@ -269,12 +275,12 @@ impl RouteKeys for KeyRotation {
         let (request, mut response) = (request.into_inner(), Ok(ImportCertificateResponse::default()));
         self.commit(|view| {
             let (directory, now_ns) = (configured_server(view).directory, self.driver.env.clock.now_ns());
-            let actions;
-            (response, actions) = match import::decide(view, &self.resolve(view), &directory, &request, now_ns) {
-                Ok((response, actions)) => (Ok(response), actions),
+            let store_actions;
+            (response, store_actions) = match import::decide(view, &self.resolve(view), &directory, &request, now_ns) {
+                Ok((response, store_actions)) => (Ok(response), store_actions),
                 Err(error) => (Err(error), Vec::new()),
             };
-            actions
+            store_actions
         })
         .await?;
         Ok(Response::new(response?))
@@ -306,7 +312,8 @@ fn select_hosts<'a>(known_hosts: BTreeSet<&'a str>, requested_hosts: &[String]) 
     requested_hosts.iter().map(find_host).collect()
 }
 
-/// Adds the hosts that have a copy of a key: a wildcard's, or that of an imported certificate with several names.
+/// Extends `hosts` with every hostname that shares a TLS private key with one of them. Hostnames share a key if they use the same wildcard
+/// certificate or the same imported multi-domain certificate.
 fn with_shared_keys<'a>(view: &'a View, mut hosts: BTreeSet<&'a str>) -> BTreeSet<&'a str> {
     let keys_of = |host: &str| {
         let served_certificate = view.route_certificates().get(host).map(AsRef::as_ref);
@@ -314,28 +321,32 @@ fn with_shared_keys<'a>(view: &'a View, mut hosts: BTreeSet<&'a str>) -> BTreeSe
             .iter()
             .chain(served_certificate)
             .map(|it| it.key_pem.as_str())
-            .filter(|key| !key.is_empty())
+            .filter(|private_key_pem| !private_key_pem.is_empty())
     };
     let keys: BTreeSet<&str> = hosts.iter().flat_map(|host| keys_of(host)).collect();
     let all_hosts = view.route_certificates().keys().map(String::as_str);
-    hosts.extend(all_hosts.filter(|host| keys_of(host).any(|key| keys.contains(key))));
+    hosts.extend(all_hosts.filter(|host| keys_of(host).any(|private_key_pem| keys.contains(private_key_pem))));
     hosts
 }
 
 /// The host's spare certificates that clients would still accept.
 fn revocable_spares<'a>(view: &'a View, host: &str, now_ns: i64) -> Vec<&'a RouteCertificate> {
     let host_spares = spares::of(view, host).iter();
-    host_spares.filter(|spare| spare.expires_at_ns > now_ns && !is_staging_directory(&spare.issuer)).collect()
+    host_spares
+        .filter(|spare_certificate| {
+            spare_certificate.expires_at_ns > now_ns && !is_staging_directory(&spare_certificate.issuer)
+        })
+        .collect()
 }
 
 fn describe_key(view: &View, resolved_routes: &Resolved, host: &str, now_ns: i64) -> RouteKey {
-    let (record, tls) = (record_of(view, host), resolved_routes.certificates.get(host));
+    let (record, tls_mode) = (record_of(view, host), resolved_routes.certificates.get(host));
     let is_internal = record.issuer.starts_with(RouteAuthority::INTERNAL);
     RouteKey {
         host: host.to_owned(),
         fingerprint: fingerprint(&record.chain_pem),
         is_served: is_served(view, resolved_routes, host),
-        secret: if let Some(Tls::Secret(name)) = tls { name.clone() } else { String::new() },
+        secret: if let Some(Tls::Secret(name)) = tls_mode { name.clone() } else { String::new() },
         is_internal,
         is_revocable: spares::is_valid_acme(&record, now_ns) || !revocable_spares(view, host, now_ns).is_empty(),
         has_backoff: record.backoff.is_some(),
@@ -350,8 +361,8 @@ fn fallback_key(view: &View) -> Option<RouteKey> {
     (!secret.is_empty()).then(|| RouteKey { host: FALLBACK_NAME.to_owned(), secret, ..RouteKey::default() })
 }
 
-fn is_served(view: &View, resolved: &Resolved, host: &str) -> bool {
-    view.enabled_proxy().is_some() && matches!(resolved.certificates.get(host), Some(Tls::Acme | Tls::Internal))
+fn is_served(view: &View, resolved_routes: &Resolved, host: &str) -> bool {
+    view.enabled_proxy().is_some() && matches!(resolved_routes.certificates.get(host), Some(Tls::Acme | Tls::Internal))
 }
 
 fn fingerprint(pem: &str) -> String {

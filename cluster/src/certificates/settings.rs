@@ -15,7 +15,8 @@ const LETS_ENCRYPT: &str = "https://acme-v02.api.letsencrypt.org/directory";
 /// The swarm's ACME settings.
 #[derive(Debug, Clone)]
 pub(super) struct AcmeSettings {
-    /// A digest of the settings whose change ends a back-off.
+    /// A hash of the ACME settings that affect certificate orders. When it changes, failed orders are retried without waiting for their
+    /// backoff delay.
     pub id: String,
     pub server: AcmeServer,
     pub email: String,
@@ -65,7 +66,8 @@ impl AcmeSettings {
         !host.starts_with('*') || self.dns_secret(host).is_some()
     }
 
-    /// Whether this certificate stays in use, because clients would not trust one from the currently configured ACME directory.
+    /// Returns true if `certificate` is an unexpired production certificate and the swarm is configured for an ACME staging server. Such a
+    /// certificate stays in use, because clients do not trust staging certificates.
     pub(super) fn preserves(&self, certificate: &RouteCertificate, now_ns: i64) -> bool {
         self.is_staging && is_valid_acme(certificate, now_ns) && !is_staging_directory(&certificate.issuer)
     }

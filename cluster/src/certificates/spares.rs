@@ -1,6 +1,7 @@
 //! Spare certificates: those that a host has from other ACME directories than that of its served one.
 //!
-//! Spare certificates change only together with the host's `RouteCertificate`, so its version guards both against concurrent writes.
+//! Every transaction that changes a hostname's spare certificates also writes its `RouteCertificate`. The version check on that object
+//! therefore detects concurrent writes to the spare certificates too.
 
 use std::cmp::Reverse;
 
@@ -15,7 +16,8 @@ pub(super) fn of<'a>(view: &'a View, host: &str) -> &'a [RouteCertificate] {
     view.record::<SpareCertificates>(host).map_or(&[], |spares| &spares.certificates)
 }
 
-/// Whether spares can be stored. Managers of 0.2.0 do not support the generic records that hold them.
+/// Returns whether the swarm's store can hold spare TLS certificates. They are stored as generic records, which managers running skep 0.2.0
+/// do not support.
 pub(super) fn are_supported(view: &View) -> bool {
     require_min_schema_level(view, RECORDS_SINCE, "spare certificates").is_ok()
 }
@@ -30,15 +32,15 @@ pub(super) fn is_reusable(certificate: &RouteCertificate, now_ns: i64) -> bool {
     is_valid_acme(certificate, now_ns) && certificate.renew_at_ns != 0
 }
 
-/// The certificate without its version, order and back-off.
+/// Returns a copy of the certificate record without its store metadata, its pending ACME order and its retry backoff.
 pub(super) fn detached(record: &RouteCertificate) -> RouteCertificate {
     let mut certificate = RouteCertificate { meta: None, backoff: None, ..record.clone() };
     certificate.clear_order();
     certificate
 }
 
-/// At most two actions, which store `served_certificate` and drop the expired spares. `new_spare` becomes a spare if it is from another
-/// directory.
+/// Returns at most two store actions, which save `served_certificate` as the hostname's active certificate and delete its expired spare
+/// certificates. `new_spare` is kept for later reuse if it came from a different ACME directory.
 pub(super) fn replace(
     view: &View,
     new_spare: &RouteCertificate,

@@ -1,6 +1,7 @@
 //! Remembers the keys that `route renew` has withdrawn, so that no import brings them back.
 //!
-//! Withdrawals are tracked by key, because Traefik reuses a key when it renews a certificate.
+//! The import blocklist identifies TLS keys instead of certificates. Traefik reuses the key when it renews a certificate, so a newer
+//! certificate may still contain a withdrawn key.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,7 +16,8 @@ use crate::store::{TRANSACTION_ACTIONS_MAX, View, remove_record};
 /// How long a withdrawn key is remembered, counted from the expiry of its certificate.
 const RETENTION: Duration = Duration::from_hours(365 * 24);
 
-/// The actions that withdraw the keys of a host's ACME certificates, and remove outdated records.
+/// Returns store actions that record the keys of `host`'s ACME certificates as withdrawn, which blocks importing them again. The actions
+/// also delete `WithdrawnKey` records that are past their retention period.
 pub(super) fn add(view: &View, host: &str, now_ns: i64) -> Vec<StoreAction> {
     if !spares::are_supported(view) {
         return Vec::new();
@@ -25,16 +27,17 @@ pub(super) fn add(view: &View, host: &str, now_ns: i64) -> Vec<StoreAction> {
         .iter()
         .chain(served_certificate)
         .filter(|entry| !entry.issuer.starts_with(RouteAuthority::INTERNAL));
-    let keys: BTreeMap<String, i64> =
+    let expiry_by_key: BTreeMap<String, i64> =
         acme_certificates.filter_map(|entry| Some((key_digest(&entry.chain_pem)?, entry.expires_at_ns))).collect();
-    // Cap the time at the served certificate's start date, which its issuer set, to limit the effect of a local clock that is ahead.
+    // When expiring `WithdrawnKey` records, use a time no later than the served certificate's `notBefore` date. The certificate's issuer
+    // set that date, so it limits early deletion if the local clock runs ahead.
     let now_ns = served_certificate.map_or(0, |entry| entry.valid_from_ns).min(now_ns);
     let outdated_records = view
         .records::<WithdrawnKey>()
-        .filter(|(key, entry)| after(entry.expires_at_ns, RETENTION) < now_ns && !keys.contains_key(*key))
+        .filter(|(key, entry)| after(entry.expires_at_ns, RETENTION) < now_ns && !expiry_by_key.contains_key(*key))
         .map(|(key, _)| remove_record::<WithdrawnKey>(key));
     let mut actions = Vec::from_iter(outdated_records.take(TRANSACTION_ACTIONS_MAX / 2));
-    for (key, expires_at_ns) in keys {
+    for (key, expires_at_ns) in expiry_by_key {
         if view.record::<WithdrawnKey>(&key).is_none_or(|entry| entry.expires_at_ns < expires_at_ns) {
             actions.push(view.put_record(&key, WithdrawnKey { expires_at_ns }));
         }

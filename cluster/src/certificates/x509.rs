@@ -41,8 +41,8 @@ pub(super) fn new_root(now_ns: i64) -> Result<RouteAuthority, Error> {
     params.distinguished_name = common_name(&format!("skep routes CA {:08x}", rand::random::<u32>()));
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-    // Clients check a root certificate's validity dates, and skep cannot replace the root in their trust stores. So a wrong clock must not
-    // make it invalid.
+    // Give the root CA certificate a fixed start date and a minimum expiry date, so that it is valid even if this host's clock is wrong.
+    // Clients check both dates, and skep cannot replace the certificate in their trust stores.
     set_validity(&mut params, now_ns.max(EARLIEST_PLAUSIBLE_NS), ROOT_VALIDITY);
     params.not_before = rcgen::date_time_ymd(2020, 1, 1);
     Ok(RouteAuthority {

@@ -156,7 +156,7 @@ impl Service<Request<Body>> for AgentChannel {
     }
 }
 
-/// A response that fails when the agent hangs.
+/// Wraps the HTTP body of a gRPC response, so that reading it returns an error if the local agent stops responding.
 struct WatchedBody {
     body: Body,
     silence: Fuse<BoxFuture<'static, Status>>,

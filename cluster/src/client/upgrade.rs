@@ -29,9 +29,9 @@ impl Client {
     /// The node is unreachable, or refuses.
     pub async fn upgrade_status(&self, node_id: &str) -> Result<Option<(BinaryStatus, Rollback)>, Error> {
         match self.upgrade_client().get_binary(request_targeting_node(node_id, GetBinaryRequest {})?).await {
-            Ok(response) => {
-                let rollback_state = Rollback::read_from(response.metadata());
-                Ok(Some((response.into_inner(), rollback_state)))
+            Ok(status_response) => {
+                let rollback_state = Rollback::read_from(status_response.metadata());
+                Ok(Some((status_response.into_inner(), rollback_state)))
             }
             Err(status) if status.code() == Code::Unimplemented => Ok(None),
             Err(status) => Err(status.into()),
@@ -61,7 +61,8 @@ impl Client {
         Ok(())
     }
 
-    /// As [`Self::restart_agent`]. A node that supports it returns to its old binary unless the new agent connects within `limit`.
+    /// Restarts a node's agent like [`Self::restart_agent`], with automatic rollback. If the new agent does not connect within `limit`, a
+    /// node that supports rollback restores its previous binary.
     ///
     /// # Errors
     /// Same errors as [`Self::restart_agent`].

@@ -24,7 +24,8 @@ use crate::store::alerts::{is_heartbeat, is_silence_active};
 use crate::store::{TRANSACTION_ACTIONS_MAX, View, remove_record};
 
 const PASS_INTERVAL_NS: i64 = 5 * SECOND_NS;
-/// Limits how often the driver wakes up in a busy swarm that has no alert target.
+/// The minimum time between wake-ups of the alert loop while no alert target is configured. It keeps frequent swarm state changes from
+/// waking the loop constantly.
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A finished webhook request.
@@ -124,16 +125,16 @@ impl AlertDriver {
     /// Runs one pass and returns the webhook requests to send. A leader that cannot confirm its quorum sends none.
     async fn pass(&mut self) -> Vec<BoxFuture<'static, Delivery>> {
         let confirmed_view = self.control.store.linearizable_view().await;
-        let result = match &confirmed_view {
+        let evaluation_result = match &confirmed_view {
             Ok(view) => self.observe_and_save(view).await,
             Err(error) => Err(propose_error_to_api(error)),
         };
-        match (&result, self.is_working) {
+        match (&evaluation_result, self.is_working) {
             (Err(error), true) => tracing::warn!(%error, "cannot store alerts; sending no heartbeats until that works"),
             (Ok(()), false) => tracing::info!("alerts are stored again"),
             _ => {}
         }
-        self.is_working = result.is_ok();
+        self.is_working = evaluation_result.is_ok();
         let view = self.control.store.view();
         self.next_pass_ns = self.now().monotonic_ns + PASS_INTERVAL_NS.min(Settings::of(&view).group_interval_ns / 2);
         self.schedules.retain(|id, _| view.record::<AlertTarget>(id).is_some());
@@ -174,9 +175,11 @@ impl AlertDriver {
     fn start_if_due(&mut self, view: &View, target: &AlertTarget) -> Option<BoxFuture<'static, Delivery>> {
         let now = self.now();
         let delivery_schedule = self.schedules.entry(target.id.clone()).or_default();
-        let is_failing =
-            self.unsaved_outcomes.get(&target.id).map_or(!target.error.is_empty(), |it| it.error.is_some());
-        delivery_schedule.review_backoff(url::version(view, target), is_failing);
+        let last_delivery_failed = self
+            .unsaved_outcomes
+            .get(&target.id)
+            .map_or(!target.error.is_empty(), |last_delivery| last_delivery.error.is_some());
+        delivery_schedule.review_backoff(url::version(view, target), last_delivery_failed);
         let heartbeat_ns = is_heartbeat(target).then_some(target.heartbeat_ns);
         let mut alert_notices = Vec::new();
         let due_ns = match heartbeat_ns {
@@ -209,7 +212,7 @@ impl AlertDriver {
         let Some(target) = view.record::<AlertTarget>(&target_id) else { return };
         self.schedules.entry(target_id.clone()).or_default().finish(&delivery_outcome, heartbeat_ns, now.monotonic_ns);
         match (&delivery_outcome.error, &mut self.tracker) {
-            (None, Some(tracker)) => tracker.acknowledge(&target_id, &notices, now.wall_ns),
+            (None, Some(alert_tracker)) => alert_tracker.acknowledge(&target_id, &notices, now.wall_ns),
             (Some(error), _) if *error != target.error => {
                 tracing::warn!(name = target.name, error, "cannot deliver to an alert target; retrying");
             }

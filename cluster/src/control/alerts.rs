@@ -69,7 +69,7 @@ impl ControlService {
         let build_action = |view: &View| {
             require_min_schema_level(view, RECORDS_SINCE, "alerting")
                 .map_err(|error| Error::conflict(error.to_string()))?;
-            build_action(view).map(|(action, id)| (vec![action], id))
+            build_action(view).map(|(action, object_id)| (vec![action], object_id))
         };
         Ok(AlertResponse { id: self.decide_and_commit(build_action).await? })
     }
@@ -100,7 +100,7 @@ impl ControlService {
                 "--url-secret takes the name of a secret: store the URL with `skep secret create`",
             ));
         }
-        let id = self.env.chance.id();
+        let alert_target_id = self.env.chance.id();
         self.commit_alert_change(|view| {
             if view.alert_targets().any(|alert_target| alert_target.name == name) {
                 return Err(Error::conflict(format!(
@@ -115,14 +115,14 @@ impl ControlService {
             let secret = refs::resolve_secret_or_config(view, BlobKind::Secret, &secret)?;
             url::read(&secret, format).map_err(Error::bad_argument)?;
             let alert_target = AlertTarget {
-                id: id.clone(),
+                id: alert_target_id.clone(),
                 name: name.clone(),
                 secret_id: secret.id.to_string(),
                 format: format.into(),
                 heartbeat_ns: heartbeat_ns.unwrap_or_default(),
                 ..AlertTarget::default()
             };
-            Ok((view.put_record(&id, alert_target), id.clone()))
+            Ok((view.put_record(&alert_target_id, alert_target), alert_target_id.clone()))
         })
         .await
     }
@@ -175,7 +175,7 @@ impl ControlService {
                 "the comment has more than {COMMENT_BYTES_MAX} bytes: shorten it"
             )));
         }
-        let (id, now_ns) = (self.env.chance.id(), self.env.clock.now_ns());
+        let (silence_id, now_ns) = (self.env.chance.id(), self.env.clock.now_ns());
         self.commit_alert_change(|view| {
             if view.active_silences(now_ns).count() >= SILENCES_MAX {
                 return Err(Error::conflict(format!("a swarm can have at most {SILENCES_MAX} silences: end one")));
@@ -184,7 +184,7 @@ impl ControlService {
             let node = node.as_ref().map(|node| refs::resolve_node(view, node)).transpose()?;
             let service = service.as_ref().map(|service| refs::resolve_service(view, service)).transpose()?;
             let silence = AlertSilence {
-                id: id.clone(),
+                id: silence_id.clone(),
                 kind: kind.clone().unwrap_or_default(),
                 node_id: node.map(|node| node.id.to_string()).unwrap_or_default(),
                 stack: stack.clone().unwrap_or_default(),
@@ -193,16 +193,16 @@ impl ControlService {
                 starts_ns: now_ns,
                 ends_ns: now_ns.saturating_add(duration_ns),
             };
-            Ok((view.put_record(&id, silence), id.clone()))
+            Ok((view.put_record(&silence_id, silence), silence_id.clone()))
         })
         .await
     }
 
     async fn remove_alert_silence(&self, request: AlertObjectRequest) -> Result<AlertResponse, Error> {
-        let id = &request.r#ref;
-        self.commit_alert_change(|view| match view.record::<AlertSilence>(id) {
-            Some(_) => Ok((remove_record::<AlertSilence>(id), id.clone())),
-            None => Err(Error::not_found(format!("silence {id:.64} not found: see `skep alert silences`"))),
+        let silence_id = &request.r#ref;
+        self.commit_alert_change(|view| match view.record::<AlertSilence>(silence_id) {
+            Some(_) => Ok((remove_record::<AlertSilence>(silence_id), silence_id.clone())),
+            None => Err(Error::not_found(format!("silence {silence_id:.64} not found: see `skep alert silences`"))),
         })
         .await
     }

@@ -27,7 +27,7 @@ impl ControlService {
         let mut request = request.into_inner();
         spec::check_encoded_size("a container's names", &request)?;
         request.node_id = authorize_caller_for_node(caller.as_ref(), &request.node_id)?;
-        let id = self
+        let attachment_id = self
             .decide_and_commit(|view| {
                 let network = refs::resolve_network(view, &request.network_ref)?;
                 if !network.spec.attachable {
@@ -66,11 +66,11 @@ impl ControlService {
                     address: if network.is_overlay() { request.address.clone() } else { String::new() },
                     ..Attachment::default()
                 };
-                let id = attachment.id.clone();
-                Ok((vec![create(attachment)], id))
+                let attachment_id = attachment.id.clone();
+                Ok((vec![create(attachment)], attachment_id))
             })
             .await?;
-        self.wait_for_attachment_address(id.as_str()).await
+        self.wait_for_attachment_address(attachment_id.as_str()).await
     }
 
     pub(super) async fn update_attachment(
@@ -86,8 +86,10 @@ impl ControlService {
                 caller.as_ref(),
                 container_attachments(view, &request.container_id, &request.network_id),
             )? {
-                let UpdateAttachmentRequest { container_name, aliases, resting, .. } = request.clone();
-                let updated_attachment = Attachment { container_name, aliases, resting, ..stored_attachment.clone() };
+                let UpdateAttachmentRequest { container_name, aliases, resting: is_container_stopped, .. } =
+                    request.clone();
+                let updated_attachment =
+                    Attachment { container_name, aliases, resting: is_container_stopped, ..stored_attachment.clone() };
                 actions.extend((updated_attachment != *stored_attachment).then(|| update(updated_attachment)));
             }
             Ok((actions, ()))
@@ -120,7 +122,9 @@ impl ControlService {
         let mut view_rx = self.store.watch();
         let is_allocation_done = |view: &View| {
             // On non-overlay networks, the container's node allocates the address.
-            let needs_address = |a: &Attachment| view.networks().get(&a.network_id).is_none_or(|it| it.is_overlay());
+            let needs_address = |a: &Attachment| {
+                view.networks().get(&a.network_id).is_none_or(|attached_network| attached_network.is_overlay())
+            };
             view.attachments()
                 .get(id)
                 .is_none_or(|a| a.is_allocated() || !a.allocation_error.is_empty() || !needs_address(a))
@@ -147,8 +151,8 @@ impl ControlService {
     }
 }
 
-/// A container's attachments on a network, or on all if none is named. A caller that was killed while requesting an
-/// address knows the network only by the user's reference.
+/// Returns a container's attachments to `network`, or to all networks if `network` is empty. `network` may be a name as well as an ID,
+/// because a client that was killed while requesting an IP address never learned the ID.
 fn container_attachments<'a>(view: &'a View, container: &str, network: &str) -> Vec<&'a Attachment> {
     let resolved_network = refs::resolve_network(view, network).ok();
     let is_on_network = |candidate: &&Attachment| {
@@ -163,7 +167,8 @@ fn container_attachments<'a>(view: &'a View, container: &str, network: &str) -> 
         .collect()
 }
 
-/// The attachments that the caller may change. Another node's attachment with the same container ID does not block it.
+/// Filters `attachments` to the network attachments that the calling node is authorized to modify. An attachment with the same container ID
+/// on another node does not prevent the caller from modifying those on its node.
 fn attachments_caller_may_change<'a>(
     caller: Option<&Caller>,
     attachments: Vec<&'a Attachment>,

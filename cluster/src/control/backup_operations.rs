@@ -1,4 +1,5 @@
-//! The `BackupControl` service: restores, checks and verifications, and the operator's decisions after a loss.
+//! The `BackupControl` gRPC service. It starts volume restores, repository checks and backup verifications, and lets the operator resume
+//! backups or accept the loss of a volume's data.
 
 use prost::Message;
 use skep_common::ErrorKind;
@@ -73,7 +74,7 @@ impl ControlService {
     }
 
     async fn start_check(&self, request: StartCheckRequest) -> Result<StartOperationResponse, Error> {
-        let id = self.decide_and_commit(|view| {
+        let operation_id = self.decide_and_commit(|view| {
             require_level(view, RECORDS_SINCE, "a check")?;
             let check_operation = VolumeOperation {
                 timeout_ns: request.timeout_ns,
@@ -83,13 +84,13 @@ impl ControlService {
             let details = OperationDetails { reads_data: request.reads_data, ..OperationDetails::default() };
             Ok(self.create_operation(view, check_operation, details))
         });
-        Ok(StartOperationResponse { ids: vec![id.await?] })
+        Ok(StartOperationResponse { ids: vec![operation_id.await?] })
     }
 
     async fn start_verification(&self, request: StartVerificationRequest) -> Result<StartOperationResponse, Error> {
         check_encoded_size("a verification", &request)?;
         let snapshot_listing = self.list_snapshots(&request.target).await?;
-        let id = self.decide_and_commit(|view| {
+        let operation_id = self.decide_and_commit(|view| {
             require_level(view, RECORDS_SINCE, "a verification")?;
             let view = with_current_copies(view);
             let replica = find_replica(&view, &request.volume, &request.from, &request.node)?;
@@ -97,7 +98,7 @@ impl ControlService {
                 plan_verification(&replica, &request, &snapshot_listing, self.env.clock.now_ns())?;
             Ok(self.create_operation(&view, operation, details))
         });
-        Ok(StartOperationResponse { ids: vec![id.await?] })
+        Ok(StartOperationResponse { ids: vec![operation_id.await?] })
     }
 
     async fn describe_operation(&self, request: OperationRequest) -> Result<DescribeOperationResponse, Error> {
@@ -118,17 +119,19 @@ impl ControlService {
             return Err(Error::conflict(UNDECIDED));
         };
         let volume_step = VolumeStep { writer, removal, ..VolumeStep::default() };
-        let result =
+        let removal_result =
             self.run_repository_step(find_target(&view, &target)?, VolumeAction::RemoveSnapshots, volume_step).await?;
         // Start a repository check, to update which backups count as good and which snapshots as damaged.
         self.start_check(StartCheckRequest { target, ..StartCheckRequest::default() }).await?;
-        Ok(RemoveSnapshotsResponse { removed: result.entries })
+        Ok(RemoveSnapshotsResponse { removed: removal_result.entries })
     }
 
     async fn resume_backups(&self, request: ResumeBackupsRequest) -> Result<BackupRole, Error> {
-        let id = self.env.chance.id();
-        self.decide_and_commit(|view| Ok((Vec::from_iter(resume_writes(view, request.is_drill, id.clone())?), ())))
-            .await?;
+        let new_writer_id = self.env.chance.id();
+        self.decide_and_commit(|view| {
+            Ok((Vec::from_iter(resume_writes(view, request.is_drill, new_writer_id.clone())?), ()))
+        })
+        .await?;
         Ok(backup_role(&*self.read_linearizable_view().await?))
     }
 
@@ -143,9 +146,9 @@ impl ControlService {
         operation: VolumeOperation,
         details: OperationDetails,
     ) -> (Vec<StoreAction>, String) {
-        let id = self.env.chance.id();
-        let create_action = create(VolumeOperation { id: id.clone(), ..operation });
-        (store_details(view, &id, details).into_iter().chain([create_action]).collect(), id)
+        let operation_id = self.env.chance.id();
+        let create_action = create(VolumeOperation { id: operation_id.clone(), ..operation });
+        (store_details(view, &operation_id, details).into_iter().chain([create_action]).collect(), operation_id)
     }
 
     /// Like `decide_and_commit`, for a response that is a protobuf message.
@@ -163,8 +166,13 @@ impl ControlService {
     }
 }
 
-fn find_replica<'a>(view: &'a View, volume: &'a str, from: &'a str, to: &str) -> Result<Replica<'a>, Error> {
-    // `from` may name a host that is no longer a node.
-    let host = resolve_current_node(view, from).unwrap_or_default().map_or(from, Node::hostname);
-    Replica::find(view, volume, host, resolve_current_node(view, to)?)
+fn find_replica<'a>(
+    view: &'a View,
+    volume_name: &'a str,
+    source_host: &'a str,
+    destination_node: &str,
+) -> Result<Replica<'a>, Error> {
+    // If `source_host` matches no current node, use it as a plain hostname. The host that made the backup may have left the swarm.
+    let host = resolve_current_node(view, source_host).unwrap_or_default().map_or(source_host, Node::hostname);
+    Replica::find(view, volume_name, host, resolve_current_node(view, destination_node)?)
 }

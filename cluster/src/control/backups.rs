@@ -115,7 +115,7 @@ impl ControlService {
         &self,
         target: &BackupTarget,
         action: VolumeAction,
-        arguments: VolumeStep,
+        step_request: VolumeStep,
     ) -> Result<VolumeStepResult, Error> {
         let step_transport = self
             .volume_steps
@@ -125,7 +125,7 @@ impl ControlService {
             action: action.into(),
             operation: Some(VolumeOperation { id: self.env.chance.id(), ..VolumeOperation::default() }),
             repository: Some(repository_access(&self.store.view(), target)?),
-            ..arguments
+            ..step_request
         };
         let result = step_transport.run_step(LEADER, volume_step, &AtomicU64::new(0)).await;
         if result.error.is_empty() { Ok(result) } else { Err(Error::new(ErrorKind::Conflict, result.error)) }

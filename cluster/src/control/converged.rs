@@ -13,13 +13,13 @@ use crate::store::{View, converged_event};
 pub(super) struct ConvergenceTracker(BTreeMap<ServiceId, i64>);
 
 impl ConvergenceTracker {
-    /// Starts with the services that are not converged now.
+    /// Creates a tracker for the services in `view` that have not converged, that is, whose tasks do not all run as specified yet.
     pub(super) fn from_view(view: &View) -> Self {
         let started_at = |service: &Service| {
-            let missing = view
+            let pending_tasks = view
                 .tasks_of_service(&service.id)
                 .filter(|task| task.is_desired_to_run() && !task.is_running_as_desired());
-            missing.map(|task| task.meta.created_at_ns).min().unwrap_or(service.meta.updated_at_ns)
+            pending_tasks.map(|task| task.meta.created_at_ns).min().unwrap_or(service.meta.updated_at_ns)
         };
         let services = view.services().values().filter(|service| !service.spec.mode.is_job());
         let services = services.filter(|service| !is_converged(view, service));
@@ -47,7 +47,8 @@ impl ConvergenceTracker {
             if service.is_some_and(|service| !service.spec.mode.is_job() && !is_converged(view, service)) {
                 continue;
             }
-            // A change that touches no task, or only removes a surplus one, leaves the service converged: no event.
+            // Emit a convergence event only if the service was waiting for tasks to run. A service update that affects no task, or only
+            // removes an extra one, produces no such event.
             let start_and_end = self.0.remove(&id).zip(last_event_ns.get(&id)).filter(|_| was_converging);
             if let (Some(service), Some((started_at, now))) =
                 (service.filter(|it| !it.spec.mode.is_job()), start_and_end)
@@ -59,8 +60,8 @@ impl ConvergenceTracker {
     }
 }
 
-/// When the service change that begins with this event started. For a running task that is earlier than the event, because the task was
-/// created first.
+/// Returns the start time for measuring how long a service takes to converge after `event`. For an event about a starting or running task,
+/// this is the task's creation time, which precedes the event. Otherwise it is the event's time.
 fn change_start_time_ns(view: &View, event: &SwarmEvent) -> i64 {
     let task = view.tasks().get(event.id.as_str()).filter(|task| task.state() <= TaskState::Running);
     task.map_or(event.time_ns, |task| task.meta.created_at_ns)

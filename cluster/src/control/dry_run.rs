@@ -33,8 +33,8 @@ impl ControlService {
             allocation_lock: AllocationLock::default(),
             trial_addresses: Some(Arc::default()),
             routes: Arc::default(),
-            // Use a separate token. Otherwise a loss of leadership would reject the remaining changes, which says nothing about their
-            // validity.
+            // Give the dry run a cancellation token that is not cancelled when this manager loses Raft leadership. Otherwise the remaining
+            // changes would be reported as rejected even if they are valid.
             stop: CancellationToken::new(),
             ..self.clone()
         };
@@ -62,7 +62,8 @@ impl ControlService {
             Some(Change::CreateBlob(request)) => self.create_blob(Request::new(request)).await.map(drop),
             Some(Change::CreateService(request)) => self.create_service(Request::new(request)).await.map(drop),
             Some(Change::UpdateService(request)) => {
-                // Use the service's current version, because the client reads the service again before it makes the real change.
+                // Bypass the version conflict check in a dry run by using the service's current version. The client reads the service again
+                // before it sends the real update.
                 let version = refs::resolve_service(&self.store.view(), &request.r#ref)?.meta.version;
                 self.update_service(Request::new(UpdateServiceRequest { version, ..request })).await.map(drop)
             }

@@ -84,7 +84,7 @@ impl EventBatch {
     }
 
     /// Sends the events in chunks. Returns false if the client has disconnected.
-    async fn send_in_chunks(self, sender: &Sender, version: u64, ids: &BTreeSet<String>) -> bool {
+    async fn send_in_chunks(self, sender: &Sender, version: u64, watched_object_ids: &BTreeSet<String>) -> bool {
         let mut events = self.events;
         while events.len() > EVENTS_PER_RESPONSE_MAX {
             let remaining_events = events.split_off(EVENTS_PER_RESPONSE_MAX);
@@ -94,8 +94,11 @@ impl EventBatch {
             }
             events = remaining_events;
         }
-        let ids = ids.iter().cloned().collect();
-        sender.send(Ok(WatchEventsResponse { events, version, notice: self.notice, ids })).await.is_ok()
+        let watched_object_ids = watched_object_ids.iter().cloned().collect();
+        sender
+            .send(Ok(WatchEventsResponse { events, version, notice: self.notice, ids: watched_object_ids }))
+            .await
+            .is_ok()
     }
 }
 
@@ -127,10 +130,11 @@ impl EventFilter {
     }
 
     fn matches_event(&self, view: &View, event: &SwarmEvent) -> bool {
-        let Some(object) = event.now.as_ref().or(event.before.as_ref()).and_then(|facts| facts.object.as_ref()) else {
+        let Some(changed_object) = event.now.as_ref().or(event.before.as_ref()).and_then(|facts| facts.object.as_ref())
+        else {
             return false;
         };
-        match (self.scope, object) {
+        match (self.scope, changed_object) {
             (EventScope::Objects | EventScope::All, _) => true,
             (EventScope::Services, Object::Task(task)) => refs::matches_id_filter(&self.ids, &task.service_id),
             (EventScope::Services, Object::Service(_)) => refs::matches_id_filter(&self.ids, &event.id),
@@ -148,19 +152,21 @@ impl EventFilter {
         self.ids.is_empty() || view.tasks_of_node(node_id).any(|task| self.ids.contains(&*task.service_id))
     }
 
-    /// The first response: which nodes are down, and the events since a time in nanoseconds since the epoch.
+    /// Builds the first batch of an event stream. It reports the nodes that are down and, if `since_ns` is set, the past events since that
+    /// Unix time in nanoseconds.
     fn initial_batch(&self, view: &View, since_ns: Option<i64>) -> EventBatch {
         let events = since_ns.map(|since_ns| self.events_since(view, since_ns)).unwrap_or_default();
-        let is_relevant = |node: &Node| match self.scope {
+        let is_watched_node = |node: &Node| match self.scope {
             EventScope::Objects => false,
             EventScope::Services => self.has_tasks_on_node(view, &node.id),
             EventScope::Nodes | EventScope::All => refs::matches_id_filter(&self.ids, &node.id),
         };
-        let down_nodes = view.nodes().values().filter(|node| node.is_down() && is_relevant(node));
+        let down_nodes = view.nodes().values().filter(|node| node.is_down() && is_watched_node(node));
         EventBatch { events, notice: nodes_down_notice(down_nodes.map(|node| node.hostname())) }
     }
 
-    /// The events after a version, including the services that have converged through them.
+    /// Returns the swarm events that are newer than store version `version`. With a `tracker`, it adds a convergence event for each service
+    /// whose tasks now all run as specified.
     fn event_batch_after_version(
         &self,
         view: &View,

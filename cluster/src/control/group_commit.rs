@@ -21,7 +21,8 @@ use crate::store::{ObjectId, ProposeError, View, check_actions_fit_level};
 const ATTEMPTS: usize = 20;
 /// Maximum number of remembered rejections.
 const REJECTIONS_MAX: usize = 200;
-/// A batch of this size accepts no more writers. A larger change is committed alone.
+/// The maximum encoded size of the API writes that are batched into one Raft transaction. A single write that exceeds it is committed in a
+/// separate transaction.
 const BATCH_BYTES_MAX: usize = 1 << 20;
 
 /// State of the group commit, locked while deciding and while committing.
@@ -30,7 +31,8 @@ pub(super) struct WriteState {
     batch: Option<WriteBatch>,
     /// A submitted transaction whose outcome is still unknown.
     unresolved: Option<StoreTransaction>,
-    /// The allocation lock, held if the `unresolved` transaction may allocate addresses and ports.
+    /// The guard of the lock that serializes IP address and port allocation. It is held here while the `unresolved` transaction, whose
+    /// commit outcome is unknown, may contain allocations.
     allocation: Option<OwnedMutexGuard<()>>,
     refused: RecentRejections,
 }
@@ -66,11 +68,12 @@ impl Drop for AbandonGuard<'_> {
 
 /// The changes of several calls, to be committed as one transaction.
 struct WriteBatch {
-    /// The stored state plus the batch's `applied` actions. The view keeps the stored version because the new version is not known yet, so
-    /// no call in the batch may change an object that another call has changed. The view is dropped on submit, because the store would
-    /// otherwise have to copy the shared parts that it changes.
+    /// A copy of the cluster state with the first `applied` actions of this batch applied. It keeps the old version number because the new
+    /// one is unknown until commit, so no two API calls in a batch may modify the same object. It is set to `None` on submit, because
+    /// holding it would force the store to copy shared data before modifying it.
     view: Option<View>,
-    /// How many of the transaction's actions are applied to `view`. Those of the last writer are never needed.
+    /// The number of leading actions in `transaction` that have been applied to `view`. Actions are applied only when a later API call
+    /// needs to read them, so those of the batch's last call are never applied.
     applied: usize,
     transaction: StoreTransaction,
     bytes: usize,
@@ -79,12 +82,13 @@ struct WriteBatch {
     members: Weak<BatchWaiters>,
 }
 
-/// State shared by the calls that wait for a batch.
+/// The commit result and allocation lock shared by all API calls whose writes are batched into one transaction.
 struct BatchWaiters {
     outcome: OnceLock<Result<u64, ProposeError>>,
-    /// Whether the calls may allocate addresses and ports.
+    /// Whether the API calls in this write batch may allocate IP addresses and published ports.
     allocates: bool,
-    /// The allocation lock, held until the calls' allocations are submitted or abandoned.
+    /// The guard of the lock that serializes IP address and port allocation. It is held until the write batch is submitted to the store or
+    /// abandoned.
     allocation: Mutex<Option<OwnedMutexGuard<()>>>,
 }
 
@@ -100,7 +104,8 @@ enum WriteScope<'a> {
 }
 
 impl WriteScope<'_> {
-    /// Whether a call with this write scope computes the same changes before and after `action` is applied.
+    /// Returns true if `action` changes nothing that an API call with this scope reads. The call then computes the same writes whether or
+    /// not `action` has been applied.
     fn is_unaffected_by_action(self, action: &StoreAction) -> bool {
         match (self, &action.action) {
             (
@@ -112,7 +117,8 @@ impl WriteScope<'_> {
     }
 }
 
-/// A call's outcome for one view of the state.
+/// The result of evaluating an API call against a snapshot of the cluster state: either an immediate response, or store actions to commit
+/// before responding.
 enum Decision<T> {
     Answer(Result<T, Error>),
     Change(Vec<StoreAction>, T),
@@ -127,7 +133,8 @@ impl ControlService {
         self.decide_and_commit_in_scope(WriteScope::State, build_actions).await
     }
 
-    /// Like `decide_and_commit`, for a call that reads only the secrets and configs of one name.
+    /// Commits the store actions that `build_actions` returns, like `decide_and_commit`. `build_actions` must read only the secrets and
+    /// configs called `name`, because its view may omit pending writes to other names.
     pub(super) async fn commit_named_secret_change<T: Serialize + DeserializeOwned + Send>(
         &self,
         name: &str,
@@ -157,13 +164,13 @@ impl ControlService {
                 return Decision::Answer(Ok(response));
             }
             match decide(view) {
-                Ok((actions, result)) if !actions.is_empty() => {
+                Ok((actions, call_response)) if !actions.is_empty() => {
                     match check_actions_fit_level(self.store.level(), &actions) {
-                        Ok(()) => Decision::Change(actions, result),
+                        Ok(()) => Decision::Change(actions, call_response),
                         Err(error) => Decision::Answer(Err(propose_error_to_api(&error.into()))),
                     }
                 }
-                response => Decision::Answer(response.map(|(_, result)| result)),
+                response => Decision::Answer(response.map(|(_, call_response)| call_response)),
             }
         };
         for _ in 0..ATTEMPTS {
@@ -187,10 +194,11 @@ impl ControlService {
                 (batch, waiters) = next_batch;
                 decision = decide(batch.view_with_pending_actions(scope, self.env.clock.now_ns()));
             }
-            let result = match decision {
+            let call_response = match decision {
                 Decision::Answer(_) => {
                     write_state.batch = None;
-                    // Without a commit, nothing proves that this manager is still the leader and up to date.
+                    // Evaluate the request again after a linearizable read. A request that writes nothing has no Raft commit to prove that
+                    // this manager is still the leader and that its state is current.
                     match decide(&*self.read_linearizable_view().await?) {
                         Decision::Answer(response) => {
                             if let Err(rejection) = &response {
@@ -201,15 +209,15 @@ impl ControlService {
                         Decision::Change(..) => continue,
                     }
                 }
-                Decision::Change(actions, result) => {
+                Decision::Change(actions, call_response) => {
                     let name = if request_id.is_empty() { self.env.chance.id() } else { request_id.clone() };
                     let request_done = RequestDone {
                         id: name,
-                        answer: idempotency::encode_response(&result),
+                        answer: idempotency::encode_response(&call_response),
                         ..RequestDone::default()
                     };
                     batch.add_write_actions(actions, request_done);
-                    result
+                    call_response
                 }
             };
             // Release the write lock, so that waiting calls join the batch before this call takes the lock again.
@@ -217,7 +225,7 @@ impl ControlService {
             match self.wait_for_batch(&waiters).await {
                 Ok(version) => {
                     tracing::debug!(version, "committed");
-                    return Ok(result);
+                    return Ok(call_response);
                 }
                 Err(ProposeError::Conflict(_)) => {}
                 Err(error) => return Err(propose_error_to_api(&error)),
@@ -236,7 +244,8 @@ impl ControlService {
         loop {
             let write_state = self.writing.lock().await;
             if self.stop.is_cancelled() {
-                // If this manager leads again, a new `ControlService` handles the writes.
+                // This `ControlService` has been stopped, so it rejects all further writes. If the manager regains Raft leadership, it
+                // creates a new instance.
                 return Err(propose_error_to_api(&ProposeError::NotLeader { leader: None }));
             }
             let has_allocation_lock =
@@ -259,15 +268,16 @@ impl ControlService {
         }
     }
 
-    /// The batch that currently accepts changes. `None` if the call must start again to get the allocation lock, whose
-    /// holder may be waiting for the write lock.
+    /// Returns the open write batch, or starts a new one. Returns `None` if the caller needs the address and port allocation lock and must
+    /// retry to acquire it. Waiting for that lock here could deadlock, because its holder may be waiting for the write lock.
     async fn join_or_open_batch<'a>(
         &self,
         write_state: &'a mut WriteState,
         needs_allocation_lock: bool,
         allocation_guard: Option<OwnedMutexGuard<()>>,
     ) -> Result<Option<(&'a mut WriteBatch, Arc<BatchWaiters>)>, Error> {
-        // A batch that was submitted by a call that has since ended accepts no more writers.
+        // Do not add writes to a batch whose `view` is `None`. That batch has already been submitted to the store by an API call that has
+        // since ended.
         let open_batch = write_state.batch.as_ref().filter(|batch| batch.view.is_some());
         let batch_waiters = open_batch.and_then(|batch| batch.members.upgrade());
         let batch_waiters = batch_waiters.filter(|batch_waiters| {
@@ -283,8 +293,9 @@ impl ControlService {
                         None if needs_allocation_lock => return Ok(None),
                         allocation_guard => allocation_guard,
                     };
-                // Without a quorum, submit nothing that could be committed once the quorum returns. A decision based on older state than
-                // another leader's is never committed.
+                // Unless Raft reports this manager as leader, do a linearizable read, which fails without a quorum. This avoids submitting
+                // a write that could still be committed when the quorum returns. The leader may use its local state, because a write based
+                // on state that another leader has superseded is never committed.
                 let view = if self.raft.as_ref().is_some_and(|raft| raft.is_leader()) {
                     self.store.view()
                 } else {
@@ -340,7 +351,8 @@ impl ControlService {
         if write_state.unresolved.is_none() { write_state.allocation.take() } else { None }
     }
 
-    /// Resolves proposals that were abandoned or got no quorum. The allocator is locked out until then.
+    /// Background loop that determines the outcome of Raft proposals whose API call was cancelled or that reached no quorum. IP address and
+    /// port allocation stays blocked until the outcome is known.
     pub(super) async fn resolve_abandoned_proposals(&self) {
         loop {
             self.abandoned.notified().await;
@@ -383,7 +395,8 @@ impl ControlService {
                 *unresolved_transaction = None;
             }
             Err(ProposeError::NoQuorum) => {}
-            // This attempt was not submitted, but an earlier one may still be committed.
+            // These errors mean that this attempt never reached the Raft log. Keep tracking the previous unresolved transaction, because it
+            // may still be committed.
             Err(ProposeError::Full(_) | ProposeError::NotLeader { .. } | ProposeError::Stopped(_)) => {
                 *unresolved_transaction = previous_unresolved
             }
@@ -396,13 +409,13 @@ impl ControlService {
 }
 
 impl WriteBatch {
-    /// Whether a call's decision may join the batch. A call that changes nothing must not respond based on uncommitted
-    /// state.
-    fn can_accept_decision<T>(&self, decision: &Decision<T>) -> bool {
+    /// Returns whether the outcome of an API call can be added to this write batch. A call without writes cannot join a non-empty batch,
+    /// because its response would be based on uncommitted state.
+    fn can_accept_decision<T>(&self, call_outcome: &Decision<T>) -> bool {
         if self.transaction.actions.is_empty() {
             return true;
         }
-        match decision {
+        match call_outcome {
             Decision::Answer(_) => false,
             Decision::Change(actions, _) => {
                 self.bytes + encoded_size(actions) <= BATCH_BYTES_MAX
@@ -411,8 +424,8 @@ impl WriteBatch {
         }
     }
 
-    /// The view for the next writer. Each change copies part of the stored view, so actions are applied only when a
-    /// writer needs them.
+    /// Returns the cluster state that the next API call in this batch should read. The batch's uncommitted actions are applied only if they
+    /// affect `scope`, because applying each one copies part of the state.
     fn view_with_pending_actions(&mut self, scope: WriteScope<'_>, now_ns: i64) -> &View {
         let unapplied_actions = self.transaction.actions.get(self.applied..).unwrap_or_default();
         let view = self.view.get_or_insert_default();
@@ -423,14 +436,14 @@ impl WriteBatch {
         view
     }
 
-    fn add_write_actions(&mut self, actions: Vec<StoreAction>, done: RequestDone) {
+    fn add_write_actions(&mut self, actions: Vec<StoreAction>, idempotency_record: RequestDone) {
         self.bytes += encoded_size(&actions);
         self.changed.extend(actions.iter().filter_map(ObjectId::from_action));
         self.transaction.actions.extend(actions);
         if self.transaction.request_id.is_empty() {
-            (self.transaction.request_id, self.transaction.answer) = (done.id, done.answer);
+            (self.transaction.request_id, self.transaction.answer) = (idempotency_record.id, idempotency_record.answer);
         } else {
-            self.transaction.also.push(done);
+            self.transaction.also.push(idempotency_record);
         }
     }
 }

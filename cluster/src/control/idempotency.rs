@@ -44,7 +44,7 @@ pub(super) fn next_idempotency_key() -> String {
     CALL.try_with(next_key).ok().flatten().unwrap_or_default()
 }
 
-/// Whether an earlier attempt of this call has committed its first change.
+/// Returns whether the current API call is a retry whose first write has already been committed under the same idempotency key.
 pub(super) fn was_committed(view: &View) -> bool {
     let request_id = CALL.try_with(|call| call.name.clone()).ok().flatten();
     request_id.is_some_and(|request_id| view.cached_response(&format!("{request_id}/0")).is_some())
@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn retry_of_rejected_request_with_same_key_is_rejected_again() {
+    async fn retry_with_same_idempotency_key_returns_cached_error_after_conflict_is_gone() {
         let (store, stop) = (Arc::new(MemoryStore::new()), CancellationToken::new());
         let logs = LogBroker::new(store.clone(), AgentEnv::system(), stop.clone());
         let control = ControlService::new(store, None, logs, Timing::default(), AgentEnv::system(), stop);

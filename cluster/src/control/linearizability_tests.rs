@@ -228,7 +228,7 @@ async fn only_one_create_of_same_config_name_in_batch_succeeds() {
 }
 
 #[tokio::test]
-async fn cancelled_control_write_does_not_block_other_writers() {
+async fn cancelled_create_service_request_does_not_block_later_requests() {
     let (clients, store) = clients(2, 3);
     let create = |client: &Client, name: &str| {
         let (control, spec) = (client.control.clone(), Some(named(name, 1)));
@@ -287,7 +287,7 @@ impl Store for Silent {
 }
 
 #[tokio::test]
-async fn allocation_lock_is_held_until_uncertain_commit_is_resolved() {
+async fn address_allocation_stays_locked_until_outcome_of_pending_raft_proposal_is_known() {
     for hangs in [false, true] {
         let store = Arc::new(Silent { store: MemoryStore::new(), hangs, calls: AtomicU64::default() });
         let (env, stop) = (AgentEnv::system(), CancellationToken::new());
@@ -346,7 +346,7 @@ async fn waiting_for_the_allocation_lock_ends_when_leadership_is_lost() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn abandoned_group_commit_batch_does_not_invert_lock_order() {
+async fn cancelled_write_batch_does_not_deadlock_on_write_and_allocation_locks() {
     let control = control_with_hanging_store();
     let [mut submitter, mut member, mut waiting, mut latecomer] =
         ["a", "b", "c", "d"].map(|name| Box::pin(create_named(&control, name)));

@@ -23,7 +23,7 @@ struct Account {
     refused: bool,
 }
 
-/// Stores the registry credentials that came with a specification. `id` is for a new object; `now_ns` is in nanoseconds
+/// Stores the registry credentials that came with a specification. `generate_id` is for a new object; `now_ns` is in nanoseconds
 /// since the epoch.
 ///
 /// # Errors
@@ -31,7 +31,7 @@ struct Account {
 pub(super) fn store_credentials(
     view: &View,
     spec: &mut ServiceSpec,
-    id: impl FnOnce() -> String,
+    generate_id: impl FnOnce() -> String,
     now_ns: i64,
 ) -> Result<Option<StoreAction>, Error> {
     let header = std::mem::take(&mut spec.task.container.registry_auth);
@@ -44,7 +44,7 @@ pub(super) fn store_credentials(
     let login = match existing_login {
         Some(existing_login) => Blob::clone(existing_login),
         None => Blob {
-            id: id().into(),
+            id: generate_id().into(),
             kind: BlobKind::Login,
             annotations: Annotations { name, ..Annotations::default() },
             ..Blob::default()
@@ -79,8 +79,8 @@ fn with_new_credentials(mut login: Blob, header: &[u8], now_ns: i64) -> Option<B
     Some(login)
 }
 
-/// Updates the password of `ACCOUNT@REGISTRY`, and of the per-service copies that were stored because the registry had
-/// rejected them.
+/// Returns store actions that update the password of the registry login `name`, which has the form `ACCOUNT@REGISTRY`. Per-service logins
+/// for that account are updated too; they were stored separately because the registry had rejected their credentials.
 ///
 /// # Errors
 /// If no service pulls with that account.
@@ -109,18 +109,19 @@ pub(super) fn remove_unused_credentials<'a>(
     view: &'a View,
     changed_service: Option<&'a Service>,
 ) -> impl Iterator<Item = StoreAction> + 'a {
-    let is_changed =
+    let is_modified_service =
         move |service: &Service| changed_service.is_some_and(|changed_service| changed_service.id == service.id);
     let services = move || {
         let other_services =
-            view.services().values().map(AsRef::as_ref).filter(move |other: &&Service| !is_changed(other));
+            view.services().values().map(AsRef::as_ref).filter(move |other: &&Service| !is_modified_service(other));
         other_services.chain(changed_service).filter(|service| !service.pending_delete)
     };
     let pulls_with_login = |task: &Task, id: &str| {
         task.is_desired_to_run() && !task.has_completed() && task.spec.container.registry_login == id
     };
-    // Unchanged services have tasks with old credentials only during an update.
-    let is_updating = move |service: &&Service| is_changed(service) || service.phase() != Phase::Idle;
+    // Scan tasks for registry credentials only in the service being changed and in services with an update in progress. The tasks of other
+    // services cannot be using outdated credentials.
+    let is_updating = move |service: &&Service| is_modified_service(service) || service.phase() != Phase::Idle;
     let is_login_used = move |id: &str| {
         let has_task = |service: &Service| view.tasks_of_service(&service.id).any(|task| pulls_with_login(task, id));
         services().any(|service| service.uses_registry_login(id))

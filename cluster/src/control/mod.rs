@@ -111,9 +111,11 @@ pub(crate) struct ControlService {
     writing: Arc<tokio::sync::Mutex<group_commit::WriteState>>,
     /// Signals that a proposal was submitted and its caller no longer waits for the outcome.
     abandoned: Arc<tokio::sync::Notify>,
-    /// Held by calls that allocate addresses or ports. Never awaited while `writing` is held.
+    /// Serializes the allocation of IP addresses and published ports. To avoid a deadlock, never wait for this lock while holding the
+    /// `writing` mutex.
     allocation_lock: AllocationLock,
-    /// Only in a dry run: avoids reading a network's addresses again for each created service.
+    /// Caches the IP addresses in use on each network during a dry run, so that they are not read again for every service that it creates.
+    /// `None` outside a dry run.
     trial_addresses: Option<Arc<std::sync::Mutex<crate::allocator::AddressCache>>>,
     routes: Arc<std::sync::Mutex<RouteResolver>>,
     stop: CancellationToken,
@@ -171,7 +173,8 @@ impl ControlService {
         self.allocation_lock.clone()
     }
 
-    /// Resolves proposals abandoned by their callers until `stop`; then waits for all streams to end.
+    /// Determines the outcome of Raft proposals left by cancelled API calls, until the `stop` token is cancelled. Then waits for all
+    /// response streams to end.
     pub(crate) async fn resolve_proposals_until_stopped(self) {
         // Cancel safe: the next leader knows what was committed.
         tokio::select! {

@@ -187,7 +187,8 @@ fn check_driver_options(spec: &NetworkSpec) -> Result<(), Error> {
     {
         return Err(invalid_argument_error(format!("invalid MTU {mtu:?}: it must be between {MTU_MIN} and {MTU_MAX}")));
     }
-    // Most bridge options restrict traffic, and would have no effect here.
+    // Reject bridge driver options instead of ignoring them. Most of them restrict traffic, and a network with another driver would not
+    // enforce the restriction.
     let is_bridge_option = |option: &&String| option.starts_with("com.docker.network.bridge.");
     match spec.driver_options.keys().find(is_bridge_option) {
         Some(option) => Err(invalid_argument_error(format!("option {option} is for networks with --driver bridge"))),

@@ -60,10 +60,12 @@ impl ControlService {
 
     /// Stores the network and returns its ID. The allocator assigns its addresses.
     pub(super) async fn store_new_network(&self, request: CreateNetworkRequest) -> Result<String, Error> {
-        let id = self.env.chance.id();
-        let commit_future =
-            self.decide_and_commit(|view| Ok((vec![create(new_network(view, &id, &request)?)], id.clone())));
-        // The returned ID differs from `id` if the request is a retry.
+        let new_network_id = self.env.chance.id();
+        let commit_future = self.decide_and_commit(|view| {
+            Ok((vec![create(new_network(view, &new_network_id, &request)?)], new_network_id.clone()))
+        });
+        // Return the ID from the commit instead of `new_network_id`. A retried request gets the ID of the network that its first attempt
+        // created.
         commit_future.await
     }
 
@@ -100,17 +102,17 @@ impl ControlService {
         request: Request<RemoveNetworkRequest>,
     ) -> Result<RemoveNetworkResponse, Error> {
         let request = request.into_inner();
-        let id = self
+        let network_id = self
             .decide_and_commit(|view| {
                 let network = refs::resolve_network(view, &request.r#ref)?;
                 check_network_unused(view, &network)?;
                 let mut network = Network::clone(&network);
                 network.pending_delete = true;
-                let id = network.id.clone();
-                Ok((vec![update(network)], id))
+                let network_id = network.id.clone();
+                Ok((vec![update(network)], network_id))
             })
             .await?;
-        Ok(RemoveNetworkResponse { id: id.into() })
+        Ok(RemoveNetworkResponse { id: network_id.into() })
     }
 
     /// Waits for the allocator. If allocation fails, the network is removed, so that the error leaves nothing behind.

@@ -46,7 +46,7 @@ impl ControlService {
         if spec.desired_role == NodeRole::Worker && node.manager_status.is_some() {
             self.wait_for_voters(&node).await;
         }
-        let id = self
+        let updated_node_id = self
             .decide_and_commit(|view| {
                 let mut node = Node::clone(&*refs::resolve_node(view, &request.r#ref)?);
                 if node.meta.version != request.version {
@@ -57,18 +57,18 @@ impl ControlService {
                     self.check_demotion(view, &node)?;
                 }
                 node.spec = spec.clone();
-                let id = node.id.clone();
-                Ok((vec![update(node)], id))
+                let updated_node_id = node.id.clone();
+                Ok((vec![update(node)], updated_node_id))
             })
             .await?;
         let view = self.store.view();
-        Ok(UpdateNodeResponse { node: view.nodes().get(&id).map(|node| self.with_raft_status(node)) })
+        Ok(UpdateNodeResponse { node: view.nodes().get(&updated_node_id).map(|node| self.with_raft_status(node)) })
     }
 
     pub(super) async fn remove_node(&self, request: Request<RemoveNodeRequest>) -> Result<RemoveNodeResponse, Error> {
         let request = request.into_inner();
         self.wait_for_demotion(&request.r#ref).await;
-        let id = self
+        let removed_node_id = self
             .decide_and_commit(|view| {
                 let node = refs::resolve_node_to_remove(view, &request.r#ref)?;
                 if is_being_demoted(&node) {
@@ -104,7 +104,7 @@ impl ControlService {
                 Ok((actions, node.id.clone()))
             })
             .await?;
-        Ok(RemoveNodeResponse { id: id.into() })
+        Ok(RemoveNodeResponse { id: removed_node_id.into() })
     }
 
     /// Waits until a node that is being demoted is a worker, or the timeout passes.
@@ -134,7 +134,8 @@ impl ControlService {
         let mut view_rx = self.store.watch();
         let all_voters_ready =
             view_rx.wait_for(|view| !view.nodes().values().any(|other_node| is_promoted(other_node)));
-        // A manager that does not become a voter in time is not counted.
+        // Ignore a timeout. The demotion check that follows does not count newly promoted managers that have not become Raft voters by
+        // then.
         let _ = self.env.clock.timeout(self.timing.request_timeout(), all_voters_ready).await;
         raft.wait_for_voters().await;
     }

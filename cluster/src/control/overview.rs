@@ -12,7 +12,7 @@ use crate::store::{Table, View};
 impl ControlService {
     pub(super) async fn watch_swarm(&self, request: WatchSwarmRequest) -> Result<Stream<WatchSwarmResponse>, Error> {
         self.read_linearizable_view().await?;
-        let control = self.clone();
+        let control_service = self.clone();
         let build_response = move |previous_view: Option<&View>, view: &View| {
             let mut response = match previous_view {
                 Some(previous_view) => swarm_changes_since(previous_view, view)?,
@@ -20,7 +20,7 @@ impl ControlService {
             };
             for node in &mut response.nodes {
                 if let Some(stored_node) = view.nodes().get(node.id.as_str()) {
-                    *node = control.with_raft_status(stored_node);
+                    *node = control_service.with_raft_status(stored_node);
                 }
             }
             Some(response)
@@ -71,21 +71,21 @@ fn swarm_changes_since(previous_view: &View, view: &View) -> Option<WatchSwarmRe
     (!is_empty_delta).then_some(delta)
 }
 
-/// The objects among `ids` that users can see; the other IDs go to `removed_ids`.
+/// The objects among `changed_ids` that users can see; the other IDs go to `removed_ids`.
 fn collect_changed_objects<K: Ord + Display, V: Clone + Into<T>, T>(
     table: &Table<K, V>,
-    ids: &BTreeSet<K>,
+    changed_ids: &BTreeSet<K>,
     is_live: impl Fn(&V) -> bool,
     removed_ids: &mut Vec<String>,
 ) -> Vec<T> {
-    let mut objects = Vec::new();
-    for id in ids {
-        match table.get(id).filter(|object| is_live(object)) {
-            Some(object) => objects.push((**object).clone().into()),
-            None => removed_ids.push(id.to_string()),
+    let mut changed_objects = Vec::new();
+    for object_id in changed_ids {
+        match table.get(object_id).filter(|object| is_live(object)) {
+            Some(object) => changed_objects.push((**object).clone().into()),
+            None => removed_ids.push(object_id.to_string()),
         }
     }
-    objects
+    changed_objects
 }
 
 #[cfg(test)]

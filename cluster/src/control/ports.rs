@@ -54,7 +54,8 @@ impl ControlService {
         let are_ports_free = |view: &Arc<View>| check_host_port_conflicts(view, ports, service_id).is_ok();
         if !are_ports_free(&self.store.view()) {
             let mut view_rx = self.store.watch();
-            // If the port is still in use afterwards, the request is rejected.
+            // Ignore a timeout while waiting for the published ports to become free. The port conflict check that follows rejects the
+            // request if one is still in use.
             let _ =
                 self.env.clock.timeout(self.timing.scaled_millis(REPORT_MS), view_rx.wait_for(are_ports_free)).await;
         }
@@ -213,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn swarm_ports_are_rejected_in_host_mode_unless_already_published() {
+    fn host_mode_publish_rejects_swarm_management_ports_unless_service_already_uses_them() {
         use PortProtocol::{Tcp, Udp};
         let manager_status = Some(ManagerStatus { addr: "192.0.2.1:2377".into(), ..ManagerStatus::default() });
         let node = Node { id: "n1".into(), manager_status, data_path_addr: "192.0.2.2".into(), ..Node::default() };

@@ -96,7 +96,7 @@ impl ControlService {
 
     /// Refuses a new version of a secret if a proxy option that names the secret could not use it.
     pub(super) fn check_secret_fits_options(&self, view: &View, blob: &Blob) -> Result<(), Error> {
-        uses_of_blob(view, blob).dedup().try_for_each(|usage| self.check_option_secret(blob, usage))
+        uses_of_blob(view, blob).dedup().try_for_each(|secret_purpose| self.check_option_secret(blob, secret_purpose))
     }
 }
 
@@ -104,11 +104,11 @@ fn uses_of_blob(view: &View, blob: &Blob) -> impl Iterator<Item = OptionSecret> 
     OptionSecret::uses_of(view.proxy_options(), blob.name()).filter(move |_| blob.kind == BlobKind::Secret)
 }
 
-pub(super) fn check_not_used_by_options(view: &View, blob: &Blob) -> Result<(), Error> {
-    uses_of_blob(view, blob).next().map_or(Ok(()), |usage| {
+pub(super) fn check_not_used_by_options(view: &View, secret_or_config: &Blob) -> Result<(), Error> {
+    uses_of_blob(view, secret_or_config).next().map_or(Ok(()), |usage| {
         Err(Error::in_use(format!(
             "secret '{}' is in use by the swarm's settings: free it by `skep swarm update {}`",
-            blob.name(),
+            secret_or_config.name(),
             usage.flag()
         )))
     })

@@ -120,7 +120,7 @@ async fn the_route_list_warns_of_a_proxy_whose_node_is_down_but_has_not_left() {
 }
 
 #[tokio::test]
-async fn proxy_options_that_would_stop_an_old_proxy_are_rejected() {
+async fn proxy_options_are_rejected_if_a_proxy_node_runs_a_release_without_support() {
     let (control, _) = control().await;
     let description = Some(NodeDescription { level: ROUTES_SINCE, ..NodeDescription::default() });
     let mut node = Node { id: "old".into(), description, ..Node::default() };

@@ -59,8 +59,8 @@ pub(super) fn resolve_service(view: &View, reference: &str) -> Result<Arc<Servic
 /// # Errors
 /// No network matches the reference, or more than one does.
 pub(super) fn resolve_network(view: &View, reference: &str) -> Result<Arc<Network>, Error> {
-    let by_name = view.networks_named(reference).cloned();
-    resolve_object_reference("network", reference, view.networks(), by_name, |network| !network.pending_delete)
+    let name_matches = view.networks_named(reference).cloned();
+    resolve_object_reference("network", reference, view.networks(), name_matches, |network| !network.pending_delete)
 }
 
 /// Resolves a secret or a config.
@@ -103,12 +103,13 @@ pub(super) fn resolve_blob_reference(
 /// # Errors
 /// No node matches the reference, or more than one does.
 pub(super) fn resolve_node(view: &View, reference: &str) -> Result<Arc<Node>, Error> {
-    let by_name =
+    let hostname_matches =
         view.nodes().values().filter(|it| it.hostname() == reference && view.find_rejoined_node(&it.id).is_none());
-    resolve_object_reference("node", reference, view.nodes(), by_name.cloned(), |_| true)
+    resolve_object_reference("node", reference, view.nodes(), hostname_matches.cloned(), |_| true)
 }
 
-/// Like `resolve_node`, for a removal, where the name of a rejoined host is ambiguous: the user may mean the old entry.
+/// Resolves a node ID or hostname for `node rm`. Unlike `resolve_node`, it treats the hostname of a host that has rejoined the swarm as
+/// ambiguous, because the user may want to remove the old node entry.
 pub(super) fn resolve_node_to_remove(view: &View, reference: &str) -> Result<Arc<Node>, Error> {
     let by_name = view.nodes().values().filter(|node| node.hostname() == reference).cloned();
     resolve_object_reference("node", reference, view.nodes(), by_name, |_| true)
@@ -121,11 +122,11 @@ pub(super) fn resolve_node_to_remove(view: &View, reference: &str) -> Result<Arc
 pub(super) fn resolve_task(view: &View, reference: &str) -> Result<Arc<Task>, Error> {
     let (slot_name, id) = reference.rsplit_once('.').map_or((None, reference), |(name, id)| (Some(name), id));
     // In SERVICE.SLOT and SERVICE.NODE, the last part must not match the ID of another service's task.
-    let has_name = |task: &Task| {
+    let matches_task_name = |task: &Task| {
         let slot = if task.slot == 0 { task.node_id.to_string() } else { task.slot.to_string() };
         task.id == *id || slot_name.is_none_or(|name| name == format!("{}.{slot}", task.service_annotations.name))
     };
-    resolve_object_reference("task", id, view.tasks(), std::iter::empty(), has_name).map_err(|error| {
+    resolve_object_reference("task", id, view.tasks(), std::iter::empty(), matches_task_name).map_err(|error| {
         Error::new(error.kind(), error.message().replacen(&format!("task {id} "), &format!("task {reference} "), 1))
     })
 }

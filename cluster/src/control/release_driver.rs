@@ -1,5 +1,5 @@
-//! Runs on the leader: commits the passes over active releases, probes their routes, and removes the histories of
-//! stacks that are gone.
+//! The swarm leader's background loop for stack releases (deployments). It advances each release in progress, probes the release's HTTP
+//! routes, and deletes the release history of removed stacks.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -131,21 +131,21 @@ impl ReleaseDriver {
     }
 
     async fn advance(&self, release: &Release, monitor: &mut Monitor) -> Result<(), Error> {
-        let (control, stack) = (&self.control, &release.stack);
+        let (control_service, stack) = (&self.control, &release.stack);
         monitor.set_time(self.now_ns());
-        if control.decide_release_pass(&control.store.view(), stack, monitor).0.is_empty() {
+        if control_service.decide_release_pass(&control_service.store.view(), stack, monitor).0.is_empty() {
             return Ok(());
         }
-        match control.commit_release_pass(stack, monitor).await {
+        match control_service.commit_release_pass(stack, monitor).await {
             // Abort the release, because the store will never accept this commit.
             Err(error) if error.kind() == ErrorKind::BadArgument => {
                 let build_abort_actions = |view: &View| match view.latest_release(stack) == Some(release) {
-                    true => history::abort_release(view, release, error.message(), control.env.clock.now_ns()),
+                    true => history::abort_release(view, release, error.message(), control_service.env.clock.now_ns()),
                     false => Vec::new(),
                 };
-                control.commit_if_needed(build_abort_actions).await
+                control_service.commit_if_needed(build_abort_actions).await
             }
-            outcome => outcome.map(drop),
+            commit_result => commit_result.map(drop),
         }
     }
 

@@ -33,7 +33,7 @@ enum BlobChange<'a> {
 }
 
 fn changes(request: &StartReleaseRequest) -> impl Iterator<Item = &Change> {
-    request.changes.iter().filter_map(|trial| trial.change.as_ref())
+    request.changes.iter().filter_map(|proposed_change| proposed_change.change.as_ref())
 }
 
 fn blob_changes(request: &StartReleaseRequest) -> Vec<BlobChange<'_>> {
@@ -80,16 +80,18 @@ impl ControlService {
             let is_draft_full = transaction_draft.is_full();
             Ok((transaction_draft.into_actions(), (release_number, is_draft_full)))
         };
-        let (release_number, mut has_more) = self.commit_with_allocation_lock(build_actions).await?;
-        while has_more {
+        let (release_number, mut has_more_steps) = self.commit_with_allocation_lock(build_actions).await?;
+        while has_more_steps {
             let mut release_monitor =
                 Monitor::new(&find_release(&self.store.view(), &request.stack, release_number)?, 0, true);
-            has_more = idempotency::without_key(self.commit_release_pass(&request.stack, &mut release_monitor)).await?;
+            has_more_steps =
+                idempotency::without_key(self.commit_release_pass(&request.stack, &mut release_monitor)).await?;
         }
         find_release(&self.store.view(), &request.stack, release_number)
     }
 
-    /// Commits one pass over a release. Returns whether steps remain for the next commit.
+    /// Advances the active release (deployment) of `stack` by committing its next steps in one transaction. Returns true if steps remain
+    /// that need another transaction.
     pub(super) async fn commit_release_pass(&self, stack: &str, monitor: &mut Monitor) -> Result<bool, Error> {
         self.commit_with_allocation_lock(|view| Ok(self.decide_release_pass(view, stack, monitor))).await
     }
@@ -98,10 +100,10 @@ impl ControlService {
         &self,
         view: &View,
         stack: &str,
-        monitor: &mut Monitor,
+        release_monitor: &mut Monitor,
     ) -> (Vec<StoreAction>, bool) {
         let mut transaction_draft = Draft::new(view, self.env.clock.now_ns());
-        releases::advance(self, &mut transaction_draft, stack, monitor);
+        releases::advance(self, &mut transaction_draft, stack, release_monitor);
         let is_draft_full = transaction_draft.is_full();
         (transaction_draft.into_actions(), is_draft_full)
     }
@@ -122,14 +124,14 @@ impl ControlService {
         Ok(())
     }
 
-    /// If the secrets and configs are too large for the release's commit, validates the whole release and then commits them one by one.
-    /// Returns the state from before those commits.
+    /// Commits a stack release's secrets and configs one at a time if they are too large for the transaction that starts the release. The
+    /// whole release is validated first. Returns the cluster state from before these commits, or `None` if they were not needed.
     async fn commit_large_blobs(&self, request: &StartReleaseRequest) -> Result<Option<Arc<View>>, Error> {
         let view = self.store.view();
         let content_changes = blob_changes(request);
-        let actions =
+        let store_actions =
             content_changes.iter().flat_map(|change| self.decide_blob_change(&view, request, *change)).flatten();
-        if actions.map(|action| action.encoded_len()).sum::<usize>() <= BLOB_BYTES_MAX {
+        if store_actions.map(|action| action.encoded_len()).sum::<usize>() <= BLOB_BYTES_MAX {
             return Ok(None);
         }
         self.draft_release(&view, request, None)?;
@@ -139,8 +141,8 @@ impl ControlService {
         Ok(Some(view))
     }
 
-    /// Drafts the commit that starts a release. If its secrets and configs are already committed, `previous_view` is the state from before
-    /// those commits.
+    /// Builds the transaction that starts a stack release, without committing it, and returns it with the release number. If the release's
+    /// secrets and configs were committed separately, `previous_view` is the cluster state from before those commits.
     fn draft_release(
         &self,
         view: &View,
@@ -168,16 +170,17 @@ impl ControlService {
         }
         let release_start =
             Start { validator: self, request, before: previous_view.unwrap_or(view), changes: services };
-        release_start.store(&mut transaction_draft).map(|number| (transaction_draft, number))
+        release_start.store(&mut transaction_draft).map(|release_number| (transaction_draft, release_number))
     }
 
-    /// Adds a network to the draft and allocates its subnet, so that the release is rejected if the address pool is exhausted.
+    /// Adds the creation of a network to the uncommitted transaction `draft`. The subnet is allocated immediately, so that the stack
+    /// deployment is rejected up front if the address pool is exhausted.
     fn draft_network(&self, draft: &mut Draft, request: &CreateNetworkRequest) -> Result<(), Error> {
-        let id = self.new_id();
-        draft.apply([create(networks::new_network(draft.view(), &id, request)?)]);
+        let network_id = self.new_id();
+        draft.apply([create(networks::new_network(draft.view(), &network_id, request)?)]);
         draft.apply(allocator::allocate_networks(draft.view()));
         let failed_network =
-            draft.view().networks().get(id.as_str()).filter(|network| !network.allocation_error.is_empty());
+            draft.view().networks().get(network_id.as_str()).filter(|network| !network.allocation_error.is_empty());
         failed_network.map_or(Ok(()), |network| Err(Error::conflict(network.allocation_error.clone())))
     }
 
@@ -187,8 +190,8 @@ impl ControlService {
         request: &StartReleaseRequest,
         change: BlobChange<'_>,
     ) -> Result<Vec<StoreAction>, Error> {
-        // A service that this release updates gets the new version only when the release reaches it. A service that the release removes
-        // never gets it.
+        // Do not roll out the new secret or config version now to services that this stack release updates or removes. An updated service
+        // gets the version when the release updates it; a removed service never does.
         let staged_services = changes(request).filter_map(|change| match change {
             Change::UpdateService(request) => refs::resolve_service(view, &request.r#ref).ok(),
             Change::RemoveService(request) => refs::resolve_service(view, &request.r#ref).ok(),
@@ -216,15 +219,15 @@ impl ControlService {
 
     /// Parses a change of a service, and moves its registry password into the store's logins.
     fn read_service_change(&self, draft: &mut Draft, change: &Change) -> Result<Option<ServiceChange>, Error> {
-        let (step, action, spec, id) = match change {
+        let (step, action, spec, service_id) = match change {
             Change::CreateService(request) => {
                 ("create service", ReleaseAction::Create, &request.spec, Ok(self.new_id()))
             }
             Change::UpdateService(request) => {
                 let stored_service = refs::resolve_service(draft.view(), &request.r#ref);
-                let id = stored_service
+                let service_id = stored_service
                     .and_then(|it| check_spec_is_current(&it, request.version).map(|()| it.id.to_string()));
-                ("update service", ReleaseAction::Update, &request.spec, id)
+                ("update service", ReleaseAction::Update, &request.spec, service_id)
             }
             Change::RemoveService(request) => {
                 // Another client may have removed the service meanwhile.
@@ -238,10 +241,10 @@ impl ControlService {
             }
             _ => return Ok(None),
         };
-        let parsed_change = id.and_then(|id| {
+        let parsed_change = service_id.and_then(|service_id| {
             let mut spec = spec::parse_service_spec(spec.clone().unwrap_or_default())?;
             draft.apply(logins::store_credentials(draft.view(), &mut spec, || self.new_id(), draft.now_ns())?);
-            Ok(Some(ServiceChange { id, action, spec }))
+            Ok(Some(ServiceChange { id: service_id, action, spec }))
         });
         parsed_change
             .map_err(|error| step_error(step, name_of(spec.as_ref().and_then(|it| it.annotations.as_ref())), &error))

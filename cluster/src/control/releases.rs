@@ -90,13 +90,13 @@ impl Validator for ControlService {
     fn with_spec(
         &self,
         view: &View,
-        id: &str,
+        service_id: &str,
         mut spec: ServiceSpec,
         peer_services: &BTreeSet<String>,
     ) -> Result<Service, Error> {
         logins::forget_unusable_login(view, &mut spec);
-        let Some(stored_service) = view.services().get(id) else {
-            return self.new_service(view, id, spec, peer_services);
+        let Some(stored_service) = view.services().get(service_id) else {
+            return self.new_service(view, service_id, spec, peer_services);
         };
         let updated_service = super::services::apply_spec_update(view, stored_service, spec, self.env.clock.now_ns())?;
         self.finish_update(view, stored_service, updated_service, &UpdateServiceRequest::default(), peer_services)

@@ -24,8 +24,9 @@ impl ControlService {
         self.routes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Validates the routes of a service that is created, updated or rolled back, and returns its route ports. Conflicts with
-    /// `peer_services`, the services of the same stack release, are allowed because their final routes are validated together.
+    /// Validates the proxy routes of a service that is being created, updated or rolled back, and returns the service ports that the routes
+    /// target. `peer_services` are the services deployed in the same stack release. Route conflicts with them are allowed here, because the
+    /// release's final routes are validated together.
     pub(super) fn check_routes(
         &self,
         view: &View,
@@ -56,10 +57,11 @@ impl ControlService {
             secrets_of_service(&new_routes, id).iter().filter(|(key, _)| !known_secrets.contains_key(key))
         {
             find_secret(view, key.0)
-                .and_then(|secret| check_secret(secret, &key.1))
+                .and_then(|route_secret| check_secret(route_secret, &key.1))
                 .map_err(|reason| Error::bad_argument(format!("route {}: {reason}", route.matcher)))?;
         }
-        // A service that takes a route over must be reachable before it wins the conflict.
+        // If this service takes over a route from another service in the same stack release, open its target ports now. It must already be
+        // reachable when the proxy switches the route to it.
         let takes_over_route =
             new_routes.conflicts.iter().any(|it| it.service_ids[1] == id && involves_peer(&it.service_ids));
         Ok(if takes_over_route {
@@ -92,8 +94,10 @@ impl ControlService {
         }
         let resolved_routes = self.route_resolver().resolve(view);
         let mut checked_uses = BTreeSet::new();
-        for (service, route) in
-            resolved_routes.services.iter().flat_map(|it| it.routes.iter().map(move |route| (it, route)))
+        for (service, route) in resolved_routes
+            .services
+            .iter()
+            .flat_map(|routed_service| routed_service.routes.iter().map(move |route| (routed_service, route)))
         {
             for (_, mut secret_use) in secret_uses(route).filter(|(name, _)| *name == secret.name()) {
                 if matches!(secret_use, SecretUse::Certificate(_)) && excluded_services.contains(&service.service_id) {
@@ -121,21 +125,23 @@ impl ControlService {
         }
         let name = secret.name();
         let resolved_routes = self.route_resolver().resolve(view);
-        let serving_services = resolved_routes
-            .services
-            .iter()
-            .filter(|it| it.routes.iter().flat_map(secret_uses).any(|used| used.0 == name));
-        let updating_services =
-            view.services().values().filter(|it| !it.pending_delete && it.phase() != Phase::Idle).filter(|service| {
+        let serving_services = resolved_routes.services.iter().filter(|candidate_service| {
+            candidate_service.routes.iter().flat_map(secret_uses).any(|secret_reference| secret_reference.0 == name)
+        });
+        let updating_services = view
+            .services()
+            .values()
+            .filter(|candidate_service| !candidate_service.pending_delete && candidate_service.phase() != Phase::Idle)
+            .filter(|service| {
                 let routes = service.previous_spec.iter().flat_map(|spec| &spec.routes);
                 routes
                     .filter_map(|route| route.parse::<RouteSpec>().ok())
                     .flat_map(|route| route.secrets())
-                    .any(|used| used == name)
+                    .any(|secret_reference| secret_reference == name)
             });
         let using_services = serving_services
-            .map(|it| it.service_name.as_str())
-            .chain(updating_services.map(|it| it.name()))
+            .map(|candidate_service| candidate_service.service_name.as_str())
+            .chain(updating_services.map(|candidate_service| candidate_service.name()))
             .unique()
             .join(", ");
         if using_services.is_empty() {
@@ -148,10 +154,10 @@ impl ControlService {
 }
 
 /// Each use of a secret by a service's routes, with one such route.
-fn secrets_of_service<'a>(resolved: &'a Resolved, id: &str) -> BTreeMap<(&'a str, SecretUse), &'a Route> {
-    let routes =
-        resolved.services.iter().filter(|service| service.service_id == id).flat_map(|service| &service.routes);
-    routes.flat_map(|route| secret_uses(route).map(move |key| (key, route))).collect()
+fn secrets_of_service<'a>(resolved_routes: &'a Resolved, id: &str) -> BTreeMap<(&'a str, SecretUse), &'a Route> {
+    let service_routes =
+        resolved_routes.services.iter().filter(|service| service.service_id == id).flat_map(|service| &service.routes);
+    service_routes.flat_map(|route| secret_uses(route).map(move |key| (key, route))).collect()
 }
 
 fn check_secret(secret: &Blob, secret_use: &SecretUse) -> Result<(), String> {
@@ -167,12 +173,13 @@ fn check_secret(secret: &Blob, secret_use: &SecretUse) -> Result<(), String> {
 /// Checks that proxies can reach each service that becomes a route target through the change of `service`, and can still reach `service`
 /// itself.
 fn check_targets(view: &View, service: &Service, old_routes: &Resolved, new_routes: &Resolved) -> Result<(), Error> {
-    for id in new_routes.ports.keys() {
-        let (is_new_target, is_same_service) = (!old_routes.ports.contains_key(id), id == service.id.as_str());
+    for target_service_id in new_routes.ports.keys() {
+        let (is_new_target, is_same_service) =
+            (!old_routes.ports.contains_key(target_service_id), target_service_id == service.id.as_str());
         if !is_new_target && !is_same_service {
             continue;
         }
-        let stored_service = view.services().get(id.as_str()).map(AsRef::as_ref);
+        let stored_service = view.services().get(target_service_id.as_str()).map(AsRef::as_ref);
         let Some(target_service) = is_same_service.then_some(service).or(stored_service) else { continue };
         let was_routable =
             stored_service.is_none_or(|stored_service| stored_service.spec.unroutable_reason().is_none());

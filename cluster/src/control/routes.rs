@@ -217,10 +217,11 @@ fn unread_labels_warning(view: &View) -> Option<String> {
         return None;
     }
     let labelled_services = view.services_in_group(&ServiceGroup::WithTraefikLabels);
-    let ignored_services = labelled_services.filter(|it| {
-        !it.pending_delete
-            && it.spec.routes.is_empty()
-            && !parse_declaration(&it.id, &it.spec, Some(&TraefikConfig::default())).is_empty()
+    let ignored_services = labelled_services.filter(|labelled_service| {
+        !labelled_service.pending_delete
+            && labelled_service.spec.routes.is_empty()
+            && !parse_declaration(&labelled_service.id, &labelled_service.spec, Some(&TraefikConfig::default()))
+                .is_empty()
     });
     let names: Vec<_> = ignored_services.map(|service| service.name()).collect();
     (!names.is_empty()).then(|| {

@@ -49,10 +49,10 @@ impl ControlService {
             let driver = &request.template_driver;
             return Err(Error::bad_argument(format!("template driver {driver:?} is not known: use {TEMPLATE_DRIVER}")));
         }
-        let id = self.env.chance.id();
+        let object_id = self.env.chance.id();
         let first_version = BlobVersion { number: 1, created_at_ns: self.env.clock.now_ns(), data: request.data };
         Ok(Blob {
-            id: id.as_str().into(),
+            id: object_id.as_str().into(),
             kind,
             annotations,
             template_driver: request.template_driver,
@@ -103,20 +103,23 @@ pub(super) fn create_unique_blob(view: &View, blob: &Blob) -> Result<Vec<api::St
 /// Converts a secret or config to its API form, either without data or with only the current version's data.
 fn to_redacted_proto(secret_or_config: &Blob, with_data: bool) -> api::Blob {
     let mut secret_or_config = secret_or_config.clone();
-    for version in
-        secret_or_config.versions.iter_mut().filter(|version| !with_data || version.number != secret_or_config.version)
+    for version_to_redact in secret_or_config
+        .versions
+        .iter_mut()
+        .filter(|version_to_redact| !with_data || version_to_redact.number != secret_or_config.version)
     {
-        version.data = Bytes::new();
+        version_to_redact.data = Bytes::new();
     }
     secret_or_config.into()
 }
 
 pub(super) fn check_not_used_by_services(view: &View, secret_or_config: &Blob) -> Result<(), Error> {
-    let is_used_by = |service: &Service| {
+    let is_dependent_service = |service: &Service| {
         service.uses_secret_or_config(&secret_or_config.id)
-            || view.secrets_used_by_tasks(service).any(|it| it.blob_id == *secret_or_config.id)
+            || view.secrets_used_by_tasks(service).any(|task_reference| task_reference.blob_id == *secret_or_config.id)
     };
-    let dependent_services = view.services().values().filter(|service| !service.pending_delete && is_used_by(service));
+    let dependent_services =
+        view.services().values().filter(|service| !service.pending_delete && is_dependent_service(service));
     let service_names: Vec<&str> = dependent_services.map(|service| Service::name(service)).collect();
     let (kind, name) = (secret_or_config.kind, secret_or_config.name());
     let removal_hint = format!("free it by `service update --{kind}-rm` or `service rm`");

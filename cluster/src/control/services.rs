@@ -40,18 +40,19 @@ impl ControlService {
         let requested_spec = request.into_inner().spec.ok_or_else(|| Error::bad_argument("no specification given"))?;
         let requested_spec = spec::parse_service_spec(requested_spec)?;
         self.wait_for_free_ports(&requested_spec.endpoint.ports, None).await;
-        let id = self.env.chance.id();
-        let commit = self.commit_with_allocation_lock(|view| {
+        let service_id = self.env.chance.id();
+        let pending_commit = self.commit_with_allocation_lock(|view| {
             let mut new_spec = requested_spec.clone();
             let now_ns = self.env.clock.now_ns();
             let registry_login = logins::store_credentials(view, &mut new_spec, || self.env.chance.id(), now_ns)?;
-            let service = self.new_service(view, &id, new_spec, &BTreeSet::new())?;
+            let service = self.new_service(view, &service_id, new_spec, &BTreeSet::new())?;
             self.check_breaks_no_route(view, &service)?;
-            Ok((registry_login.into_iter().chain([create(service)]).collect(), id.clone()))
+            Ok((registry_login.into_iter().chain([create(service)]).collect(), service_id.clone()))
         });
-        // The returned ID differs from `id` if the request is a retry.
-        let id = commit.await?;
-        Ok(CreateServiceResponse { service: self.stored_service(&id) })
+        // Use the service ID that the commit returns, not the one generated above. If the request is a retry, the first attempt already
+        // created the service under another ID.
+        let service_id = pending_commit.await?;
+        Ok(CreateServiceResponse { service: self.stored_service(&service_id) })
     }
 
     pub(super) async fn list_services(&self, _: Request<ListServicesRequest>) -> Result<ListServicesResponse, Error> {
@@ -84,7 +85,7 @@ impl ControlService {
         if let (Ok(new_spec), Ok(stored_service)) = (&new_spec, stored_service) {
             self.wait_for_free_ports(&new_spec.endpoint.ports, Some(&stored_service.id)).await;
         }
-        let id = self
+        let service_id = self
             .commit_with_allocation_lock(|view| {
                 let stored_service = refs::resolve_service(view, &request.r#ref)?;
                 check_spec_is_current(&stored_service, request.version)?;
@@ -108,7 +109,7 @@ impl ControlService {
                     if request.abort || request.rollback { rollback_error(&stored_service, &error) } else { error }
                 })?;
                 let rollback_record = view.record_job_rollback(&updated_service).filter(|_| request.rollback);
-                let id = updated_service.id.clone();
+                let service_id = updated_service.id.clone();
                 let login_removals: Vec<_> = logins::remove_unused_credentials(view, Some(&updated_service)).collect();
                 Ok((
                     registry_login
@@ -117,11 +118,11 @@ impl ControlService {
                         .chain(rollback_record)
                         .chain([update(updated_service)])
                         .collect(),
-                    id,
+                    service_id,
                 ))
             })
             .await?;
-        Ok(UpdateServiceResponse { service: self.stored_service(&id) })
+        Ok(UpdateServiceResponse { service: self.stored_service(&service_id) })
     }
 
     pub(super) async fn remove_service(
@@ -129,18 +130,18 @@ impl ControlService {
         request: Request<RemoveServiceRequest>,
     ) -> Result<RemoveServiceResponse, Error> {
         let request = request.into_inner();
-        let id = self
+        let service_id = self
             .decide_and_commit(|view| {
                 let mut service = Service::clone(&*refs::resolve_service(view, &request.r#ref)?);
-                let id = service.id.clone();
+                let service_id = service.id.clone();
                 service.pending_delete = true;
                 let mut actions: Vec<_> = logins::remove_unused_credentials(view, Some(&service)).collect();
                 actions.extend(view.record_external_volumes(&service));
                 actions.push(update(service));
-                Ok((actions, id))
+                Ok((actions, service_id))
             })
             .await?;
-        Ok(RemoveServiceResponse { id: id.into() })
+        Ok(RemoveServiceResponse { id: service_id.into() })
     }
 
     pub(super) async fn rebalance_service(
@@ -148,7 +149,7 @@ impl ControlService {
         request: Request<RebalanceServiceRequest>,
     ) -> Result<RebalanceServiceResponse, Error> {
         let request = request.into_inner();
-        let id = self
+        let service_id = self
             .decide_and_commit(|view| {
                 let stored_service = refs::resolve_service(view, &request.r#ref)?;
                 let mut service = Service::clone(&stored_service);
@@ -176,11 +177,11 @@ impl ControlService {
                     parallelism: request.parallelism.max(1),
                     ..Rebalance::default()
                 });
-                let id = service.id.clone();
-                Ok((vec![update(service)], id))
+                let service_id = service.id.clone();
+                Ok((vec![update(service)], service_id))
             })
             .await?;
-        Ok(RebalanceServiceResponse { id: id.into() })
+        Ok(RebalanceServiceResponse { id: service_id.into() })
     }
 
     pub(super) async fn list_tasks(&self, request: Request<ListTasksRequest>) -> Result<ListTasksResponse, Error> {
@@ -235,7 +236,7 @@ impl ControlService {
     pub(super) fn new_service(
         &self,
         view: &View,
-        id: &str,
+        service_id: &str,
         mut spec: ServiceSpec,
         release_services: &BTreeSet<String>,
     ) -> Result<Service, Error> {
@@ -247,7 +248,8 @@ impl ControlService {
             let restart_policy = spec.task.restart.get_or_insert_default();
             restart_policy.delay_max_ns.get_or_insert(RESTART_DELAY_MAX_DEFAULT_NS);
         }
-        let mut service = Service { id: id.into(), spec, spec_version: view.version() + 1, ..Service::default() };
+        let mut service =
+            Service { id: service_id.into(), spec, spec_version: view.version() + 1, ..Service::default() };
         start_or_schedule_job(&mut service, None, false, now_ns);
         super::proxy_options::check_task_secrets(view, &service.spec)?;
         let route_ports = self.check_routes(view, &service, release_services)?;
@@ -289,13 +291,13 @@ impl ControlService {
                 .map_err(wrap_error)?
         };
         // A rollback to a spec that was forced earlier does not count as a forced update.
-        let is_forced =
+        let is_force_update =
             !request.rollback && stored_service.spec.task.force_update < updated_service.spec.task.force_update;
-        if is_forced {
+        if is_force_update {
             check_job_overlap_policy(view, &updated_service)?;
         }
         if !request.only_logs_in || updated_service.spec != stored_service.spec {
-            start_or_schedule_job(&mut updated_service, Some(stored_service), is_forced, now_ns);
+            start_or_schedule_job(&mut updated_service, Some(stored_service), is_force_update, now_ns);
         }
         Ok(updated_service)
     }
@@ -319,8 +321,9 @@ fn with_allocated_endpoint(
 
 /// Refuses a change that was planned against an earlier spec.
 pub(super) fn check_spec_is_current(stored_service: &Service, version: u64) -> Result<(), Error> {
-    // Writes by reconcilers are not a conflict, because the spec is still the one that the client read. If an earlier skep version carried
-    // the service into a new Raft log, its `spec_version` comes from the old log and is above all current versions.
+    // Accept any service version since the spec last changed: later writes by the swarm's reconcilers leave the spec as the client read it.
+    // The `min` handles a service that an older skep version copied into a new Raft log. Its `spec_version` comes from the old log and
+    // exceeds all current versions.
     let read_since = stored_service.spec_version.min(stored_service.meta.version)..=stored_service.meta.version;
     if !read_since.contains(&version) {
         return Err(out_of_sequence_error(&format!("service {}", stored_service.name())));
@@ -431,7 +434,7 @@ pub(crate) fn count_service_tasks(view: &View, service: &Service) -> ServiceCoun
     let completed_slots =
         current_tasks().filter(|task| task.has_completed()).map(|task| task.task_slot()).collect::<BTreeSet<_>>();
     let running_count = current_tasks().filter(|task| task.is_running_as_desired()).count() as u64;
-    let desired = match service.spec.mode {
+    let desired_task_count = match service.spec.mode {
         Mode::Replicated(replicas) => service.effective_replicas(replicas),
         Mode::ReplicatedJob(job) => job.max_concurrent,
         // Count nodes, so that a task and its pending replacement on the same node count once.
@@ -440,7 +443,7 @@ pub(crate) fn count_service_tasks(view: &View, service: &Service) -> ServiceCoun
             active_tasks.map(|task| &task.node_id).collect::<BTreeSet<_>>().len() as u64
         }
     };
-    ServiceCounts { running: running_count, desired, completed: completed_slots.len() as u64 }
+    ServiceCounts { running: running_count, desired: desired_task_count, completed: completed_slots.len() as u64 }
 }
 
 /// The service's routing mesh ports that a node does not forward because a local process listens on them.

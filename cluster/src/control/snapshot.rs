@@ -18,8 +18,10 @@ impl ControlService {
     ) -> Result<Stream<SaveSnapshotResponse>, Error> {
         let view = self.read_linearizable_view().await?;
         let file = crate::backup::encode_encrypted_snapshot(&view, &request.key, self.env.clock.now_ns())?;
-        let chunks: Vec<_> =
-            file.chunks(PART_BYTES).map(|data| Ok(SaveSnapshotResponse { data: data.to_vec() })).collect();
+        let chunks: Vec<_> = file
+            .chunks(PART_BYTES)
+            .map(|snapshot_chunk| Ok(SaveSnapshotResponse { data: snapshot_chunk.to_vec() }))
+            .collect();
         Ok(futures::stream::iter(chunks).boxed())
     }
 }

@@ -62,9 +62,11 @@ pub(super) fn parse_service_spec(requested_spec: api::ServiceSpec) -> Result<Ser
 
 fn check_service_spec_size(spec_bytes: u64, spec: &ServiceSpec) -> Result<(), Error> {
     let tasks = match spec.mode {
-        Mode::Replicated(replicas) => {
-            spec.autoscale.as_ref().map_or(replicas, |it| it.max_replicas).clamp(1, REPLICAS_MAX)
-        }
+        Mode::Replicated(replicas) => spec
+            .autoscale
+            .as_ref()
+            .map_or(replicas, |autoscale_config| autoscale_config.max_replicas)
+            .clamp(1, REPLICAS_MAX),
         Mode::ReplicatedJob(job) => job.total_completions.clamp(1, REPLICAS_MAX),
         Mode::Global | Mode::GlobalJob => 1,
     };

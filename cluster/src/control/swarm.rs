@@ -99,9 +99,10 @@ impl ControlService {
             if let Some(secret) = &new_token_secrets.1 {
                 join_tokens.manager = format_token(secret);
             }
-            let record =
-                options.map_or(Ok(None), |it| self.decide_proxy_options(view, cluster.spec.proxy.as_ref(), it))?;
-            Ok((Vec::from_iter(record.into_iter().chain([update(cluster)])), ()))
+            let proxy_options_action = options.map_or(Ok(None), |options_change| {
+                self.decide_proxy_options(view, cluster.spec.proxy.as_ref(), options_change)
+            })?;
+            Ok((Vec::from_iter(proxy_options_action.into_iter().chain([update(cluster)])), ()))
         };
         match proxy {
             // Hold the allocation lock, so that the allocator cannot assign the proxy's ports to a service during this commit.

@@ -310,7 +310,7 @@ pub(super) async fn with_users_of_a_secret() -> (ControlService, Arc<MemoryStore
 }
 
 #[tokio::test]
-async fn in_place_secret_change_keeps_update_paused_and_updates_rollback_spec() {
+async fn secret_update_without_restart_keeps_service_paused_and_updates_previous_spec() {
     let (control, store) = with_users_of_a_secret().await;
     let mut failed = model::Service::clone(&service_called(&store, "rolls"));
     failed.previous_spec = Some(failed.spec.clone());
@@ -432,7 +432,7 @@ async fn secret_version_is_retained_while_a_task_uses_it() {
 }
 
 #[tokio::test]
-async fn service_rollback_does_not_revert_a_secret_file_in_place() {
+async fn service_rollback_to_older_secret_version_clears_the_in_place_flag() {
     let (control, store) = with_users_of_a_secret().await;
     for data in [2, 3] {
         change_secret(&control, data, "signal=HUP").await;
@@ -548,7 +548,7 @@ async fn rejected_registry_password_does_not_replace_the_shared_login() {
 }
 
 #[tokio::test]
-async fn registry_token_without_an_account_is_stored_per_service() {
+async fn service_create_names_registry_login_after_service_for_json_key_username() {
     let (control, store) = control().await;
     let app = App { control: &control, store: &store };
     app.create("one.example/app", "_json_key").await;
@@ -653,7 +653,7 @@ async fn network_rpcs_fail_with_the_expected_error_kinds() {
 }
 
 #[tokio::test]
-async fn attachment_address_of_one_node_is_not_reused_for_another_node() {
+async fn create_attachment_does_not_reuse_ip_of_same_container_id_on_another_node() {
     let (control, store) = control().await;
     let existing = Attachment {
         id: "lent".into(),

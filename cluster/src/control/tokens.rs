@@ -52,9 +52,9 @@ impl ControlService {
             Ok((vec![update(cluster)], new_token.id.clone()))
         });
         // If the request is a retry, the committed token ID differs from the one generated here.
-        let id = committed.await?;
+        let token_id = committed.await?;
         let committed =
-            clone_cluster_object(&self.store.view())?.limited_tokens.into_iter().find(|token| token.id == id);
+            clone_cluster_object(&self.store.view())?.limited_tokens.into_iter().find(|token| token.id == token_id);
         Ok(CreateJoinTokenResponse { token: Some(committed.unwrap_or(new_token)) })
     }
 
@@ -62,15 +62,18 @@ impl ControlService {
         &self,
         request: Request<RemoveJoinTokenRequest>,
     ) -> Result<RemoveJoinTokenResponse, Error> {
-        let id = request.into_inner().id;
+        let token_id_prefix = request.into_inner().id;
         self.decide_and_commit(|view| {
             let mut cluster = clone_cluster_object(view)?;
-            let matches_id = |token: &LimitedToken| !id.is_empty() && token.id.starts_with(&id);
+            let matches_id =
+                |token: &LimitedToken| !token_id_prefix.is_empty() && token.id.starts_with(&token_id_prefix);
             match cluster.limited_tokens.iter().filter(|token| matches_id(token)).count() {
-                0 => return Err(Error::not_found(format!("join token {id} not found"))),
+                0 => return Err(Error::not_found(format!("join token {token_id_prefix} not found"))),
                 1 => cluster.limited_tokens.retain(|token| !matches_id(token)),
-                count => {
-                    return Err(Error::bad_argument(format!("join token {id} is ambiguous ({count} matches found)")));
+                match_count => {
+                    return Err(Error::bad_argument(format!(
+                        "join token {token_id_prefix} is ambiguous ({match_count} matches found)"
+                    )));
                 }
             }
             Ok((vec![update(cluster)], ()))

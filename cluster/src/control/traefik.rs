@@ -48,9 +48,9 @@ impl ControlService {
             let view = self.read_linearizable_view().await?;
             return Ok(SetTraefikConfigResponse { is_stored: false, regressions: find_regressions(&view, &config) });
         }
-        let record = Some(&config).filter(|config| config.encoded_len() > 0);
+        let config_to_store = Some(&config).filter(|config| config.encoded_len() > 0);
         let plan_update = |view: &View| {
-            if view.record("") == record {
+            if view.record("") == config_to_store {
                 return Ok((Vec::new(), (true, Default::default())));
             }
             require_min_schema_level(view, RECORDS_SINCE, "`route import`")
@@ -60,9 +60,9 @@ impl ControlService {
             }
             let regressions = find_regressions(view, &config);
             let should_store = request.force || regressions.is_empty();
-            let action =
-                record.map_or_else(|| remove_record::<TraefikConfig>(""), |it| view.put_record("", it.clone()));
-            Ok((Vec::from_iter(should_store.then_some(action)), (should_store, regressions)))
+            let store_action = config_to_store
+                .map_or_else(|| remove_record::<TraefikConfig>(""), |it| view.put_record("", it.clone()));
+            Ok((Vec::from_iter(should_store.then_some(store_action)), (should_store, regressions)))
         };
         let (should_store, regressions) = self.decide_and_commit(plan_update).await?;
         Ok(SetTraefikConfigResponse { is_stored: should_store, regressions })

@@ -47,8 +47,8 @@ pub(super) fn with_new_spec(view: &View, stored_service: &Service, new_spec: Ser
         }
         _ => {}
     }
-    // Volume affinity is being turned on, so clear the volume locations that were kept for a rollback. Only the nodes where tasks have
-    // written since then count.
+    // Volume affinity (scheduling tasks on the nodes that hold their volumes) is being turned on. Clear the old volume locations, which
+    // were retained only for a rollback, because tasks may have written on other nodes since.
     if service.has_volume_affinity() && !stored_service.has_volume_affinity() {
         service.volume_nodes.clear();
     }
@@ -69,8 +69,8 @@ pub(super) fn with_new_spec(view: &View, stored_service: &Service, new_spec: Ser
     Service { update_status, ..service }
 }
 
-/// Whether a change starts a new update. During an unfinished one, a placement change does so only if a task must be
-/// replaced for it.
+/// Whether changing `stored_service` to `updated_service` starts a new rolling update. While a rolling update is unfinished, a change to
+/// the placement rules starts a new one only if it requires replacing a task.
 fn starts_new_update(view: &View, stored_service: &Service, updated_service: &Service) -> bool {
     if stored_service.phase() == Phase::Idle {
         return requires_replacement(&stored_service.spec, &updated_service.spec);
@@ -94,8 +94,8 @@ fn copy_if_changed<T: PartialEq + Clone>(rollback_value: &mut T, current_value: 
     }
 }
 
-/// Copies the ports that change now into the rollback spec. A port whose target only the update's tasks listen on is part of the update,
-/// and is not copied.
+/// Applies the difference between `current_ports` and `updated_ports` to `rollback_ports`, so that the change survives a rollback of the
+/// unfinished rolling update. Skips a new port whose target port that update introduced, because the old tasks do not listen on it.
 fn copy_changed_ports(
     rollback_ports: &mut Vec<PortConfig>,
     current_ports: &[PortConfig],
@@ -121,7 +121,8 @@ fn copy_changed_ports(
     }
 }
 
-/// Copies the routes that change now into the rollback spec. A route that the update itself added, changed or removed is not copied.
+/// Applies the difference between the proxy routes `current` and `updated_routes` to `rollback`, so that the change survives a rollback of
+/// the unfinished rolling update. Skips routes that the rolling update itself added, changed or removed.
 fn copy_changed_routes(rollback: &mut Vec<String>, current: &[String], updated_routes: &[String]) {
     if current == updated_routes {
         return;
@@ -134,8 +135,8 @@ fn copy_changed_routes(rollback: &mut Vec<String>, current: &[String], updated_r
     rollback.extend(updated_routes.iter().filter(|route| !changed_by_update.contains(&name_of(route))).cloned());
 }
 
-/// The rollback spec with the service-level settings that were changed during an update. The update's own changes are
-/// still undone.
+/// Copies the service-level settings that differ between `current_spec` and `new_spec` into `rollback_spec`. A rollback then undoes the
+/// rolling update, but preserves settings that the user changed while that update was in progress.
 fn carry_service_settings_into_rollback(
     mut rollback_spec: ServiceSpec,
     current_spec: &ServiceSpec,
@@ -204,7 +205,9 @@ fn carry_into_rollback_spec(rollback_spec: &mut ServiceSpec, current_spec: &Serv
         spec.task.container.secrets.iter().chain(&spec.task.container.configs)
     }
     let container = &mut rollback_spec.task.container;
-    for (_, new) in files(current_spec).zip(files(new_spec)).filter(|(old, new)| old.version != new.version) {
+    for (_, new) in
+        files(current_spec).zip(files(new_spec)).filter(|(old_reference, new)| old_reference.version != new.version)
+    {
         let reference = container.secrets.iter_mut().chain(&mut container.configs);
         for reference in
             reference.filter(|reference| reference.blob_id == new.blob_id && !reference.updates_in_running_task())
@@ -219,7 +222,7 @@ fn continued_update_status(
     view: &View,
     stored_service: &Service,
     updated_service: &Service,
-    has_failed: bool,
+    update_failed: bool,
     now_ns: i64,
 ) -> Option<UpdateStatus> {
     let (status, current_spec, new_spec) =
@@ -238,7 +241,7 @@ fn continued_update_status(
             Some(UpdateStatus { state, message, ..status })
         }
         UpdateState::Canary | UpdateState::Updating | UpdateState::RollbackStarted => Some(status),
-        UpdateState::Paused if has_failed => {
+        UpdateState::Paused if update_failed => {
             if only_scales || current_spec.task == new_spec.task && !has_old_tasks() {
                 return Some(status);
             }
@@ -375,7 +378,7 @@ mod tests {
     }
 
     #[test]
-    fn canary_being_rolled_back_does_not_become_the_rollback_spec() {
+    fn service_update_during_canary_rollback_keeps_last_good_spec_as_previous_spec() {
         let careful =
             |image| ServiceSpec { update: Some(UpdateConfig { canary: 1, ..UpdateConfig::default() }), ..spec(image) };
         let stored = Service {

@@ -73,10 +73,9 @@ impl UsageFilter {
     fn sum_usage_by_scope(&self, view: &View, reports: &UsageByNode) -> Vec<UsageSum> {
         let mut usage_totals: Vec<UsageSum> = match self.scope {
             UsageScope::Services => {
-                let services = view
-                    .services()
-                    .values()
-                    .filter(|it| !it.pending_delete && refs::matches_id_filter(&self.ids, &it.id));
+                let services = view.services().values().filter(|listed_service| {
+                    !listed_service.pending_delete && refs::matches_id_filter(&self.ids, &listed_service.id)
+                });
                 let compute_total =
                     |id: &str, name: &str| sum_usage(view, reports, id, name, view.tasks_of_service(id));
                 services.map(|service| compute_total(&service.id, service.name())).collect()
@@ -103,11 +102,11 @@ fn node_memory_bytes(node: &Node) -> u64 {
 fn sum_usage<'a>(
     view: &View,
     reports: &UsageByNode,
-    id: &str,
+    object_id: &str,
     name: &str,
     tasks: impl Iterator<Item = &'a Arc<Task>>,
 ) -> UsageSum {
-    let mut usage_total = UsageSum { id: id.to_owned(), name: name.to_owned(), ..UsageSum::default() };
+    let mut usage_total = UsageSum { id: object_id.to_owned(), name: name.to_owned(), ..UsageSum::default() };
     for task in tasks {
         let has_ended = matches!(task.state(), TaskState::Complete | TaskState::Failed | TaskState::Rejected);
         usage_total.restarts += u64::from(has_ended && task.job_iteration.is_none());

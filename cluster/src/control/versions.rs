@@ -57,7 +57,9 @@ impl ControlService {
         }
         let mut updated_object = with_new_labels(&stored_object, request.annotations.as_ref())?;
         if keeps_data
-            || updated_object.version(updated_object.version).is_some_and(|current| current.data == request.data)
+            || updated_object
+                .version(updated_object.version)
+                .is_some_and(|current_version| current_version.data == request.data)
         {
             if request.annotations.is_none() {
                 return Ok(reapply_version(view, updated_object, &request.except_service_ids, now_ns));
@@ -115,7 +117,7 @@ impl ControlService {
 /// Refuses a secret version whose content would keep a service from starting because the service uses it as an environment variable.
 fn check_env_references(view: &View, secret_or_config: &Blob, excluded_services: &[String]) -> Result<(), Error> {
     let Err(reason) = secret_or_config.check_env_value(secret_or_config.version) else { return Ok(()) };
-    let user = view.services().values().find(|service| {
+    let referencing_service = view.services().values().find(|service| {
         !service.pending_delete
             && !excluded_services.iter().any(|id| id == service.id.as_str())
             && service
@@ -124,9 +126,10 @@ fn check_env_references(view: &View, secret_or_config: &Blob, excluded_services:
                 .container
                 .secrets
                 .iter()
-                .any(|it| it.is_env && it.blob_id == secret_or_config.id.as_str())
+                .any(|reference| reference.is_env && reference.blob_id == secret_or_config.id.as_str())
     });
-    user.map_or(Ok(()), |service| Err(Error::bad_argument(format!("service {}: {reason}", service.name()))))
+    referencing_service
+        .map_or(Ok(()), |service| Err(Error::bad_argument(format!("service {}: {reason}", service.name()))))
 }
 
 /// The secret or config with new labels, if any are given. Its name is unchanged.
@@ -176,7 +179,8 @@ fn empty_version_change(secret_or_config: &Blob) -> VersionChange {
 /// Reapplies a secret's or config's current version to services that were rolled back to another version.
 fn reapply_version(view: &View, secret_or_config: Blob, excluded_services: &[String], now_ns: i64) -> VersionChange {
     let no_change = empty_version_change(&secret_or_config);
-    // One action always updates the secret or config itself.
+    // Report no change unless a service needs updating. `activate_version` always returns one store action for the secret or config itself,
+    // so only additional actions count.
     Some(activate_version(view, secret_or_config, false, excluded_services, now_ns))
         .filter(|(actions, _)| actions.len() > 1)
         .unwrap_or(no_change)
@@ -193,23 +197,23 @@ fn activate_version(
 ) -> VersionChange {
     let mut response = VersionResult { version: secret_or_config.version, service_ids: Vec::new() };
     let mut actions = Vec::new();
-    // The version that was current until now is the rollback target of services that track the current version.
+    // Retain the secret or config version that was current before this change. Services that do not pin a version need it for a rollback.
     let mut needed_versions =
         BTreeSet::from_iter(view.blobs().get(&secret_or_config.id).map(|stored_object| stored_object.version));
     for stored_service in view.services().values().filter(|service| !service.pending_delete) {
         let mut new_spec = stored_service.spec.clone();
-        let mut has_other = is_new_version
+        let mut needs_service_update = is_new_version
             && secret_or_config.on_change == RESTART
             && tracks_current_version(&new_spec.task.container, &secret_or_config.id);
-        new_spec.task.force_update += u64::from(has_other);
+        new_spec.task.force_update += u64::from(needs_service_update);
         for reference in pinned_references(&mut new_spec.task.container, &secret_or_config.id) {
-            has_other |= reference.version != secret_or_config.version;
+            needs_service_update |= reference.version != secret_or_config.version;
             (reference.version, reference.in_place) =
                 (secret_or_config.version, !reference.is_env && is_in_place_on_change(&secret_or_config.on_change));
         }
         let is_excluded = excluded_services.iter().any(|id| id == stored_service.id.as_str())
             || crate::one_off::is_one_off(&stored_service.spec.annotations);
-        if !has_other || is_excluded {
+        if !needs_service_update || is_excluded {
             if is_new_version && !is_excluded && reports_template_errors(view, stored_service, &secret_or_config) {
                 response.service_ids.push(stored_service.id.to_string());
             }
@@ -245,7 +249,8 @@ fn activate_version(
     (actions, response)
 }
 
-/// Whether a client can wait for this service to learn if the templated secret or config expands, without being blocked by anything else.
+/// Whether a client can detect template errors in `secret_or_config` by waiting for `service`. The service must follow the current version,
+/// have all its tasks running, and be neither a job nor in an update. Otherwise the wait could block for unrelated reasons.
 fn reports_template_errors(view: &View, service: &Service, secret_or_config: &Blob) -> bool {
     if secret_or_config.template_driver.is_empty()
         || !tracks_current_version(&service.spec.task.container, &secret_or_config.id)

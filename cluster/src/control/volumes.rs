@@ -70,8 +70,8 @@ impl ControlService {
             let nodes = (resolve_current_node(view, &request.from)?, resolve_current_node(view, &request.to)?);
             let planned_operations = plan_operations(view, &request, nodes, self.env.clock.now_ns())?;
             let assign_id = |operation| {
-                let id = self.env.chance.id();
-                (create(VolumeOperation { id: id.clone(), ..operation }), id)
+                let operation_id = self.env.chance.id();
+                (create(VolumeOperation { id: operation_id.clone(), ..operation }), operation_id)
             };
             Ok(planned_operations.into_iter().map(assign_id).unzip())
         });
@@ -83,9 +83,9 @@ impl ControlService {
     }
 
     async fn cancel_operation(&self, request: OperationRequest) -> Result<CancelOperationResponse, Error> {
-        let id = self.decide_and_commit(|view| {
+        let operation_id = self.decide_and_commit(|view| {
             let operation = resolve_operation(view, &request.r#ref)?;
-            let reason = match () {
+            let rejection_reason = match () {
                 () if operation.has_ended() => "it has ended",
                 () if operation.is_installing_restore() => {
                     "it is already replacing the volume; if its node is lost, run `skep node rm`"
@@ -107,9 +107,13 @@ impl ControlService {
                     ));
                 }
             };
-            Err(Error::conflict(format!("cannot cancel the {} {}: {reason}", operation.kind_name(), operation.id)))
+            Err(Error::conflict(format!(
+                "cannot cancel the {} {}: {rejection_reason}",
+                operation.kind_name(),
+                operation.id
+            )))
         });
-        Ok(CancelOperationResponse { id: id.await? })
+        Ok(CancelOperationResponse { id: operation_id.await? })
     }
 }
 

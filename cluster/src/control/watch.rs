@@ -14,7 +14,7 @@ use crate::error::Error;
 use crate::model::{Node, NodeId, Service, ServiceId, Task, TaskId};
 use crate::store::{ProposeError, View};
 
-/// Number of changes buffered for a slow reader; the newest state follows them.
+/// The number of watch responses buffered for a slow client. After reading them, the client skips ahead to the newest state.
 const QUEUE: usize = 4;
 
 impl ControlService {
@@ -33,14 +33,15 @@ impl ControlService {
         Ok(if request.parts { chunking::split_responses(responses) } else { responses })
     }
 
-    /// Streams what `build_response` computes from the previous and the newest state, until `is_last` holds.
+    /// Starts a watch stream. For each store change, `build_response` computes a response from the previous and the newest swarm state. The
+    /// stream ends after a response for which `is_final_response` returns true.
     pub(super) fn spawn_watch_stream<T: Send + 'static>(
         &self,
         build_response: impl Fn(Option<&View>, &View) -> Option<T> + Send + 'static,
-        is_last: fn(&T) -> bool,
+        is_final_response: fn(&T) -> bool,
     ) -> Stream<T> {
         let (sender, receiver) = mpsc::channel(QUEUE);
-        self.streams.spawn(stream_changes(self.clone(), sender, build_response, is_last));
+        self.streams.spawn(stream_changes(self.clone(), sender, build_response, is_final_response));
         ReceiverStream::new(receiver).boxed()
     }
 }
@@ -49,7 +50,7 @@ async fn stream_changes<T: Send>(
     control: ControlService,
     sender: mpsc::Sender<Result<T, Error>>,
     build_response: impl Fn(Option<&View>, &View) -> Option<T> + Send,
-    is_last: fn(&T) -> bool,
+    is_final_response: fn(&T) -> bool,
 ) {
     let mut view_updates = control.store.watch();
     let mut previous_view: Option<Arc<View>> = None;
@@ -58,7 +59,7 @@ async fn stream_changes<T: Send>(
         let response = build_response(previous_view.as_deref(), &view);
         previous_view = Some(view);
         if let Some(response) = response {
-            let is_final = is_last(&response);
+            let is_final = is_final_response(&response);
             if sender.send(Ok(response)).await.is_err() || is_final {
                 return;
             }
@@ -92,13 +93,14 @@ fn service_changes_since(previous_view: &View, view: &View, id: &ServiceId) -> O
     let is_gone = |task: &&TaskId| service_task(view, task).is_none() && service_task(previous_view, task).is_some();
     let gone_task_ids: Vec<String> = changed_objects.tasks.iter().filter(is_gone).map(ToString::to_string).collect();
     let has_task = |node: &&NodeId| view.tasks_of_node(node).any(|task| task.service_id == *id);
-    // The watcher receives a node's object together with the service's first task on that node.
+    // Include the nodes of all changed tasks, even if the nodes are unchanged. The watching client needs a node's details when the
+    // service's first task is placed there.
     let node_ids: BTreeSet<&NodeId> =
         changed_objects.nodes.iter().filter(has_task).chain(tasks.iter().map(|task| &task.node_id)).collect();
-    let is_unchanged =
+    let nothing_to_send =
         !changed_objects.services.contains(id) && tasks.is_empty() && gone_task_ids.is_empty() && node_ids.is_empty();
     let build_response = || build_watch_response(view, id, tasks.iter(), node_ids);
-    (!is_unchanged).then(|| WatchServiceResponse { changes: true, gone_task_ids, ..build_response() })
+    (!nothing_to_send).then(|| WatchServiceResponse { changes: true, gone_task_ids, ..build_response() })
 }
 
 fn build_watch_response<'a>(

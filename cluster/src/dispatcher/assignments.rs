@@ -58,8 +58,9 @@ impl SentAssignments {
         self.sequence == 0
     }
 
-    /// Forces the node's own assignments to be recomputed next time. Otherwise old versions of its tasks would stay in memory, because the
-    /// node's own status reports trigger no update. The changes cached for other nodes would stay too.
+    /// Forces the next update to recompute this node's assignments, and drops the encoded changes shared with other nodes. This is done to
+    /// free memory. A node's status reports trigger no update for that node, so those changes and old copies of its tasks would otherwise
+    /// stay cached.
     pub(crate) fn invalidate_cached_assignments(&mut self) {
         self.computed_at = 0;
         self.shared.clear();
@@ -89,14 +90,17 @@ impl SentAssignments {
     fn diff_node_assignments(&mut self, mut desired_assignments: Assignments) -> Vec<Change> {
         self.defer_excess_secrets(&mut desired_assignments);
         let (mut changes, mut upserts) = (Vec::new(), Vec::new());
-        for pair in
-            self.node_assignments.iter().merge_join_by(&desired_assignments, |(sent, _), (key, _)| sent.cmp(key))
+        for sent_and_desired in self
+            .node_assignments
+            .iter()
+            .merge_join_by(&desired_assignments, |(previously_sent, _), (key, _)| previously_sent.cmp(key))
         {
-            match pair {
+            match sent_and_desired {
                 EitherOrBoth::Left((key, _)) => changes.push(Change::Remove(key.clone())),
-                EitherOrBoth::Both((_, sent), (_, assignment)) if sent.has_same_content(assignment) => {}
-                EitherOrBoth::Both(_, (_, assignment)) | EitherOrBoth::Right((_, assignment)) => {
-                    upserts.push(Change::Put(assignment.clone()));
+                EitherOrBoth::Both((_, previously_sent), (_, desired_assignment))
+                    if previously_sent.has_same_content(desired_assignment) => {}
+                EitherOrBoth::Both(_, (_, desired_assignment)) | EitherOrBoth::Right((_, desired_assignment)) => {
+                    upserts.push(Change::Put(desired_assignment.clone()));
                 }
             }
         }
@@ -114,10 +118,10 @@ impl SentAssignments {
     ) -> Vec<EncodedChanges> {
         let removed_tables = self.tables.iter().filter(|(network, _)| !tables.contains_key(*network));
         changes.extend(removed_tables.flat_map(|(_, table)| table.changes_removing_all_entries()));
-        let deltas =
+        let table_deltas =
             tables.iter().filter_map(|(network, table)| table.changes_since(self.tables.get(network))).collect();
         self.tables = tables;
-        deltas
+        table_deltas
     }
 
     fn build_update(&mut self, changes: Vec<Change>, shared_changes: Vec<EncodedChanges>) -> Option<AssignmentUpdate> {
@@ -134,12 +138,12 @@ impl SentAssignments {
 
     /// Leaves out secrets and configs that would make the message too large: their tasks wait for them anyway.
     fn defer_excess_secrets(&mut self, desired_assignments: &mut Assignments) {
-        let mut bytes = 0;
+        let mut total_bytes = 0;
         let original_count = desired_assignments.len();
         desired_assignments.retain(|key, assignment| match assignment {
             Assignment::Blob(secret) if !self.node_assignments.contains_key(key) => {
-                let fits_in_message = bytes == 0 || bytes + secret.data.len() <= BLOB_BYTES_MAX;
-                bytes += if fits_in_message { secret.data.len() } else { 0 };
+                let fits_in_message = total_bytes == 0 || total_bytes + secret.data.len() <= BLOB_BYTES_MAX;
+                total_bytes += if fits_in_message { secret.data.len() } else { 0 };
                 fits_in_message
             }
             _ => true,

@@ -4,12 +4,12 @@ use std::time::{Duration, Instant};
 
 use crate::store::{DebounceBypass, View};
 
-/// Number of batches that use the short delay after a pause or a service change, so that a single task does not wait at
-/// each of its steps.
+/// The number of batches that wait only `FAST_DELAY` instead of `BATCH_DELAY` after an idle period or a service change. This keeps a single
+/// task from waiting the full delay at each state transition.
 const FAST_BATCHES: usize = 8;
 const FAST_DELAY: Duration = Duration::from_millis(5);
 const BATCH_DELAY: Duration = Duration::from_millis(50);
-/// The time without changes after which batches use the short delay again.
+/// After this long without changes, the debouncer returns from `BATCH_DELAY` to the shorter `FAST_DELAY`.
 const PAUSE: Duration = Duration::from_millis(500);
 
 /// Debounce state for one kind of change.
@@ -28,15 +28,15 @@ impl Default for Debouncer {
 impl Debouncer {
     /// How long to wait for more changes, now that one has arrived.
     pub(super) fn next_batch_delay(&mut self, view: &View, now: Instant) -> Duration {
-        let has_paused =
+        let was_idle =
             self.last.replace(now).is_none_or(|last_change| now.saturating_duration_since(last_change) >= PAUSE);
-        if self.haste.try_skip_debounce(view, now, has_paused) { FAST_DELAY } else { BATCH_DELAY }
+        if self.haste.try_skip_debounce(view, now, was_idle) { FAST_DELAY } else { BATCH_DELAY }
     }
 
     /// How long to wait for more node reports. A node sends no more until it gets a response, so a long wait is pointless with few nodes.
     pub(super) fn delay_for_reports(&mut self, view: &View, now: Instant) -> Duration {
-        let nodes = u32::try_from(view.nodes().len()).unwrap_or(u32::MAX);
-        self.next_batch_delay(view, now).min(FAST_DELAY.saturating_mul(nodes))
+        let node_count = u32::try_from(view.nodes().len()).unwrap_or(u32::MAX);
+        self.next_batch_delay(view, now).min(FAST_DELAY.saturating_mul(node_count))
     }
 }
 

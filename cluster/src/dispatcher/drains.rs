@@ -19,7 +19,7 @@ use crate::model::{NodeId, Task};
 
 /// The maximum number of unacknowledged assignment sets tracked per node. Further sets are merged into the last one.
 const PENDING_SETS_MAX: usize = 256;
-/// Milliseconds between checks whether a proxy's agent has a session again.
+/// How often, in milliseconds, the leader checks whether a disconnected node that runs the HTTP proxy has reconnected.
 const SESSION_POLL_MS: u64 = 100;
 
 /// Tracks how much of the network state that the leader sent to a node has been applied there.
@@ -29,21 +29,23 @@ pub(super) struct ApplyProgress {
     acknowledges: bool,
     /// The version of the network tables up to which all changes have been sent to the node.
     sent_version: u64,
-    /// The assignment sets that the node has yet to apply, in order. Each entry holds the network tables version sent before the set, and
-    /// the set's number.
+    /// The assignment messages that the node has not yet acknowledged, oldest first. Each entry holds the value of `sent_version` before
+    /// the message was sent, and the message's sequence number.
     pending: VecDeque<(u64, u64)>,
-    /// A wait for the node timed out, and it has applied nothing since.
+    /// Whether the node is considered hung: waiting for it to acknowledge a network update timed out, and it has acknowledged nothing
+    /// since.
     hangs: bool,
 }
 
 impl ApplyProgress {
-    /// Progress of a node that has been sent nothing.
+    /// Creates the tracker for a node that has not been sent any network updates yet. `sends_acks` is whether the node acknowledges the
+    /// updates that it applies.
     pub(super) fn new(sends_acks: bool) -> Self {
         Self { acknowledges: sends_acks, ..Self::default() }
     }
 
-    /// Records that the tables of `version` were sent. `set_number` is the number of the assignment set that changes the node's networks,
-    /// if any.
+    /// Records that the node was sent all network changes up to store version `version`. `set_number` is the sequence number of the
+    /// assignment message that the node must acknowledge, or `None` if its networks did not change.
     pub(super) fn record_sent(&mut self, version: u64, set_number: Option<u64>) {
         if let Some(set_number) = set_number.filter(|_| self.acknowledges) {
             let is_full = self.pending.len() >= PENDING_SETS_MAX;
@@ -78,12 +80,18 @@ async fn wait_for_applied_version(
     timeout: impl Future<Output = ()>,
 ) -> bool {
     let mut receiver = progress.subscribe();
-    let applied_or_hung = async { receiver.wait_for(|it| it.hangs || it.has_applied_version(version)).await.is_ok() };
+    let applied_or_hung = async {
+        receiver
+            .wait_for(|node_progress| node_progress.hangs || node_progress.has_applied_version(version))
+            .await
+            .is_ok()
+    };
     tokio::select! {
         biased;
         _ = applied_or_hung => {}
         () = timeout => {
-            // Mark the node as hung only if a set is pending. Otherwise it would send no acknowledgement to clear the flag.
+            // Mark the node as hung only if it has unacknowledged assignment messages. Only an acknowledgement clears the flag, so it would
+            // otherwise stay set.
             progress.send_modify(|progress| progress.hangs = !progress.pending.is_empty());
         }
     }
@@ -91,8 +99,8 @@ async fn wait_for_applied_version(
 }
 
 impl Shared {
-    /// Waits until no node in session sends new connections to the task, which the store records as stopping. Returns
-    /// true if some node does not acknowledge, or not in time.
+    /// Waits until every connected node has stopped routing new connections to `task`, which must already be marked as stopping in the
+    /// store. Returns true if this could not be confirmed, because a node sends no acknowledgements or timed out.
     pub(super) async fn wait_for_task_drained(&self, task: &Arc<Task>) -> bool {
         let is_unconfirmed = self.stop.run_until_cancelled(self.wait_for_acknowledgements(task)).await;
         // Losing leadership ends every session, although the nodes may still route to the task.
@@ -107,7 +115,7 @@ impl Shared {
         else {
             return true;
         };
-        let (mut is_unconfirmed, mut balancer_waits, mut proxy_acks) = (false, Vec::new(), Vec::new());
+        let (mut is_drain_unconfirmed, mut balancer_waits, mut proxy_acks) = (false, Vec::new(), Vec::new());
         for network in &task.networks {
             let Some(version) = tables.network_table(&network.network_id).map(Table::version) else { continue };
             for node in tables.view().nodes_of_network(&network.network_id) {
@@ -116,7 +124,7 @@ impl Shared {
                     continue;
                 }
                 let Some(session) = self.sessions.session_of(&node.id) else { continue };
-                is_unconfirmed |= !session.progress.borrow().acknowledges;
+                is_drain_unconfirmed |= !session.progress.borrow().acknowledges;
                 let wait_for_ack = async move {
                     let timeout = self.env.clock.sleep(self.timing.drain_timeout()).map(|()| {
                         tracing::warn!(node.id = %node.id, "timed out waiting for the node to update its load \
@@ -131,11 +139,12 @@ impl Shared {
             }
         }
         let (balancer_acks, proxy_acks) = tokio::join!(join_all(balancer_waits), join_all(proxy_acks));
-        balancer_acks.contains(&false) || proxy_acks.contains(&false) || is_unconfirmed
+        balancer_acks.contains(&false) || proxy_acks.contains(&false) || is_drain_unconfirmed
     }
 
-    /// Whether a node with a proxy applies the tables of `version`, or is marked as down, in time. The end of a session does
-    /// not count: the proxy keeps serving while its agent restarts or looks for a new leader.
+    /// Waits until a node that runs the HTTP proxy has applied the configuration of store version `version`, or is marked as down. Returns
+    /// false on timeout. The wait continues if the node disconnects, because its proxy keeps serving while the agent restarts or searches
+    /// for a new leader.
     pub(super) async fn wait_for_proxy(&self, node: &NodeId, version: u64) -> bool {
         let clock = &self.env.clock;
         let mut timeout = std::pin::pin!(clock.sleep(self.timing.drain_timeout()).map(|()| {
@@ -163,7 +172,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn network_tables_count_as_applied_once_the_node_acknowledges_all_their_batches() {
+    fn has_applied_version_is_true_only_after_node_acks_all_updates_up_to_it() {
         let mut node = ApplyProgress::new(true);
         node.record_sent(10, Some(1));
         assert!(!node.has_applied_version(10));
@@ -182,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn draining_skips_a_hung_node_until_it_acknowledges_again() {
+    fn task_drain_stops_waiting_for_timed_out_node_until_its_next_ack() {
         let node = watch::Sender::new(ApplyProgress::new(true));
         let at_once = |version| wait_for_applied_version(&node, version, std::future::pending()).now_or_never();
         node.send_modify(|node| (1..=2).for_each(|version| node.record_sent(version, Some(version))));

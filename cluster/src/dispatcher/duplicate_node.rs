@@ -8,11 +8,11 @@ use tonic::Status;
 use super::Shared;
 use crate::transport::Caller;
 
-/// How often to check whether the node's other session has ended, in milliseconds before `scaled_millis` is applied. This is a small part
-/// of the time that a node has to reconnect.
+/// When a node registers from a new IP address, the leader checks at this interval whether its session from the old address has ended. The
+/// interval is much shorter than the time that a node has to reconnect. In milliseconds, before `scaled_millis` is applied.
 const POLL_INTERVAL_MS: u64 = 100;
-/// Extra time to wait beyond the time needed to detect a dead connection, in milliseconds before `scaled_millis` is applied. The total
-/// stays within the agent's response timeout.
+/// How long past the keepalive timeout the leader waits for a node's old session to end before rejecting the new one as a duplicate. The
+/// total wait stays below the agent's response timeout. In milliseconds, before `scaled_millis` is applied.
 const MARGIN_MS: u64 = 500;
 
 impl Shared {
@@ -20,7 +20,8 @@ impl Shared {
     /// might retry only after it has been marked down.
     ///
     /// # Errors
-    /// The session from the other address lasts longer than one with a dead connection could.
+    /// Fails if the same node ID still has a session from another IP address after keepalives would have closed a dead connection. Two
+    /// hosts are then using that node ID.
     pub(super) async fn reject_duplicate_node(&self, caller: &Caller) -> Result<(), Status> {
         let (clock, timing) = (&self.env.clock, self.timing);
         let deadline = clock.instant()

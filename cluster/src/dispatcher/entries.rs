@@ -21,13 +21,17 @@ const NAME_BYTES_MAX: usize = 253;
 
 /// Builds the network table entries for those of `objects` that exist in `view`.
 pub(super) fn build_network_entries(view: &View, objects: &ChangedObjects) -> Assignments {
-    let mut entries = EntriesBuilder { view, all: Assignments::new() };
-    objects.services.iter().filter_map(|id| view.services().get(id)).for_each(|object| entries.add_service(object));
-    objects.nodes.iter().filter_map(|id| view.nodes().get(id)).for_each(|object| entries.add_node(object));
-    objects.tasks.iter().filter_map(|id| view.tasks().get(id)).for_each(|object| entries.add_task(object));
+    let mut entries_builder = EntriesBuilder { view, all: Assignments::new() };
+    objects
+        .services
+        .iter()
+        .filter_map(|id| view.services().get(id))
+        .for_each(|object| entries_builder.add_service(object));
+    objects.nodes.iter().filter_map(|id| view.nodes().get(id)).for_each(|object| entries_builder.add_node(object));
+    objects.tasks.iter().filter_map(|id| view.tasks().get(id)).for_each(|object| entries_builder.add_task(object));
     let attachments = objects.attachments.iter().filter_map(|id| view.attachments().get(id));
-    attachments.for_each(|object| entries.add_attachment(object));
-    entries.all
+    attachments.for_each(|object| entries_builder.add_attachment(object));
+    entries_builder.all
 }
 
 /// The address without prefix length.
@@ -50,8 +54,8 @@ pub(super) fn node_name<'a>(view: &'a View, node: &str) -> Option<&'a str> {
 fn task_hostname(view: &View, task: &Task) -> Option<String> {
     let text = &task.spec.container.hostname;
     if text.is_empty() {
-        // The host name is the container's short ID. It is sent when the task starts serving, so it costs no extra
-        // message.
+        // The default hostname is the container's short ID. Publish it only once the task is running: the task's endpoint is sent to the
+        // nodes then anyway, so no extra message is needed.
         let container = task.status.container.as_ref().filter(|_| task.state() == TaskState::Running)?;
         return Some(short_id(&container.container_id).to_owned());
     }
@@ -129,7 +133,8 @@ impl EntriesBuilder<'_> {
         for network in networks {
             add_entry(&network.target, network.aliases.clone(), Vec::new());
         }
-        // Without virtual IPs, only the update state shows that tasks may still serve on a network that the service has left.
+        // Keep a DNS round-robin service's names on the networks of its previous spec until the update completes, because old tasks may
+        // still serve there. Such a service has no virtual IPs that would show which networks are still in use.
         let is_completed = matches!(service.update_state(), UpdateState::Completed | UpdateState::RollbackCompleted);
         let previous_specs =
             service.previous_spec.iter().filter(|spec| !is_completed && spec.endpoint.mode == EndpointMode::Dnsrr);
@@ -139,7 +144,8 @@ impl EntriesBuilder<'_> {
         {
             add_entry(&network.target, network.aliases.clone(), Vec::new());
         }
-        // A rolled-back service keeps the virtual IPs of its update until it gets new ones. They forward to no ports.
+        // After a rollback, a service keeps the virtual IPs allocated for the undone update until new ones are allocated. These leftover
+        // virtual IPs forward no ports.
         for vip in &endpoint.virtual_ips {
             if view.networks().get(&vip.network_id).is_some_and(|network| network.spec.ingress) {
                 let ports = endpoint.ports.iter().filter(|p| p.is_ingress()).cloned();
@@ -194,7 +200,8 @@ impl EntriesBuilder<'_> {
         }
     }
 
-    /// The task's port for each target port of routes, if proxies reach it on this network.
+    /// Maps each target port of the service's proxy routes to the port on which `task` serves it. The map is empty unless `network` is the
+    /// ingress network and the task's node supports routes.
     fn route_ports(&self, task: &Task, network: &str) -> BTreeMap<u32, u32> {
         let (view, task_ports) = (self.view, &task.endpoint.route_ports);
         let is_ingress = || view.networks().get(network).is_some_and(|network| network.spec.ingress);

@@ -26,9 +26,9 @@ type Sender<T> = mpsc::Sender<Result<T, Status>>;
 impl Shared {
     /// Runs `work` on the blocking pool; `None` if the runtime shuts down.
     async fn run_blocking<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> Option<T> {
-        let result = self.env.run_blocking(work).await;
+        let work_result = self.env.run_blocking(work).await;
         let failure_message = "cannot compute the assignments for the nodes";
-        result.inspect_err(|error| tracing::error!(%error, "{failure_message}")).ok()
+        work_result.inspect_err(|error| tracing::error!(%error, "{failure_message}")).ok()
     }
 
     /// Keeps the tables that are distributed to nodes in sync with the store, and wakes the affected sessions, for as long as it is polled.
@@ -94,9 +94,10 @@ struct SessionSnapshot {
 }
 
 impl SessionSnapshot {
-    fn new(tables: &Tables, stored_node: &Arc<Node>, is_usage_watched: bool) -> Self {
+    fn new(assignment_tables: &Tables, stored_node: &Arc<Node>, is_usage_watched: bool) -> Self {
         let mut node = api::Node::from(Node::clone(stored_node));
-        // Omit the fields that change with every registration, which the node does not need.
+        // Clear the fields of the node object that change each time the agent registers with the leader. The agent does not need them in
+        // its session message.
         node.meta = None;
         node.description = None;
         node.status = None;
@@ -104,21 +105,22 @@ impl SessionSnapshot {
         let attached_networks = stored_node
             .attachments
             .iter()
-            .filter_map(|attachment| tables.view().networks().get(&attachment.network_id));
+            .filter_map(|attachment| assignment_tables.view().networks().get(&attachment.network_id));
         let uses_encryption = attached_networks.into_iter().any(|network| network.is_encrypted());
         Self {
             object: stored_node.clone(),
             node,
-            common: tables.cluster_settings().clone(),
+            common: assignment_tables.cluster_settings().clone(),
             encrypts: uses_encryption,
             is_usage_watched,
         }
     }
 
-    /// Whether the node object, the cluster settings and the usage flag are unchanged since this snapshot was taken.
-    fn is_up_to_date(&self, tables: &Tables, stored_node: &Arc<Node>, is_usage_watched: bool) -> bool {
+    /// Whether this session snapshot is still current: the stored node, the cluster settings and `is_usage_watched` (whether a client is
+    /// watching resource usage) are all unchanged.
+    fn is_up_to_date(&self, assignment_tables: &Tables, stored_node: &Arc<Node>, is_usage_watched: bool) -> bool {
         Arc::ptr_eq(&self.object, stored_node)
-            && Arc::ptr_eq(&self.common, tables.cluster_settings())
+            && Arc::ptr_eq(&self.common, assignment_tables.cluster_settings())
             && self.is_usage_watched == is_usage_watched
     }
 
@@ -147,7 +149,8 @@ impl SessionSnapshot {
     }
 }
 
-/// Sends session messages: once the tables reach `version`, and whenever the message changes.
+/// Streams session messages to a node. Sends the first once the dispatcher has caught up with store version `version`, and another whenever
+/// the message's content changes.
 pub(super) async fn stream_session_messages(
     dispatcher_state: &Shared,
     node_id: &NodeId,
@@ -198,7 +201,7 @@ pub(super) async fn send_assignments(
         let message = if sent_assignments.is_empty() {
             // The semaphore is never closed.
             let _permit = dispatcher_state.complete_sets.acquire().await;
-            // The tables may have changed while this task waited for the permit.
+            // Read the assignment tables again, because they may have changed during the wait for the `complete_sets` semaphore.
             let (tables, node_id) = (dispatcher_state.tables.borrow().clone(), node_id.clone());
             let session = session.clone();
             let full_update = dispatcher_state.run_blocking(move || {
@@ -229,13 +232,13 @@ pub(super) async fn send_assignments(
 
 fn message(
     sent_assignments: &mut SentAssignments,
-    tables: &Tables,
+    assignment_tables: &Tables,
     node_id: &NodeId,
     session: &Session,
 ) -> Option<SplicedAssignments> {
-    let update = sent_assignments.compute_next_update(tables, node_id);
+    let update = sent_assignments.compute_next_update(assignment_tables, node_id);
     let set_number = update.as_ref().filter(|update| update.affects_networks()).map(|_| sent_assignments.sequence);
-    session.progress.send_modify(|progress| progress.record_sent(tables.view().version(), set_number));
+    session.progress.send_modify(|progress| progress.record_sent(assignment_tables.view().version(), set_number));
     let update = update?;
     log_sent_tasks(&update.batch);
     Some(update.into())
@@ -255,12 +258,12 @@ fn log_sent_tasks(batch: &Batch) {
 
 /// Waits for a change that affects the node. Returns false when the stream ends.
 async fn wait_for_update<T>(
-    updates: &mut tokio::sync::watch::Receiver<()>,
+    update_notifications: &mut tokio::sync::watch::Receiver<()>,
     session: &Session,
     sender: &Sender<T>,
 ) -> bool {
     tokio::select! {
-        changed = updates.changed() => changed.is_ok(),
+        changed = update_notifications.changed() => changed.is_ok(),
         () = wait_for_stream_end(session, sender) => false,
     }
 }

@@ -335,7 +335,8 @@ impl Shared {
         }
         let now_ns = self.env.clock.now_ns();
         let node_update = self.nodes.update_nodes(vec![id.clone()], move |node| {
-            // A registration that found the node Ready wrote nothing, so it did not cancel a new leader's pending change to Unknown.
+            // A heartbeat must set the node to `Ready`, because a new leader may have marked it `Unknown` after it registered. Registering
+            // a node that is still `Ready` writes nothing, so it does not cancel that pending change.
             set_node_state(node, NodeState::Ready, &message, now_ns);
             if changed_report.is_some() {
                 node.network_report.clone_from(&changed_report);
@@ -413,7 +414,8 @@ impl Shared {
     }
 }
 
-/// Whether a node's message is small enough for every manager to store, and to write with each change of the node.
+/// Whether a protobuf message reported by a node is at most `SPEC_BYTES_MAX` bytes. The size is limited because every manager stores the
+/// message, and writes it again with each update of the node object.
 fn fits_size_limit(message: &impl Message) -> bool {
     message.encoded_len() as u64 <= SPEC_BYTES_MAX
 }
@@ -457,7 +459,7 @@ impl api::dispatcher_server::Dispatcher for Dispatcher {
 
     async fn session(&self, request: Request<SessionRequest>) -> Result<Response<Self::SessionStream>, Status> {
         let caller = authenticated_caller(&request)?;
-        let line = direct_connection_liveness(&request, &caller);
+        let connection_liveness = direct_connection_liveness(&request, &caller);
         let mut request = request.into_inner();
         if !fits_size_limit(&request) {
             let error_text =
@@ -497,7 +499,7 @@ impl api::dispatcher_server::Dispatcher for Dispatcher {
             heartbeat_period,
             progress,
             schema_level,
-            line,
+            connection_liveness,
         )?;
         let now_ns = self.shared.env.clock.now_ns();
         let addr = caller.addr;
@@ -553,11 +555,11 @@ impl api::dispatcher_server::Dispatcher for Dispatcher {
             session_id,
             returns: is_restarting,
             network_report,
-            usage,
+            usage: resource_usage,
             busy_quarters,
             disk_trouble: disk_error,
             restart_pending,
-            health,
+            health: node_health,
         } = request.into_inner();
         let session = self.shared.sessions.record_node_heartbeat(
             &caller.node_id,
@@ -573,10 +575,10 @@ impl api::dispatcher_server::Dispatcher for Dispatcher {
             ));
         }
         let view = store.view();
-        self.shared.usages.record(&view, &caller.node_id, usage);
+        self.shared.usages.record(&view, &caller.node_id, resource_usage);
         self.shared.loads.record(&view, &caller.node_id, busy_quarters);
         if !is_restarting {
-            self.shared.node_reports.record(&caller.node_id, health, self.shared.env.clock.now_ns());
+            self.shared.node_reports.record(&caller.node_id, node_health, self.shared.env.clock.now_ns());
         }
         let measured_tasks = usage::autoscaled_task_ids(&view, &caller.node_id);
         let message = match restart_pending && disk_error.is_empty() {
@@ -647,14 +649,14 @@ impl api::dispatcher_server::Dispatcher for Dispatcher {
         let caller = authenticated_caller(&request)?;
         let DrainedRequest { session_id, task_id } = request.into_inner();
         self.shared.sessions.get(&caller.node_id, &session_id)?;
-        let is_unconfirmed = match self.shared.store.view().tasks().get(task_id.as_str()) {
+        let is_drain_unconfirmed = match self.shared.store.view().tasks().get(task_id.as_str()) {
             Some(task) if task.node_id != caller.node_id => {
                 return Err(self.shared.reject_foreign_task(&caller.node_id, &task_id));
             }
             Some(task) => self.shared.wait_for_task_drained(task).await,
             None => false,
         };
-        Ok(Response::new(DrainedResponse { unsure: is_unconfirmed }))
+        Ok(Response::new(DrainedResponse { unsure: is_drain_unconfirmed }))
     }
 
     async fn tell_usage(&self, request: Request<TellUsageRequest>) -> Result<Response<TellUsageResponse>, Status> {
@@ -692,7 +694,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn task_drain_is_unconfirmed_when_leadership_is_lost() {
+    async fn wait_for_task_drained_returns_unconfirmed_when_dispatcher_stops() {
         let (store, stop) = (Arc::new(MemoryStore::new()), CancellationToken::new());
         let task = Arc::new(Task { id: "t".into(), ..Task::default() });
         store.propose(vec![create(Task::clone(&task))]).await.unwrap();

@@ -61,13 +61,13 @@ impl NodeChanges {
     /// Commits queued changes for as long as it is polled.
     pub(super) async fn run_commit_loop(&self, store: &dyn Store) {
         loop {
-            let requests = self.lock().as_mut().map(std::mem::take).unwrap_or_default();
-            if requests.is_empty() {
+            let pending_updates = self.lock().as_mut().map(std::mem::take).unwrap_or_default();
+            if pending_updates.is_empty() {
                 self.arrived.notified().await;
                 continue;
             }
-            let errors_by_node = commit_node_changes(store, &requests).await;
-            for Request { nodes, reply, .. } in requests {
+            let errors_by_node = commit_node_changes(store, &pending_updates).await;
+            for Request { nodes, reply, .. } in pending_updates {
                 let error = nodes.iter().find_map(|id| errors_by_node.get(id)).cloned();
                 // A caller that no longer listens will retry.
                 let _ = reply.send(error.map_or(Ok(()), Err));

@@ -59,10 +59,11 @@ impl ProxyConfig {
         }
         self.options = view.proxy_options().clone();
         // The control API has already validated the settings.
-        let settings = spec
+        let proxy_settings = spec
             .settings()
             .and_then(|base_settings| Ok(Settings { front: self.options.front_settings()?, ..base_settings }));
-        let mut entries = Vec::from_iter(settings.map(|settings| Arc::new(Entry::Settings(settings))));
+        let mut entries =
+            Vec::from_iter(proxy_settings.map(|proxy_settings| Arc::new(Entry::Settings(proxy_settings))));
         entries.extend(self.fallback_entry(view));
         entries.extend(
             resolved_routes.services.iter().map(|service| Arc::new(Entry::Routes(self.with_secrets(view, service)))),
@@ -103,8 +104,9 @@ impl ProxyConfig {
 
     fn fallback_entry(&mut self, view: &View) -> Option<Arc<Entry>> {
         let secret = find_secret(view, &self.options.fallback_cert_secret).ok()?;
-        self.from_secrets
-            .get(FALLBACK_HOST, secret, |it| Some(Arc::new(Entry::Certificate(fallback_certificate(it).ok()?.0))))
+        self.from_secrets.get(FALLBACK_HOST, secret, |certificate_secret| {
+            Some(Arc::new(Entry::Certificate(fallback_certificate(certificate_secret).ok()?.0)))
+        })
     }
 
     /// A host's certificate and challenge. If it has none, `ListRoutes` says why.
@@ -143,14 +145,19 @@ impl<Source, Value> Default for Cache<Source, Value> {
 }
 
 impl<Source, Value: Clone> Cache<Source, Value> {
-    fn get(&mut self, key: &str, source: &Arc<Source>, derive: impl FnOnce(&Source) -> Value) -> Value {
-        if let Some(cache_entry) = self.0.get_mut(key).filter(|cache_entry| Arc::ptr_eq(&cache_entry.source, source)) {
+    fn get(&mut self, cache_key: &str, source_object: &Arc<Source>, derive: impl FnOnce(&Source) -> Value) -> Value {
+        if let Some(cache_entry) =
+            self.0.get_mut(cache_key).filter(|cache_entry| Arc::ptr_eq(&cache_entry.source, source_object))
+        {
             cache_entry.is_used = true;
             return cache_entry.value.clone();
         }
-        let value = derive(source);
-        self.0.insert(key.to_owned(), Cached { source: source.clone(), value: value.clone(), is_used: true });
-        value
+        let derived_value = derive(source_object);
+        self.0.insert(
+            cache_key.to_owned(),
+            Cached { source: source_object.clone(), value: derived_value.clone(), is_used: true },
+        );
+        derived_value
     }
 
     /// Evicts the cache entries that were not requested since the last call.
@@ -167,9 +174,13 @@ impl Proxies for Dispatcher {
         let dispatcher_state = &self.shared;
         let mut tables_receiver = dispatcher_state.tables.subscribe();
         // The wait cannot fail, because `dispatcher_state` holds the channel's sender.
-        while let Ok(tables) = tables_receiver.wait_for(|it| it.view().version() >= version).await.map(|it| it.clone())
+        while let Ok(tables) = tables_receiver
+            .wait_for(|latest_tables| latest_tables.view().version() >= version)
+            .await
+            .map(|latest_tables| latest_tables.clone())
         {
-            // Sessions are woken only by changes that affect them, so they may never reach the store's version.
+            // Wait for the version at which the proxy configuration last changed, not for the latest store version. A node is only sent
+            // changes that affect it, so it might never reach the latter.
             let proxies = tables.proxy_nodes().iter().filter_map(|node| {
                 let version = tables.proxy_table(node)?.version();
                 Some(async move {

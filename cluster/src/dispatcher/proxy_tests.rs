@@ -90,7 +90,7 @@ fn old_proxy_without_trusted_from_support_is_stopped_until_upgraded() {
 }
 
 #[test]
-fn only_nodes_with_a_proxy_receive_private_keys() {
+fn dispatcher_sends_tls_certificates_and_routes_only_to_proxy_nodes() {
     let mut swarm = Swarm::new();
     let all = ["certificate/a.localhost", "routes/s", "settings"];
     assert_eq!(Vec::from_iter(swarm.receive("edge").into_keys()), all);

@@ -45,7 +45,8 @@ pub(super) struct Session {
     pub updates: watch::Sender<()>,
     /// The node's progress in applying the assignments sent to it.
     pub progress: watch::Sender<ApplyProgress>,
-    /// The state schema version that the node's registration could write.
+    /// The store's schema version when the node registered. If the schema is upgraded, the node must register again so that previously
+    /// dropped fields are stored.
     pub level: u32,
 }
 
@@ -90,8 +91,8 @@ struct Entry {
     sign: Option<LastHeartbeat>,
     /// After the node's connection broke, the time until which it is presumed alive.
     lost: Option<Instant>,
-    /// The connection on which the node registered. If it was closed, the agent has exited, and the host was reachable
-    /// until then.
+    /// Liveness of the connection on which the node registered. If the node closed it, the agent has exited but its host was still
+    /// reachable, which distinguishes this from a network failure.
     line: ConnectionLiveness,
     /// The source address of the node's registration. It is written to the store later, if at all.
     from: Option<IpAddr>,
@@ -102,7 +103,8 @@ struct Entry {
     /// Whether the node's agent announced a restart.
     returns: bool,
     registrations: VecDeque<Instant>,
-    /// The cluster object's version at the time of the counted registrations.
+    /// The version of the cluster object when the times in `registrations` were recorded. The node's registration rate limit is reset when
+    /// that version changes.
     cluster_version: u64,
 }
 
@@ -121,12 +123,12 @@ impl Entry {
     /// longest that a working connection stays idle.
     fn has_missed_heartbeats(&self, now: Instant, idle_timeout: Duration) -> bool {
         let last_seen = || self.line.last_activity().filter(|_| self.session.is_some());
-        let is_idle =
+        let is_connection_idle =
             || last_seen().is_some_and(|last_activity| now.saturating_duration_since(last_activity) > idle_timeout);
         self.lost.is_some()
             || self.declared_down_at.is_some()
             || self.sign.is_some_and(|heartbeat| heartbeat.is_late(now))
-            || is_idle()
+            || is_connection_idle()
     }
 
     fn record_heartbeat(&mut self, now: Instant, period: Duration) {
@@ -153,7 +155,7 @@ struct SilentNodeCounts {
     /// The total number of tracked nodes.
     tracked: usize,
     silent: usize,
-    /// The silent nodes that did not close their connection first.
+    /// The number of nodes that stopped sending heartbeats without closing their connection to the leader.
     vanished: usize,
     /// There are enough other managers that, if this one were partitioned, they would elect another leader and it could
     /// commit nothing.
@@ -225,7 +227,7 @@ impl Sessions {
         heartbeat_period: Duration,
         progress: ApplyProgress,
         schema_level: u32,
-        line: ConnectionLiveness,
+        connection_liveness: ConnectionLiveness,
     ) -> Result<Session, Status> {
         let now = self.now();
         self.with_entries(|nodes| {
@@ -255,7 +257,7 @@ impl Sessions {
                 level: schema_level,
             };
             entry.session = Some(session.clone());
-            entry.line = line;
+            entry.line = connection_liveness;
             entry.record_heartbeat(now, heartbeat_period);
             Ok(session)
         })
@@ -272,13 +274,13 @@ impl Sessions {
         });
     }
 
-    /// The node's session, if `id` names it.
+    /// The node's session, if `session_id` names it.
     ///
     /// # Errors
-    /// If `id` is not the node's session: the node has to register again.
-    pub(super) fn get(&self, node: &NodeId, id: &str) -> Result<Session, Status> {
+    /// If `session_id` is not the node's session: the node has to register again.
+    pub(super) fn get(&self, node: &NodeId, session_id: &str) -> Result<Session, Status> {
         self.with_entries(|nodes| nodes.get(node).and_then(|e| e.session.clone()))
-            .filter(|s| s.id == id)
+            .filter(|active_session| active_session.id == session_id)
             .ok_or_else(invalid_session_error)
     }
 
@@ -294,16 +296,16 @@ impl Sessions {
     pub(super) fn record_node_heartbeat(
         &self,
         node: &NodeId,
-        session: &str,
+        session_id: &str,
         is_restarting: bool,
         heartbeat_period: Duration,
     ) -> Result<Session, Status> {
         self.with_entries(|nodes| {
             let entry = nodes.get_mut(node).ok_or_else(invalid_session_error)?;
-            let session = entry.session.clone().filter(|s| s.id == session).ok_or_else(invalid_session_error)?;
+            let session_id = entry.session.clone().filter(|s| s.id == session_id).ok_or_else(invalid_session_error)?;
             entry.record_heartbeat(self.now(), heartbeat_period);
             entry.returns = is_restarting;
-            Ok(session)
+            Ok(session_id)
         })
     }
 
@@ -324,8 +326,8 @@ impl Sessions {
     pub(super) fn await_node_registration<'a>(&self, ids: impl Iterator<Item = &'a NodeId>, period: Duration) {
         let last_heartbeat = Some(LastHeartbeat { at: self.now(), period, missed: MISSED_BY_NEW_LEADER });
         self.with_entries(|nodes| {
-            for id in ids {
-                let entry = nodes.entry(id.clone()).or_default();
+            for node_id in ids {
+                let entry = nodes.entry(node_id.clone()).or_default();
                 if entry.session.is_none() {
                     entry.sign = last_heartbeat;
                 }
@@ -333,12 +335,14 @@ impl Sessions {
         });
     }
 
-    /// Expires an expected node at once, unless it has registered.
+    /// Makes a node time out immediately if this leader is still waiting for it to register. Does nothing if the node has a session.
     pub(super) fn expire_unregistered_node(&self, node: &NodeId) {
         let now = self.now();
         self.with_entries(|nodes| {
-            if let Some(entry) = nodes.get_mut(node).filter(|entry| entry.session.is_none() && entry.sign.is_some()) {
-                entry.lost = Some(now);
+            if let Some(node_entry) =
+                nodes.get_mut(node).filter(|node_entry| node_entry.session.is_none() && node_entry.sign.is_some())
+            {
+                node_entry.lost = Some(now);
             }
         });
     }
@@ -362,22 +366,24 @@ impl Sessions {
         }
     }
 
-    /// Expires the nodes that have timed out, unless too many are silent at once. `period` is the current heartbeat
-    /// period; `managers_respond` means that the result can only be committed while other managers are reachable.
+    /// Declares nodes down whose heartbeats have timed out, but delays this if so many are silent that the leader itself may be
+    /// partitioned. `period` is the current heartbeat period. `managers_respond` means that committing the result requires other managers,
+    /// so a partitioned leader could not commit it.
     pub(super) fn expire_timed_out_nodes(&self, period: Duration, managers_respond: bool) -> ExpiredNodes {
         self.compensate_for_process_stall();
         let (now, idle_limit) = (self.now(), self.idle_timeout());
         self.with_entries(|nodes| {
-            for entry in nodes.values_mut() {
-                entry.declared_down_at =
-                    entry.declared_down_at.filter(|at| now.duration_since(*at) < period * MISSED_HEARTBEATS_MAX);
+            for node_entry in nodes.values_mut() {
+                node_entry.declared_down_at =
+                    node_entry.declared_down_at.filter(|at| now.duration_since(*at) < period * MISSED_HEARTBEATS_MAX);
             }
             let count_nodes =
-                |predicate: &dyn Fn(&Entry) -> bool| nodes.values().filter(|entry| predicate(entry)).count();
+                |predicate: &dyn Fn(&Entry) -> bool| nodes.values().filter(|node_entry| predicate(node_entry)).count();
             let tracked_count = count_nodes(&Entry::is_tracked);
-            let silent_count = count_nodes(&|entry| entry.has_missed_heartbeats(now, idle_limit));
-            let vanished_count =
-                count_nodes(&|entry| entry.has_missed_heartbeats(now, idle_limit) && !entry.line.is_closed_by_peer());
+            let silent_count = count_nodes(&|node_entry| node_entry.has_missed_heartbeats(now, idle_limit));
+            let vanished_count = count_nodes(&|node_entry| {
+                node_entry.has_missed_heartbeats(now, idle_limit) && !node_entry.line.is_closed_by_peer()
+            });
             let is_node_failure = SilentNodeCounts {
                 tracked: tracked_count,
                 silent: silent_count,
@@ -388,38 +394,42 @@ impl Sessions {
             // If only a few nodes are silent, wait no longer than Docker does. Rescheduling their tasks costs less than losing the requests
             // sent to them.
             let are_few_silent = silent_count <= SMALL_FAILURE_MAX;
-            let mut mark_down_budget = match count_nodes(&|entry| entry.declared_down_at.is_some()) {
+            let mut mark_down_budget = match count_nodes(&|node_entry| node_entry.declared_down_at.is_some()) {
                 _ if is_node_failure || are_few_silent => usize::MAX,
                 0 => (nodes.len() / MASS_FAILURE_STEPS).max(1),
                 _ => 0,
             };
             if is_node_failure {
-                // Keep the entries during a mass failure, because each of its steps declares down a fraction of the nodes that were tracked
-                // when the silence began.
-                nodes.retain(|_, entry| entry.is_tracked());
+                // Forget untracked nodes only when no mass failure is in progress. A mass failure marks nodes down in batches, and the
+                // batch size must remain a fraction of the node count from when the failure started.
+                nodes.retain(|_, node_entry| node_entry.is_tracked());
             }
-            let latest_registration = nodes.values().filter_map(|entry| entry.registrations.back().copied()).max();
+            let latest_registration =
+                nodes.values().filter_map(|node_entry| node_entry.registrations.back().copied()).max();
             let mut expired_nodes = ExpiredNodes::default();
-            for (id, entry) in nodes.iter_mut() {
-                let Some(at) = entry.deadline() else { continue };
-                let deadline = entry.sign.map(|heartbeat| {
+            for (id, node_entry) in nodes.iter_mut() {
+                let Some(at) = node_entry.deadline() else { continue };
+                let deadline = node_entry.sign.map(|heartbeat| {
                     if are_few_silent { heartbeat.expiry_time() } else { heartbeat.mass_failure_deadline() }
                 });
-                let is_long_silent = deadline.is_none_or(|deadline| deadline <= now);
+                let grace_period_expired = deadline.is_none_or(|deadline| deadline <= now);
                 expired_nodes.next =
                     [expired_nodes.next, deadline.filter(|at| are_few_silent && *at > now)].into_iter().flatten().min();
                 if at > now {
                     expired_nodes.next = [expired_nodes.next, Some(at)].into_iter().flatten().min();
-                } else if is_node_failure && entry.doubted.is_some_and(|since| latest_registration > Some(since)) {
-                    // Other nodes have reconnected, so this one may too: give it a new timeout.
-                    entry.restart_timeout(now, period);
-                    expired_nodes.next = [expired_nodes.next, entry.deadline()].into_iter().flatten().min();
-                } else if mark_down_budget > 0 && (is_node_failure || is_long_silent) {
+                } else if is_node_failure
+                    && node_entry.doubted.is_some_and(|suspected_since| latest_registration > Some(suspected_since))
+                {
+                    // Restart this node's heartbeat timeout instead of marking it down. Another node has reconnected since this one timed
+                    // out, so this one may be about to reconnect too.
+                    node_entry.restart_timeout(now, period);
+                    expired_nodes.next = [expired_nodes.next, node_entry.deadline()].into_iter().flatten().min();
+                } else if mark_down_budget > 0 && (is_node_failure || grace_period_expired) {
                     mark_down_budget -= 1;
-                    entry.mark_down(now);
+                    node_entry.mark_down(now);
                     expired_nodes.declared_down.push(id.clone());
-                } else if entry.doubted.is_none() {
-                    entry.doubted = Some(now);
+                } else if node_entry.doubted.is_none() {
+                    node_entry.doubted = Some(now);
                     expired_nodes.doubted.push(id.clone());
                 }
             }
@@ -469,13 +479,15 @@ impl Sessions {
 
     /// Whether the node has an apparently live session from an address other than `source_ip`.
     pub(super) fn has_session_elsewhere(&self, node: &NodeId, source_ip: IpAddr) -> bool {
-        let is_elsewhere = |entry: &Entry| entry.session.is_some() && !entry.returns && entry.from != Some(source_ip);
-        self.is_node_alive(node) && self.with_entries(|nodes| nodes.get(node).is_some_and(is_elsewhere))
+        let uses_other_ip = |node_entry: &Entry| {
+            node_entry.session.is_some() && !node_entry.returns && node_entry.from != Some(source_ip)
+        };
+        self.is_node_alive(node) && self.with_entries(|nodes| nodes.get(node).is_some_and(uses_other_ip))
     }
 
     /// Whether the node is in session now.
     pub(super) fn has_session(&self, node: &NodeId) -> bool {
-        self.with_entries(|nodes| nodes.get(node).is_some_and(|e| e.session.is_some()))
+        self.with_entries(|nodes| nodes.get(node).is_some_and(|node_entry| node_entry.session.is_some()))
     }
 }
 
@@ -584,7 +596,7 @@ mod tests {
     /// The nodes include the manager's own. Even in the smallest swarms, where the cause is ambiguous, one node may be declared down at
     /// once.
     #[test]
-    fn half_of_nodes_can_be_declared_down_at_once() {
+    fn leader_marks_disconnected_nodes_down_together_if_at_most_half_fail() {
         for (nodes, dead) in [(2, 1), (3, 1), (4, 2), (30, 15)] {
             let (swarm, silent) = (Swarm::new(nodes), (1..=dead).collect::<Vec<_>>());
             silent.iter().for_each(|number| swarm.lose(*number));
@@ -593,7 +605,7 @@ mod tests {
     }
 
     #[test]
-    fn unresponsive_majority_is_declared_down_only_if_it_is_small_and_failure_is_confirmed() {
+    fn failure_detector_blames_silent_majority_only_if_few_and_leader_is_not_isolated() {
         let is_node_failure = |tracked, silent, vanished, managers_respond| {
             SilentNodeCounts { tracked, silent, vanished, managers_respond }.indicates_node_failure()
         };
@@ -606,7 +618,7 @@ mod tests {
     }
 
     #[test]
-    fn two_of_three_nodes_are_declared_down_only_if_they_closed_their_connections() {
+    fn leader_marks_two_of_three_nodes_down_if_connections_closed_but_waits_if_lost() {
         for (hung_up, declared_down, suspected) in [(true, 2, 0), (false, 0, 2)] {
             let swarm = Swarm::new(3);
             for number in 1..3 {
@@ -621,7 +633,7 @@ mod tests {
 
     /// Two connections over one broken link do not time out at the same moment.
     #[test]
-    fn disconnected_node_is_not_declared_down_while_the_other_worker_is_also_silent() {
+    fn leader_delays_marking_worker_down_when_both_workers_stop_responding() {
         for (is_quiet, declared_down, suspected) in [(true, 0, 1), (false, 1, 0)] {
             let swarm = Swarm::new(3);
             swarm.lines.iter().for_each(|line| line.record_activity(swarm.sessions.now()));
@@ -637,7 +649,7 @@ mod tests {
     }
 
     #[test]
-    fn node_declared_down_long_ago_does_not_count_as_silent() {
+    fn leader_marks_second_failed_node_down_promptly_if_first_failed_long_ago() {
         let swarm = Swarm::new(3);
         swarm.lines.iter().for_each(|line| line.record_activity(swarm.sessions.now()));
         swarm.lose(1);
@@ -654,7 +666,7 @@ mod tests {
     }
 
     #[test]
-    fn suspected_node_gets_new_timeout_when_another_reconnects() {
+    fn leader_restarts_heartbeat_timeout_of_silent_node_when_another_reconnects() {
         let mut swarm = Swarm::new(3);
         swarm.lose(1);
         swarm.lose(2);
@@ -666,7 +678,7 @@ mod tests {
     }
 
     #[test]
-    fn mass_heartbeat_loss_declares_nodes_down_late_and_in_steps() {
+    fn leader_marks_nodes_down_in_batches_after_grace_period_if_most_miss_heartbeats() {
         for is_connected in [false, true] {
             let (swarm, silent) = (Swarm::new(30), (1..30).collect::<Vec<_>>());
             if !is_connected {
@@ -690,7 +702,7 @@ mod tests {
     }
 
     #[test]
-    fn long_dead_nodes_do_not_increase_mass_failure_step_size() {
+    fn leader_excludes_long_dead_nodes_when_sizing_batches_of_nodes_to_mark_down() {
         let swarm = Swarm::new(40);
         let first = |count| (1..=count).collect::<Vec<_>>();
         for dead in [10, 20, 30] {

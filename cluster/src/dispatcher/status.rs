@@ -101,8 +101,8 @@ async fn commit_task_statuses(
             // Reports that do not fit in one transaction are committed by the next loop iteration.
             let Some(transaction) = batch_into_transactions(action_groups, BATCH).into_iter().next() else { break };
             match store.propose(transaction.actions).await {
-                // Mark these reports as processed. Otherwise a field that is dropped for compatibility with an older manager would look
-                // changed forever.
+                // Mark the committed task status reports as processed. The store may drop fields that an older manager does not support, so
+                // such a report would always differ from the stored task and be committed again forever.
                 Ok(_) => processed_ids.extend(ids.into_iter().take(transaction.units)),
                 Err(ProposeError::Conflict(_)) => {}
                 Err(error @ ProposeError::TooLarge { .. }) if transaction.units == 1 => {
@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn task_status_commit_finishes_when_schema_level_drops_fields() {
+    async fn commit_task_statuses_terminates_when_old_store_schema_drops_health_field() {
         let store = MemoryStore::new();
         let cluster = Cluster { id: "c".into(), level: 0, ..Cluster::default() };
         store.propose(vec![create(cluster), create(task(TaskState::Starting))]).await.unwrap();
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn task_failure_cause_dropped_by_old_leader_is_stored_once() {
+    fn repeated_task_report_adds_missing_failure_reason_and_later_repeats_are_ignored() {
         let plain = TaskReport::from(TaskStatus { err: "denied".into(), ..status(TaskState::Rejected) });
         let typed = TaskReport { cause: parse_cause("image-unavailable", String::new()), ..plain.clone() };
         let stored = apply_report(&task(TaskState::Preparing), &plain, 1).unwrap();

@@ -1,8 +1,8 @@
-//! The state that the leader distributes to its nodes, as one shared snapshot: the view, the swarm's managers and root
+//! Builds the snapshot from which the leader computes every node's assignments. It holds the swarm state, the list of managers, the root CA
 //! certificates, and a table of endpoints and services for each network.
 //!
-//! This is the dispatcher's core. It has no clock and no stream, and its one lock only guards a cache (`DeltaCache`),
-//! so that a simulated swarm can drive it as the leader does:
+//! This module holds the dispatcher's core logic. It uses no clock and no gRPC stream, and its only lock guards a cache (`DeltaCache`). A
+//! simulated swarm can therefore call it exactly as the real leader does:
 //!
 //! ```text
 //! let mut directory = Directory::new(view);            when this manager begins to lead
@@ -11,9 +11,9 @@
 //! let parcel = sent.advance(&tables, node_id);         for each of them that is in session: what it is sent, if anything
 //! ```
 //!
-//! **Invariant:** advancing a directory costs time in proportion to the changes, not to the whole state, and a node is
-//! affected only by what it is sent: its tasks, their files and its networks. A session's record of a table
-//! ([`Sent`](super::assignments::Sent)) is a snapshot that shares everything unchanged since.
+//! **Invariant:** `Directory::advance_to_view` takes time proportional to the number of changes, not to the size of the swarm state. A node
+//! is notified only of changes to its tasks, their secrets and configs, and its networks. The record of what a node was sent
+//! ([`Sent`](super::assignments::Sent)) shares all unchanged entries with the current tables.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
@@ -34,18 +34,20 @@ use crate::store::{ChangeLog, ChangedObjects, View};
 /// comparison is as fast.
 const RECENT_MIN: usize = 1 << 12;
 
-/// The endpoints and services of one network, or the proxies' configuration. Cheap to clone.
+/// A versioned map of entries that the leader sends to several nodes. It holds either the endpoints and services of one network, or the
+/// HTTP proxy configuration. Cloning is cheap because clones share the entries.
 #[derive(Debug, Clone)]
 pub(crate) struct Table {
-    /// The store version at which this assignment table last changed.
+    /// The version of the swarm state store at which `entries` last changed.
     version: u64,
     entries: OrdMap<Key, Assignment>,
     recent: ChangeLog<Key>,
     steps: Arc<DeltaCache>,
 }
 
-/// Encoded deltas to this version of a table, keyed by the version that they start from, if any. There are few keys, because the nodes on a
-/// network are updated together. The first session that needs a delta encodes it for all, and it stays cached while any session holds it.
+/// Caches the encoded updates that bring a node's copy of a `Table` up to date, keyed by the version that the node has (`None` if it has no
+/// copy). There are few keys, because all nodes on a network are updated together. Each update is encoded once, and stays cached while any
+/// node's session holds it.
 #[derive(Debug, Default)]
 struct DeltaCache(Mutex<BTreeMap<Option<u64>, Weak<Vec<u8>>>>);
 
@@ -67,12 +69,13 @@ impl DeltaCache {
 }
 
 impl Table {
-    /// The store version in which this table last changed.
+    /// Returns the version of the swarm state store at which an entry was last added, changed or removed.
     pub(super) fn version(&self) -> u64 {
         self.version
     }
 
-    /// An empty table created at `version`. It is unrelated to any table that a node received before that version.
+    /// Creates an empty assignment table whose change log starts at store version `version`. That log cannot be used to update a table that
+    /// a node received earlier.
     fn new(version: u64) -> Self {
         Self { version, entries: OrdMap::new(), recent: ChangeLog::starting_after(version), steps: Arc::default() }
     }
@@ -93,10 +96,12 @@ impl Table {
     /// Replaces all entries; returns whether any changed.
     fn replace_entries(&mut self, entries: &Assignments, version: u64) -> bool {
         let removed_keys: Vec<Key> = self.entries.keys().filter(|key| !entries.contains_key(key)).cloned().collect();
-        let updates =
+        let entry_updates =
             removed_keys.iter().map(|key| (key, None)).chain(entries.iter().map(|(key, entry)| (key, Some(entry))));
-        let changed_keys: Vec<Key> =
-            updates.filter(|(key, entry)| self.set_or_remove_entry(key, *entry)).map(|(key, _)| key.clone()).collect();
+        let changed_keys: Vec<Key> = entry_updates
+            .filter(|(key, entry)| self.set_or_remove_entry(key, *entry))
+            .map(|(key, _)| key.clone())
+            .collect();
         if changed_keys.is_empty() {
             return false;
         }
@@ -118,15 +123,17 @@ impl Table {
     }
 
     fn diff_entries(&self, previous: &Self) -> Vec<Change> {
-        let keys: BTreeSet<&Key> = match self.recent.keys_changed_since(previous.version) {
-            Some(keys) => keys.collect(),
+        let keys_to_compare: BTreeSet<&Key> = match self.recent.keys_changed_since(previous.version) {
+            Some(keys_to_compare) => keys_to_compare.collect(),
             None => previous.entries.keys().chain(self.entries.keys()).collect(),
         };
-        let changes = keys.into_iter().filter_map(|key| match (previous.entries.get(key), self.entries.get(key)) {
-            (Some(previous), Some(entry)) if previous.has_same_content(entry) => None,
-            (_, Some(entry)) => Some(Change::Put(entry.clone())),
-            (Some(_), None) => Some(Change::Remove(key.clone())),
-            (None, None) => None,
+        let changes = keys_to_compare.into_iter().filter_map(|entry_key| {
+            match (previous.entries.get(entry_key), self.entries.get(entry_key)) {
+                (Some(previous), Some(entry)) if previous.has_same_content(entry) => None,
+                (_, Some(entry)) => Some(Change::Put(entry.clone())),
+                (Some(_), None) => Some(Change::Remove(entry_key.clone())),
+                (None, None) => None,
+            }
         });
         changes.collect()
     }
@@ -184,7 +191,8 @@ impl ClusterSettings {
     }
 }
 
-/// Everything sent to nodes, at one store version. Cheap to clone.
+/// A snapshot of all the state that the leader distributes to nodes, taken at one version of the swarm state store. Cloning is cheap
+/// because clones share the data.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Tables {
     view: Arc<View>,
@@ -196,7 +204,8 @@ pub(crate) struct Tables {
     proxy_nodes: OrdSet<NodeId>,
     /// The store version at which each node's node-specific assignments last changed.
     own: OrdMap<NodeId, u64>,
-    /// For nodes that are missing from the `own` map, the node-specific assignments last changed at this store version or earlier.
+    /// The store version that `node_assignments_version` returns for a node without an entry in `own`. Such a node's assignments have not
+    /// changed since this version.
     base_version: u64,
 }
 
@@ -226,7 +235,8 @@ impl Tables {
         self.proxy.as_ref().filter(|_| self.proxy_nodes.contains(node_id))
     }
 
-    /// The version in which this node's own assignments last changed, or a later one.
+    /// Returns a store version after which the tasks, secrets, configs and networks assigned to `node_id` have not changed. It may be later
+    /// than their last actual change.
     pub(crate) fn node_assignments_version(&self, node_id: &str) -> u64 {
         self.own.get(node_id).copied().unwrap_or(self.base_version)
     }
@@ -280,8 +290,8 @@ impl Tables {
             }
             (table.version, table.steps) = (version, Arc::default());
             if !is_new {
-                let limit = table.entries.len().max(RECENT_MIN);
-                table.recent.record_changed_keys(version, changed_keys, limit);
+                let change_log_limit = table.entries.len().max(RECENT_MIN);
+                table.recent.record_changed_keys(version, changed_keys, change_log_limit);
             }
             self.by_network.insert(network.clone(), table);
         }
@@ -294,11 +304,12 @@ impl Tables {
 pub(crate) enum AffectedNodes {
     /// Every node.
     All,
-    /// These nodes; some may be removed or have no session.
+    /// Only the listed nodes need an update. The set may include nodes that were removed from the swarm or are not connected.
     Nodes(BTreeSet<NodeId>),
 }
 
-/// The leader's tables, with an index of which nodes a change affects.
+/// Maintains the state that the leader distributes to nodes (`Tables`), and the indexes used to find which nodes must be notified of a
+/// store change.
 #[derive(Debug, Default)]
 pub(crate) struct Directory {
     tables: Tables,
@@ -433,20 +444,20 @@ fn is_behind_nat(node: &Node) -> bool {
 
 fn update_reverse_index<K: Ord, V: Ord + Clone>(
     index: &mut BTreeMap<K, BTreeSet<V>>,
-    member: &V,
+    indexed_value: &V,
     old_keys: Vec<K>,
     new_keys: Vec<K>,
 ) {
     for key in old_keys.iter().filter(|key| !new_keys.contains(key)) {
         if let Some(members) = index.get_mut(key) {
-            members.remove(member);
+            members.remove(indexed_value);
             if members.is_empty() {
                 index.remove(key);
             }
         }
     }
     for key in new_keys {
-        index.entry(key).or_default().insert(member.clone());
+        index.entry(key).or_default().insert(indexed_value.clone());
     }
 }
 
@@ -468,8 +479,8 @@ fn include_objects_of_moved_nodes(previous_view: &View, view: &View, changed_obj
     changed_objects.attachments.extend(moved_attachments.map(|attachment| attachment.id.clone()));
 }
 
-/// When a service's route ports or its spec change, marks its tasks as changed too: their endpoints map the
-/// new ports to their own.
+/// Adds a service's tasks to `changed_objects` if the service has proxy routes and its spec or route target ports changed. Each task's
+/// endpoint entry maps those target ports to the task's ports, so it must be rebuilt.
 fn include_tasks_of_rerouted_services(previous_view: &View, view: &View, changed_objects: &mut ChangedObjects) {
     for id in &changed_objects.services {
         let [old_routing, new_routing] = [previous_view, view].map(|view| {

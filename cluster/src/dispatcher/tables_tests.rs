@@ -316,7 +316,7 @@ proptest! {
 }
 
 #[test]
-fn network_table_encodings_are_shared_between_sessions_and_then_freed() {
+fn dispatcher_encodes_network_update_once_for_all_nodes_and_frees_it_afterwards() {
     let mut view = view(&[("a", TaskState::Running, TaskState::Running)]);
     let mut directory = Directory::new(view.clone());
     let mut sessions = [("n1", SentAssignments::default()), ("n2", SentAssignments::default())];
@@ -338,7 +338,7 @@ fn network_table_encodings_are_shared_between_sessions_and_then_freed() {
 }
 
 #[test]
-fn assignment_tables_ignore_older_view() {
+fn advance_to_view_ignores_older_store_snapshot_and_notifies_no_nodes() {
     let first = view(&[("a", TaskState::Running, TaskState::Running)]);
     let mut second = first.clone();
     commit(&mut second, vec![remove(ObjectKind::Task, "a")]);
@@ -441,7 +441,7 @@ fn all_nodes_are_notified_when_node_address_is_behind_nat() {
 }
 
 #[test]
-fn single_node_is_notified_when_second_node_joins() {
+fn dispatcher_clears_is_alone_and_notifies_all_nodes_when_second_node_joins() {
     let node = |id: &str| create(Node { id: id.into(), ..Node::default() });
     let mut view = Arc::new(View::default());
     commit(&mut view, vec![node("a")]);
@@ -465,7 +465,7 @@ fn assigned_network_includes_all_subnets() {
 }
 
 #[test]
-fn service_vip_retained_from_update_forwards_no_ports() {
+fn dispatcher_sends_no_ports_for_virtual_ip_on_network_the_service_has_left() {
     let mut view = view(&[]);
     let virtual_ips = vec![crate::model::VirtualIp { network_id: "net".into(), address: "10.0.1.9/24".into() }];
     let ports = vec![crate::model::PortConfig { published_port: 8080, target_port: 80, ..Default::default() }];
@@ -510,7 +510,7 @@ fn task_dns_names_include_expanded_hostname() {
 }
 
 #[test]
-fn dnsrr_service_keeps_names_on_old_network_until_update_completes() {
+fn dns_round_robin_service_stays_resolvable_on_old_network_until_update_ends() {
     use crate::model::{EndpointMode, UpdateState, UpdateStatus};
 
     let is_named = |state: Option<UpdateState>| {

@@ -97,9 +97,9 @@ fn compute_autoscaled_services(view: &View, usages: &BTreeMap<TaskId, TaskUsage>
         let tasks = view.tasks_of_service(&service.id).filter(|task| task.is_running_as_desired());
         let to_load = |usage: &TaskUsage, task| Load::from_usage(task, usage.nano_cpus, usage.memory_bytes);
         let task_loads: Vec<Load> = tasks.filter_map(|task| Some(to_load(usages.get(&task.id)?, task))).collect();
-        let status =
+        let autoscale_status =
             service.next_autoscale_status(replicas, Load::average(&task_loads)?, task_loads.len() as u64, now_ns)?;
-        Some(Service { autoscale: Some(status), ..service.clone() })
+        Some(Service { autoscale: Some(autoscale_status), ..service.clone() })
     };
     let services = view.services_in_group(&ServiceGroup::Autoscaled).filter(|s| !s.pending_delete);
     services.filter_map(|service| autoscale_service(service)).collect()

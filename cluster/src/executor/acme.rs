@@ -47,7 +47,7 @@ pub trait AcmeClient: Send + Sync + 'static {
     /// Submits the certificate signing request, if the order is still ready for one.
     async fn finalize(&self, account: &AcmeAccount, order_url: &str, csr_der: &[u8]) -> Result<(), AcmeError>;
 
-    /// The `Retry-After` of the last successful call about this order. It is returned once.
+    /// Returns and clears the `Retry-After` delay from the ACME server's last successful response about the certificate order at this URL.
     fn take_retry_after(&self, _order_url: &str) -> Option<Duration> {
         None
     }

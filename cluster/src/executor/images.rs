@@ -44,7 +44,8 @@ pub trait ImagePeers: Send + Sync + 'static {
 pub enum Effort {
     /// The registry may have the image too, so try each node once and skip those that timed out recently.
     Quick,
-    /// The registry has failed: try every node, for as long as an agent takes to restart.
+    /// Used after a pull from the registry has failed. Tries every node that has the image, and keeps retrying long enough for a node's
+    /// agent to restart.
     LastResort,
 }
 
@@ -59,7 +60,7 @@ pub struct ImageSources {
 
 /// Another node that may have an image.
 pub trait ImagePeer: Debug + Send + Sync + 'static {
-    /// The result of [`ImageShelf::part`] on that node. **The data is unverified.** It ends with an error after an idle
-    /// timeout.
+    /// Streams an image blob from the peer node, which serves it with [`ImageShelf::part`]. **The data is not verified against the
+    /// digest.** The stream ends with an error after an idle timeout.
     fn part(&self, digest: &str) -> BoxStream<'static, io::Result<Bytes>>;
 }

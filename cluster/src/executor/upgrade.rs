@@ -22,7 +22,7 @@ pub enum Rollback {
     Unsupported,
     /// The node can roll back, and no upgrade is in progress.
     Available,
-    /// An upgrade is in progress, and may still be rolled back.
+    /// An upgrade of the node's skep binary is in progress, and the node can still roll back to the previous binary.
     Armed,
     /// The last upgrade was rolled back, for this reason.
     Performed(String),
@@ -33,13 +33,13 @@ impl Rollback {
     pub(crate) const LIMIT_KEY: &str = "skep-rollback-after";
 
     pub(crate) fn write_to(&self, metadata: &mut MetadataMap) {
-        let text = match self {
+        let metadata_value = match self {
             Self::Unsupported => return,
             Self::Available => "available",
             Self::Armed => "armed",
             Self::Performed(reason) => &format!("performed {reason}"),
         };
-        metadata.insert_bin(ROLLBACK_KEY, MetadataValue::from_bytes(text.as_bytes()));
+        metadata.insert_bin(ROLLBACK_KEY, MetadataValue::from_bytes(metadata_value.as_bytes()));
     }
 
     pub(crate) fn read_from(metadata: &MetadataMap) -> Self {
@@ -47,9 +47,9 @@ impl Rollback {
         match &*String::from_utf8_lossy(&bytes) {
             "available" => Self::Available,
             "armed" => Self::Armed,
-            text => {
-                text.strip_prefix("performed ").map_or(Self::Unsupported, |reason| Self::Performed(reason.to_owned()))
-            }
+            metadata_value => metadata_value
+                .strip_prefix("performed ")
+                .map_or(Self::Unsupported, |reason| Self::Performed(reason.to_owned())),
         }
     }
 }
@@ -79,7 +79,8 @@ pub trait Upgrader: Send + Sync + 'static {
     /// The installed binary does not run here. The agent keeps running then.
     async fn restart(&self) -> Result<(), ExecutorError>;
 
-    /// As [`Self::restart`]. A node that supports it returns to the running binary unless the new agent connects within the limit.
+    /// Restarts the agent like [`Self::restart`], with automatic rollback on nodes that support it. If the upgraded agent does not connect
+    /// within the time limit, the node reverts to the binary that is running now.
     ///
     /// # Errors
     /// As [`Self::restart`].

@@ -26,7 +26,8 @@ pub trait VolumeHost: Send + Sync + 'static {
     /// Starts sending a volume to the node `caller_node`. Dropping the stream ends the transfer.
     ///
     /// # Errors
-    /// This agent has not run an `Offer` step for that operation, volume and node, or the operation has ended here.
+    /// Fails if this agent has not offered `volume` to `caller_node` in an `Offer` step of the volume operation, or if the operation has
+    /// already ended on this node.
     async fn open_transfer(
         &self,
         operation_id: &str,
@@ -38,7 +39,8 @@ pub trait VolumeHost: Send + Sync + 'static {
 /// The source node of a volume move.
 #[async_trait]
 pub trait VolumeSource: Send + Sync + 'static {
-    /// The other end of [`VolumeHost::open_transfer`] on that node. A broken connection reads as end of file.
+    /// Opens a stream for transferring the volume from the source node, which accepts it with [`VolumeHost::open_transfer`]. If the
+    /// connection breaks, reads return end of file.
     ///
     /// # Errors
     /// The node is unreachable, or refuses.

@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 
-/// Makes HTTP requests. The leader limits their time and repeats them; dropping a future cancels its request.
+/// Sends the HTTP requests that deliver alerts to webhooks. The caller, the swarm leader, handles timeouts and retries. Dropping a returned
+/// future cancels its request.
 #[async_trait]
 pub trait WebhookSender: Send + Sync + 'static {
     /// Sends one request, and follows no redirect. The error says why there was no response, without any part of the URL.

@@ -51,9 +51,9 @@ impl Broker {
         let specs = view.services().values().flat_map(|service| service.previous_spec.iter().chain([&service.spec]));
         let tasks = view.tasks().values().filter(|task| task.is_desired_to_run());
         let containers = specs.map(|spec| &spec.task.container).chain(tasks.map(|task| &task.spec.container));
-        let names: BTreeSet<&String> =
+        let image_names: BTreeSet<&String> =
             containers.flat_map(container_image_names).chain(view.release_images()).collect();
-        Ok(ServiceImages { names: names.into_iter().cloned().collect() })
+        Ok(ServiceImages { names: image_names.into_iter().cloned().collect() })
     }
 
     /// The nodes that have reported having a task's image.
@@ -300,7 +300,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn image_broker_authorizes_only_nodes_with_task_needing_image() {
+    async fn peer_image_download_is_allowed_only_for_nodes_whose_tasks_use_the_image() {
         let broker = swarm().await;
         let seek = async |node: &str, image: &str| {
             let found = broker.seek(from(node, seeking(image))).await;
@@ -343,7 +343,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn image_broker_authorizes_images_used_by_mounts() {
+    async fn peer_image_download_is_allowed_for_node_whose_task_mounts_the_image() {
         let broker = swarm().await;
         let mut tools = Mount { source: "tools:1@sha256:t".into(), ..Mount::default() };
         tools.set_type(MountType::Image);
@@ -357,7 +357,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn image_offer_requires_manager_and_single_image() {
+    async fn announcing_image_load_is_rejected_from_workers_or_for_multiple_images() {
         let broker = swarm().await;
         let offer = async |role: NodeRole, images: &[&str]| {
             let mut request = from("n3", TellImagesRequest { more: true, ..image_report(images) });

@@ -40,7 +40,8 @@ const SINGLE_NODE_POLL_INTERVAL: Duration = Duration::from_secs(30);
 const AVOID_PERIOD: Duration = Duration::from_secs(300);
 /// The timeout for connecting to another node, in milliseconds before time scaling.
 const CONNECT_TIMEOUT_MS: u64 = 2000;
-/// How long the last-resort sources of an image are retried, and the pause between attempts. Both are in milliseconds before time scaling.
+/// How long to keep trying to reach other nodes for an image after the registry has failed, and the pause between attempts. Both are in
+/// milliseconds, before the configured time scale is applied.
 const RETRY_MS: u64 = 10_000;
 const RETRY_PAUSE_MS: u64 = 500;
 
@@ -175,12 +176,12 @@ async fn wait_for_next_poll(clock: &Arc<dyn Clock>, session: &mut watch::Receive
 
 /// Retries until the bind succeeds: a booting host may not have its address yet.
 async fn bind_with_retry(addr: SocketAddr, clock: &dyn Clock) -> TcpListener {
-    let mut is_logged = false;
+    let mut bind_error_logged = false;
     loop {
         match transport::bind_node_listener(addr).await {
             Ok(listener) => return listener,
             Err(error) => {
-                if !std::mem::replace(&mut is_logged, true) {
+                if !std::mem::replace(&mut bind_error_logged, true) {
                     tracing::warn!(%addr, %error, "cannot listen on the node port; other nodes cannot fetch images \
                          from this one until it succeeds");
                 }
@@ -222,22 +223,24 @@ impl Shared {
         &self,
         source: &ImageSource,
         image: &str,
-        effort: Effort,
+        retry_mode: Effort,
     ) -> Result<Arc<dyn ImagePeer>, String> {
         let node = NodeId::from(source.node_id.as_str());
         let name = if source.hostname.is_empty() { &source.node_id } else { &source.hostname };
-        let failure =
+        let unreachable_message =
             |reason: &str| format!("node {name} has it but is unreachable at {}:{NODE_PORT}: {reason}", source.addr);
-        let ip = source.addr.parse::<IpAddr>().map_err(|error| failure(&error.to_string()))?;
-        if effort == Effort::Quick && self.has_node_timed_out_recently(&node) {
-            return Err(failure("a recent connection timed out"));
+        let ip = source.addr.parse::<IpAddr>().map_err(|error| unreachable_message(&error.to_string()))?;
+        if retry_mode == Effort::Quick && self.has_node_timed_out_recently(&node) {
+            return Err(unreachable_message("a recent connection timed out"));
         }
         let connect_future = transport::channel_to_node(SocketAddr::new(ip, NODE_PORT), &node, &self.tls, self.timing);
         let channel = match self.clock.timeout(self.timing.scaled_millis(CONNECT_TIMEOUT_MS), connect_future).await {
-            Ok(connect_result) => connect_result.map_err(|error| failure(&crate::error::format_error_chain(&error)))?,
+            Ok(connect_result) => {
+                connect_result.map_err(|error| unreachable_message(&crate::error::format_error_chain(&error)))?
+            }
             Err(timeout) => {
                 self.lock_timed_out_nodes().insert(node, self.clock.instant());
-                return Err(failure(&timeout.to_string()));
+                return Err(unreachable_message(&timeout.to_string()));
             }
         };
         self.lock_timed_out_nodes().remove(&node);
@@ -264,8 +267,8 @@ impl Shared {
 
 #[async_trait]
 impl ImagePeers for ImageExchange {
-    async fn seek(&self, image: &str) -> Vec<Arc<dyn ImagePeer>> {
-        self.sources(image, Effort::Quick).await.peers
+    async fn seek(&self, image_digest: &str) -> Vec<Arc<dyn ImagePeer>> {
+        self.sources(image_digest, Effort::Quick).await.peers
     }
 
     async fn list_service_images(&self) -> Result<Vec<String>, ExecutorError> {
@@ -281,14 +284,15 @@ impl ImagePeers for ImageExchange {
         Err(ExecutorError::Temporary(format!("cannot ask the leader which images services use: {reason}")))
     }
 
-    async fn sources(&self, image: &str, effort: Effort) -> ImageSources {
+    async fn sources(&self, image: &str, retry_mode: Effort) -> ImageSources {
         let shared_state = &self.shared;
         let sources = shared_state.request_image_sources(image).await;
         let deadline = shared_state.clock.instant() + shared_state.timing.scaled_millis(RETRY_MS);
         loop {
             let mut image_sources = ImageSources::default();
             for connect_result in
-                join_all(sources.iter().map(|source| shared_state.connect_to_image_source(source, image, effort))).await
+                join_all(sources.iter().map(|source| shared_state.connect_to_image_source(source, image, retry_mode)))
+                    .await
             {
                 match connect_result {
                     Ok(peer) => image_sources.peers.push(peer),
@@ -296,7 +300,7 @@ impl ImagePeers for ImageExchange {
                 }
             }
             let all_unreachable = image_sources.peers.is_empty() && !image_sources.unreachable.is_empty();
-            if effort == Effort::Quick || !all_unreachable || shared_state.clock.instant() >= deadline {
+            if retry_mode == Effort::Quick || !all_unreachable || shared_state.clock.instant() >= deadline {
                 image_sources
                     .unreachable
                     .iter()
@@ -365,7 +369,7 @@ mod tests {
     }
 
     #[test]
-    fn single_node_polls_images_as_soon_as_another_node_joins() {
+    fn image_list_polling_resumes_when_single_node_swarm_gains_a_node() {
         let manual_clock = ManualClock::starting_at(1);
         let clock: Arc<dyn Clock> = Arc::new(manual_clock.clone());
         let message = |is_alone| Some(SessionMessage { is_alone, ..SessionMessage::default() });

@@ -20,7 +20,7 @@ const DOWNLOADERS_PER_SOURCE: usize = 3;
 const DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(900);
 /// Reported digests longer than this are ignored.
 const DIGEST_LENGTH_MAX: usize = 200;
-/// Reported tagged images with a larger encoding are ignored.
+/// The maximum encoded size, in bytes, of one tagged image entry that a node reports to the leader. Larger entries are ignored.
 const TAGGED_BYTES_MAX: usize = 2000;
 
 /// Tracks which nodes have which images. Images are identified by manifest or index digest.
@@ -37,7 +37,7 @@ pub(super) struct ImageLocations {
 struct Download {
     node: NodeId,
     since: Instant,
-    /// The nodes that the image is downloaded from, best first. Empty if it comes from the registry.
+    /// The peer nodes from which this download fetches the image, in order of preference. Empty if the image is pulled from the registry.
     from: Vec<NodeId>,
 }
 
@@ -83,8 +83,8 @@ impl ImageLocations {
     /// The sources for a node that starts to fetch an image, best first. Empty, meaning the registry, if no other node
     /// has started.
     ///
-    /// **A node is never sent to one that waits for it**, directly or indirectly: they would deadlock, and none would
-    /// ask the registry.
+    /// **The chosen sources never include a node that is itself waiting to download the image from `node`**, directly or indirectly. Such a
+    /// cycle would deadlock, with no node pulling from the registry.
     pub(super) fn choose_sources(
         &mut self,
         node: &NodeId,
@@ -146,7 +146,7 @@ impl ImageLocations {
     }
 }
 
-/// The nodes that wait for a node, directly or indirectly.
+/// Returns the nodes that are downloading the image from `node`, either directly or through other downloading nodes.
 fn nodes_waiting_for<'a>(downloads: &'a [Download], node: &'a NodeId) -> BTreeSet<&'a NodeId> {
     let (mut waiting_nodes, mut nodes_to_visit) = (BTreeSet::new(), vec![node]);
     while let Some(source) = nodes_to_visit.pop() {
@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn image_holder_is_source_until_it_reports_removal() {
+    fn node_is_offered_as_image_download_source_until_it_removes_the_image() {
         let (mut locations, now) = (ImageLocations::default(), Instant::now());
         locations.choose_sources(&id(1), IMAGE, |_| true, now);
         locations.set_images(&id(1), [IMAGE.to_owned(), "sha256:2".to_owned()].into_iter());
@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn image_source_selection_avoids_wait_cycles() {
+    fn nodes_are_never_assigned_to_download_an_image_from_each_other() {
         let (mut locations, now) = (ImageLocations::default(), Instant::now());
         let image = || [IMAGE.to_owned()].into_iter();
         locations.set_images(&id(8), image());
@@ -228,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn image_is_found_by_node_tag_only_while_node_has_it() {
+    fn find_image_on_node_resolves_tag_only_if_node_has_the_image() {
         let (mut locations, long) = (ImageLocations::default(), "a".repeat(TAGGED_BYTES_MAX));
         let platforms = vec![Platform { architecture: "arm64".into(), os: "linux".into() }];
         let tagged = |name: &str| ImagePlaces {
@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn loaded_image_is_available_before_node_reports_it() {
+    fn node_still_loading_an_image_is_offered_as_download_source() {
         let (mut locations, now) = (ImageLocations::default(), Instant::now());
         locations.record_download_start(&id(7), IMAGE, now);
         locations.set_images(&id(7), std::iter::empty());

@@ -78,7 +78,7 @@ mod tests {
     use crate::env::ManualClock;
 
     #[tokio::test]
-    async fn peer_idle_timeout_is_extended_by_data_for_another_blob() {
+    async fn peer_blob_download_does_not_time_out_while_other_blobs_receive_data() {
         let (manual_clock, idle_timeout) = (ManualClock::starting_at(1), Duration::from_secs(10));
         let channel = Channel::from_static("http://node").connect_lazy();
         let clock = Arc::new(manual_clock.clone());

@@ -28,16 +28,17 @@ use crate::store::Store;
 use crate::streams::StreamTasks;
 use crate::transport::Caller;
 
-/// Requests buffered per node: a reader that ends sends one for each task that it followed.
+/// The capacity of each node's queue of log subscription requests. It is large because a client that stops following logs can send one
+/// close request per task.
 pub(crate) const NODE_DEPTH: usize = 1024;
 
 pub(super) type NodeSender = mpsc::Sender<Result<SubscriptionMessage, Status>>;
 
-/// A node's agent that waits for subscriptions.
+/// The open gRPC stream on which a node's agent receives log subscription requests from the leader.
 #[derive(Clone)]
 pub(super) struct Listener {
     pub(super) sender: NodeSender,
-    /// Cancels the listener's stream, which ends everything that its agent sends.
+    /// Cancelling this token closes the node's subscription stream, which makes the node's agent stop all its log streams.
     pub(super) cut: CancellationToken,
     /// Distinguishes this listener from the node's earlier ones.
     pub(super) number: u64,
@@ -93,15 +94,15 @@ impl LogBroker {
     /// If there is no such service or task. The stream yields an error item if a node's logs are missing.
     pub(crate) fn service_logs(
         &self,
-        target: &str,
+        service_or_task: &str,
         options: LogOptions,
         last_line_times: BTreeMap<TaskId, i64>,
     ) -> Result<Lines, Error> {
-        let target = LogTarget::Id(target.to_owned());
-        if !target.exists(&self.shared.store.view()) {
-            return Err(target.not_found_error());
+        let service_or_task = LogTarget::Id(service_or_task.to_owned());
+        if !service_or_task.exists(&self.shared.store.view()) {
+            return Err(service_or_task.not_found_error());
         }
-        Ok(self.spawn_reader(Reader::new(self.shared.clone(), target, options, last_line_times, None)))
+        Ok(self.spawn_reader(Reader::new(self.shared.clone(), service_or_task, options, last_line_times, None)))
     }
 
     /// As [`Self::service_logs`], but the nodes filter the lines and add those of removed tasks. If neither the store nor a node knows the
@@ -270,12 +271,12 @@ impl LogBroker {
                 message = stream.message() => message?,
             };
             let Some(message) = message else { return Ok(()) };
-            let LogBatch { id: subscription, mut lines, end } = message.into();
+            let LogBatch { id: subscription, mut lines, end: final_status } = message.into();
             // A node of an older release mistakes a tunnel request for a subscription without tasks, so fail the waiting client.
             self.fail_unsupported_tunnel(node, &subscription);
-            let reader =
+            let reader_tx =
                 self.shared.lock_subscription_readers().get(&subscription).cloned().ok_or_else(disconnected_error)?;
-            unfinished_reader.get_or_insert_with(|| reader.clone());
+            unfinished_reader.get_or_insert_with(|| reader_tx.clone());
             // A node may send lines only for its own tasks. Removed tasks cannot be checked, because only the node knows them.
             let view = self.shared.store.view();
             lines.retain(|line| {
@@ -283,10 +284,10 @@ impl LogBroker {
             });
             lines.iter_mut().for_each(|line| line.node_id = node.clone());
             // Forward even an empty batch of lines, because it shows that a log search is making progress.
-            reader.send(SubscriptionEvent::Lines(lines)).await.map_err(|_| disconnected_error())?;
-            if let Some(error) = end {
+            reader_tx.send(SubscriptionEvent::Lines(lines)).await.map_err(|_| disconnected_error())?;
+            if let Some(error) = final_status {
                 *unfinished_reader = None;
-                reader.send(SubscriptionEvent::Done(error)).await.map_err(|_| disconnected_error())?;
+                reader_tx.send(SubscriptionEvent::Done(error)).await.map_err(|_| disconnected_error())?;
                 return Ok(());
             }
         }

@@ -50,7 +50,7 @@ type Output = mpsc::Sender<Result<LogOutput, Error>>;
 /// A service's log stream.
 pub(crate) type Lines = BoxStream<'static, Result<LogOutput, Error>>;
 
-/// An event on a subscription.
+/// An event from a node that is streaming task logs: a batch of log lines, or the end of the stream.
 pub(super) enum SubscriptionEvent {
     Lines(Vec<TaskLine>),
     /// The node has finished sending. Carries the error if some logs could not be read.
@@ -84,7 +84,8 @@ pub(super) struct Reader {
     search: Option<LogSearch>,
     /// The nodes that have not been sent the log search request yet.
     unasked_nodes: BTreeSet<NodeId>,
-    /// Nodes whose absence is only a warning: a plain read of a service does not depend on nodes without its tasks.
+    /// The nodes that run no task of the service, when its logs are read without a search pattern. If one of these nodes is unreachable,
+    /// the client gets a warning instead of an error.
     optional_nodes: BTreeSet<NodeId>,
     /// Whether the store or a node knows the service, task or stack whose logs are requested.
     is_found: bool,
@@ -95,7 +96,7 @@ pub(super) struct Reader {
     earlier: BTreeSet<TaskId>,
     /// Tasks that have been subscribed to.
     subscribed: BTreeSet<TaskId>,
-    /// In a log search, the tasks whose logs have not been followed to their end, with their nodes.
+    /// During a log search, maps each task whose log has not yet been read to the end to the node that stores the log.
     unfinished: BTreeMap<TaskId, NodeId>,
     /// The deadline for waiting for a node that is not connected. A node reconnects shortly after it or its manager has restarted.
     patient_until: Instant,
@@ -119,9 +120,9 @@ pub(super) struct Reader {
 async fn next_event(open: &mut BTreeMap<String, Subscription>) -> (String, SubscriptionEvent) {
     // Cancel safe: a received event is returned immediately.
     poll_fn(|cx| {
-        for (id, open) in open.iter_mut().filter(|(_, open)| !open.has_ended && open.waiting.is_empty()) {
+        for (subscription_id, open) in open.iter_mut().filter(|(_, open)| !open.has_ended && open.waiting.is_empty()) {
             if let Poll::Ready(event) = open.events.poll_recv(cx) {
-                return Poll::Ready((id.clone(), event.unwrap_or(SubscriptionEvent::Broken)));
+                return Poll::Ready((subscription_id.clone(), event.unwrap_or(SubscriptionEvent::Broken)));
             }
         }
         Poll::Pending
@@ -135,14 +136,14 @@ fn is_assigned(task: &Task) -> bool {
 
 impl Reader {
     pub(super) fn new(
-        shared: Arc<Shared>,
+        broker_state: Arc<Shared>,
         target: LogTarget,
         options: LogOptions,
         last_line_times: BTreeMap<TaskId, i64>,
         search: Option<LogSearch>,
     ) -> Self {
-        let now = shared.env.clock.instant();
-        let view = shared.store.view();
+        let now = broker_state.env.clock.instant();
+        let view = broker_state.store.view();
         let tasks = target.tasks(&view);
         let started_tasks =
             tasks.iter().filter(|task| task.state() >= TaskState::Starting).map(|task| task.id.clone()).collect();
@@ -165,7 +166,7 @@ impl Reader {
             unasked_nodes,
             optional_nodes,
             is_found: target.exists(&view),
-            shared,
+            shared: broker_state,
             earlier: started_tasks,
             patient_until: now + RECONNECT_TIMEOUT,
             awaits: false,
@@ -201,11 +202,11 @@ impl Reader {
                 }
                 continue;
             }
-            let is_idle = self.open.is_empty() && !self.awaits;
-            if is_idle && (!self.options.follow || !self.target.exists(&self.shared.store.view())) {
+            let no_logs_pending = self.open.is_empty() && !self.awaits;
+            if no_logs_pending && (!self.options.follow || !self.target.exists(&self.shared.store.view())) {
                 break;
             }
-            if is_idle && !self.live {
+            if no_logs_pending && !self.live {
                 self.live = true;
                 self.subscribed.clear();
                 continue;
@@ -240,13 +241,13 @@ impl Reader {
         }
     }
 
-    /// Asks each node once for the existing lines.
+    /// Sends the log search request to each node that has not received it yet, to fetch the log lines already stored there.
     fn ask_nodes_to_search(&mut self, view: &View) {
         if self.unasked_nodes.is_empty() {
             return;
         }
-        // These task lists are for nodes that cannot search. On such a node, a task whose lines the client has partly received is resumed
-        // in the live phase instead.
+        // Older nodes do not support log searches, and need an explicit list of task IDs. Omit the tasks for which the client already has
+        // some lines; those logs are resumed later, when following new lines.
         let mut tasks: BTreeMap<NodeId, Vec<TaskId>> = BTreeMap::new();
         for task in self.target.tasks(view).into_iter().filter(|task| !self.last.contains_key(&task.id)) {
             tasks.entry(task.node_id.clone()).or_default().push(task.id.clone());
@@ -274,12 +275,12 @@ impl Reader {
         self.unfinished.retain(|_, node| view.nodes().get(&*node).is_some());
         let followed_tasks: BTreeSet<_> = self.open.values().flat_map(|subscription| &subscription.task_ids).collect();
         let mut by_node: BTreeMap<NodeId, Vec<TaskId>> = BTreeMap::new();
-        for (id, node) in &self.unfinished {
+        for (task_id, node) in &self.unfinished {
             // Without the time of a task's last line, its new lines cannot be distinguished from those that `--tail 0` excluded.
             let has_start_time =
-                self.options.tail != Some(0) || self.last.contains_key(id) || !self.earlier.contains(id);
-            if has_start_time && view.tasks().get(id).is_none() && !followed_tasks.contains(id) {
-                by_node.entry(node.clone()).or_default().push(id.clone());
+                self.options.tail != Some(0) || self.last.contains_key(task_id) || !self.earlier.contains(task_id);
+            if has_start_time && view.tasks().get(task_id).is_none() && !followed_tasks.contains(task_id) {
+                by_node.entry(node.clone()).or_default().push(task_id.clone());
             }
         }
         // One search at a time on each node.
@@ -290,7 +291,10 @@ impl Reader {
             let Some(listener) = self.shared.lock_node_listeners().get(&node).cloned() else { continue };
             let search = LogSearch {
                 references: removed_tasks.iter().map(ToString::to_string).collect(),
-                last_ns: removed_tasks.iter().filter_map(|id| Some((id.to_string(), *self.last.get(id)?))).collect(),
+                last_ns: removed_tasks
+                    .iter()
+                    .filter_map(|task_id| Some((task_id.to_string(), *self.last.get(task_id)?)))
+                    .collect(),
                 ..base_search.clone()
             };
             let options = LogOptions { follow: false, tail: None, ..self.options.clone() };
@@ -307,21 +311,21 @@ impl Reader {
         Some(LogSearch { pattern: search.pattern.clone(), ignore_case: search.ignore_case, ..LogSearch::default() })
     }
 
-    /// Subscribes to tasks that have no subscription yet.
+    /// Requests the logs of each assigned task of the target whose logs are not being streamed yet.
     fn subscribe_new_tasks(&mut self, view: &View) {
         let mut task_groups: BTreeMap<_, Vec<TaskId>> = BTreeMap::new();
         for task in self.target.tasks(view) {
             if is_assigned(task) && !self.subscribed.contains(&task.id) {
-                // A task that is not running yet gets its own subscription, because it is resubscribed only when that subscription ends.
-                // Another task would keep a shared subscription open.
+                // Use a separate log subscription for a task that is not running yet. Its logs are requested again only after its
+                // subscription ends, and a subscription shared with a running task would stay open.
                 let needs_separate_subscription =
                     self.live && (task.state() < TaskState::Running || !self.earlier.contains(&task.id));
-                let key = (
+                let subscription_group = (
                     task.node_id.clone(),
                     self.last.get(&task.id).copied(),
                     needs_separate_subscription.then(|| task.id.clone()),
                 );
-                task_groups.entry(key).or_default().push(task.id.clone());
+                task_groups.entry(subscription_group).or_default().push(task.id.clone());
                 if self.search.is_some() {
                     self.unfinished.insert(task.id.clone(), task.node_id.clone());
                 }
@@ -362,12 +366,12 @@ impl Reader {
         } else if self.live && !task_ids.iter().any(|id| self.earlier.contains(id)) {
             options.tail = None;
         }
-        let search = match self.live {
+        let log_search = match self.live {
             // When following new log lines, the node needs only the search pattern.
-            true => self.pattern_search().filter(|search| search.pattern.is_some()),
+            true => self.pattern_search().filter(|log_search| log_search.pattern.is_some()),
             false => self.search.clone(),
         };
-        self.open_subscription(view, node, listener, task_ids, options, search).is_some()
+        self.open_subscription(view, node, listener, task_ids, options, log_search).is_some()
     }
 
     /// Opens a log subscription on a node. Returns `None` if the node is not listening.
@@ -470,10 +474,10 @@ impl Reader {
                 if self.live {
                     // The node may have found no container for a task that was not yet running, or that has been removed since.
                     let view = self.shared.store.view();
-                    let is_fully_read =
+                    let is_log_complete =
                         |id: &TaskId| !subscription.early.contains(id) && view.tasks().get(id).is_some();
                     for id in
-                        subscription.task_ids.drain(..).filter(is_fully_read).chain(subscription.removed.drain(..))
+                        subscription.task_ids.drain(..).filter(is_log_complete).chain(subscription.removed.drain(..))
                     {
                         self.unfinished.remove(&id);
                     }
@@ -519,9 +523,11 @@ impl Reader {
         }
         if self.search.is_some() && !self.live {
             let (view, mut unresponsive_subscriptions) = (self.shared.store.view(), Vec::new());
-            for (id, subscription) in
-                self.open.iter_mut().filter(|(_, it)| !it.has_ended && it.waiting.is_empty() && it.events.is_empty())
-            {
+            for (id, subscription) in self.open.iter_mut().filter(|(_, open_subscription)| {
+                !open_subscription.has_ended
+                    && open_subscription.waiting.is_empty()
+                    && open_subscription.events.is_empty()
+            }) {
                 subscription.silent_polls += 1;
                 let is_down = view.nodes().get(&subscription.node).is_none_or(|node| node.is_down());
                 let limit = if is_down { SILENT_POLLS_MAX_IF_DOWN } else { SILENT_POLLS_MAX };
@@ -534,9 +540,9 @@ impl Reader {
         let lost_subscriptions: Vec<String> = {
             let nodes = self.shared.lock_node_listeners();
             let is_listening = |subscription: &Subscription| {
-                nodes
-                    .get(&subscription.node)
-                    .is_some_and(|l| l.number == subscription.listener && !l.sender.is_closed())
+                nodes.get(&subscription.node).is_some_and(|node_listener| {
+                    node_listener.number == subscription.listener && !node_listener.sender.is_closed()
+                })
             };
             self.open
                 .iter()
@@ -578,8 +584,8 @@ impl Reader {
         if !nodes.get(node).is_none_or(try_send_close)
             && let Some(listener) = nodes.remove(node)
         {
-            // The close request could not be sent, so the node would follow a silent task forever. Reset the node's stream, so that only
-            // active subscriptions are renewed.
+            // The request to close the log subscription could not be sent, so the node could follow an idle task's log forever. Drop the
+            // node's whole stream instead; after the node reconnects, only the active subscriptions are sent again.
             listener.cut.cancel();
         }
     }

@@ -62,7 +62,7 @@ async fn search(search: LogSearch, tail: Option<u64>, times: Option<[i64; 2]>) -
 }
 
 #[tokio::test]
-async fn log_search_on_old_node_is_correct_or_reports_the_node() {
+async fn log_search_fails_with_upgrade_hint_only_if_old_node_cannot_apply_the_filter() {
     let refusal = "incomplete log stream: node n is too old to filter logs: upgrade it";
     let until = LogSearch { until_ns: Some(1), ..LogSearch::default() };
     let pattern = LogSearch { pattern: Some("y".into()), ..LogSearch::default() };

@@ -24,7 +24,7 @@ impl LogTarget {
             Self::Stack(name) => view
                 .services()
                 .values()
-                .filter(|it| it.spec.annotations.labels.get(STACK_LABEL) == Some(name))
+                .filter(|stored_service| stored_service.spec.annotations.labels.get(STACK_LABEL) == Some(name))
                 .collect(),
             Self::Removed(_) => Vec::new(),
         }

@@ -58,7 +58,7 @@ impl LogBroker {
         &self,
         node: &NodeId,
         task_id: TaskId,
-        end: Option<TunnelEnd>,
+        tunnel_target: Option<TunnelEnd>,
         client_messages: Parts,
     ) -> Result<Parts, Error> {
         let unavailable_error = |reason: String| Error::new(ErrorKind::Unavailable, reason);
@@ -79,7 +79,7 @@ impl LogBroker {
             called: callback_tx,
         };
         self.pending_tunnels().insert(pending_guard.id.clone(), pending_tunnel);
-        let request = BrokerRequest::Tunnel { id: pending_guard.id.clone(), task_id, end };
+        let request = BrokerRequest::Tunnel { id: pending_guard.id.clone(), task_id, end: tunnel_target };
         request_tx.try_send(Ok(request.into())).map_err(|_| unreachable_error())?;
         // Cancel safe: a caller that drops this has abandoned the tunnel.
         tokio::select! {
@@ -132,7 +132,8 @@ impl LogBroker {
         Ok(client.parts)
     }
 
-    /// Fails a tunnel whose node sent another kind of response because it does not support tunnels.
+    /// Fails a pending tunnel to a task's container. Called when the node responds to the tunnel request as if it were a log request, which
+    /// means that the node is too old to support tunnels.
     pub(super) fn fail_unsupported_tunnel(&self, node: &NodeId, id: &str) {
         let mut tunnels_by_id = self.pending_tunnels();
         if tunnels_by_id.get(id).is_some_and(|client| client.node == *node) {
@@ -143,9 +144,9 @@ impl LogBroker {
 
 /// Forwards the stream until this manager loses leadership, then ends it with the reason.
 fn stream_until_leadership_lost(messages: Parts, stop: CancellationToken) -> Parts {
-    let stopped = stop.clone();
-    let final_status = futures::stream::once(async move { stopped.is_cancelled() })
-        .filter(|stopped| std::future::ready(*stopped))
+    let stop_token = stop.clone();
+    let final_status = futures::stream::once(async move { stop_token.is_cancelled() })
+        .filter(|stop_token| std::future::ready(*stop_token))
         .map(|_| Err(Error::new(ErrorKind::Unavailable, LEADER_CHANGED).into()));
     messages.take_until(stop.cancelled_owned()).chain(final_status).boxed()
 }

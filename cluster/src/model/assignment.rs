@@ -135,7 +135,7 @@ pub(crate) enum Assignment {
     Service(Arc<NetworkService>),
     /// A secret or config for the node's tasks.
     Blob(Arc<AssignedBlob>),
-    /// A part of the proxy's configuration.
+    /// One entry of the HTTP reverse proxy's configuration, such as the routes of one service.
     Proxy(Arc<Entry>),
 }
 

@@ -25,9 +25,9 @@ pub(crate) struct Load {
     pub memory_percent: u32,
 }
 
-fn percent(used_amount: u64, allowance: i64) -> u32 {
-    let allowance = allowance.max(1).unsigned_abs();
-    u32::try_from(used_amount.saturating_mul(100) / allowance).unwrap_or(u32::MAX)
+fn percent(used_amount: u64, allotted_amount: i64) -> u32 {
+    let allotted_amount = allotted_amount.max(1).unsigned_abs();
+    u32::try_from(used_amount.saturating_mul(100) / allotted_amount).unwrap_or(u32::MAX)
 }
 
 impl Load {
@@ -74,8 +74,8 @@ impl Service {
     /// The replica count after autoscaling, given the count in the spec.
     pub fn effective_replicas(&self, replicas: u64) -> u64 {
         let Some(limits) = &self.spec.autoscale else { return replicas };
-        let desired = self.autoscale.map_or(replicas, |status| status.replicas);
-        desired.min(limits.max_replicas).max(limits.min_replicas)
+        let desired_replicas = self.autoscale.map_or(replicas, |status| status.replicas);
+        desired_replicas.min(limits.max_replicas).max(limits.min_replicas)
     }
 
     /// The autoscale status after `running_tasks` tasks had this load; `None` if it is unchanged. `replicas` is the count in
@@ -83,7 +83,7 @@ impl Service {
     pub(crate) fn next_autoscale_status(
         &self,
         replicas: u64,
-        load: Load,
+        average_load: Load,
         running_tasks: u64,
         now_ns: i64,
     ) -> Option<AutoscaleStatus> {
@@ -95,10 +95,10 @@ impl Service {
         // These timestamps may come from a clock that was ahead.
         status.changed_at_ns = status.changed_at_ns.min(now_ns);
         status.fewer_since_ns = status.fewer_since_ns.min(now_ns);
-        let desired_replicas = match replicas_for_load(limits, load, running_tasks) {
+        let desired_replicas = match replicas_for_load(limits, average_load, running_tasks) {
             // The running tasks are overloaded, so do not scale down just because other replicas are missing.
             needed_replicas if needed_replicas > running_tasks => {
-                replicas_for_load(limits, load, running_tasks.min(current_replicas)).max(current_replicas)
+                replicas_for_load(limits, average_load, running_tasks.min(current_replicas)).max(current_replicas)
             }
             // A task that overlaps with the task that it replaces must not cause a scale-up.
             sufficient_replicas => sufficient_replicas.min(current_replicas),
@@ -122,14 +122,14 @@ impl Service {
                 (status.fewer_since_ns, status.fewer_replicas) = (0, 0);
             }
         }
-        let is_significant =
+        let exceeds_change_threshold =
             |old_percent: u32, new_percent: u32| old_percent.abs_diff(new_percent) >= MIN_CHANGE_PERCENT;
-        let load_changed = is_significant(previous_status.cpu_percent, load.cpu_percent)
-            || is_significant(previous_status.memory_percent, load.memory_percent);
+        let load_changed = exceeds_change_threshold(previous_status.cpu_percent, average_load.cpu_percent)
+            || exceeds_change_threshold(previous_status.memory_percent, average_load.memory_percent);
         if status == previous_status && !load_changed && self.autoscale.is_some() {
             return None;
         }
-        (status.cpu_percent, status.memory_percent) = (load.cpu_percent, load.memory_percent);
+        (status.cpu_percent, status.memory_percent) = (average_load.cpu_percent, average_load.memory_percent);
         Some(status)
     }
 }

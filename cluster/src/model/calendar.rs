@@ -49,7 +49,8 @@ impl Calendar {
     /// # Errors
     /// [`CalendarError`] if the cron expression is invalid or never due, or if this host does not know the time zone.
     pub(crate) fn new(schedule: &Schedule) -> Result<Self, CalendarError> {
-        // A list of hours also counts as fixed times, so a twice-daily schedule behaves like a daily one.
+        // With `NoWildcard`, the cron parser treats a list of hours such as `3,15` as fixed times of day. A twice-daily schedule then
+        // handles daylight saving changes the same way as a daily one.
         let parser = CronParser::builder()
             .seconds(Seconds::Disallowed)
             .year(Year::Disallowed)

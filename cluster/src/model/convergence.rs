@@ -27,7 +27,8 @@ pub struct ServiceTasks<'a> {
 }
 
 impl<'a> ServiceTasks<'a> {
-    /// Takes all tasks of the service, including ended ones.
+    /// Groups a service with its tasks and their nodes. `tasks` must contain every task of the service, including those that have
+    /// terminated.
     pub fn new(service: &'a Service, tasks: impl Iterator<Item = (&'a Task, Option<&'a Node>)>) -> Self {
         Self { service, tasks: tasks.collect() }
     }
@@ -80,8 +81,8 @@ impl<'a> ServiceTasks<'a> {
         tasks_by_slot.into_iter().map(|(slot, (task, _))| (slot, task)).collect()
     }
 
-    /// The filled and the desired number of slots, if the service is scaling up while its canary waits. Old tasks that
-    /// keep failing count as filled: the canary may fix them.
+    /// Returns the current and desired replica counts if the service is scaling up while a canary update awaits promotion. Old-version
+    /// tasks that keep failing count as current replicas, because the update may be their fix.
     pub fn canary_scale_progress(&self) -> Option<(usize, usize)> {
         let Mode::Replicated(replicas) = self.service.spec.mode else { return None };
         let expected_count = usize::try_from(self.service.effective_replicas(replicas)).unwrap_or(usize::MAX);
@@ -98,11 +99,12 @@ impl<'a> ServiceTasks<'a> {
     pub fn are_all_outdated(&self) -> bool {
         let newest_by_slot = self.newest_per_slot();
         if !newest_by_slot.is_empty() {
-            let is_newest =
+            let is_newest_task =
                 |task: &Task| newest_by_slot.get(&task.task_slot()).is_some_and(|slot_task| slot_task.id == task.id);
-            return self.tasks.iter().all(|&(task, node)| !is_newest(task) || is_dirty(self.service, task, node));
+            return self.tasks.iter().all(|&(task, node)| !is_newest_task(task) || is_dirty(self.service, task, node));
         }
-        // The skipped tasks of a global service do not count for their slots.
+        // `newest_per_slot` omits the tasks of a global service that the update skipped because their node accepts no tasks, so check those
+        // tasks separately.
         let global_tasks = || self.tasks.iter().filter(|(task, _)| task.slot == 0 && task.is_desired_to_run());
         global_tasks().next().is_some()
             && global_tasks()
@@ -201,7 +203,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn service_stall_timer_pauses_while_tasks_are_working_and_resets_only_on_progress() {
+    fn stall_timer_counts_only_time_service_is_stalled_and_resets_on_progress() {
         use ServiceOutcome::{Stalled, Working};
         let mut timer = StallTimer::default();
         for (now_ns, outcome, progress, expected) in [

@@ -64,7 +64,7 @@ pub(crate) enum BrokerRequest {
         task_ids: Vec<TaskId>,
         /// Selects which logs to send.
         options: LogOptions,
-        /// Filters the lines, and adds those of removed tasks.
+        /// If set, the node sends only the log lines that match the search, and also searches the logs of removed tasks.
         search: Option<LogSearch>,
     },
     /// Stop sending: the reader has disconnected.
@@ -72,13 +72,14 @@ pub(crate) enum BrokerRequest {
         /// The ID of the request to close.
         id: String,
     },
-    /// Call back and open a tunnel to the container of one of the node's tasks.
+    /// Asks the node to connect back to the leader, and to relay bytes between that connection and the container of one of its tasks.
     Tunnel {
         /// The request ID, echoed in the callback.
         id: String,
         /// The target task.
         task_id: TaskId,
-        /// The target in the container; `None` if unknown to this release.
+        /// The operation in the container that the tunnel connects to, such as a file copy. `None` if this version of skep does not know
+        /// the requested operation.
         end: Option<TunnelEnd>,
     },
 }

@@ -1,10 +1,10 @@
 //! The swarm's domain model and its shared rules: task and node states, slots, dirty checks, update status,
 //! constraints, subnets and assignments.
 //!
-//! The reconcilers and the agent import this module, and not each other: a rule that two of them need belongs here.
-//! Pure: no store, clock or network. The generated types of [`crate::api`] are converted once, on entry (`convert`).
-//! Those that are plain values without optional parts, and host or container data that is only passed through, are used
-//! directly.
+//! Logic shared by the reconcilers and the agent belongs in this module, because they must not import each other. The module does not
+//! access the store, the clock or the network. The protobuf types of [`crate::api`] are converted to model types once, on receipt (see
+//! `convert`). Protobuf types are used directly only if they are plain values without optional fields, or host or container data that is
+//! only passed through.
 
 mod assignment;
 mod attachment;

@@ -10,7 +10,7 @@ pub const PREDEFINED_NETWORKS: [&str; 3] = ["host", "bridge", "none"];
 /// The desired configuration of a network.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct NetworkSpec {
-    /// Name and labels.
+    /// The network's name and labels.
     pub annotations: Annotations,
     /// "overlay" or "" for an overlay; any other driver is node-local.
     pub driver: String,

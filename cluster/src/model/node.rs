@@ -23,7 +23,7 @@ pub struct NodeSpec {
 pub struct NodeStatus {
     /// The node's state.
     pub state: NodeState,
-    /// The reason for the state.
+    /// A human-readable explanation of why the node is in its current state.
     pub message: String,
     /// The address from which the node connected to the manager; empty if it never did.
     pub addr: String,

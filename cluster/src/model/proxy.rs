@@ -29,8 +29,8 @@ pub(crate) fn proxy_node_filter(proxy: &ProxySpec) -> impl Fn(&Node) -> bool + u
 /// on the task ID, so that a proxy with outdated backends does not reach another task that has reused the address. All releases must
 /// compute the same port.
 ///
-/// The mapping is a rotation of the ports 1 to 65535, so a task's ports stay distinct. No port maps to itself, because that would not count
-/// as DNAT.
+/// The result is the container port plus a per-task offset, wrapped into the range 1 to 65535, so different ports of a task never collide.
+/// The offset is never zero, because a connection whose port is unchanged would not count as DNAT.
 pub fn dialled_port(task_id: &str, container_port: u16) -> u16 {
     const PORTS: u32 = 65535;
     // Hash the task ID with 32-bit FNV-1a.
@@ -85,7 +85,7 @@ mod tests {
     use super::dialled_port;
 
     #[test]
-    fn proxy_dialled_ports_are_stable_and_differ_by_task_and_port() {
+    fn proxy_backend_port_mapping_is_deterministic_per_task_and_collision_free() {
         assert_eq!(["one", "two"].map(|task| dialled_port(task, 8080)), [44496, 9222]);
         assert!((1..=u16::MAX).map(|port| dialled_port("one", port)).sorted().eq(1..=u16::MAX));
         assert!((1..=u16::MAX).all(|port| dialled_port("one", port) != port));

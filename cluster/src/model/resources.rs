@@ -70,13 +70,14 @@ impl FreeResources {
     /// used of the resource kinds that the reservation requests.
     pub(crate) fn utilization_permille(&self, total: &Self, reservation: &Resources, removed_count: usize) -> i64 {
         let removed_count = i64::try_from(removed_count).unwrap_or(i64::MAX);
-        let used = |(kind, amount): (ResourceKind, i64)| {
-            let total = total.free_amount(&kind).max(1);
-            let used =
-                total.saturating_sub(self.free_amount(&kind)).saturating_sub(amount.saturating_mul(removed_count));
-            used.saturating_mul(1000) / total
+        let used_permille = |(resource_kind, amount): (ResourceKind, i64)| {
+            let total = total.free_amount(&resource_kind).max(1);
+            let used_permille = total
+                .saturating_sub(self.free_amount(&resource_kind))
+                .saturating_sub(amount.saturating_mul(removed_count));
+            used_permille.saturating_mul(1000) / total
         };
-        requested_amounts(reservation).map(used).max().unwrap_or(0)
+        requested_amounts(reservation).map(used_permille).max().unwrap_or(0)
     }
 
     /// Whether the node still has the resources that the task reserves, including the specific units assigned to it.

@@ -18,7 +18,7 @@ pub(crate) struct Blob {
     pub meta: Meta,
     /// Secret, config or registry login, which determines whether the data may be read.
     pub kind: BlobKind,
-    /// Name and labels.
+    /// The name and labels of the secret or config.
     pub annotations: Annotations,
     /// The template driver that renders the content per task; "" if it is not templated.
     pub template_driver: String,
@@ -26,8 +26,8 @@ pub(crate) struct Blob {
     pub versions: Vec<BlobVersion>,
     /// The current version number.
     pub version: u64,
-    /// How running tasks were notified of the current version, in the format of [`BlobReference::on_change`]. Empty means that each
-    /// service's own setting applies.
+    /// The action applied to running tasks when the secret or config changed to its current version, in the format of
+    /// [`BlobReference::on_change`]. If empty, each service's `on_change` setting applies.
     pub on_change: String,
 }
 
@@ -65,8 +65,8 @@ impl Blob {
         ))
     }
 
-    /// The assignment sent to a node for the referenced version, 0 being the current one; `None` if that version is no
-    /// longer stored.
+    /// Builds the message that delivers one version of this secret or config to a node. A `version` of 0 selects the current version.
+    /// Returns `None` if the version is no longer stored.
     pub(crate) fn to_node_assignment(&self, version: u64) -> Option<AssignedBlob> {
         let stored_version = self.version(if version == 0 { self.version } else { version })?;
         let is_current = stored_version.number == self.version;
@@ -127,7 +127,7 @@ pub enum BlobReferenceError {
         kind: BlobKind,
         /// The name of the secret or config.
         name: String,
-        /// The requested mode.
+        /// The file permission bits requested for the secret or config.
         mode: u32,
     },
 }
@@ -192,9 +192,9 @@ fn invalid_target_reason(target: &str, path: &str) -> Option<&'static str> {
         return Some("it must not contain a zero byte");
     }
     let path = mount_point::normalised(path);
-    let is_below =
+    let is_within_dir =
         |hidden_dir: &&str| path.strip_prefix(*hidden_dir).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'));
-    HIDDEN.iter().any(is_below).then_some("nothing can be put below /proc and /sys")
+    HIDDEN.iter().any(is_within_dir).then_some("nothing can be put below /proc and /sys")
 }
 
 #[cfg(test)]

@@ -144,7 +144,7 @@ pub struct Schedule {
 /// The desired configuration of a service.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct ServiceSpec {
-    /// Name and labels.
+    /// The service's name and labels.
     pub annotations: Annotations,
     /// The task template.
     pub task: TaskSpec,

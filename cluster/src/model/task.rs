@@ -179,7 +179,8 @@ pub struct TaskStatus {
     pub running_at_ns: i64,
     /// The node is about to stop the task: its state is unchanged, but it receives no new connections.
     pub draining: bool,
-    /// A copy of `Task::single_since`, reported once the task's node would stop the task when the lease expires.
+    /// The node's acknowledgement of `--single` (at most one running task per slot). The node echoes `Task::single_since` here once it is
+    /// prepared to stop the task when its lease from the managers expires.
     pub single_since: u64,
 }
 
@@ -204,7 +205,7 @@ pub struct Task {
     /// A copy of the service's task spec. Later service updates modify only the settings that can change on a running
     /// container.
     pub spec: TaskSpec,
-    /// The service's `spec_version` when `spec` was copied from it.
+    /// The version of the service spec from which this task's `spec` was copied.
     pub spec_version: u64,
     /// The task's service.
     pub service_id: ServiceId,
@@ -212,7 +213,7 @@ pub struct Task {
     pub slot: u64,
     /// The assigned node; empty until scheduled.
     pub node_id: NodeId,
-    /// Holds the name of the task's container.
+    /// The task's name and labels. The name is used as the name of the task's container.
     pub annotations: Annotations,
     /// A copy of the service's annotations.
     pub service_annotations: Annotations,
@@ -242,11 +243,11 @@ pub struct Task {
     pub preferred_node: NodeId,
     /// Describes the dependency that the task waits for; empty once the dependency is met. The task is not set to RUNNING until then.
     pub waits_for: String,
-    /// Describes why the task's predecessor may still be running; empty if it is not. The task is not set to RUNNING until this is empty.
-    /// For a running task, describes why it has not left its drained node.
+    /// A message that explains why this task must wait: the task that it replaces may still be running. The task is not set to RUNNING
+    /// until the message is empty. If this task is already running, the message instead explains why it is still on a drained node.
     pub waits_out: String,
-    /// The service's `spec_version` that turned on `--single` (at most one running task per slot) after this task was assigned to its node;
-    /// 0 if it was on from the start.
+    /// If `--single` (at most one running task per replica slot) was enabled after this task was assigned to a node, the version of the
+    /// service spec that enabled it. 0 if the task had the option from the start.
     pub single_since: u64,
     /// The swarm's default log driver at task creation, used if the spec sets none.
     pub default_log_driver: Option<LogDriver>,
@@ -343,8 +344,9 @@ impl Task {
         !self.node_id.is_empty() && !self.preferred_node.is_empty() && self.preferred_node != self.node_id
     }
 
-    /// Whether a rebalance requested at this time (nanoseconds since the epoch) must stop because tasks are failing: a
-    /// task created since has exited, one has exited without a replacement, or one waits to replace a failed task.
+    /// Whether rebalancing a service across nodes must stop because its tasks are failing. This is the case if a task created after
+    /// `requested_at_ns` (nanoseconds since the epoch) has exited, if a task has exited without being replaced, or if the replacement of a
+    /// failed task is still waiting to start.
     pub fn should_stop_rebalance<'a>(tasks: impl IntoIterator<Item = &'a Self>, requested_at_ns: i64) -> bool {
         let tasks: Vec<&Self> = tasks.into_iter().filter(|task| task.desired_state < TaskState::Remove).collect();
         let filled_slots: BTreeSet<TaskSlot> =
@@ -382,7 +384,8 @@ impl Task {
 
     /// Whether the task's container is running but has no health check result yet.
     pub(crate) fn awaits_first_health_check(&self) -> bool {
-        self.state() == TaskState::Starting && self.status.container.as_ref().is_some_and(|it| it.pid != 0)
+        self.state() == TaskState::Starting
+            && self.status.container.as_ref().is_some_and(|container_status| container_status.pid != 0)
     }
 
     /// Whether the task is assigned to its node and has not ended.
@@ -433,7 +436,7 @@ impl Task {
             waits_for: _,
             waits_out: _,
             volume_warning: _,
-            id,
+            id: task_id,
             spec,
             spec_version,
             service_id,
@@ -456,7 +459,7 @@ impl Task {
             default_log_driver,
         } = self;
         (
-            (id, spec, spec_version, &annotations.name, service_annotations, networks, endpoint),
+            (task_id, spec, spec_version, &annotations.name, service_annotations, networks, endpoint),
             (assigned_resources, default_log_driver, self.labels_without_reasons()),
             (service_id, slot, node_id, preferred_node, made_at_version, job_iteration),
             (desired_state, restarts_ns, not_before_ns, waiting_since_ns, failures, single_since),
@@ -585,7 +588,7 @@ mod tests {
     }
 
     #[test]
-    fn node_report_cannot_regress_task_state_or_change_a_terminal_one() {
+    fn task_status_update_is_ignored_if_state_moves_backwards_or_task_has_terminated() {
         let running = status(TaskState::Starting).with_node_report(&status(TaskState::Running), 5).unwrap();
         assert_eq!(running.running_at_ns, 5);
         assert_eq!(running.with_node_report(&status(TaskState::Starting), 6), None);

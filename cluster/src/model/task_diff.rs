@@ -69,12 +69,13 @@ pub(crate) fn requires_replacement(old_spec: &ServiceSpec, desired_spec: &Servic
         || old_ports.iter().filter(is_host_mode).ne(new_ports.iter().filter(is_host_mode))
 }
 
-/// The task with the changes that need no new container: limits, routing mesh ports, the restart policy and placement. `None` if it is up
-/// to date. A task that must be replaced gets only new ports and new secret and config versions.
+/// Returns a copy of the task with the service changes that can be applied without recreating its container: resource limits, routing mesh
+/// ports, restart policy and placement. Returns `None` if nothing changes. If the task must be replaced anyway, only its ports and its
+/// secret and config versions are updated.
 pub(crate) fn updated_in_place(service: &Service, task: &Task, node: Option<&Node>) -> Option<Task> {
     let updated_task = with_spec_changes(service, task, node);
-    // Another service's routes can change the route ports without a new spec. A task that must be replaced keeps the route ports that match
-    // its image.
+    // Check the ports used by HTTP routes separately, because another service's routes can change them while this service's spec stays the
+    // same. An outdated task keeps its old route ports, since those match the image that it runs.
     if task.endpoint.route_ports == service.route_ports()
         || !is_on_ingress_network(task)
         || is_dirty(service, task, node)
@@ -154,12 +155,14 @@ fn with_updated_secret_versions(service: &Service, task: &Task) -> Option<Task> 
     let (desired, mut updated_task) = (&service.spec.task.container, None);
     for new_reference in desired.secrets.iter().chain(&desired.configs).filter(|new_reference| new_reference.in_place) {
         let container = &mut updated_task.get_or_insert_with(|| task.clone()).spec.container;
-        let current = container.secrets.iter_mut().chain(&mut container.configs);
-        current
-            .filter(|current| {
-                current.blob_id == new_reference.blob_id && !current.updates_in_running_task() && !current.is_env
+        let existing_reference = container.secrets.iter_mut().chain(&mut container.configs);
+        existing_reference
+            .filter(|existing_reference| {
+                existing_reference.blob_id == new_reference.blob_id
+                    && !existing_reference.updates_in_running_task()
+                    && !existing_reference.is_env
             })
-            .for_each(|current| update_secret_version(current, new_reference));
+            .for_each(|existing_reference| update_secret_version(existing_reference, new_reference));
     }
     updated_task.filter(|updated_task| updated_task != task)
 }
@@ -199,9 +202,9 @@ fn spec_updated_in_place(desired: &TaskSpec, task: &Task, node: Option<&Node>) -
         let is_existing_rule = |rule: &Constraint| {
             spec.placement.constraints.iter().any(|old_constraint| old_constraint.trim() == rule.text())
         };
-        let is_satisfied =
+        let is_constraint_met =
             |rule: &Constraint| rule.matches(node) && (!rule.is_service_constraint() || is_existing_rule(rule));
-        placement_constraints.is_ok_and(|placement_constraints| placement_constraints.iter().all(is_satisfied))
+        placement_constraints.is_ok_and(|placement_constraints| placement_constraints.iter().all(is_constraint_met))
     });
     if is_placement_satisfied && desired.placement.max_replicas_per_node == spec.placement.max_replicas_per_node {
         spec.placement.clone_from(&desired.placement);
@@ -224,11 +227,13 @@ fn spec_matches(desired: &TaskSpec, task: &Task, node: Option<&Node>) -> bool {
 
 /// Whether the task has an endpoint on the ingress network, so that any routing mesh port can be forwarded to it.
 pub(crate) fn is_on_ingress_network(task: &Task) -> bool {
-    let requested = |network: &str| task.spec.networks.iter().any(|requested| requested.target == *network);
-    task.networks.iter().any(|network| !network.address.is_empty() && !requested(&network.network_id))
+    let requested_in_spec =
+        |network: &str| task.spec.networks.iter().any(|requested_in_spec| requested_in_spec.target == *network);
+    task.networks.iter().any(|network| !network.address.is_empty() && !requested_in_spec(&network.network_id))
 }
 
-/// Whether the task is on the ingress network, or will be once it is allocated, if its service's routes need that.
+/// Whether the HTTP proxy can reach the task. True if the service has no route ports, or if the task is attached to the ingress network or
+/// will be once its addresses are allocated.
 fn can_serve_routes(service: &Service, task: &Task) -> bool {
     service.route_ports().is_empty() || !task.endpoint.route_ports.is_empty() || is_on_ingress_network(task)
 }
@@ -359,7 +364,7 @@ mod tests {
     }
 
     #[test]
-    fn single_instance_option_is_applied_in_place_only_to_tasks_on_a_reachable_node() {
+    fn enabling_single_flag_updates_running_task_in_place_unless_its_node_is_down() {
         let desired = service(spec(|s| s.single = true));
         let assigned = Task { node_id: "a".into(), ..task(TaskState::Running) };
         let mut updated = updated_in_place(&desired, &assigned, Some(&node())).unwrap();

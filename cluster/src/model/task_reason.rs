@@ -60,7 +60,7 @@ task_reasons! {
     HookRunning "hook-running",
     /// A `post_start` hook has failed.
     HookFailed "hook-failed",
-    /// The task runs with its old limits or ports.
+    /// New resource limits or ports could not be applied to the running task, so it still uses the old ones.
     SettingsNotUpdated "settings-not-updated",
     /// The task runs with its old secrets or configs.
     FilesNotUpdated "files-not-updated",
@@ -90,7 +90,7 @@ impl TaskReason {
     }
 }
 
-/// A task's reason, with the volume that it concerns, if any.
+/// The machine-readable reason why a task is waiting or has failed, with the name of the volume involved, if any.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct TaskCause {
@@ -138,7 +138,8 @@ enum Field {
 impl Field {
     const ALL: [Self; 3] = [Self::Error, Self::WaitsFor, Self::WaitsOut];
 
-    /// The key of the task label that stores this field's reason. The label's value is `CHECKSUM:REASON:VOLUME`.
+    /// Returns the key of the task label that stores the `TaskReason` for this error or wait message. The label's value is
+    /// `CHECKSUM:REASON:VOLUME`, where the checksum is that of the message text.
     fn label(self) -> &'static str {
         match self {
             Self::Error => "skep.reason/err",
@@ -194,8 +195,8 @@ impl Task {
         self
     }
 
-    pub(crate) fn with_waits_out(mut self, reason: TaskReason, text: &str) -> Self {
-        text.clone_into(&mut self.waits_out);
+    pub(crate) fn with_waits_out(mut self, reason: TaskReason, wait_message: &str) -> Self {
+        wait_message.clone_into(&mut self.waits_out);
         self.store_cause(Field::WaitsOut, Some(reason.into()));
         self
     }
@@ -224,7 +225,7 @@ impl Task {
     fn reason_for(&self, field: Field) -> Option<TaskReason> {
         match (field, self.state()) {
             _ if field.text(self).is_empty() => None,
-            // These states have only one kind of error.
+            // A task in the `New` or `Missed` state has only one possible cause of error, so no stored reason is needed.
             (Field::Error, TaskState::New) => Some(TaskReason::NoAddress),
             (Field::Error, TaskState::Missed) => Some(TaskReason::RunMissed),
             _ => Some(self.stored_cause(field).map_or_else(|| classify_text_of_0_2_0(self, field), |it| it.reason)),
@@ -240,8 +241,8 @@ impl Task {
 
     fn store_cause(&mut self, field: Field, cause: Option<TaskCause>) {
         if let Some(TaskCause { reason, volume }) = cause.filter(|_| !field.text(self).is_empty()) {
-            let value = format!("{:x}:{}:{volume}", checksum(field.text(self)), reason.name());
-            self.annotations.labels.insert(field.label().to_owned(), value);
+            let label_value = format!("{:x}:{}:{volume}", checksum(field.text(self)), reason.name());
+            self.annotations.labels.insert(field.label().to_owned(), label_value);
         }
         self.remove_void_reasons();
     }
@@ -310,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn stored_task_reason_is_ignored_after_old_leader_changes_error_text() {
+    fn task_reason_follows_error_message_when_stored_reason_label_is_stale() {
         let mut task = task(TaskState::Pending, "").with_error(TaskReason::DataUnavailable, "lost");
         task.status.err = "no suitable node".into();
         assert_eq!(task.reason(), Some(TaskReason::NoSuitableNode));
@@ -319,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn task_wait_and_error_reasons_do_not_change_the_assignment_and_clear_on_recovery() {
+    fn task_reason_labels_do_not_affect_node_assignment_and_are_removed_on_recovery() {
         let healthy = task(TaskState::Preparing, "");
         let waiting = healthy.clone().with_waits_for(TaskReason::DependencyFailed, "db");
         let mut waiting = waiting.with_error(TaskReason::ImageUnavailable, "timeout");

@@ -42,7 +42,8 @@ pub enum Phase {
         /// Whether this is a rollback to the previous spec.
         rollback: bool,
     },
-    /// Stopped after failures until the user changes the service, or after its canary until it is promoted or aborted.
+    /// The rolling update is paused. After task failures, it stays paused until the user changes the service. After updating its canary
+    /// tasks, it stays paused until it is promoted or aborted.
     Paused,
 }
 

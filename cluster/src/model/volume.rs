@@ -85,8 +85,10 @@ impl Service {
             slot,
             ..Task::default()
         };
-        let expands_to_name =
-            |source: &str| source.contains("{{") && build_task().volume_name(source, node).is_some_and(|it| it == name);
+        let expands_to_name = |source: &str| {
+            source.contains("{{")
+                && build_task().volume_name(source, node).is_some_and(|expanded_name| expanded_name == name)
+        };
         spec.data_mounts().any(|mount| mount.source == name || expands_to_name(&mount.source))
     }
 

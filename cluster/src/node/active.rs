@@ -210,7 +210,9 @@ impl ActiveNode {
         let certificate = self.certificate_error().unwrap_or_default();
         let errors = [certificate, get_locked_string(&self.error), get_locked_string(&self.worker_error)];
         let error = errors.into_iter().filter(|error| !error.is_empty()).collect::<Vec<_>>().join("; ");
-        let is_raft_member = manager.as_ref().is_none_or(|m| *m.watch_raft_membership().borrow() == Membership::Member);
+        let is_raft_member = manager
+            .as_ref()
+            .is_none_or(|running_manager| *running_manager.watch_raft_membership().borrow() == Membership::Member);
         let mut info = InfoResponse {
             node_id: node_state.node_id.clone(),
             node_addr: node_state.data_path_addr.clone(),
@@ -353,8 +355,8 @@ impl ActiveNode {
             self.wait_for_demotion().await;
         }
         let manager = self.manager.borrow().clone();
-        let has_state = self.role() == NodeRole::Manager && self.files.raft_dir().exists();
-        if !force && manager.is_none() && has_state && !self.is_demoted().await {
+        let has_raft_state = self.role() == NodeRole::Manager && self.files.raft_dir().exists();
+        if !force && manager.is_none() && has_raft_state && !self.is_demoted().await {
             let message = "This node is a manager that does not work now: \"skep info\" says why. Leaving erases its state of the \
                          swarm. Use `--force` to ignore this message.";
             return Err(NodeError::refused(ErrorKind::Conflict, message));
@@ -407,12 +409,12 @@ impl ActiveNode {
     async fn notify_leader_of_leave(&self) {
         let notify_future = async {
             for _ in self.managers.known_managers() {
-                let channel = self
+                let manager_channel = self
                     .managers
                     .current_manager_channel(ConnectionKind::Calls)
                     .await
                     .map_err(|error| error.to_string())?;
-                match DispatcherClient::new(channel).sign_off(api::SignOffRequest {}).await {
+                match DispatcherClient::new(manager_channel).sign_off(api::SignOffRequest {}).await {
                     Ok(_) => return Ok(()),
                     Err(status) => {
                         tracing::debug!(
@@ -453,8 +455,8 @@ impl ActiveNode {
         let mut request = tonic::Request::new(api::GetNodeRequest { r#ref: self.identity().node_id.into() });
         request.set_timeout(self.config.timing.scaled_millis(3000));
         match ControlClient::new(channel).get_node(request).await {
-            Ok(response) => {
-                let spec = response.into_inner().node.and_then(|node| node.spec);
+            Ok(node_response) => {
+                let spec = node_response.into_inner().node.and_then(|node| node.spec);
                 spec.is_some_and(|spec| spec.desired_role() == NodeRole::Worker)
             }
             Err(status) => error_kind_of_status(&status) == ErrorKind::NotAManager,
@@ -471,8 +473,9 @@ impl ActiveNode {
                 raft.transfer_leadership().await.map_err(|error| error.to_string())?;
             }
             let mut leadership_rx = raft.leadership();
-            let new_leadership =
-                leadership_rx.wait_for(|current| current.leader.as_ref().is_some_and(|l| l.raft_id != raft.id()));
+            let new_leadership = leadership_rx.wait_for(|current| {
+                current.leader.as_ref().is_some_and(|raft_leader| raft_leader.raft_id != raft.id())
+            });
             let new_leadership = self
                 .clock()
                 .timeout(timing.leader_wait_timeout(), new_leadership)
@@ -486,7 +489,7 @@ impl ActiveNode {
             match client.leave_raft(request).await {
                 // This node was demoted or removed, and has not been notified yet.
                 Err(status) if status.code() == tonic::Code::PermissionDenied => Ok(()),
-                result => result.map(drop).map_err(|status| crate::transport::describe_status(&status)),
+                leave_result => leave_result.map(drop).map_err(|status| crate::transport::describe_status(&status)),
             }
         };
         // Allow time for a leader change, the removal from the voters and the removal from the members.
@@ -674,10 +677,10 @@ impl ActiveNode {
             managers.iter().map(|m| KnownManager { node_id: m.node_id.clone(), addr: m.addr.clone() }).collect();
         self.managers.set_managers(managers);
         let managers_changed = {
-            let mut state = self.state();
-            let managers_changed = state.managers != new_managers;
-            state.managers = new_managers;
-            state.detours = self.managers.fallback_addrs();
+            let mut node_state = self.state();
+            let managers_changed = node_state.managers != new_managers;
+            node_state.managers = new_managers;
+            node_state.detours = self.managers.fallback_addrs();
             managers_changed
         };
         if managers_changed { self.save_state() } else { Ok(()) }
@@ -735,16 +738,16 @@ impl ActiveNode {
 
     /// Loads the swarm state from this manager's Raft files while Raft is not running.
     fn load_state_from_raft_files(&self) -> Result<View, NodeError> {
-        let key = self.files.disk_key();
+        let disk_encryption_key = self.files.disk_key();
         let view = match self.files.raft_dir() {
-            dir if dir.exists() => crate::raft::load_view_from_raft_files(&dir, key.clone())?,
+            dir if dir.exists() => crate::raft::load_view_from_raft_files(&dir, disk_encryption_key.clone())?,
             _ => View::default(),
         };
         if view.cluster().is_some() {
             return Ok(view);
         }
         // The agent was killed before all of the initial objects were committed.
-        match super::bootstrap::load_bootstrap_transaction(&self.files.bootstrap_path(), &key)? {
+        match super::bootstrap::load_bootstrap_transaction(&self.files.bootstrap_path(), &disk_encryption_key)? {
             Some(initial_transaction) => super::bootstrap::view_from_transaction(&initial_transaction)
                 .map_err(|error| NodeError::refused(ErrorKind::Internal, error.to_string())),
             None => Ok(view),

@@ -17,11 +17,13 @@ const OTHER_ADDRESSES_MAX: usize = 8;
 pub(super) enum AddressChange {
     /// No change.
     Same,
-    /// Only the local-address flags or the list of the host's other addresses changed.
+    /// The node's swarm addresses are unchanged, but related state must be updated. The fields say which swarm addresses are assigned to
+    /// this host, and which other source addresses the host has used.
     Seen(LocalAddressFlags, Vec<IpAddr>),
     /// The host has moved to new addresses.
     Moved(Addresses),
-    /// This address is gone, and the route to the other nodes uses an address that the host already had alongside it.
+    /// The host no longer has this swarm address and has no new address to replace it. The route to the other nodes now uses an address
+    /// that the host already had, for example because a VPN is down.
     Lost(IpAddr),
 }
 
@@ -55,8 +57,8 @@ fn is_local_address(ip: IpAddr) -> bool {
     }
 }
 
-/// The listen address of the node port: the data path address, or the manager listen address if the host never had the
-/// former, as behind cloud NAT.
+/// Returns the IP address on which this node listens for requests from other nodes, normally the data path address. If that address was
+/// never assigned to the host, as behind cloud NAT, the manager listen address is used instead.
 pub(super) fn node_port_address(state: &State) -> String {
     let is_behind_nat = !state.own.data_path && !state.data_path_addr.parse::<IpAddr>().is_ok_and(is_local_address);
     match state.listen_addr.parse::<SocketAddr>() {
@@ -129,8 +131,8 @@ fn compare_with_host_addresses(
     let Some(outbound_ip) = outbound_ip.filter(|ip| !ip.is_unspecified() && is_local(*ip)) else {
         return AddressChange::Same;
     };
-    // A private link or VPN is down, or not up yet. On the public link the node would be cut off, or its traffic
-    // exposed.
+    // Do not switch to an address that the host already had, because this indicates that a private link or VPN is down or not up yet.
+    // Moving to the public link would disconnect the node or expose swarm traffic.
     if state.beside.contains(&outbound_ip) {
         return AddressChange::Lost(if lost_addresses.advertise { advertise_addr.ip() } else { data_path_ip });
     }
@@ -218,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn node_port_binds_wildcard_if_data_path_address_was_never_local() {
+    fn node_listens_on_all_interfaces_if_data_path_address_is_behind_nat() {
         let at = |addr: &str, data_path| {
             node_port_address(&State {
                 data_path_addr: addr.into(),

@@ -51,7 +51,8 @@ impl IncomingCall {
         let passed_on = header.is_some();
         let caller = match header {
             Some(_) if !peer.caller.as_ref().is_some_and(Caller::is_manager) => {
-                // A manager being demoted gets a worker's certificate before it stops forwarding its user's requests.
+                // Return `NotAManager`, because the peer may be a manager that is being demoted. Such a node receives a worker certificate
+                // before it stops forwarding its users' requests.
                 let message = "only managers may speak for other nodes";
                 return Err(error::status_with_kind(Code::PermissionDenied, ErrorKind::NotAManager, message));
             }
@@ -81,7 +82,8 @@ impl IncomingCall {
         }
     }
 
-    /// Authorizes the call against the complete state. A demoted manager's certificate stays valid for a while.
+    /// Authorizes the gRPC call using the caller's current role in the cluster state. The role in its TLS certificate is not enough,
+    /// because a demoted manager's certificate stays valid for a while.
     ///
     /// # Errors
     /// Why the call is denied.

@@ -242,7 +242,8 @@ pub(super) fn build_recovery_transaction(view: &View, node_id: &str, addr: &str,
                 node.spec.get_or_insert_default().set_desired_role(role);
             }
             if let Some(object::Object::Cluster(cluster)) = &mut stored_object.object {
-                // A former manager that is promoted before it learns of the recovery must not rejoin with its old log.
+                // Mark the other managers' Raft IDs as removed. Otherwise a former manager that is promoted before it learns of the cluster
+                // recovery could rejoin with its outdated Raft log.
                 let other_nodes = view.nodes().values().filter(|node| node.id != node_id);
                 cluster
                     .removed_raft_ids

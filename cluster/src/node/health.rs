@@ -18,7 +18,7 @@ pub struct MemberAddresses {
     pub manager: Option<SocketAddr>,
     /// The TCP port on which every node listens.
     pub node_port: u16,
-    /// The other managers' addresses and, on a manager, those of all other nodes.
+    /// The IP addresses of this node's peers. On a worker these are the managers; on a manager they are all other swarm nodes.
     pub peers: BTreeSet<IpAddr>,
     /// Whether the node has a session with the leader. Until it has one, `peers` may be incomplete.
     pub has_session: bool,
@@ -31,9 +31,9 @@ pub struct Vitals(pub(super) watch::Sender<Option<SwarmStatus>>);
 impl Vitals {
     /// Waits until the agent serves its socket, regardless of swarm membership.
     pub async fn wait_until_started(&self) {
-        let mut status = self.0.subscribe();
+        let mut status_receiver = self.0.subscribe();
         // Cannot fail: `self` holds the sender.
-        status.wait_for(Option::is_some).await.ok();
+        status_receiver.wait_for(Option::is_some).await.ok();
     }
 
     /// `None` unless the node is an active member of a swarm.

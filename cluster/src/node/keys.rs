@@ -1,8 +1,8 @@
 //! Encryption-at-rest keys in `certificates/raft.key`. They encrypt the node's other files, and are themselves
 //! encrypted with the unlock key when autolock is on.
 //!
-//! Only this file and the keys of the upgrade snapshots depend on the unlock key. When autolock is turned on, a fresh key is
-//! put in front of the one that was stored in plaintext, which is dropped once no file is encrypted with it.
+//! The autolock unlock key encrypts only `raft.key` and the key files of upgrade snapshots. Enabling autolock adds a new primary data
+//! encryption key, because the previous one was stored in plaintext. The previous key is deleted once no file is encrypted with it.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -129,7 +129,7 @@ impl Keys {
     /// Waits until the file reflects this version of the autolock setting or a later one.
     pub(super) async fn wait_for_lock_version(&self, version: u64) {
         // Cannot fail: `self` holds the sender.
-        let _ = self.lock.subscribe().wait_for(|lock| lock.version >= version).await;
+        let _ = self.lock.subscribe().wait_for(|autolock_setting| autolock_setting.version >= version).await;
     }
 
     /// Encrypts the keys with another unlock key, or with none. If they were in plaintext before, the other files must
@@ -151,13 +151,14 @@ impl Keys {
             bytes = [DiskKey::generate().as_slice(), &bytes].concat();
         }
         self.write_key_file(&bytes, &lock)?;
-        // Encrypt the snapshots' keys before the new autolock version is published, because commands wait for that version.
+        // Re-encrypt the key files of the upgrade snapshots before notifying watchers of the new autolock setting. Commands wait for that
+        // notification and then treat the change as complete.
         let encrypt_result = snapshots.encrypt_keys(&[], lock.key.as_slice());
         self.lock.send_replace(lock);
         encrypt_result.map_err(NodeError::from_cluster_error)
     }
 
-    /// Applies the current autolock setting to the keys of `snapshots`.
+    /// Encrypts the key files of the upgrade snapshots with the current unlock key, or leaves them in plaintext if autolock is off.
     ///
     /// # Errors
     /// If a file cannot be read or written.
@@ -201,17 +202,19 @@ impl Keys {
     fn write_key_file(&self, bytes: &[u8], autolock: &Autolock) -> Result<(), NodeError> {
         let file_content = match (&autolock.key, autolock.version) {
             (None, 0) if bytes.len() == PLAIN_BYTES => bytes.to_vec(),
-            (key, version) => {
-                let stored_keys = match key {
-                    Some(key) => DiskKey::new(key.bytes())
-                        .and_then(|wrapping_key| wrapping_key.encrypt(&associated_data(version), bytes.to_vec()))
+            (unlock_key, autolock_version) => {
+                let stored_keys = match unlock_key {
+                    Some(unlock_key) => DiskKey::new(unlock_key.bytes())
+                        .and_then(|wrapping_key| {
+                            wrapping_key.encrypt(&associated_data(autolock_version), bytes.to_vec())
+                        })
                         .map_err(|error| damaged_file_error(&self.path, &error))?,
                     None => bytes.to_vec(),
                 };
-                let is_encrypted = key.is_some();
+                let is_encrypted = unlock_key.is_some();
                 let content = KeyFile {
                     version: VERSION,
-                    lock: version,
+                    lock: autolock_version,
                     sealed: is_encrypted,
                     keys: STANDARD.encode(stored_keys),
                 };
@@ -277,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn snapshot_keys_follow_the_unlock_key_through_an_interrupted_rotation() {
+    fn upgrade_snapshots_remain_decryptable_when_unlock_key_rotation_is_interrupted() {
         let directory = tempfile::tempdir().unwrap();
         let (path, snapshots) = (directory.path().join("raft.key"), UpgradeSnapshots::new(directory.path()));
         let unlock_keys = [(); 3].map(|()| UnlockKey::generate());

@@ -89,7 +89,7 @@ impl LeaderProxy {
         let anonymous_limiter = EvictingLimiter::new(ANONYMOUS_MAX);
         let (peers, timing, AgentEnv { clock, chance: rng, .. }) = (deps.peers.clone(), deps.timing, deps.env.clone());
         let log_throttle = LogThrottle::new(clock.clone());
-        let inner = Inner {
+        let proxy_state = Inner {
             raft,
             peers,
             timing,
@@ -101,7 +101,7 @@ impl LeaderProxy {
             anonymous: anonymous_limiter,
             log_throttle,
         };
-        Self { inner: Arc::new(inner) }
+        Self { inner: Arc::new(proxy_state) }
     }
 }
 
@@ -115,11 +115,11 @@ impl Service<Request<Body>> for LeaderProxy {
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
-        let inner = self.inner.clone();
+        let proxy_state = self.inner.clone();
         let span = request_span(&request);
         let response = async move {
             Ok(record_error_in_span(
-                inner.authorize_and_route_request(request).await.unwrap_or_else(|status| status.into_http()),
+                proxy_state.authorize_and_route_request(request).await.unwrap_or_else(|status| status.into_http()),
             ))
         };
         Box::pin(response.instrument(span))
@@ -286,7 +286,8 @@ impl Inner {
                             may_have_executed,
                         ));
                     }
-                    // Report a blocked port from here, because the last known leader cannot tell why this manager still sends it requests.
+                    // If the last known leader did not execute the request and this manager's port appears to be blocked, report the
+                    // blocked port instead. The former leader cannot know why this manager still forwards requests to it.
                     if response.headers().contains_key(UNTOUCHED_METADATA)
                         && let Some(explanation) = self.raft.blocked_port_message(None)
                     {
@@ -370,16 +371,16 @@ impl Inner {
         message.map_or_else(missing_leader_error, |message| Error::new(ErrorKind::NoQuorum, message))
     }
 
-    /// The missing-leader error for requests from nodes. Nodes reconnect as soon as a leader dies, while that leader still counts as
-    /// reachable.
+    /// Builds the `NoQuorum` error for a node's request that could not be forwarded to the leader at `tried_address`. The general no-leader
+    /// error is only a fallback. Nodes reconnect immediately after a leader dies, when Raft still considers that leader reachable.
     fn no_session_error(&self, tried_address: &str) -> Error {
         let message = self.raft.leader_unreachable_message(tried_address);
         message.map_or_else(|| self.no_leader_error(None), |message| Error::new(ErrorKind::NoQuorum, message))
     }
 
-    /// Returns at `deadline` or later, once `channel` stops responding: a responsive leader may take its time. Without
-    /// this, requests waiting for an unreachable leader would each make their own connection attempt, one after
-    /// another.
+    /// Completes when the leader stops answering probes on `channel`, but not before `deadline`, so a slow but responsive leader is not
+    /// timed out. Without this limit, requests queued for an unreachable leader would each wait for a separate connection attempt, one
+    /// after another.
     async fn wait_until_unresponsive(&self, channel: Channel, deadline: Instant) {
         let limit = self.timing.keepalive_timeout();
         self.clock.sleep(deadline.saturating_duration_since(self.clock.instant() + limit)).await;
@@ -396,31 +397,32 @@ impl Inner {
         addr: &str,
         deadline: Instant,
     ) -> Result<Response<Body>, ForwardFailure> {
-        let channel = self
+        let leader_channel = self
             .peers
             .channel_of_kind(addr, connection_kind_for_method(request.uri().path()))
             .map_err(|_| ForwardFailure::Never)?;
         let mut leadership = self.leadership.clone();
         let leader_changed = async {
             let has_new_leader = |current_leadership: &Leadership| {
-                current_leadership.leading || current_leadership.leader.as_ref().is_some_and(|l| l.addr != addr)
+                current_leadership.leading
+                    || current_leadership.leader.as_ref().is_some_and(|current_leader| current_leader.addr != addr)
             };
             // If the sender is gone, Raft has stopped too.
             let _ = leadership.wait_for(has_new_leader).await;
             // If the old leader is alive, give it time to report the request's outcome.
             self.clock.sleep(self.timing.follower_response_timeout()).await;
         };
-        let leader_unresponsive = self.wait_until_unresponsive(channel.clone(), deadline);
+        let leader_unresponsive = self.wait_until_unresponsive(leader_channel.clone(), deadline);
         // Deliberately not cancel safe: after a leader change, the old leader's response may never arrive.
-        let result = tokio::select! {
-            result = channel.oneshot(request) => result,
+        let forward_result = tokio::select! {
+            forward_result = leader_channel.oneshot(request) => forward_result,
             () = leader_unresponsive => return Err(ForwardFailure::Unknown),
             () = leader_changed => {
                 self.peers.drop_connections_to(addr);
                 return Err(ForwardFailure::Unknown);
             }
         };
-        match result {
+        match forward_result {
             Ok(response) if is_unknown_method(response.headers()) => {
                 Ok(Status::unimplemented(OLD_LEADER_MESSAGE).into_http())
             }

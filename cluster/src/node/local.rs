@@ -238,7 +238,8 @@ impl Local for LocalService {
     }
 }
 
-/// Rewrites the leader's rejection of a manager that does not yet know that it is being demoted.
+/// Replaces a `NotAManager` error from the leader with the standard message for a node that is not a manager. The leader returns that error
+/// when this node is being demoted but does not know it yet.
 fn rewrite_not_manager_error(response: HttpResponse<Body>) -> Result<HttpResponse<Body>, Status> {
     match Status::from_header_map(response.headers()) {
         Some(status) if error_kind_of_status(&status) == ErrorKind::NotAManager => {

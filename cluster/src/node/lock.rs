@@ -28,13 +28,13 @@ pub(super) async fn run_autolock_sync(
     // Cancel safe: both arms only wait.
     tokio::select! {
         () = stop_token.cancelled() => return,
-        member = membership.wait_for(|now| *now == Membership::Member) => if member.is_err() { return },
+        member = membership.wait_for(|current_membership| *current_membership == Membership::Member) => if member.is_err() { return },
     }
     let mut view_updates = raft.watch();
-    let mut in_sync = false;
+    let mut is_autolock_applied = false;
     loop {
         let view = view_updates.borrow_and_update().clone();
-        let sync_result = sync_autolock(&raft, &deps, &view, &mut in_sync).await;
+        let sync_result = sync_autolock(&raft, &deps, &view, &mut is_autolock_applied).await;
         let sync_failed = sync_result.is_err();
         if let Err(error) = sync_result {
             tracing::error!(
@@ -63,15 +63,15 @@ async fn sync_autolock(
 ) -> Result<(), NodeError> {
     let Some(cluster) = view.cluster() else { return Ok(()) };
     let keys = deps.files.keys();
-    let is_due = if keys.is_autolock_enabled() && keys.autolock_version() == 0 {
-        // This autolock setting comes from a discarded Raft log. Any setting would replace it, even "unlocked", so ignore views that
-        // predate this member.
+    let needs_autolock_update = if keys.is_autolock_enabled() && keys.autolock_version() == 0 {
+        // Autolock version 0 means that the local setting came from a discarded Raft log, so any stored setting would override it and could
+        // disable autolock. Apply the stored setting only once the cluster state is recent enough to list this manager's current Raft ID.
         let local_status = view.nodes().get(deps.state.node_id.as_str()).and_then(|node| node.manager_status.as_ref());
         local_status.is_some_and(|status| status.raft_id == raft.id())
     } else {
         cluster.unlock_version > keys.autolock_version()
     };
-    let desired = is_due.then(|| Autolock::from_cluster(cluster)).transpose()?;
+    let desired = needs_autolock_update.then(|| Autolock::from_cluster(cluster)).transpose()?;
     *in_sync = desired.is_none() && (*in_sync || deps.files.is_autolock_applied()?);
     if *in_sync {
         return Ok(());
@@ -94,8 +94,8 @@ async fn sync_autolock(
 
 /// Re-encrypts the node's files. After every step they can still be decrypted with the key file.
 fn reencrypt_node_files(raft: &RaftNode, files: &NodeFiles, desired: Option<Autolock>) -> Result<(), NodeError> {
-    if let Some(lock) = desired {
-        files.keys().set_autolock(lock, &files.upgrade_snapshots())?;
+    if let Some(autolock_setting) = desired {
+        files.keys().set_autolock(autolock_setting, &files.upgrade_snapshots())?;
     }
     files.reencrypt_certificate()?;
     let disk_key = files.keys().disk_encryption_key();

@@ -54,9 +54,11 @@ use crate::transport;
 use crate::transport::{ConnectionKind, Managers, Peers, Tls};
 use crate::volumes::driver::Driver;
 
-/// How long `info` and `/health` report a failed leadership term, in milliseconds before scaling.
+/// How long `info` and `/health` keep reporting that this manager's leader-only tasks failed. The value is in milliseconds, before `Timing`
+/// applies its scale factor.
 const TERM_FAILURE_REPORT_MS: u64 = 30_000;
-/// The pause between a failed leadership term and the next one, in milliseconds before scaling.
+/// The delay before restarting the leader-only tasks after they fail. The value is in milliseconds, before `Timing` applies its scale
+/// factor.
 const TERM_RESTART_DELAY_MS: u64 = 1000;
 
 /// Why and when this manager's leader tasks failed while it was still the Raft leader.
@@ -198,11 +200,18 @@ impl Manager {
 
     /// Serves the manager's TCP port.
     pub(super) fn serve_manager_port(&self, listener: TcpListener) {
-        let (deps, leader_proxy, stop_token) = (self.parts.clone(), self.gate.clone(), self.stop.child_token());
+        let (manager_deps, leader_proxy, stop_token) = (self.parts.clone(), self.gate.clone(), self.stop.child_token());
         self.tasks.spawn("server on the manager's port", async move {
-            let clock = deps.env.clock;
-            if let Err(error) =
-                transport::serve_grpc_over_tls(listener, deps.tls, deps.timing, clock, leader_proxy, stop_token).await
+            let clock = manager_deps.env.clock;
+            if let Err(error) = transport::serve_grpc_over_tls(
+                listener,
+                manager_deps.tls,
+                manager_deps.timing,
+                clock,
+                leader_proxy,
+                stop_token,
+            )
+            .await
             {
                 tracing::error!(
                     error = %crate::error::format_error_chain(&error),
@@ -237,8 +246,8 @@ impl Manager {
         self.unannounced.borrow().clone()
     }
 
-    /// Asks the leader again if its record of the node does not list this Raft member: the local Raft files may predate
-    /// a demotion and re-promotion.
+    /// Repeats the Raft join request if `recorded_status`, the leader's record of this node, does not contain the local Raft ID. The local
+    /// Raft files may be left over from before the node was demoted and promoted again.
     pub(super) async fn verify_raft_membership(&self, recorded_status: Option<&ManagerStatus>) {
         let needs_verification = recorded_status.is_none_or(|status| status.raft_id != self.raft.id());
         if !needs_verification || *self.membership.borrow() != Membership::Member {
@@ -278,13 +287,13 @@ impl Manager {
 async fn join_raft(
     raft: Arc<RaftNode>,
     deps: ManagerDeps,
-    has_state: bool,
+    has_raft_state: bool,
     membership: watch::Sender<Membership>,
     error_sender: watch::Sender<String>,
     stop_token: CancellationToken,
 ) {
     let is_voter = || raft.members().iter().any(|member| member.raft_id == raft.id() && member.voter);
-    let grace_period = if has_state { deps.timing.request_timeout() } else { Duration::ZERO };
+    let grace_period = if has_raft_state { deps.timing.request_timeout() } else { Duration::ZERO };
     let clock = deps.env.clock.clone();
     let started_at = clock.instant();
     loop {
@@ -376,8 +385,8 @@ fn is_member_removed_error(status: &tonic::Status) -> bool {
     status.code() == tonic::Code::Aborted
 }
 
-/// Whether a rejection means that this manager must rejoin Raft. That never applies to a leader, which was not removed but has formed its
-/// own cluster and is rejected by the managers that it left.
+/// Returns true if `join_error` says that this manager was removed from the Raft cluster and must join again. It is always false on a
+/// leader. A leader gets that error only because it has formed a new cluster, and the managers of the old cluster reject it.
 fn must_rejoin_raft(join_error: &tonic::Status, is_leader: bool) -> bool {
     !is_leader && is_member_removed_error(join_error)
 }
@@ -447,7 +456,7 @@ async fn run_leadership_loop(
             &term_token,
         )));
         // Cancel safe: all arms only wait.
-        let failure = tokio::select! {
+        let leader_task_failure = tokio::select! {
             biased;
             () = stop_token.cancelled() => None,
             _ = leadership.wait_for(|current_leadership| !current_leadership.leading) => {
@@ -458,12 +467,12 @@ async fn run_leadership_loop(
         };
         routes.send_replace(None);
         monitors.send_replace(None);
-        if let Some(reason) = failure.clone() {
+        if let Some(reason) = leader_task_failure.clone() {
             tracing::error!(reason, "this manager ends its term as leader");
             failures.send_replace(Some(TermFailure { reason, time: deps.env.clock.instant() }));
         }
         tasks.stop().await;
-        if failure.is_some() {
+        if leader_task_failure.is_some() {
             stop_token.run_until_cancelled(step_down(&raft, &deps)).await;
         }
     }
@@ -482,8 +491,8 @@ async fn step_down(raft: &RaftNode, deps: &ManagerDeps) {
 
 /// Ensures that the new leader's view of the store is complete and contains the swarm's bootstrap objects.
 ///
-/// Complete means that everything before an entry of the current term is applied. openraft lets a restarted sole leader
-/// continue without an election, and then treats a state as current although none of the log is applied yet.
+/// An empty entry is committed first, which guarantees that all earlier Raft log entries have been applied. This is needed because openraft
+/// lets a restarted single-node leader resume without an election, and treats its state as current before any of the log is applied.
 async fn prepare_leadership(
     raft: &Arc<RaftNode>,
     deps: &ManagerDeps,
@@ -544,7 +553,8 @@ async fn find_unreachable_previous_leader(
     deps.env.clock.sleep(reconnect_timeout).await;
     // A demoted manager is no longer contacted, so its silence proves nothing.
     let is_member = raft.members().iter().any(|member| member.raft_id == previous_leader.raft_id);
-    // Responses from before this manager became leader, such as while it was starting, prove nothing.
+    // Count only contact with the previous leader during the timeout that has just elapsed. A response from before this manager became
+    // leader, such as during startup, does not show that the previous leader is still alive.
     let has_responded = raft.has_member_responded_within(previous_leader.raft_id, reconnect_timeout)
         || raft.has_sent_pre_vote(previous_leader.raft_id, reconnect_timeout);
     (is_member && !has_responded).then(|| previous_leader.node_id.into())

@@ -99,17 +99,17 @@ async fn fail_leader_task(count: usize) {
 }
 
 #[tokio::test]
-async fn a_sole_manager_starts_a_new_term_when_a_leader_task_ends() {
+async fn single_manager_restarts_leader_services_after_one_exits_unexpectedly() {
     fail_leader_task(1).await;
 }
 
 #[tokio::test]
-async fn the_leadership_moves_when_a_leader_task_ends() {
+async fn raft_leadership_transfers_to_other_manager_when_a_leader_background_task_exits() {
     fail_leader_task(2).await;
 }
 
 #[tokio::test]
-async fn a_manager_whose_raft_ended_without_an_error_counts_as_failed() {
+async fn manager_reports_failure_after_unexpected_raft_shutdown() {
     let root = tempfile::tempdir().unwrap();
     let manager = start_managers(root.path(), 1, Arc::default()).await.remove(0);
     assert_eq!(manager.failure(), None);

@@ -226,12 +226,12 @@ async fn run_node(config: NodeConfig, stop_token: CancellationToken) -> Result<(
     let (command_sender, command_receiver) = mpsc::channel(8);
     let service = LocalService::new(command_sender, config.vitals.clone());
     let (stop_server, clock) = (CancellationToken::new(), config.surroundings.clock.clone());
-    let server = TaskGroup::new(stop_server.clone());
+    let server_tasks = TaskGroup::new(stop_server.clone());
     let socket_server = local::serve_control_socket(layout.control_socket_path(), service.clone(), clock, stop_server)?;
-    server.spawn("control socket server", socket_server);
+    server_tasks.spawn("control socket server", socket_server);
     let loop_result =
-        Node { config, layout, service, inbox: command_receiver }.run_command_loop(&server, stop_token).await;
-    server.stop().await;
+        Node { config, layout, service, inbox: command_receiver }.run_command_loop(&server_tasks, stop_token).await;
+    server_tasks.stop().await;
     loop_result
 }
 
@@ -267,7 +267,7 @@ impl Node {
         // When the agent exits, pending requests get an error saying that it is stopping.
         let mut pending_responses = JoinSet::new();
         let mut idle_timer = self.config.surroundings.clock.sleep(self.config.timing.idle_exit_timeout());
-        let failure = loop {
+        let fatal_error = loop {
             let node_failure = async {
                 match &status {
                     SwarmStatus::Member(active) => active.wait_for_failure().await,
@@ -317,7 +317,7 @@ impl Node {
         if let SwarmStatus::Member(active) = status {
             active.stop().await;
         }
-        failure.map_or(Ok(()), |reason| Err(NodeError::refused(ErrorKind::Internal, reason)))
+        fatal_error.map_or(Ok(()), |reason| Err(NodeError::refused(ErrorKind::Internal, reason)))
     }
 
     /// Warns about leftover upgrade snapshots. They are kept while the node is outside a swarm, because they may be the only copy of a

@@ -1,4 +1,5 @@
-//! Connections to another node's port, and the leader's calls of volume steps over them.
+//! Opens direct gRPC connections to other swarm nodes. The leader uses them to run the steps of volume moves, backups and restores on those
+//! nodes.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -56,8 +57,8 @@ pub(super) struct GrpcStepTransport {
 }
 
 impl GrpcStepTransport {
-    async fn call(&self, id: &str, step: VolumeStep, progress: &AtomicU64) -> Result<VolumeStepResult, Status> {
-        let channel = self.dialer.connect_by_id(&self.store.view(), id).await?;
+    async fn call(&self, node_id: &str, step: VolumeStep, progress: &AtomicU64) -> Result<VolumeStepResult, Status> {
+        let channel = self.dialer.connect_by_id(&self.store.view(), node_id).await?;
         let mut client = NodeVolumesClient::new(channel).max_decoding_message_size(RESULT_BYTES_MAX);
         let mut events = client.run_step(step).await?.into_inner();
         while let Some(event) = events.message().await? {
@@ -74,7 +75,7 @@ impl GrpcStepTransport {
 impl StepTransport for GrpcStepTransport {
     async fn run_step(&self, node_id: &str, step: VolumeStep, progress: &AtomicU64) -> VolumeStepResult {
         let id = if node_id == LEADER { &self.local_node_id } else { node_id };
-        let mut result = self.call(id, step, progress).await.unwrap_or_else(|status| {
+        let mut step_result = self.call(id, step, progress).await.unwrap_or_else(|status| {
             let is_retryable = status.code() != Code::Unimplemented;
             let error = match is_retryable {
                 true => transport::describe_status(&status),
@@ -82,9 +83,9 @@ impl StepTransport for GrpcStepTransport {
             };
             VolumeStepResult { error: format!("request failed: {error}"), is_retryable, ..VolumeStepResult::default() }
         });
-        for text in [&mut result.error, &mut result.note].into_iter().filter(|text| !text.is_empty()) {
+        for text in [&mut step_result.error, &mut step_result.note].into_iter().filter(|text| !text.is_empty()) {
             *text = format!("{}: {}", self.store.view().node_name(id), skep_common::human::ellipsis(text, 2000));
         }
-        result
+        step_result
     }
 }

@@ -72,7 +72,7 @@ pub(super) async fn restore_swarm_from_backup(
     let issued_certificate =
         IssuedCertificate { node_id: id.clone(), role: caller.role, chain_pem, cluster_id: caller.cluster_id };
     let local_manager = StoredManager { node_id: id, addr: addresses.advertise.clone() };
-    let state = State::new(&issued_certificate, addresses, vec![local_manager]);
+    let node_state = State::new(&issued_certificate, addresses, vec![local_manager]);
     // The secrets of an autolocked swarm must not reach the disk under a plaintext key, however briefly.
     let autolock = view.cluster().map(|cluster| Autolock::from_cluster(cluster)).transpose()?.unwrap_or_default();
     let unlock_key = autolock.key.clone();
@@ -83,7 +83,7 @@ pub(super) async fn restore_swarm_from_backup(
             &root.cert_pem,
             &key,
             &issued_certificate.chain_pem,
-            &state,
+            &node_state,
         )?;
         bootstrap::save_bootstrap_transaction(&files.bootstrap_path(), &files.disk_key(), &recovery_transaction)
     })?;

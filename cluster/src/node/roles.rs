@@ -23,11 +23,11 @@ pub(super) async fn run_role_reconciler(
     let mut view_updates = raft.watch();
     loop {
         let nodes: Vec<Arc<Node>> = view_updates.borrow_and_update().nodes().values().cloned().collect();
-        let mut has_failed = false;
+        let mut role_change_failed = false;
         for node in nodes.iter().filter(|node| node.role != node.spec.desired_role) {
             if let Err(reason) = reconcile_node_role(&raft, node).await {
                 tracing::warn!(node = %node.id, reason, "cannot change the node's role yet");
-                has_failed = true;
+                role_change_failed = true;
             }
             if stop_token.is_cancelled() {
                 return;
@@ -38,10 +38,10 @@ pub(super) async fn run_role_reconciler(
         tokio::select! {
             () = stop_token.cancelled() => return,
             changed = view_updates.changed() => if changed.is_err() { return },
-            () = clock.sleep(timing.scaled_millis(2000)), if has_failed => {}
+            () = clock.sleep(timing.scaled_millis(2000)), if role_change_failed => {}
         }
         // Back off, so that a failing change is not retried on every heartbeat recorded in the store.
-        if has_failed {
+        if role_change_failed {
             clock.sleep(timing.scaled_millis(500)).await;
         }
     }
@@ -49,7 +49,8 @@ pub(super) async fn run_role_reconciler(
 
 async fn reconcile_node_role(raft: &RaftNode, node: &Node) -> Result<(), String> {
     if node.spec.desired_role == NodeRole::Worker {
-        let is_local = raft.members().iter().any(|m| m.raft_id == raft.id() && node.id == m.node_id);
+        let is_local =
+            raft.members().iter().any(|raft_member| raft_member.raft_id == raft.id() && node.id == raft_member.node_id);
         if is_local {
             // Hand over the leadership, so that the next leader demotes this manager.
             return raft.transfer_leadership().await.map_err(|error| error.to_string());

@@ -31,11 +31,12 @@ pub(super) struct Addresses {
 pub(super) struct SetupOutcome {
     /// A manager's listener, which was bound before any file was written.
     pub listener: Option<TcpListener>,
-    /// The key that opens the new files, if they are locked.
+    /// The unlock key needed to decrypt the newly created node state files. `None` if autolock is disabled.
     pub unlock_key: Option<crate::ca::UnlockKey>,
 }
 
-/// A node that is ready to start, and the request that waits for it.
+/// A node whose swarm state files have been created but which has not started yet, with the responder for the API request that waits for
+/// the start.
 pub(super) struct PendingActivation {
     pub setup: SetupOutcome,
     pub responder: StartResponder,
@@ -93,10 +94,10 @@ pub(super) async fn create_first_manager_state(
     };
     let local_manager =
         StoredManager { node_id: issued_certificate.node_id.clone(), addr: addresses.advertise.clone() };
-    let state = State::new(&issued_certificate, addresses, vec![local_manager]);
+    let node_state = State::new(&issued_certificate, addresses, vec![local_manager]);
     let transaction = bootstrap::build_bootstrap_transaction(&caller, root_ca.clone(), request, description, env)?;
     create_state_dir(layout, |dir| {
-        let files = NodeFiles::create(dir, &root_ca.cert_pem, &key, &issued_certificate.chain_pem, &state)?;
+        let files = NodeFiles::create(dir, &root_ca.cert_pem, &key, &issued_certificate.chain_pem, &node_state)?;
         bootstrap::save_bootstrap_transaction(&files.bootstrap_path(), &files.disk_key(), &transaction)
     })?;
     Ok(SetupOutcome { listener: Some(listener), unlock_key: None })

@@ -58,15 +58,18 @@ pub(crate) fn bootstrap_managers(
         let chain_pem = ca::sign_node(&root, &key.request_pem, caller, NODE_VALIDITY, now)?.into_bytes();
         let (node_id, cluster_id) = (caller.node_id.to_string(), caller.cluster_id.clone());
         let issued_certificate = IssuedCertificate { node_id, role: caller.role, chain_pem, cluster_id };
-        let state = State::new(&issued_certificate, parse_addresses("", &addr(caller), "")?, known_managers.clone());
-        let files = NodeFiles::create(dir.clone(), &root_ca.cert_pem, &key, &issued_certificate.chain_pem, &state)?;
+        let node_state =
+            State::new(&issued_certificate, parse_addresses("", &addr(caller), "")?, known_managers.clone());
+        let files =
+            NodeFiles::create(dir.clone(), &root_ca.cert_pem, &key, &issued_certificate.chain_pem, &node_state)?;
         if index == 0 {
             let request = InitRequest { spec: Some(spec.clone()), ..InitRequest::default() };
             let description = NodeDescription::default();
             let mut transaction =
                 bootstrap::build_bootstrap_transaction(caller, root_ca.clone(), request, description, env)?;
             let other_managers = managers.iter().skip(1);
-            // Give the nodes a description, as they would have after their first session. Otherwise the first manager could not be demoted.
+            // Give the other simulated managers a `NodeDescription`, which real nodes report when they first connect to the leader. Without
+            // it, a request to demote the first manager would be rejected.
             let description = Some(NodeDescription::default());
             let node =
                 |caller| Node { description: description.clone(), ..ca::new_node(caller, NodeAvailability::Active) };
@@ -85,10 +88,10 @@ impl SimManager {
     /// Starts the manager on its simulated host.
     ///
     /// # Errors
-    /// If its files cannot be used.
+    /// Fails if the simulated manager's state, certificate or Raft files cannot be loaded.
     pub(crate) async fn start(host: SimManagerHost) -> Result<Self, NodeError> {
-        let SimManagerHost { dir, disk, peers, executor, env, snapshot_interval } = host;
-        let (files, clock, timing) = (NodeFiles::open(dir, None)?, env.clock.clone(), Timing::default());
+        let SimManagerHost { dir: state_dir, disk, peers, executor, env, snapshot_interval } = host;
+        let (files, clock, timing) = (NodeFiles::open(state_dir, None)?, env.clock.clone(), Timing::default());
         let state = files.load_state()?;
         let deps = ManagerDeps {
             tls: Arc::new(Tls::new(files.load_tls_credentials(&clock)?)),

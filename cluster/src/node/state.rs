@@ -39,8 +39,8 @@ pub(super) struct State {
     /// Which of the node's addresses were assigned to the host itself. If the host loses such an address, the agent detects a replacement.
     #[serde(default)]
     pub own: LocalAddressFlags,
-    /// Other source addresses that the host used while it had its current addresses, latest first. They are never chosen to replace a lost
-    /// address.
+    /// Other IP addresses that this host has used for outgoing traffic while it had its current swarm addresses, newest first. If a swarm
+    /// address disappears, the node never switches to one of these.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub beside: Vec<std::net::IpAddr>,
     /// The HOST:PORT addresses through which a worker joined and that no manager advertises, such as a load balancer's.
@@ -51,8 +51,8 @@ pub(super) struct State {
     pub has_moved: bool,
 }
 
-/// Which addresses were assigned to the host itself. Earlier releases did not store this, so an address counts as user-supplied until it is
-/// found on the host.
+/// Records whether the advertise address and the data path address have been found on one of this host's interfaces. Earlier releases did
+/// not store these flags, so an address is treated as user-supplied until it is found there.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub(super) struct LocalAddressFlags {
     pub advertise: bool,
@@ -69,14 +69,14 @@ pub(super) struct StoredManager {
 
 impl State {
     pub(super) fn new(
-        issued: &IssuedCertificate,
+        node_certificate: &IssuedCertificate,
         addresses: super::setup::Addresses,
         managers: Vec<StoredManager>,
     ) -> Self {
         Self {
             version: VERSION,
-            node_id: issued.node_id.clone(),
-            cluster_id: issued.cluster_id.clone(),
+            node_id: node_certificate.node_id.clone(),
+            cluster_id: node_certificate.cluster_id.clone(),
             listen_addr: addresses.listen,
             advertise_addr: addresses.advertise,
             data_path_addr: addresses.data_path,
@@ -153,27 +153,28 @@ impl NodeFiles {
     /// # Errors
     /// If one of the files cannot be written.
     pub(super) fn create(
-        dir: PathBuf,
+        state_dir: PathBuf,
         root_pem: &[u8],
         key: &NodeKey,
         chain_pem: &[u8],
         state: &State,
     ) -> Result<Self, NodeError> {
-        Self::create_with_autolock(dir, Autolock::default(), root_pem, key, chain_pem, state)
+        Self::create_with_autolock(state_dir, Autolock::default(), root_pem, key, chain_pem, state)
     }
 
-    /// Creates the files like [`NodeFiles::create`], with `lock` in effect from the first write.
+    /// Creates the node's state and certificate files like [`NodeFiles::create`], but applies the autolock setting `lock` from the start.
+    /// With autolock enabled, the encryption key is therefore never written in plaintext.
     pub(super) fn create_with_autolock(
-        dir: PathBuf,
+        state_dir: PathBuf,
         lock: Autolock,
         root_pem: &[u8],
         key: &NodeKey,
         chain_pem: &[u8],
         state: &State,
     ) -> Result<Self, NodeError> {
-        create_private_dir(&dir.join("certificates"))?;
-        let keys = Keys::create(dir.join("certificates/raft.key"), lock)?;
-        let files = Self { dir, keys: Arc::new(keys), replacing: Arc::default() };
+        create_private_dir(&state_dir.join("certificates"))?;
+        let keys = Keys::create(state_dir.join("certificates/raft.key"), lock)?;
+        let files = Self { dir: state_dir, keys: Arc::new(keys), replacing: Arc::default() };
         write_private_file(&files.certificate_path("root-ca.crt"), root_pem)?;
         files.save_certificate(key, chain_pem)?;
         files.save_state(state)?;
@@ -244,7 +245,8 @@ impl NodeFiles {
         self.dir.join("raft.old")
     }
 
-    /// The path of [`NodeFiles::bootstrap_path`] before it takes effect.
+    /// Returns the temporary path of a new bootstrap transaction during a Raft reset. The file is renamed to [`NodeFiles::bootstrap_path`]
+    /// after the old Raft directory has been moved away.
     fn pending_bootstrap_path(&self) -> PathBuf {
         self.dir.join("bootstrap.new")
     }
@@ -259,11 +261,11 @@ impl NodeFiles {
         let path = self.dir.join("state.json");
         let text = std::fs::read(&path).map_err(file_error("read", &path))?;
         let damaged_error = |reason: String| NodeError::Damaged { path: path.clone(), reason };
-        let state: State = serde_json::from_slice(&text).map_err(|error| damaged_error(error.to_string()))?;
-        if state.version > VERSION {
-            return Err(newer_format_error(path, state.version));
+        let node_state: State = serde_json::from_slice(&text).map_err(|error| damaged_error(error.to_string()))?;
+        if node_state.version > VERSION {
+            return Err(newer_format_error(path, node_state.version));
         }
-        Ok(state)
+        Ok(node_state)
     }
 
     /// # Errors

@@ -82,7 +82,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn task_group_does_not_fail_on_finished_job_or_requested_stop() {
+    async fn task_group_reports_no_failure_when_finite_task_completes_or_group_is_stopped() {
         let stop = CancellationToken::new();
         let group = TaskGroup::new(stop.clone());
         group.spawn_finite("job", async {});

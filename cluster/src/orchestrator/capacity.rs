@@ -36,11 +36,15 @@ impl OverCapacity {
                 self.0.insert(node.clone(), current_excess.clone())
             };
             let previous_excess = previous_excess.unwrap_or_default();
-            let has_changed = |(task, _): &(&TaskId, &ServiceId)| {
+            let eviction_status_changed = |(task, _): &(&TaskId, &ServiceId)| {
                 previous_excess.contains_key(*task) != current_excess.contains_key(*task)
             };
             services.extend(
-                previous_excess.iter().chain(&current_excess).filter(has_changed).map(|(_, service)| service.clone()),
+                previous_excess
+                    .iter()
+                    .chain(&current_excess)
+                    .filter(eviction_status_changed)
+                    .map(|(_, service)| service.clone()),
             );
         }
         services
@@ -54,12 +58,12 @@ fn tasks_over_capacity(view: &View, node: &NodeId) -> BTreeMap<TaskId, ServiceId
     let Some(total_resources) = view.nodes().get(node).and_then(|node| node.resources()) else { return evicted_tasks };
     let active_tasks = || view.tasks_of_node(node).filter(|t| t.is_desired_to_run() && t.is_on_its_node());
     let mut free_resources = FreeResources::from_total(total_resources);
-    let mut fits = |task: &Arc<Task>| {
-        let fits = free_resources.has_capacity_for(task);
+    let mut task_fits_node = |task: &Arc<Task>| {
+        let task_fits_node = free_resources.has_capacity_for(task);
         free_resources.reserve_for_task(task);
-        fits
+        task_fits_node
     };
-    if active_tasks().all(&mut fits) {
+    if active_tasks().all(&mut task_fits_node) {
         return evicted_tasks;
     }
     let mut active_tasks: Vec<_> = active_tasks().collect();

@@ -10,7 +10,8 @@ use crate::model::{
 };
 use crate::store::{View, WAITS_FOR_SERVICE};
 
-/// A `since_version` with which every version of the dependency counts.
+/// A sentinel for the `since_version` parameter: the `--after` condition may be met by tasks of any spec version of the required service,
+/// including outdated ones.
 pub(crate) const ANY_VERSION: u64 = u64::MAX;
 
 /// The prefix of the wait reason of a task whose dependency has failed. The cause follows it.
@@ -79,8 +80,9 @@ pub(super) fn rollback_cause(service: &Service) -> String {
     format!("service {} was rolled back", service.name())
 }
 
-/// Whether all new tasks run, but a failure within the monitor period would still roll them back. A task that has only
-/// started is not awaited, since its health may depend on the waiting service.
+/// Returns whether a dependency's update could still be rolled back by a failure during its monitor period, although all its new tasks run.
+/// If the condition only requires a start, this is false until the tasks are healthy. Their health may depend on the service that is
+/// waiting for them.
 fn may_yet_roll_back(view: &View, service: &Service, condition: DependencyCondition) -> bool {
     let healthy_condition = DependencyCondition::Healthy;
     service.update_state() == UpdateState::Updating
@@ -108,8 +110,11 @@ fn ready_slots(view: &View, service: &Service, condition: DependencyCondition, o
             view.node_of(task).is_some_and(|node| service.update_skips_slot(&task.task_slot(), node));
         // A paused update never replaces the other ended tasks, so do not wait for that. For a service whose tasks run once, the update is
         // paused as soon as the first new task ends.
-        let is_reached = task.is_desired_to_run() || service.phase() != Phase::Paused || !has_new_run;
-        task.job_iteration.is_none() && is_reached && !update_skips_task && view.is_task_outdated(service, task)
+        let update_will_replace = task.is_desired_to_run() || service.phase() != Phase::Paused || !has_new_run;
+        task.job_iteration.is_none()
+            && update_will_replace
+            && !update_skips_task
+            && view.is_task_outdated(service, task)
     };
     let meets_condition = |task: &Task| match condition {
         _ if task.has_completed() => true,
@@ -154,9 +159,9 @@ fn has_enough_slots(
             let started_tasks = view.tasks_of_service(&service.id).filter(|task| {
                 task.job_iteration == iteration && task.is_desired_to_run() && task_may_still_run(view, task)
             });
-            let mut desired =
+            let mut required_slots =
                 nodes.map(|node| TaskSlot::Node(node.id.clone())).chain(started_tasks.map(|it| it.task_slot()));
-            ready_count > 0 && desired.all(|slot| ready_slots.contains(&slot))
+            ready_count > 0 && required_slots.all(|slot| ready_slots.contains(&slot))
         }
     }
 }
@@ -166,20 +171,24 @@ fn find_final_failure<'a>(view: &'a View, service: &Service, ready_slots: &BTree
     if service.spec.schedule.is_some() {
         return None;
     }
-    let stays_empty = |slot: &Slot<'_>| match &slot.id {
+    let stays_empty = |replica_slot: &Slot<'_>| match &replica_slot.id {
         TaskSlot::Slot(_) => true,
         TaskSlot::Node(id) => {
             view.nodes().get(id).is_some_and(|node| node.may_take_tasks())
-                && constraints_allow_slot(view, service, &slot.id)
-                && is_slot_filled(slot)
+                && constraints_allow_slot(view, service, &replica_slot.id)
+                && is_slot_filled(replica_slot)
         }
     };
     let is_current = |task: &Task| match service.job_iteration() {
         Some(iteration) => task.job_iteration == Some(iteration),
-        // A change that is applied in place, such as a higher memory limit, also restarts the slot.
+        // A task's failure is not final if the service spec has changed since. Even a change that needs no task replacement, such as a
+        // higher memory limit, causes the failed replica to be restarted.
         None => !view.is_task_outdated(service, task) && updated_in_place(service, task, view.node_of(task)).is_none(),
     };
     let slots = service_slots(view, service).into_iter().flat_map(Slot::split_by_iteration);
-    let unfilled_slots = slots.filter(|slot| !ready_slots.contains(&slot.id) && stays_empty(slot));
-    unfilled_slots.filter_map(|slot| slot.current_task()).find(|task| !task.is_desired_to_run() && is_current(task))
+    let unfilled_slots =
+        slots.filter(|replica_slot| !ready_slots.contains(&replica_slot.id) && stays_empty(replica_slot));
+    unfilled_slots
+        .filter_map(|replica_slot| replica_slot.current_task())
+        .find(|task| !task.is_desired_to_run() && is_current(task))
 }

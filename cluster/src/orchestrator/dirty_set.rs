@@ -31,11 +31,12 @@ impl DirtySet {
             return view.services().keys().chain(view.service_ids_with_tasks()).cloned().collect();
         };
         due_services.append(&mut self.open);
-        due_services
-            .extend(self.by_time.iter().take_while(|(time_ns, _)| *time_ns <= now_ns).map(|(_, id)| id.clone()));
-        for id in &due_services {
-            if let Some(time_ns) = self.due_ns.remove(id) {
-                self.by_time.remove(&(time_ns, id.clone()));
+        due_services.extend(
+            self.by_time.iter().take_while(|(time_ns, _)| *time_ns <= now_ns).map(|(_, service_id)| service_id.clone()),
+        );
+        for service_id in &due_services {
+            if let Some(time_ns) = self.due_ns.remove(service_id) {
+                self.by_time.remove(&(time_ns, service_id.clone()));
             }
         }
         due_services
@@ -75,13 +76,17 @@ pub(super) fn services_affected_by_nodes(view: &View, changed_nodes: &BTreeSet<N
     services
 }
 
-/// The services that depend on any of `services`. A removed service's name is unknown, so it matches every dependency.
+/// Returns the services that have an `--after` dependency on one of `services`. If one of `services` has been removed, its name is no
+/// longer known, so every service with a dependency is returned.
 pub(super) fn dependent_services(view: &View, services: &BTreeSet<ServiceId>) -> BTreeSet<ServiceId> {
     let matches_service_name =
         |name: &str| services.iter().any(|id| view.services().get(id).is_none_or(|service| service.name() == name));
-    let is_dependent =
+    let has_changed_dependency =
         |service: &&Arc<Service>| service.spec.after.iter().any(|dependency| matches_service_name(&dependency.service));
-    view.services_in_group(&ServiceGroup::Ordered).filter(is_dependent).map(|service| service.id.clone()).collect()
+    view.services_in_group(&ServiceGroup::Ordered)
+        .filter(has_changed_dependency)
+        .map(|service| service.id.clone())
+        .collect()
 }
 
 /// The services that have tasks on these nodes.

@@ -72,12 +72,13 @@ pub(super) struct DisruptionBudget {
     moves: usize,
     /// The number of running tasks that may still be stopped before their replacements run.
     stops: usize,
-    /// Whether any stop is allowed when no task is unavailable.
+    /// Whether the service allows at least one unavailable replica, so that a node drain may stop a task before its replacement runs.
     allows_stops: bool,
 }
 
 impl DisruptionBudget {
-    /// The budget for a service with these slots and `vacant_count` unfilled ones.
+    /// Computes how many of the service's tasks a node drain may move or stop at once. `slots` are the existing replicas, and
+    /// `vacant_count` is the number of replicas that have no task.
     pub(super) fn for_service(
         context: &Context<'_>,
         service: &Service,
@@ -85,11 +86,11 @@ impl DisruptionBudget {
         vacant_count: usize,
     ) -> Self {
         let unavailable_limit = usize::try_from(max_unavailable(service)).unwrap_or(usize::MAX);
-        let is_moving =
+        let is_leaving_node =
             |slot: &&Slot<'_>| slot.active_tasks().rev().skip(1).any(|task| is_moving_off_drained_node(context, task));
         let unavailable_count = vacant_count + slots.iter().filter(|slot| !slot.has_running_task()).count();
         Self {
-            moves: unavailable_limit.max(1).saturating_sub(slots.iter().filter(is_moving).count()),
+            moves: unavailable_limit.max(1).saturating_sub(slots.iter().filter(is_leaving_node).count()),
             stops: unavailable_limit.saturating_sub(unavailable_count),
             allows_stops: unavailable_limit > 0,
         }
@@ -142,7 +143,8 @@ pub(super) fn move_off_drained_node(
     let is_outdated = |task: &Task| context.view.is_task_outdated(service, task);
     let predecessor = last_attempt
         .filter(|last_attempt| matches!(last_attempt.state(), TaskState::Failed | TaskState::Rejected))
-        // A failed task of a held-back update is not a replacement for the one on this node.
+        // While an update is paused or in its canary phase, ignore failed tasks from the other spec version. They belong to the update and
+        // are not attempts to replace the task on the drained node.
         .filter(|last_attempt| !service.is_rollout_paused_or_canary() || is_outdated(last_attempt) == is_outdated(task))
         .unwrap_or(task);
     if !restart_policy_allows_restart(predecessor) {
@@ -158,8 +160,9 @@ pub(super) fn move_off_drained_node(
     vec![create_task_action(replacement)]
 }
 
-/// Sets the reason on tasks that cannot move because their `successor` is waiting for IP addresses. The successor needs two addresses on a
-/// node that is new to the network, and stopping a task frees only one.
+/// Records on `older_tasks` that they cannot leave the drained node because their replacement, `successor`, is waiting for IP addresses.
+/// Stopping an old task first would not be enough. It frees one address, but a replacement on a node that is not on the network yet needs
+/// two.
 pub(super) fn report_address_shortage(
     context: &Context<'_>,
     successor: &Task,
@@ -185,7 +188,7 @@ pub(super) fn set_stay_reason(task: &Task, reason: TaskReason, text: &str) -> Ve
 }
 
 fn try_decrement(remaining: &mut usize) -> bool {
-    let has_remaining = *remaining > 0;
+    let was_nonzero = *remaining > 0;
     *remaining = remaining.saturating_sub(1);
-    has_remaining
+    was_nonzero
 }

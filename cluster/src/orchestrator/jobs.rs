@@ -12,7 +12,8 @@ use super::{Context, Plan, global, replicated, schedule, shutdown_task_action, s
 use crate::api::StoreAction;
 use crate::model::{Mode, Node, Service, Task, TaskSlot, TaskState, constraints};
 
-/// Keeps the slots in progress, and starts more up to the concurrency limit.
+/// Plans the task slots of a job service. It keeps the tasks that are still in progress and adds new ones up to the job's concurrency
+/// limit.
 pub(crate) fn plan_job_slots<'a>(context: &Context<'_>, service: &Service, slots: Vec<Slot<'a>>) -> Plan<'a> {
     let rules = constraints::parse_stored_constraints(&service.spec.task.placement.constraints);
     let meets_constraints = |node: &Node| rules.iter().all(|rule| rule.matches(node));
@@ -70,21 +71,22 @@ pub(crate) fn plan_job_slots<'a>(context: &Context<'_>, service: &Service, slots
 /// Plans a task slot from an earlier run of a job: stops its tasks, or lets them finish if runs may overlap.
 fn plan_earlier_iteration<'a>(context: &Context<'_>, service: &Service, slot: Slot<'a>, slot_plan: &mut Plan<'a>) {
     let is_scheduled = service.spec.schedule.is_some();
-    // Runs with unlimited retries would pile up, so the current run counts as their next retry.
+    // Stop a task of an earlier job run if it is waiting to retry and has no attempt limit. Such tasks would accumulate with every run, so
+    // the current run takes the place of the retry.
     let retries_forever = |task: &Task| {
         task.failures > 0 && task.desired_state == TaskState::Ready && task.spec.restart_policy().max_attempts == 0
     };
-    // Runs that wait for another service would pile up too.
+    // Also stop an earlier job run that is still waiting for an `--after` dependency. Otherwise each new run would add more waiting tasks.
     let is_slot_finished = slot.tasks.iter().any(|task| task.has_completed())
         || slot.active_tasks().any(|task| retries_forever(task) || !task.waits_for.is_empty());
     let may_continue = service.allows_overlapping_runs() && !is_slot_finished;
-    let is_late = |task: &&Task| {
+    let missed_scheduled_run = |task: &&Task| {
         is_scheduled
             && task.state() < TaskState::Assigned
             && !(may_continue && task.status.err.is_empty())
             && !retries_forever(task)
     };
-    let (late_tasks, other_tasks): (Vec<&Task>, Vec<&Task>) = slot.active_tasks().partition(is_late);
+    let (late_tasks, other_tasks): (Vec<&Task>, Vec<&Task>) = slot.active_tasks().partition(missed_scheduled_run);
     slot_plan.stop.extend(late_tasks.iter().map(|task| vec![schedule::mark_task_missed(task, context.now_ns)]));
     match may_continue {
         true if late_tasks.is_empty() && !other_tasks.is_empty() => slot_plan.retained.push(slot),

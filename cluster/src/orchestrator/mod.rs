@@ -81,7 +81,8 @@ impl Reconciler for Orchestrator {
             let mut changed_services = dirty_set::services_affected_by_nodes(view, &changes.altered);
             changed_services.extend(changes.services);
             changed_services.extend(capacity_changed);
-            // `changes.volumes` is also set when store records change, and those records hold back or admit services.
+            // Reconcile the services that are waiting for `--after` dependencies again. Despite its name, `changes.volumes` is also set
+            // when generic store records change, including those that decide whether a service may start.
             if changes.volumes {
                 changed_services.extend(self.held.iter().cloned());
             }
@@ -144,7 +145,8 @@ fn reconcile_service(
     if start_order.changed.is_some() || schedule::start_due_run(context, stored_service, ids, decision) {
         return;
     }
-    // New tasks are created from `service`. Changes to the service object and in-place task updates are based on `stored_service`.
+    // While a new spec waits for its `--after` dependencies, `service` is a copy with the previous spec, and new tasks are created from it.
+    // Writes to the service object and in-place task updates always use `stored_service`.
     let service = start_order.stand_in.as_ref().unwrap_or(stored_service);
     let slots = slots::service_slots(context.view, service);
     if clamp_future_timestamps(context, service, &slots, decision) {

@@ -14,13 +14,14 @@ use crate::model::{
 };
 use crate::store::{AdmissionState, View, WAITS_FOR_SERVICE};
 
-/// The suffix of a paused update's message if the dependency can still meet its condition.
+/// Text appended to the status message of an update that was paused by a failed `--after` dependency, if that dependency can still recover.
 const CONTINUES_LATER: &str = ". It continues when that service recovers, and `service rollback` cancels it";
 
 /// Which of a service's tasks may start in this reconciliation pass, given its `--after` dependencies.
 #[derive(Debug, Default)]
 pub(super) struct StartOrder {
-    /// The substitute service, with the previous spec, from which tasks are created while the current spec is withheld.
+    /// A copy of the service with its previous spec. New tasks are created from it while the current spec waits for its `--after`
+    /// dependencies.
     pub stand_in: Option<Service>,
     /// Why the service's new tasks must wait before they start.
     pub hold_reason: Option<(TaskReason, String)>,
@@ -90,24 +91,25 @@ impl StartOrder {
     }
 }
 
-/// Whether the previous spec runs while the current one is withheld. It does not if the user has stopped the service,
-/// perhaps for the migration, or has forced a run of the new spec.
+/// Returns whether the service keeps running its previous spec while the new spec waits for its `--after` dependencies. It does not if the
+/// user has scaled the service to zero (for example, for a migration) or has forced a scheduled job to run with the new spec.
 fn keeps_previous_spec(view: &View, service: &Service) -> bool {
     if service.spec.schedule.is_none() {
         return service.has_waiting_status() || service.phase() == Phase::Paused || !is_scaled_to_zero(view, service);
     }
     let force_update_count = service.spec.task.force_update;
-    let is_forced = service
+    let is_forced_update = service
         .previous_spec
         .as_ref()
         .is_some_and(|previous_spec| previous_spec.task.force_update < force_update_count);
-    // Tasks created since the update, but not for the current run, show that the forced run is over.
+    // Detect whether the job run that a forced update triggered is over. It is over if a task was created after the update but belongs to
+    // an earlier run than the current one.
     let is_earlier_run = |task: &Task| {
         task.made_at_version >= service.spec_version
             && task.job_iteration.is_some()
             && task.job_iteration != service.job_iteration()
     };
-    !is_forced || view.tasks_of_service(&service.id).any(|task| is_earlier_run(task))
+    !is_forced_update || view.tasks_of_service(&service.id).any(|task| is_earlier_run(task))
 }
 
 /// Whether a replicated service has zero replicas, or has started no task since it was scaled up from zero.
@@ -117,9 +119,9 @@ fn is_scaled_to_zero(view: &View, service: &Service) -> bool {
         || view.admitted_tasks(service).all(|task| task.desired_state == TaskState::Remove)
 }
 
-/// Why the tasks of a scheduled run or a scale-up from zero must wait for a dependency, if they must. They replace no task, so they check
-/// the `--after` conditions even if the spec has met them before. They do not wait for one-time jobs, whose current run may belong to a
-/// later version.
+/// Returns the unmet `--after` dependency, if any, as the reason to delay a scheduled job run or a scale-up from zero. These start new
+/// tasks instead of replacing running ones, so dependencies are checked again even if they were met before. Dependencies on one-time jobs
+/// are skipped, because such a job's current run may belong to a later version.
 fn fresh_start_hold_reason(view: &View, service: &Service) -> Option<(TaskReason, String)> {
     let is_scaled_up = || {
         service.phase() == Phase::Idle
@@ -129,14 +131,14 @@ fn fresh_start_hold_reason(view: &View, service: &Service) -> Option<(TaskReason
     if service.spec.after.is_empty() || service.spec.schedule.is_none() && !is_scaled_up() {
         return None;
     }
-    let is_awaited = |dependency: &&Dependency| {
+    let should_check_dependency = |dependency: &&Dependency| {
         find_dependency(view, dependency).is_none_or(|required_service| !required_service.is_one_time_job())
     };
     service
         .spec
         .after
         .iter()
-        .filter(is_awaited)
+        .filter(should_check_dependency)
         .find_map(|dependency| to_hold_reason(check_dependency(view, dependency, ANY_VERSION)))
 }
 
@@ -175,14 +177,14 @@ fn check_all_dependencies(view: &View, service: &Service, is_rolling_update: boo
     overall_condition
 }
 
-/// A dependency that was rolled back after the service got its spec.
+/// Returns an `--after` dependency of `service` that has been rolled back since the current update of `service` started, if there is one.
 fn find_rolled_back_dependency<'a>(view: &'a View, service: &Service) -> Option<&'a Service> {
     let since_version = service.update_start_spec_version();
     service.spec.after.iter().filter_map(|dependency| find_dependency(view, dependency)).find(|required_service| {
         is_rolled_back_since(required_service, since_version)
-            || view
-                .current_admission(required_service)
-                .is_some_and(|it| it.is_rollback && it.spec_version > since_version)
+            || view.current_admission(required_service).is_some_and(|admission_record| {
+                admission_record.is_rollback && admission_record.spec_version > since_version
+            })
     })
 }
 
@@ -199,7 +201,7 @@ fn continues_later(service: &Service) -> bool {
     service.update_status.as_ref().is_some_and(|status| status.message.ends_with(CONTINUES_LATER))
 }
 
-/// The status of the service's unfinished update, or that of one which starts now.
+/// Returns the service's `UpdateStatus` if an update is unfinished. Otherwise returns a new status whose start time is now.
 fn current_status(context: &Context<'_>, service: &Service) -> UpdateStatus {
     service.update_status.clone().filter(|_| service.phase() != Phase::Idle).unwrap_or_else(|| UpdateStatus {
         started_at_ns: context.now_ns,
@@ -214,9 +216,11 @@ fn with_waiting_status(context: &Context<'_>, service: &Service, reason: &str) -
     Service { update_status: Some(status), ..service.clone() }
 }
 
-/// Ends the update. Even with `--update-failure-action continue` it is paused, since its spec must not run.
+/// Returns the service with its update rolled back or paused because an `--after` dependency failed. The update is paused even with
+/// `--update-failure-action continue`, because the new spec must not run without its dependency.
 fn with_failed_status(context: &Context<'_>, service: &Service, cause: &str) -> Service {
-    // In a status message, "; " is reserved for introducing the settings that a rollback had to drop.
+    // Replace semicolons in the cause with commas. The update status message is later split at "; ", which starts the list of settings that
+    // a rollback could not restore.
     let cause_clause = format!("because {}", cause.replace("; ", ", "));
     if service.spec.update.is_some_and(|config| config.failure_action == UpdateFailureAction::Rollback) {
         return update::start_automatic_rollback(context, service.clone(), &cause_clause);

@@ -128,7 +128,8 @@ fn is_task_removable(task: &Task) -> bool {
     task.desired_state == TaskState::Remove && (task.state() < TaskState::Assigned || task.state() > TaskState::Running)
 }
 
-/// The task marked as orphaned, if its node will never report its end.
+/// Returns a copy of `task` in the `Orphaned` state if its node has been removed or has been down for too long. Such a node will never
+/// report that the task has stopped.
 fn orphan_task_if_node_lost(view: &View, task: &Task, now_ns: i64, decision: &mut Decision) -> Option<Task> {
     if task.node_id.is_empty() || task.state() > TaskState::Running {
         return None;
@@ -169,31 +170,37 @@ fn tasks_beyond_history_limit<'a>(view: &'a View, service: &Service, history_lim
     // An active update needs the tasks that it replaced to evaluate its progress.
     let history_limit = if service.phase().is_active() { history_limit.max(2) } else { history_limit };
     for slot in slots {
-        let current_id = slot.current_task().map(|t| t.id.as_str());
+        let current_id = slot.current_task().map(|slot_task| slot_task.id.as_str());
         // Keep the newest task, because it determines when the next is created, even if an older one still runs.
-        let newest_id =
-            slot.tasks.iter().max_by(|a, b| a.creation_order_key().cmp(&b.creation_order_key())).map(|t| t.id.as_str());
+        let newest_id = slot
+            .tasks
+            .iter()
+            .max_by(|left_task, right_task| left_task.creation_order_key().cmp(&right_task.creation_order_key()))
+            .map(|slot_task| slot_task.id.as_str());
         // Keep the last task that had addresses: it shows the allocator that the slot has a claim to an address.
-        let awaits_allocation = slot.tasks.iter().any(|t| t.is_desired_to_run() && t.state() == TaskState::New);
-        let tasks_with_addresses = slot.tasks.iter().filter(|t| awaits_allocation && !t.networks.is_empty());
+        let awaits_allocation =
+            slot.tasks.iter().any(|slot_task| slot_task.is_desired_to_run() && slot_task.state() == TaskState::New);
+        let tasks_with_addresses =
+            slot.tasks.iter().filter(|slot_task| awaits_allocation && !slot_task.networks.is_empty());
         let address_holder_id = tasks_with_addresses
-            .max_by(|a, b| a.creation_order_key().cmp(&b.creation_order_key()))
-            .map(|t| t.id.as_str());
+            .max_by(|left_task, right_task| left_task.creation_order_key().cmp(&right_task.creation_order_key()))
+            .map(|slot_task| slot_task.id.as_str());
         let history_limit = slot_history_limit(&slot, history_limit);
         let mut dead_tasks: Vec<&Task> = slot
             .tasks
             .iter()
             .copied()
-            .filter(|t| {
-                t.desired_state > TaskState::Running
-                    && ![current_id, newest_id, address_holder_id].contains(&Some(t.id.as_str()))
+            .filter(|slot_task| {
+                slot_task.desired_state > TaskState::Running
+                    && ![current_id, newest_id, address_holder_id].contains(&Some(slot_task.id.as_str()))
             })
-            .filter(|t| t.state() > TaskState::Running || t.state() < TaskState::Assigned)
-            .filter(|t| orphan_retention_deadline_ns(view, t).is_none_or(|until_ns| until_ns <= now_ns))
+            .filter(|slot_task| slot_task.state() > TaskState::Running || slot_task.state() < TaskState::Assigned)
+            .filter(|slot_task| orphan_retention_deadline_ns(view, slot_task).is_none_or(|until_ns| until_ns <= now_ns))
             // Keep a job's completed tasks, or it would run them again.
-            .filter(|t| !t.has_completed() || t.job_iteration != service.job_iteration())
+            .filter(|slot_task| !slot_task.has_completed() || slot_task.job_iteration != service.job_iteration())
             .collect();
-        dead_tasks.sort_by(|a, b| a.creation_order_key().cmp(&b.creation_order_key()));
+        dead_tasks
+            .sort_by(|left_task, right_task| left_task.creation_order_key().cmp(&right_task.creation_order_key()));
         let excess_count = slot.tasks.len().saturating_sub(history_limit).min(dead_tasks.len());
         surplus_tasks.extend(dead_tasks.into_iter().take(excess_count));
     }

@@ -45,12 +45,17 @@ pub(super) fn plan_task_move(
     (is_unschedulable || has_timed_out).then(|| abort_task_move(context, newest_task, older_tasks))
 }
 
-/// Ends the newest of a slot's tasks, and keeps the older ones where they are.
-pub(super) fn abort_task_move(context: &Context<'_>, newest_task: &Task, older_tasks: &[&Task]) -> Vec<StoreAction> {
+/// Cancels moving a replica to another node. Returns store actions that stop the replacement, `newest_task`, and keep `older_tasks` on
+/// their current nodes.
+pub(super) fn abort_task_move(
+    reconcile_context: &Context<'_>,
+    newest_task: &Task,
+    older_tasks: &[&Task],
+) -> Vec<StoreAction> {
     let moving_tasks = |task: &&&Task| task.is_moving_to_other_node();
     let moving_tasks = older_tasks
         .iter()
         .filter(moving_tasks)
         .map(|task| update(Task { preferred_node: task.node_id.clone(), ..Task::clone(task) }));
-    std::iter::once(shutdown_task_action(newest_task, context.now_ns)).chain(moving_tasks).collect()
+    std::iter::once(shutdown_task_action(newest_task, reconcile_context.now_ns)).chain(moving_tasks).collect()
 }

@@ -30,12 +30,13 @@ const UPDATE_DEFERRED_REASON: &str = "is updated when its node takes tasks again
 fn restarts_within_window(task: &Task) -> Vec<i64> {
     let policy = task.spec.restart_policy();
     let mut window_start_ns = if policy.window_ns > 0 { task.applied_at_ns() - policy.window_ns } else { i64::MIN };
-    let failures = (0..=task.failures).rev().chain(std::iter::repeat(0));
-    let recent_restarts = task.restarts_ns.iter().rev().zip(failures).filter_map(|(&restart_ns, failures)| {
-        window_start_ns =
-            window_start_ns.saturating_sub(policy.backoff_after_failures(failures) - policy.backoff_after_failures(0));
-        (restart_ns >= window_start_ns).then_some(restart_ns)
-    });
+    let failure_count = (0..=task.failures).rev().chain(std::iter::repeat(0));
+    let recent_restarts =
+        task.restarts_ns.iter().rev().zip(failure_count).filter_map(|(&restart_ns, failure_count)| {
+            window_start_ns = window_start_ns
+                .saturating_sub(policy.backoff_after_failures(failure_count) - policy.backoff_after_failures(0));
+            (restart_ns >= window_start_ns).then_some(restart_ns)
+        });
     let mut counted_restarts: Vec<i64> = recent_restarts.collect();
     counted_restarts.reverse();
     counted_restarts
@@ -124,12 +125,12 @@ pub(super) fn reconcile_slot(
     let Some((newest_task, older_tasks)) = active_tasks.split_last() else {
         return restart_ended_slot_if_due(context, service, slot, ids);
     };
-    let is_lost = |task: &Task| task.state() > TaskState::Running || drain::must_evict_task_now(context, task);
+    let ended_or_evicted = |task: &Task| task.state() > TaskState::Running || drain::must_evict_task_now(context, task);
     let shutdown_all =
         |tasks: &[&Task]| tasks.iter().map(|t| shutdown_task_action(t, context.now_ns)).collect::<Vec<_>>();
-    if is_lost(newest_task) {
+    if ended_or_evicted(newest_task) {
         // Start-first: keep the older task that still runs instead of its failed replacement.
-        if older_tasks.iter().any(|t| !is_lost(t)) {
+        if older_tasks.iter().any(|t| !ended_or_evicted(t)) {
             return relocate::abort_task_move(context, newest_task, older_tasks);
         }
         return restart_lost_tasks(context, service, slot, newest_task, ids, decision);
@@ -140,7 +141,7 @@ pub(super) fn reconcile_slot(
     if older_tasks.iter().any(|task| needs_old_spec_replacement(context, service, task, newest_task)) {
         return shutdown_all(&[newest_task]);
     }
-    let lost_tasks: Vec<&Task> = older_tasks.iter().copied().filter(|t| is_lost(t)).collect();
+    let lost_tasks: Vec<&Task> = older_tasks.iter().copied().filter(|t| ended_or_evicted(t)).collect();
     if !lost_tasks.is_empty() {
         return shutdown_all(&lost_tasks);
     }
@@ -187,7 +188,8 @@ pub(super) fn reconcile_slot(
     )
 }
 
-/// Shuts down a slot's tasks when all are lost, and creates a replacement if the restart policy allows.
+/// Handles a replica whose tasks have all exited or must be evicted from their node. Shuts those tasks down, and creates a replacement if
+/// the restart policy allows it.
 fn restart_lost_tasks(
     context: &Context<'_>,
     service: &Service,
@@ -213,7 +215,7 @@ fn discard_outdated_held_tasks(
     context: &Context<'_>,
     service: &Service,
     slot: &Slot<'_>,
-    order: &StartOrder,
+    start_order: &StartOrder,
     ids: IdSource<'_>,
 ) -> Option<Vec<StoreAction>> {
     let is_obsolete = |task: &&Task| !task.waits_for.is_empty() && context.view.is_task_outdated(service, task);
@@ -221,22 +223,23 @@ fn discard_outdated_held_tasks(
     let actions: Vec<_> = obsolete_tasks.map(|task| shutdown_task_action(task, context.now_ns)).collect();
     match actions.len() {
         0 => None,
-        count if count < slot.active_tasks().count() => Some(actions),
-        _ => Some(replace_slot_task_for_update(context, service, slot, order, ids)),
+        discarded_count if discarded_count < slot.active_tasks().count() => Some(actions),
+        _ => Some(replace_slot_task_for_update(context, service, slot, start_order, ids)),
     }
 }
 
-/// Whether a task has ended or must move, and its `successor` is one that a paused update failed to start. It then
-/// needs a replacement with its own specification.
+/// Returns whether `task` must be replaced by a task with the same, pre-update spec. This is the case if it has exited or must leave its
+/// node while a rolling update is paused, and the update failed to start its `successor`.
 fn needs_old_spec_replacement(context: &Context<'_>, service: &Service, task: &Task, successor: &Task) -> bool {
     let is_outdated = |task| context.view.is_task_outdated(service, task);
-    let is_lost = || task.state() > TaskState::Running || eviction_reason(context, task).is_some();
-    // A replacement with the old specification can also count as up to date, depending on its node.
+    let ended_or_evicted = || task.state() > TaskState::Running || eviction_reason(context, task).is_some();
+    // Compare spec versions to tell whether the rolling update created `successor`. `is_outdated` alone is not enough, because on some
+    // nodes a task with the old spec also counts as up to date.
     let is_from_update = || successor.spec_version != task.spec_version && !is_outdated(successor);
     service.phase() == Phase::Paused
         && is_outdated(task)
         && is_from_update()
-        && is_lost()
+        && ended_or_evicted()
         && restart_policy_allows_restart(task)
 }
 
@@ -285,7 +288,8 @@ fn uses_start_first_order(context: &Context<'_>, service: &Service, slot: &Slot<
         && !is_blocked_by_max_replicas(context, service, slot)
 }
 
-/// Whether `max_replicas_per_node` leaves no spare capacity, and the slot's task uses part of it.
+/// Returns whether `max_replicas_per_node` prevents starting a replacement before this replica's current task stops. This happens when the
+/// eligible nodes are all at the limit and the current task runs on one of them.
 fn is_blocked_by_max_replicas(context: &Context<'_>, service: &Service, slot: &Slot<'_>) -> bool {
     let placement = &service.spec.task.placement;
     let (Mode::Replicated(replicas), per_node_limit @ 1..) = (service.spec.mode, placement.max_replicas_per_node)
@@ -312,16 +316,17 @@ fn replace_slot_task_for_update(
     context: &Context<'_>,
     service: &Service,
     slot: &Slot<'_>,
-    order: &StartOrder,
+    start_order: &StartOrder,
     ids: IdSource<'_>,
 ) -> Vec<StoreAction> {
     let start_first = uses_start_first_order(context, service, slot);
-    // Start-first keeps only the running tasks.
+    // With `--update-order start-first`, leave running tasks up for now and stop only the tasks that are not running. Otherwise stop all of
+    // the replica's tasks.
     let tasks_to_stop = slot.active_tasks().filter(|t| !start_first || t.state() != TaskState::Running);
     let mut actions: Vec<_> = tasks_to_stop.map(|t| shutdown_task_action(t, context.now_ns)).collect();
     let must_wait = !start_first && slot.tasks.iter().any(|t| task_may_still_run(context.view, t));
     actions.push(create_task_action(
-        order.hold_task_for_dependencies(new_task_for_slot(context, service, &slot.id, must_wait, ids)),
+        start_order.hold_task_for_dependencies(new_task_for_slot(context, service, &slot.id, must_wait, ids)),
     ));
     actions
 }
@@ -377,13 +382,13 @@ pub(super) fn new_replacement_task(
 fn release_waiting_task(
     context: &Context<'_>,
     task: &Task,
-    SlotInputs { stopping_ns, order: start_order, occupant, .. }: SlotInputs<'_>,
+    SlotInputs { stopping_ns, order: start_order, occupant: slot_blocker, .. }: SlotInputs<'_>,
     decision: &mut Decision,
 ) -> Option<StoreAction> {
     if let Some((reason, text)) = start_order.hold_reason.as_ref().filter(|_| !task.waits_for.is_empty()) {
         return (*text != task.waits_for).then(|| update(task.clone().with_waits_for(*reason, text)));
     }
-    if let Some(Occupant { until_ns, reason }) = occupant {
+    if let Some(Occupant { until_ns, reason }) = slot_blocker {
         if *until_ns < i64::MAX {
             decision.schedule_wakeup(*until_ns);
         }

@@ -12,7 +12,8 @@ use crate::store::update;
 
 /// The most that a run may start late, for example after a leader failure. Beyond that it is missed.
 const START_DEADLINE_NS: i64 = 300 * SECOND_NS;
-/// A larger skew between two managers' clocks means that one of them is wrong. Below it, no run is repeated.
+/// The largest clock skew between managers for which a scheduled job run is never repeated after a leader change. A larger difference is
+/// treated as a wrong clock.
 const CLOCK_ERROR_MAX_NS: i64 = 3600 * SECOND_NS;
 
 /// Starts a scheduled service's due run. Returns false if none is due.
@@ -46,8 +47,8 @@ pub(crate) fn start_due_run(
     let mut updated_service = service.clone();
     let mut actions = Vec::new();
     let mut record_missed_run = |due_ns: i64, until_ns: i64, reason: &str| {
-        let has_more_missed = timetable.next_run_after(due_ns) < until_ns;
-        let more_suffix = if has_more_missed {
+        let missed_multiple_runs = timetable.next_run_after(due_ns) < until_ns;
+        let more_suffix = if missed_multiple_runs {
             format!(", and each time before {}", timetable.format_time(until_ns))
         } else {
             String::new()

@@ -2,8 +2,8 @@
 //! tasks: a node stops such tasks itself when no leader answers it, and no replacement starts before that has certainly
 //! happened.
 //!
-//! **Only the current leader's clock counts, and only since it became leader or was last set:** another manager's may
-//! have been ahead.
+//! **The wait before a replacement task starts is measured only on the current leader's clock.** It restarts after a leader election or a
+//! clock adjustment, because timestamps from another manager may come from a clock that was ahead.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -27,7 +27,8 @@ pub(super) struct Occupant {
     pub reason: String,
 }
 
-/// The slots of a service that are not yet free for another task; none if its tasks may run side by side.
+/// Returns the replica slots of a `--single` service in which a task may still be running, so that no replacement may start yet. The result
+/// is empty for services without `--single`.
 pub(super) fn occupied_slots(context: &Context<'_>, service: &Service) -> BTreeMap<TaskSlot, Occupant> {
     let mut slot_occupants: BTreeMap<TaskSlot, Occupant> = BTreeMap::new();
     if !service.spec.task.single {
@@ -49,8 +50,9 @@ pub(super) fn occupied_slots(context: &Context<'_>, service: &Service) -> BTreeM
 
 /// The remaining `--single` tasks of removed services with the same name.
 fn removed_same_name_service_tasks<'a>(view: &'a View, service: &'a Service) -> impl Iterator<Item = &'a Arc<Task>> {
-    let removed_service_ids =
-        view.service_ids_with_tasks().filter(|id| view.services().get(*id).is_none_or(|it| it.pending_delete));
+    let removed_service_ids = view
+        .service_ids_with_tasks()
+        .filter(|id| view.services().get(*id).is_none_or(|stored_service| stored_service.pending_delete));
     let tasks = removed_service_ids.flat_map(|id| view.tasks_of_service(id));
     tasks.filter(|task| task.spec.single && task.service_annotations.name == service.name())
 }
@@ -62,14 +64,16 @@ fn check_task_still_occupies_slot(context: &Context<'_>, task: &Task) -> Option<
         return None;
     }
     let (since_ns, name) = match context.view.nodes().get(&task.node_id) {
-        // The node may never have been instructed to self-fence this task, and the managers orphan it only after a day.
+        // The node is down and may never have been instructed to stop this task when it loses contact with the managers. Block the
+        // replacement until the node returns or is removed, or the task is marked `Orphaned` after a day.
         Some(node) if node.is_down() && !task.stops_on_lease_expiry() && task.state() != TaskState::Orphaned => {
             let name = node.hostname();
             let reason = format!("waits until node {name} answers or is removed: it may run the task before it still");
             return Some(Occupant { until_ns: i64::MAX, reason });
         }
         Some(node) if node.is_down() => (node.status.since_ns, node.hostname()),
-        // The task was orphaned long after its node had stopped it.
+        // An `Orphaned` task does not block its replacement. The managers set that state only long after the disconnected node has stopped
+        // the task.
         Some(_) if task.state() == TaskState::Orphaned => return None,
         Some(_) => return Some(Occupant { until_ns: i64::MAX, reason: String::new() }),
         None if task.state() == TaskState::Orphaned => (task.applied_at_ns(), task.node_id.as_str()),

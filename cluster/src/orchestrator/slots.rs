@@ -18,13 +18,14 @@ const STOP_MARGIN_NS: i64 = 35 * SECOND_NS;
 pub(crate) struct Slot<'a> {
     /// The slot's identifier.
     pub id: TaskSlot,
-    /// Oldest first, except that among tasks desired to run, those matching the service spec come last. Never empty;
-    /// excludes tasks marked for removal.
+    /// The tasks of this replica slot, excluding those marked for removal; never empty. They are sorted oldest first, except that among the
+    /// tasks that should run, those with the current service spec come last.
     pub tasks: Vec<&'a Task>,
 }
 
 impl<'a> Slot<'a> {
-    /// Tasks that are meant to run (now or soon); the one that is to remain comes last.
+    /// Returns this replica's tasks that should be running or are about to start. While one task is replacing another, the task that will
+    /// be kept comes last.
     pub(crate) fn active_tasks(&self) -> impl DoubleEndedIterator<Item = &'a Task> + '_ {
         self.tasks.iter().copied().filter(|t| t.is_desired_to_run())
     }
@@ -43,8 +44,8 @@ impl<'a> Slot<'a> {
         tasks_by_iteration.into_values().map(|tasks| Self { id: self.id.clone(), tasks }).collect()
     }
 
-    /// Whether no node accepts the slot's task and it has no capacity to reclaim: it never ran, or ran on a node that
-    /// now accepts no tasks.
+    /// Returns whether this replica's task is pending because no node can run it, and the replica has no previous node to return to. That
+    /// is, it never ran, or its last node no longer accepts tasks.
     pub(crate) fn is_unschedulable(&self, view: &View) -> bool {
         let has_scheduling_error = |task: &Task| task.state() == TaskState::Pending && !task.status.err.is_empty();
         let last_node = self.tasks.iter().rfind(|task| task.has_started()).and_then(|task| view.node_of(task));
@@ -66,13 +67,13 @@ pub(crate) fn service_slots<'a>(view: &'a View, service: &Service) -> Vec<Slot<'
     let is_up_to_date = |task: &Task| !view.is_task_outdated(service, task);
     tasks_by_slot
         .into_iter()
-        .map(|(id, mut tasks)| {
+        .map(|(slot_id, mut tasks)| {
             tasks.sort_by(|a, b| a.creation_order_key().cmp(&b.creation_order_key()));
             if tasks.iter().filter(|task| task.is_desired_to_run()).count() > 1 {
                 // In a rollback, a task from before the update sorts as newer than one that the update created.
                 tasks.sort_by_cached_key(|task| task.is_desired_to_run() && is_up_to_date(task));
             }
-            Slot { id, tasks }
+            Slot { id: slot_id, tasks }
         })
         .collect()
 }
@@ -88,8 +89,9 @@ pub(crate) fn stopping_slots(view: &View, service: &Service) -> BTreeMap<TaskSlo
     let mut stop_timeouts = BTreeMap::new();
     for task in view.tasks_of_service(&service.id).filter(|t| !t.is_desired_to_run() && task_may_still_run(view, t)) {
         let longest_stop_ns = task.spec.connection_drain_timeout_ns().saturating_add(task.spec.stop_grace_period_ns());
-        // Wait indefinitely for a task that writes to guarded volumes, because its successor must not write to the same files. If the node
-        // hangs, it is eventually marked down.
+        // If the service requires exclusive access to its volumes and this task mounts one read-write, wait for the task to stop without a
+        // timeout. Its replacement must not write to the same files concurrently. A hung node does not block forever, because it is
+        // eventually marked down.
         let writes_guarded_data = service.guards_data() && task.spec.data_mounts().any(|mount| !mount.read_only);
         let stop_wait_ns = if writes_guarded_data {
             i64::MAX

@@ -60,8 +60,8 @@ fn task_endpoint(context: &Context<'_>, service: &Service) -> Endpoint {
     Endpoint { mode, ports, virtual_ips: Vec::new(), route_ports: task_route_ports(context, service) }
 }
 
-/// The container ports that proxies connect to on a new task. While an update is held back, `service` has its previous spec, whose tasks
-/// may listen on other ports.
+/// Returns the container ports to which the proxy routes traffic on a new task. While an update waits for `--after` dependencies, `service`
+/// holds the previous spec, whose ports may differ from those of the stored service.
 fn task_route_ports(context: &Context<'_>, service: &Service) -> Vec<RoutePort> {
     let view = context.view;
     let updated_service = view.services().get(&service.id).filter(|stored_service| {

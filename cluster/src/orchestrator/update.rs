@@ -48,7 +48,8 @@ pub(crate) fn plan_rolling_update(
         }
         Phase::Paused => (BTreeSet::new(), None),
         Phase::Idle if slots().any(is_outdated) => {
-            // If the last update's final status is still stored, tasks on a node that was paused are updated as part of that update.
+            // Tasks on a node that was paused can still be outdated after an update or rollback has completed. If its status is still
+            // stored, replace those tasks as a continuation of that update or rollback.
             let was_rolled_back = service.update_state() == UpdateState::RollbackCompleted;
             let status = UpdateStatus {
                 state: if was_rolled_back { UpdateState::RollbackStarted } else { UpdateState::Updating },
@@ -75,26 +76,27 @@ pub(crate) fn plan_rolling_update(
 }
 
 /// Reports an update that replaces no task as completed: clients poll for that.
-fn mark_in_place_update_completed(context: &Context<'_>, service: &Service) -> Option<Service> {
+fn mark_in_place_update_completed(reconcile_context: &Context<'_>, service: &Service) -> Option<Service> {
     let previous_spec = service.previous_spec.as_ref().filter(|_| service.update_status.is_none())?;
-    // Clients stop waiting at `completed`, which would be too early for new replicas.
+    // Do not mark the update as `completed` if the replica count changed too. Clients stop waiting at that status, and the new replicas may
+    // not be running yet.
     let is_in_place = previous_spec.mode == service.spec.mode
         && (previous_spec.task != service.spec.task
             || previous_spec.endpoint != service.spec.endpoint
             || previous_spec.routes != service.spec.routes);
-    let mut tasks = context.view.tasks_of_service(&service.id).filter(|task| task.is_desired_to_run());
-    let is_applied = tasks.all(|task| {
-        task.is_running_as_desired() && updated_in_place(service, task, context.view.node_of(task)).is_none()
+    let mut tasks = reconcile_context.view.tasks_of_service(&service.id).filter(|task| task.is_desired_to_run());
+    let all_tasks_updated = tasks.all(|task| {
+        task.is_running_as_desired() && updated_in_place(service, task, reconcile_context.view.node_of(task)).is_none()
     });
     let status = UpdateStatus {
         state: UpdateState::Completed,
-        started_at_ns: context.now_ns,
-        completed_at_ns: context.now_ns,
+        started_at_ns: reconcile_context.now_ns,
+        completed_at_ns: reconcile_context.now_ns,
         message: "update completed".into(),
         since_version: service.spec_version,
         promoted: false,
     };
-    (is_in_place && is_applied).then(|| Service { update_status: Some(status), ..service.clone() })
+    (is_in_place && all_tasks_updated).then(|| Service { update_status: Some(status), ..service.clone() })
 }
 
 /// Whether the slot's next task can run on only one node, which accepts no tasks. The slot is updated when the node
@@ -106,7 +108,8 @@ pub(super) fn is_update_deferred(context: &Context<'_>, service: &Service, slot:
     if matches!(slot.id, TaskSlot::Node(_)) || slot.has_running_task() {
         return service.update_skips_slot(&slot.id, node);
     }
-    // In a slot with no running task, a new task waits for the node.
+    // This replica has no running task. Its update counts as deferred only once an up-to-date replacement task is pending and the required
+    // node accepts no tasks.
     let is_pending_replacement =
         |task: &Task| task.state() == TaskState::Pending && !context.view.is_task_outdated(service, task);
     !node.may_take_tasks() && slot.current_task().is_some_and(is_pending_replacement)
@@ -117,7 +120,8 @@ struct SlotProgress<'a> {
     slot: &'a Slot<'a>,
     dirty: bool,
     attempted: bool,
-    /// The slot's task is up to date and newer than the rollback specification, even if it was created before the update was resumed.
+    /// Whether this replica counts as a canary: its task has the current spec and is newer than the spec that a rollback would restore.
+    /// This includes a task created before the update was paused and resumed.
     is_canary: bool,
     /// A task that the update created before it was resumed keeps failing.
     is_doubted: bool,
@@ -144,25 +148,27 @@ impl<'a> SlotProgress<'a> {
         } else {
             monitor_period_ns
         };
-        // When an update is resumed, a replacement task from before the pause counts as its attempt for as long as that task is still
-        // starting.
+        // A replacement task that was created before the rolling update was paused may still be starting when the update resumes. Treat it
+        // as a task of the resumed update until it has started.
         let is_in_progress = !is_outdated && service.update_state() == UpdateState::Updating;
         let starting_task =
             slot.current_task().filter(|current_task| is_in_progress && current_task.last_progress_ns().is_some());
-        let is_attempt = |t: &&Task| {
-            t.spec_version >= since_version || starting_task.is_some_and(|current_task| current_task.id == t.id)
+        let belongs_to_update = |slot_task: &&Task| {
+            slot_task.spec_version >= since_version
+                || starting_task.is_some_and(|current_task| current_task.id == slot_task.id)
         };
-        let attempted_tasks: Vec<&Task> = slot.tasks.iter().copied().filter(is_attempt).collect();
-        let has_old_task = slot.tasks.iter().any(|t| t.spec_version < since_version);
-        let missed_deadline =
-            |t: &Task| has_old_task && task_progress_deadline_ns(t, config).is_some_and(|at| at <= context.now_ns);
+        let attempted_tasks: Vec<&Task> = slot.tasks.iter().copied().filter(belongs_to_update).collect();
+        let has_old_task = slot.tasks.iter().any(|slot_task| slot_task.spec_version < since_version);
+        let missed_deadline = |slot_task: &Task| {
+            has_old_task && task_progress_deadline_ns(slot_task, config).is_some_and(|at| at <= context.now_ns)
+        };
         let failure = attempted_tasks
             .iter()
             .copied()
-            .find(|t| failed_within_monitor_period(t, monitor_period_ns) || missed_deadline(t));
+            .find(|slot_task| failed_within_monitor_period(slot_task, monitor_period_ns) || missed_deadline(slot_task));
         let last_attempt = attempted_tasks.last().copied();
         // A task that was abandoned with its node never reports its end.
-        let has_ended = |t: &Task| t.state() > TaskState::Running || !t.is_desired_to_run();
+        let has_ended = |slot_task: &Task| slot_task.state() > TaskState::Running || !slot_task.is_desired_to_run();
         let (busy_until, settled_at) = match (failure, last_attempt) {
             (Some(failed_task), _) => {
                 (Some(failed_task.applied_at_ns().saturating_add(config.delay_ns)), Some(failed_task.applied_at_ns()))
@@ -179,7 +185,8 @@ impl<'a> SlotProgress<'a> {
             (None, Some(task)) => (task_progress_deadline_ns(task, config), None),
         };
         let is_busy = has_old_task && busy_until.is_none_or(|until_ns| until_ns > context.now_ns);
-        // A resumed update replaces no more tasks while its earlier attempts keep failing.
+        // Keep monitoring replacement tasks that were created before the rolling update was paused. While they keep failing, the resumed
+        // update must not replace more tasks.
         let monitors_failures =
             service.update_state() == UpdateState::Updating && config.failure_action != UpdateFailureAction::Continue;
         let current_task = slot.current_task().filter(|_| monitors_failures && !is_outdated && failure.is_none());
@@ -187,14 +194,14 @@ impl<'a> SlotProgress<'a> {
             failure_monitoring_deadline(slot, current_task, monitor_period_ns, context.now_ns)
         });
         let settled_at = if has_old_task { settled_at } else { Some(settled_at.unwrap_or(0)) };
-        let is_new = |current_task: &Task| {
+        let has_newer_spec = |current_task: &Task| {
             service.previous_spec.is_some() && current_task.spec_version > service.previous_spec_version
         };
         SlotProgress {
             slot,
             dirty: is_outdated,
             attempted: !attempted_tasks.is_empty(),
-            is_canary: !is_outdated && (!attempted_tasks.is_empty() || slot.current_task().is_some_and(is_new)),
+            is_canary: !is_outdated && (!attempted_tasks.is_empty() || slot.current_task().is_some_and(has_newer_spec)),
             is_doubted: failure_deadline.is_some(),
             failure,
             busy: is_busy.then_some(busy_until).or(failure_deadline),
@@ -204,7 +211,8 @@ impl<'a> SlotProgress<'a> {
 
     /// A slot whose attempt failed is tried again only after the restart delay.
     fn next_retry_time_ns(&self) -> i64 {
-        let failed_at_ns = self.slot.tasks.iter().filter(|_| self.failure.is_some()).map(|t| t.applied_at_ns()).max();
+        let failed_at_ns =
+            self.slot.tasks.iter().filter(|_| self.failure.is_some()).map(|slot_task| slot_task.applied_at_ns()).max();
         failed_at_ns.map_or(0, |at| at.saturating_add(RESTART_DELAY_DEFAULT_NS))
     }
 }
@@ -213,7 +221,8 @@ impl<'a> SlotProgress<'a> {
 /// when that period ends, known only while the task is running.
 fn failure_monitoring_deadline(slot: &Slot<'_>, task: &Task, monitor_ns: i64, now_ns: i64) -> Option<Option<i64>> {
     let monitor_end_ns = task.is_running_as_desired().then(|| task.status.running_at_ns.saturating_add(monitor_ns));
-    // Look at the slot's other tasks too, because a change of resource limits resets the failure count.
+    // Also look for failures among this replica's other tasks with the same container spec. `task.failures` alone is not enough, because
+    // changing the resource limits resets it.
     let has_same_container = |other_task: &Task| {
         other_task.spec.container == task.spec.container && other_task.spec.force_update == task.spec.force_update
     };
@@ -267,13 +276,14 @@ fn apply_failure_action(
         }
         _ => format!("due to failure or early termination of task {}", first_failed.id),
     };
-    // In a status message, "; " is reserved for introducing the settings that a rollback had to drop.
+    // Replace semicolons in the task's error with commas. The update status message is later split at "; ", which starts the list of
+    // settings that a rollback could not restore.
     let reason = match first_failed.status.err.as_str() {
         "" => reason,
         error => format!("{reason}: {}", error.replace("; ", ", ")),
     };
-    // Roll back only if the last spec change replaces tasks. A node that was paused may be catching up with an earlier change, and undoing
-    // a later one would not help.
+    // Roll back only if the most recent spec change required replacing tasks. Otherwise the failure comes from an earlier change, such as
+    // one that a previously paused node is only now applying, and reverting the latest change would not fix it.
     let can_roll_back =
         service.previous_spec.as_ref().is_some_and(|previous| requires_replacement(previous, &service.spec));
     match config.failure_action {
@@ -345,8 +355,9 @@ fn drop_reassigned_endpoints(view: &View, service: &mut Service) -> String {
     status_notes
 }
 
-/// Drops from a rolled-back service the routes that another service has taken since. Also restores its route ports in the same change, so
-/// that the old tasks do not get the route ports of the failed update. Returns text for the status message.
+/// During a rollback, removes the service's proxy routes that another service has claimed in the meantime, and returns text about them for
+/// the status message. It restores the routes' target ports in the same write, so that the old tasks do not get the ports of the failed
+/// update.
 fn roll_back_routes(view: &View, service: &mut Service) -> String {
     let mut message = String::new();
     let name = |route: &String| skep_routes::route_name(route).ok();
@@ -372,14 +383,14 @@ fn roll_back_routes(view: &View, service: &mut Service) -> String {
 
 /// Describes the object that holds an address of a network, ignoring the virtual IP of the service `service_id`.
 fn describe_address_owner(view: &View, service_id: &str, network: &NetworkId, address: &str) -> Option<String> {
-    let is_same_address = |network_id: &NetworkId, other: &str| {
-        network_id == network && other.split('/').next() == address.split('/').next()
+    let is_same_address = |network_id: &NetworkId, other_address: &str| {
+        network_id == network && other_address.split('/').next() == address.split('/').next()
     };
-    let mut other_services = view.services().values().filter(|other| other.id.as_str() != service_id);
-    if let Some(other) =
+    let mut other_services = view.services().values().filter(|other_address| other_address.id.as_str() != service_id);
+    if let Some(other_address) =
         other_services.find(|it| it.virtual_ips().iter().any(|vip| is_same_address(&vip.network_id, &vip.address)))
     {
-        return Some(format!("service {}", other.name()));
+        return Some(format!("service {}", other_address.name()));
     }
     let mut tasks = view.tasks_of_network(network).filter(|task| task.state() <= TaskState::Running);
     if let Some(task) =
@@ -410,38 +421,41 @@ fn choose_slots_to_update(
 ) -> (BTreeSet<TaskSlot>, Option<Service>) {
     let mut remaining_parallelism = match usize::try_from(config.parallelism) {
         // While earlier replacement tasks keep failing, replace nothing: unlimited parallelism would replace all the tasks that still work.
-        Ok(0) if progress.iter().any(|p| p.is_doubted) => 0,
+        Ok(0) if progress.iter().any(|slot_progress| slot_progress.is_doubted) => 0,
         Ok(0) | Err(_) => usize::MAX,
         Ok(remaining_parallelism) => remaining_parallelism,
     };
-    for busy_until in progress.iter().filter_map(|p| p.busy) {
+    for busy_until in progress.iter().filter_map(|slot_progress| slot_progress.busy) {
         remaining_parallelism = remaining_parallelism.saturating_sub(1);
         if let Some(busy_until) = busy_until {
             decision.schedule_wakeup(busy_until);
         }
     }
     // Slots that are not running are updated first. Slots whose update has already failed are updated last.
-    let mut waiting_slots: Vec<&SlotProgress<'_>> = progress.iter().filter(|p| p.dirty && p.busy.is_none()).collect();
+    let mut waiting_slots: Vec<&SlotProgress<'_>> =
+        progress.iter().filter(|slot_progress| slot_progress.dirty && slot_progress.busy.is_none()).collect();
     if waiting_slots.is_empty() {
         return finish_update(context, service, progress, is_rollback, decision);
     }
     if let Some(canary_limit) = service.unpromoted_canary_count().filter(|_| !is_rollback) {
-        let canary_count = progress.iter().filter(|p| p.is_canary).count();
+        let canary_count = progress.iter().filter(|slot_progress| slot_progress.is_canary).count();
         if canary_count >= canary_limit {
             return (BTreeSet::new(), pause_after_canary_succeeds(context, service, progress, decision));
         }
         remaining_parallelism = remaining_parallelism.min(canary_limit - canary_count);
     }
-    // A slot that cannot be scheduled this time either would block all later slots.
-    let replacements_fit = waiting_slots.iter().filter_map(|p| p.slot.current_task()).all(|task| {
-        has_same_requirements(service, task) && context.view.node_of(task).is_none_or(|node| node.may_take_tasks())
-    });
-    waiting_slots.sort_by_cached_key(|p| {
+    // If the update leaves the scheduling requirements unchanged, update unschedulable replicas after the others. Their replacements would
+    // stay pending too, and would block the rest of the rolling update.
+    let replacements_fit =
+        waiting_slots.iter().filter_map(|slot_progress| slot_progress.slot.current_task()).all(|task| {
+            has_same_requirements(service, task) && context.view.node_of(task).is_none_or(|node| node.may_take_tasks())
+        });
+    waiting_slots.sort_by_cached_key(|slot_progress| {
         (
-            p.failure.is_some(),
-            replacements_fit && p.slot.is_unschedulable(context.view),
-            p.slot.has_running_task(),
-            p.slot.id.clone(),
+            slot_progress.failure.is_some(),
+            replacements_fit && slot_progress.slot.is_unschedulable(context.view),
+            slot_progress.slot.has_running_task(),
+            slot_progress.slot.id.clone(),
         )
     });
     let mut selected_slots = BTreeSet::new();
@@ -457,10 +471,10 @@ fn choose_slots_to_update(
 
 /// Whether the service's new tasks have the same node requirements as this one.
 fn has_same_requirements(service: &Service, task: &Task) -> bool {
-    let desired = &service.spec.task;
-    task.spec.placement == desired.placement
-        && task.spec.resources.reservations == desired.resources.reservations
-        && task.spec.container.devices == desired.container.devices
+    let desired_task_spec = &service.spec.task;
+    task.spec.placement == desired_task_spec.placement
+        && task.spec.resources.reservations == desired_task_spec.resources.reservations
+        && task.spec.container.devices == desired_task_spec.container.devices
         && task.host_ports().eq(service.spec.endpoint.host_ports())
 }
 
@@ -471,8 +485,12 @@ fn pause_after_canary_succeeds(
     progress: &[SlotProgress<'_>],
     decision: &mut Decision,
 ) -> Option<Service> {
-    let canary_slots = || progress.iter().filter(|p| p.is_canary);
-    let settled_at = canary_slots().map(|p| p.settled_at).collect::<Option<Vec<i64>>>()?.into_iter().max()?;
+    let canary_slots = || progress.iter().filter(|slot_progress| slot_progress.is_canary);
+    let settled_at = canary_slots()
+        .map(|slot_progress| slot_progress.settled_at)
+        .collect::<Option<Vec<i64>>>()?
+        .into_iter()
+        .max()?;
     if settled_at > context.now_ns {
         decision.schedule_wakeup(settled_at);
         return None;
@@ -480,7 +498,8 @@ fn pause_after_canary_succeeds(
     with_awaiting_promotion_status(service, canary_slots().count(), progress.len())
 }
 
-/// The service marked as awaiting promotion with this many slots updated, unless it already has that status.
+/// Returns a copy of the service with the `Canary` update status, which reports that `updated_count` of `slot_count` replicas are updated
+/// and asks the user to promote or abort. Returns `None` if the service already has that status.
 fn with_awaiting_promotion_status(service: &Service, updated_count: usize, slot_count: usize) -> Option<Service> {
     let message = format!("{updated_count} of {slot_count} tasks updated: promote or abort");
     let previous_status = service.update_status.clone().unwrap_or_default();
@@ -496,10 +515,10 @@ fn finish_update(
     is_rollback: bool,
     decision: &mut Decision,
 ) -> (BTreeSet<TaskSlot>, Option<Service>) {
-    if progress.iter().any(|p| p.dirty || p.settled_at.is_none()) {
+    if progress.iter().any(|slot_progress| slot_progress.dirty || slot_progress.settled_at.is_none()) {
         return (BTreeSet::new(), None);
     }
-    let settled_at = progress.iter().filter_map(|p| p.settled_at).max().unwrap_or(0);
+    let settled_at = progress.iter().filter_map(|slot_progress| slot_progress.settled_at).max().unwrap_or(0);
     if settled_at > context.now_ns {
         decision.schedule_wakeup(settled_at);
         return (BTreeSet::new(), None);
@@ -520,7 +539,7 @@ fn finish_update(
         .message
         .strip_prefix(ROLLED_BACK)
         .filter(|_| is_rollback)
-        .and_then(|rest| rest.split("; ").next());
+        .and_then(|message_suffix| message_suffix.split("; ").next());
     let cause = cause.map(|cause| format!(", {cause}")).unwrap_or_default();
     let message = format!("{message}{cause}{}", dropped_note.unwrap_or_default());
     let status = UpdateStatus { state, completed_at_ns: context.now_ns, message, ..previous_status };

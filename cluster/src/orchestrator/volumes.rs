@@ -68,7 +68,8 @@ pub(super) fn volume_slots_by_recency(service: &Service) -> impl Iterator<Item =
         .unique()
 }
 
-/// The service with the slots of `slot_plan` ordered before the dropped ones, unless they already are.
+/// Returns a copy of the service whose `volume_order` lists the replica slots that `slot_plan` keeps or creates before the unused slots.
+/// Returns `None` if the order is already correct.
 pub(super) fn sync_volume_order(service: &Service, slot_plan: &Plan<'_>) -> Option<Service> {
     let mut volume_order: Vec<u64> = volume_slots_by_recency(service).collect();
     if !volume_order.is_empty() {
@@ -82,8 +83,9 @@ pub(super) fn sync_volume_order(service: &Service, slot_plan: &Plan<'_>) -> Opti
     (volume_order != service.volume_order).then(|| Service { volume_order, ..service.clone() })
 }
 
-/// Slot indices in removal order: slots without data, those that cannot run, and then the latest additions. A slot that is only
-/// restarting or moving keeps its rank, so that scaling up and down again leaves the original data in service.
+/// Returns indices into `slots` in the order in which a scale-down removes replicas: those without volume data, then those that cannot run,
+/// then the most recently added. A replica that is only restarting or moving keeps its position. Scaling up and down again therefore keeps
+/// the replicas with the original data.
 pub(super) fn slot_removal_order(view: &View, service: &Service, slots: &[Slot<'_>]) -> Vec<usize> {
     let recency_ranks: BTreeMap<u64, usize> = volume_slots_by_recency(service).zip(0..).collect();
     let sort_key = |slot: &Slot<'_>| {
@@ -98,7 +100,8 @@ pub(super) fn slot_removal_order(view: &View, service: &Service, slots: &[Slot<'
     (0..slots.len()).sorted_by_cached_key(|&index| sort_key(&slots[index])).rev().collect()
 }
 
-/// Whether the slot's next task would write to a guarded volume that its running task writes to.
+/// Returns whether this replica's current task and its replacement would both mount the same volume read-write, in a service that requires
+/// exclusive access to its volumes.
 pub(super) fn would_have_two_writers(view: &View, service: &Service, slot: &Slot<'_>) -> bool {
     let had_affinity = || service.previous_spec.as_ref().is_some_and(|spec| service.has_volume_affinity_with(spec));
     (service.guards_data() || had_affinity())
@@ -112,8 +115,8 @@ fn tasks_that_wrote_volumes<'a>(slot: &Slot<'a>) -> impl Iterator<Item = &'a Tas
     slot.tasks.iter().rev().copied().filter(|task| task.has_started() && task.spec.has_writable_local_volumes())
 }
 
-/// The volume nodes to keep in case the change that turned affinity off is rolled back. Once that update is complete,
-/// volumes that a task has written since take precedence.
+/// Returns the map from replica slot to volume node that is kept after an update disables volume affinity, so that a rollback can restore
+/// it. Once the update is complete, a slot's entry is dropped if its task has since written to volumes on another node.
 fn volume_nodes_for_rollback(service: &Service, slots: &[Slot<'_>]) -> BTreeMap<u64, String> {
     if !service.previous_spec.as_ref().is_some_and(|previous| service.has_volume_affinity_with(previous)) {
         return BTreeMap::new();

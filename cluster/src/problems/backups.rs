@@ -15,9 +15,9 @@ const CLOCK_TOLERANCE_NS: i64 = 60 * SECOND_NS;
 pub(super) fn check(context: Context<'_>, evaluation: &mut Evaluation) {
     let view = context.view;
     for volume_copy in view.volume_copies().values() {
-        let is_suspect =
+        let may_have_problem =
             view.probed_problem(volume_copy) != DataProblem::None || view.node(&volume_copy.node_id).is_none();
-        if is_suspect
+        if may_have_problem
             && view.is_guarded(volume_copy)
             && let Some(cause) = view.data_problem(volume_copy)
         {
@@ -46,7 +46,8 @@ fn user_of<'a>(view: &'a View, copy: &VolumeCopy) -> Option<&'a Service> {
 fn check_backups(context: Context<'_>, health: &BackupHealth, evaluation: &mut Evaluation) {
     let view = context.view;
     let BackupHealth { target, volume, .. } = health;
-    // Prefer the data ID, which stays the same when the volume moves.
+    // Identify the backup problem by the volume's data ID if there is one. Unlike the ID of the per-node copy, it stays the same when the
+    // volume moves to another node.
     let id = format!("{target}/{}", if health.data_id.is_empty() { &health.copy_id } else { &health.data_id });
     let volume_copy = view.volume_copies().get(&health.copy_id);
     let node_id = volume_copy.map_or("", |volume_copy| &volume_copy.node_id);
@@ -71,7 +72,8 @@ fn check_backups(context: Context<'_>, health: &BackupHealth, evaluation: &mut E
         }
         return;
     }
-    // `health` reports only the first problem, so the state of the other kinds is unknown.
+    // Mark all backup problem kinds as unknown instead of resolved. `health` reports only the first problem that it finds, which may hide
+    // others.
     for problem_kind in [Kind::BackupFailed, Kind::BackupOverdue, Kind::BackupCheck] {
         evaluation.mark_unknown(problem_kind, &id);
     }

@@ -83,20 +83,20 @@ fn check_nodes(context: Context<'_>, evaluation: &mut Evaluation) {
 }
 
 fn check_routes(context: Context<'_>, evaluation: &mut Evaluation) {
-    let Context { view, reports, now_ns } = context;
+    let Context { view, reports: leader_reports, now_ns } = context;
     // Iterate in reverse, so that the oldest of the services that share a host is inserted last and becomes its owner.
-    let services = reports.routes.services.iter().rev();
+    let services = leader_reports.routes.services.iter().rev();
     let host_owners: BTreeMap<String, &str> = services
         .flat_map(|service| service.routes.iter().map(|it| (it.matcher.host.to_string(), service.service_id.as_str())))
         .collect();
     let limit_ns = Kind::RouteCertificate.threshold_ns(view);
     let mut pending_hosts = Vec::new();
-    for (host, tls) in &reports.routes.certificates {
+    for (host, tls) in &leader_reports.routes.certificates {
         let status = crate::certificates::status(view, host, tls, now_ns);
         if status.expires_at_ns != 0 {
             evaluation.certificates.insert(("route", host.clone()), status.expires_at_ns);
         }
-        let is_left_alone = matches!(tls, Tls::Secret(_))
+        let is_not_renewing = matches!(tls, Tls::Secret(_))
             || view.route_certificates().get(host).is_some_and(|it| now_ns.saturating_sub(it.renew_at_ns) > RENEWAL_NS);
         let cause = match status.expires_at_ns {
             _ if !status.error.is_empty() => status.error,
@@ -105,7 +105,7 @@ fn check_routes(context: Context<'_>, evaluation: &mut Evaluation) {
                 pending_hosts.push(host.as_str());
                 continue;
             }
-            expires_ns if is_left_alone && expires_ns.saturating_sub(now_ns) < limit_ns => {
+            expires_ns if is_not_renewing && expires_ns.saturating_sub(now_ns) < limit_ns => {
                 describe_expiry(context, expires_ns)
             }
             _ => continue,

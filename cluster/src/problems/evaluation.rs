@@ -1,4 +1,4 @@
-//! The result of an evaluation, and how the checks add to it.
+//! Defines `Evaluation`, the result of checking the swarm for problems, and the methods with which each check records a problem.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,7 +19,8 @@ pub(crate) struct Evaluation {
     pub problems: Vec<Problem>,
     /// Messages that describe which checks could not be performed.
     pub unchecked: Vec<String>,
-    /// Whether some entries of `unchecked` only wait for a report that is due within seconds.
+    /// Whether some of the checks listed in `unchecked` were skipped only because their input has not arrived yet and is expected within
+    /// seconds.
     pub has_pending_checks: bool,
     pub services: BTreeMap<ServiceId, Summary>,
     /// When each certificate expires, by its type and name.
@@ -104,13 +105,13 @@ impl Evaluation {
     /// Adds a problem, unless the object has one of this kind already.
     pub(super) fn add(
         &mut self,
-        kind: Kind,
+        problem_kind: Kind,
         object: Object<'_>,
         cause: impl AsRef<str>,
         remedy: impl AsRef<str>,
     ) -> &mut Problem {
-        let entry = self.collected.entry((kind, object.id.to_owned()));
-        entry.or_insert_with(|| object.problem(kind, cause.as_ref(), remedy.as_ref()))
+        let entry = self.collected.entry((problem_kind, object.id.to_owned()));
+        entry.or_insert_with(|| object.problem(problem_kind, cause.as_ref(), remedy.as_ref()))
     }
 
     pub(super) fn mark_unknown(&mut self, kind: Kind, object_id: &str) {
@@ -127,7 +128,7 @@ impl Evaluation {
     }
 
     pub(super) fn finish(mut self) -> Self {
-        self.unknown.retain(|key| !self.collected.contains_key(key));
+        self.unknown.retain(|problem_key| !self.collected.contains_key(problem_key));
         let mut problems = Vec::from_iter(std::mem::take(&mut self.collected));
         problems.sort_by(|((a_kind, _), a), ((b_kind, _), b)| (a_kind, &a.object).cmp(&(b_kind, &b.object)));
         self.problems = problems.into_iter().map(|(_, problem)| problem).collect();

@@ -30,7 +30,8 @@ pub(crate) struct FailureLog {
 }
 
 impl FailureLog {
-    /// Adds the tasks that have failed since the last view. A slot keeps as many as a crash loop needs, and its last OOM kill.
+    /// Records the tasks that have failed since the previous call. For each service replica, the log retains enough failures to detect a
+    /// crash loop, plus the last out-of-memory kill.
     pub(super) fn record(&mut self, view: &View) {
         let changes = self.version.replace(view.version()).and_then(|version| view.objects_changed_since(version));
         let changed_tasks: Vec<&Arc<Task>> = match changes {
@@ -53,12 +54,12 @@ impl FailureLog {
     /// Drops the failures that no longer count towards a problem.
     pub(super) fn expire(&mut self, view: &View, now_ns: i64) {
         let limit_ns = WINDOW_NS.max(Kind::OutOfMemory.threshold_ns(view)).unsigned_abs();
-        self.tasks.retain(|id, slots| {
-            slots.retain(|_, tasks| {
+        self.tasks.retain(|id, failures_by_slot| {
+            failures_by_slot.retain(|_, tasks| {
                 tasks.retain(|task| task.applied_at_ns().abs_diff(now_ns) < limit_ns);
                 !tasks.is_empty()
             });
-            !slots.is_empty() && view.services().contains_key(id)
+            !failures_by_slot.is_empty() && view.services().contains_key(id)
         });
     }
 }
@@ -117,7 +118,7 @@ impl<'a> Failures<'a> {
     }
 
     /// Describes the crash loop that a slot's current task is in, if it is in one.
-    pub(super) fn crash_loop(&self, context: Context<'_>, task: &Task) -> Option<String> {
+    pub(super) fn crash_loop(&self, check_context: Context<'_>, task: &Task) -> Option<String> {
         if !task.is_desired_to_run() || task.has_completed() {
             return None;
         }
@@ -128,14 +129,17 @@ impl<'a> Failures<'a> {
         if was_moved || task.meta.created_at_ns.saturating_sub(last_failure.applied_at_ns()) > WINDOW_NS {
             return None;
         }
-        let recent_failures =
-            self.attempts(task).filter(|it| context.age_ns(it.applied_at_ns()) < WINDOW_NS).collect_vec();
+        let recent_failures = self
+            .attempts(task)
+            .filter(|attempt| check_context.age_ns(attempt.applied_at_ns()) < WINDOW_NS)
+            .collect_vec();
         // The task's stored failure count also covers restart delays that are too long for the crash loop's time window.
         let count = (recent_failures.len() as u64).max(task.failures.into());
         let longest_ns = recent_failures.iter().map(|task| run_time_ns(task)).max().unwrap_or(0);
         let has_recovered = task.state() == TaskState::Running
-            && context.age_ns(task.status.running_at_ns) >= longest_ns.saturating_mul(2).saturating_add(RECOVERY_NS);
-        (!has_recovered && count >= Kind::CrashLoop.threshold(context.view))
+            && check_context.age_ns(task.status.running_at_ns)
+                >= longest_ns.saturating_mul(2).saturating_add(RECOVERY_NS);
+        (!has_recovered && count >= Kind::CrashLoop.threshold(check_context.view))
             .then(|| format!("its tasks keep failing: {}", last_failure.end_reason()))
     }
 
@@ -156,8 +160,8 @@ impl<'a> Failures<'a> {
                     "see `skep node top`, and reserve memory with `skep service update --reserve-memory SIZE {name}`"
                 ),
             ),
-            bytes => (
-                format!("a task on {node} ran out of memory, with a limit of {}", binary_size(bytes as f64)),
+            limit_bytes => (
+                format!("a task on {node} ran out of memory, with a limit of {}", binary_size(limit_bytes as f64)),
                 format!("make it use less, or run `skep service update --limit-memory SIZE {name}`"),
             ),
         };

@@ -14,7 +14,7 @@ use crate::store::runs::list_job_runs;
 const STOPPED_RUNS_LIMIT: usize = 3;
 /// A cron job is hung when this many runs have started since the last result, and are still running.
 const UNFINISHED_RUNS_LIMIT: usize = 4;
-/// How long the run that replaces a stopped one may take to appear.
+/// How long to wait for a replacement run after a job's run was stopped, before reporting that run as interrupted.
 const NEXT_RUN_GRACE_NS: i64 = 10 * SECOND_NS;
 
 pub(super) fn check(service_context: &Subject<'_>, evaluation: &mut Evaluation) -> Summary {
@@ -22,7 +22,7 @@ pub(super) fn check(service_context: &Subject<'_>, evaluation: &mut Evaluation) 
     let is_cron = service.spec.schedule.is_some();
     let active_tasks =
         || service_context.tasks.iter().copied().filter(|task| task.is_desired_to_run() && !task.has_completed());
-    let failure =
+    let job_failure =
         if is_cron { check_runs(service_context, evaluation) } else { check_outcome(service_context, evaluation) };
     // A job with a limited number of attempts counts as failed only after its last attempt.
     let retries_forever = |task: &&Task| task.spec.restart.is_none_or(|it| it.max_attempts == 0 || it.window_ns > 0);
@@ -31,7 +31,7 @@ pub(super) fn check(service_context: &Subject<'_>, evaluation: &mut Evaluation) 
             .filter(retries_forever)
             .find_map(|task| service_context.failures.crash_loop(service_context.context, task))
     };
-    if let Some((cause, since_ns)) = failure.or_else(|| Some((find_crash_loop()?, 0))) {
+    if let Some((cause, since_ns)) = job_failure.or_else(|| Some((find_crash_loop()?, 0))) {
         let remedy =
             format!("{}; `skep service update --force {}` runs it again", service_context.diagnosis(), service.name());
         evaluation.add(Kind::JobFailed, affected_object, &cause, remedy).since_ns = since_ns;
@@ -56,8 +56,8 @@ pub(super) fn check(service_context: &Subject<'_>, evaluation: &mut Evaluation) 
     Summary::new(state, &blocking_cause.unwrap_or_default())
 }
 
-fn last_change_ns(subject: &Subject<'_>) -> i64 {
-    subject.tasks.iter().map(|task| task.applied_at_ns()).max().unwrap_or(0)
+fn last_change_ns(service_context: &Subject<'_>) -> i64 {
+    service_context.tasks.iter().map(|task| task.applied_at_ns()).max().unwrap_or(0)
 }
 
 /// Why and when a job without a schedule has failed.
@@ -85,7 +85,7 @@ fn are_runs_piling_up(service_context: &Subject<'_>, runs: &[JobRun]) -> bool {
         && unfinished_runs.iter().any(|run| Some(service_context.context.age_ns(run.started_ns) / 2) > longest_ns)
 }
 
-/// Whether something other than an update, such as a drain, has stopped the run.
+/// Whether the job run was stopped by something other than a service update, for example by draining its node.
 fn was_interrupted(subject: &Subject<'_>, run: &JobRun) -> bool {
     let mut tasks = subject.tasks.iter().filter(|task| task.job_iteration == run.iteration);
     run.state() == TaskState::Shutdown

@@ -1,7 +1,7 @@
 //! Decides what is wrong with the swarm. `skep status`, the dashboard, `skep ui`, the metrics and the alerts show this one list.
 //!
-//! `evaluate` is a pure function of the store, the reports in the leader's memory and the time. `Monitor` gathers those reports.
-//! `docs/reference/problems.md` says when each kind begins and ends.
+//! `evaluate` computes the list of problems without I/O, from the swarm state, the current time and the health reports that `Monitor`
+//! collects in the leader's memory. `docs/reference/problems.md` documents when each kind of problem is raised and cleared.
 
 mod backups;
 mod certificates;
@@ -36,7 +36,8 @@ use crate::model::{NodeId, ServiceId};
 use crate::node_reports::NodeReport;
 use crate::store::View;
 
-/// The leader's in-memory reports, which are not in the store.
+/// Health data used to detect swarm problems, such as the status of nodes and managers. It exists only in the leader's memory and is not
+/// replicated through Raft.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Reports {
     pub nodes: BTreeMap<NodeId, Arc<NodeReport>>,

@@ -1,4 +1,5 @@
-//! Gathers the inputs of an evaluation on the leader, and remembers when each problem began. It writes nothing to the store.
+//! Runs on the leader and collects the health data needed to detect swarm problems. It tracks in memory when each problem started, and
+//! writes nothing to the Raft store.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -37,9 +38,11 @@ pub(crate) struct Monitor {
     timing: Timing,
     nodes: NodeReports,
     started: Instant,
-    /// The probe results and task failures. The lock is held only briefly.
+    /// The results of test connections to the routes' ports, and the recent task failures. Unlike `history`, this mutex is only locked
+    /// briefly.
     gathered: Arc<Mutex<Reports>>,
-    /// The problems of earlier evaluations. The lock is held during an evaluation.
+    /// The problems found by earlier calls to `evaluate`, used to track when each one started. This mutex stays locked while problems are
+    /// evaluated.
     history: Arc<Mutex<History>>,
 }
 
@@ -90,7 +93,7 @@ impl Monitor {
         let mut previously_open = std::mem::take(&mut history.open);
         for problem in &mut evaluation.problems {
             let key = (problem.kind.clone(), problem.object_id.clone());
-            let seen_ns = previously_open.remove(&key).map(|it| it.since_ns);
+            let seen_ns = previously_open.remove(&key).map(|open_problem| open_problem.since_ns);
             let candidate_start_times = [Some(problem.since_ns), seen_ns, view.problem_opened_ns(problem)];
             problem.since_ns =
                 candidate_start_times.into_iter().flatten().filter(|time_ns| *time_ns > 0).fold(now_ns, i64::min);
@@ -171,7 +174,8 @@ impl Monitor {
         }
     }
 
-    /// Probes the services that are due. Returns whether all services had already passed their probes.
+    /// Test-connects to the route ports of each service that has not been tested yet or is due for a retry. Returns true if there is
+    /// nothing left to test, because all services passed earlier or the proxy is disabled.
     async fn probe_due_services(&self, broker: &LogBroker) -> bool {
         let (view, now) = (self.store.view(), self.env.clock.instant());
         let mut probes = lock(&self.gathered).probes.clone();

@@ -34,7 +34,7 @@ impl<'a> Context<'a> {
         up_nodes.filter_map(move |node| Some((node, self.reports.nodes.get(&node.id)?.health.as_ref()?)))
     }
 
-    /// Whether a node that may be up has sent this leader no heartbeat yet.
+    /// Whether the current leader is still waiting for the first heartbeat of any node that is not marked as down.
     pub(super) fn awaits_reports(self) -> bool {
         self.members().any(|node| !node.is_down() && !self.reports.nodes.contains_key(&node.id))
     }
@@ -152,8 +152,8 @@ fn check_disks(context: Context<'_>, node: &Node, health: Option<&NodeHealth>, e
 }
 
 fn describe_disk(disk: &FilesystemUsage, limit_percent: u64) -> Option<String> {
-    let percent_over_limit = |used: u64, available: u64| {
-        let percent = (u128::from(used) * 100).checked_div(u128::from(used) + u128::from(available))?;
+    let percent_over_limit = |used_amount: u64, available: u64| {
+        let percent = (u128::from(used_amount) * 100).checked_div(u128::from(used_amount) + u128::from(available))?;
         (percent >= u128::from(limit_percent)).then_some(percent)
     };
     let path = &disk.path;
@@ -171,22 +171,23 @@ fn describe_disk(disk: &FilesystemUsage, limit_percent: u64) -> Option<String> {
 /// Reports dead tunnels. Each is attributed to the node with more dead tunnels or, on a tie, to the node that joined later.
 fn check_tunnels(context: Context<'_>, evaluation: &mut Evaluation) {
     let view = context.view;
-    let mut peers: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
-    let mut is_incomplete = context.awaits_reports();
+    let mut dead_tunnel_peers: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
+    let mut are_reports_incomplete = context.awaits_reports();
     for (node, health) in context.reporting_nodes() {
-        is_incomplete |= health.tunnels_incomplete;
+        are_reports_incomplete |= health.tunnels_incomplete;
         for peer in health.dead_tunnels.iter().filter(|id| view.node(id).is_some_and(|peer| !peer.is_down())) {
-            peers.entry(&node.id).or_default().insert(peer);
-            peers.entry(peer).or_default().insert(&node.id);
+            dead_tunnel_peers.entry(&node.id).or_default().insert(peer);
+            dead_tunnel_peers.entry(peer).or_default().insert(&node.id);
         }
     }
-    if is_incomplete {
+    if are_reports_incomplete {
         context.members().for_each(|node| evaluation.mark_unknown(Kind::Tunnel, &node.id));
     }
     let port = view.cluster().map(|it| it.data_path_port).filter(|port| *port != 0).unwrap_or(DATA_PATH_PORT_DEFAULT);
-    let node_rank =
-        |id: &str| (peers.get(id).map(BTreeSet::len), view.node(id).map(|it| (it.meta.created_at_ns, &it.id)));
-    for (id, unreachable_peers) in &peers {
+    let node_rank = |id: &str| {
+        (dead_tunnel_peers.get(id).map(BTreeSet::len), view.node(id).map(|it| (it.meta.created_at_ns, &it.id)))
+    };
+    for (id, unreachable_peers) in &dead_tunnel_peers {
         let Some(node) =
             view.node(id).filter(|_| unreachable_peers.iter().any(|peer_id| node_rank(peer_id) < node_rank(id)))
         else {
@@ -208,14 +209,14 @@ fn check_tunnels(context: Context<'_>, evaluation: &mut Evaluation) {
 fn check_clocks(context: Context<'_>, evaluation: &mut Evaluation) {
     let clock_offset = |node: &Node| context.reports.nodes.get(&node.id).map_or(0, |report| report.clock_offset_ns);
     let clock_offsets = context.reporting_nodes().map(|(node, _)| clock_offset(node)).sorted().collect_vec();
-    let middle_offsets =
-        [clock_offsets.len().saturating_sub(1) / 2, clock_offsets.len() / 2].map(|index| clock_offsets.get(index));
+    let middle_offsets = [clock_offsets.len().saturating_sub(1) / 2, clock_offsets.len() / 2]
+        .map(|middle_index| clock_offsets.get(middle_index));
     let Some(&median_offset) =
         middle_offsets.into_iter().flatten().min_by_key(|clock_offset| clock_offset.unsigned_abs())
     else {
         return;
     };
-    let (limit_ns, is_incomplete) = (Kind::Clock.threshold_ns(context.view), context.awaits_reports());
+    let (limit_ns, are_reports_incomplete) = (Kind::Clock.threshold_ns(context.view), context.awaits_reports());
     for (node, _) in context.reporting_nodes() {
         let ahead_ns = clock_offset(node).saturating_sub(median_offset);
         if ahead_ns.saturating_abs() >= limit_ns {
@@ -223,7 +224,7 @@ fn check_clocks(context: Context<'_>, evaluation: &mut Evaluation) {
             let cause = format!("its clock is {} {direction} the other nodes", describe_duration(ahead_ns));
             let remedy = format!("compare the clocks, and turn on NTP on {} and the others", node.hostname());
             evaluation.add(Kind::Clock, Object::node(node), cause, remedy);
-        } else if is_incomplete {
+        } else if are_reports_incomplete {
             evaluation.mark_unknown(Kind::Clock, &node.id);
         }
     }

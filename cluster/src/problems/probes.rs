@@ -37,10 +37,10 @@ impl Probe {
         service: &Service,
         task: &Task,
         results: BTreeMap<u32, ProbeOutcome>,
-        time: Instant,
+        probed_at: Instant,
     ) -> Self {
         let ports = service.route_ports().to_vec();
-        Self { task: task.id.clone(), ports, container_ports: container_ports(view, service), results, time }
+        Self { task: task.id.clone(), ports, container_ports: container_ports(view, service), results, time: probed_at }
     }
 
     /// Probes the service's route ports. `None` if no task runs, or if the tasks are too new for a refused connection to count.

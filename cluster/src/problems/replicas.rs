@@ -1,4 +1,5 @@
-//! Whether the replicas of a replicated or global service run. One that is being started, replaced or moved is no problem.
+//! Checks that the replicas of a replicated or global service are running. A replica that is being started, replaced or moved is not
+//! reported as a problem.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -68,7 +69,8 @@ pub(super) fn check(service_context: &Subject<'_>, evaluation: &mut Evaluation) 
     }
     let Tally { total: total_count, running: running_count, starting: starting_count, faults } =
         count_replicas(service_context);
-    // A problem ends when the tasks run, not when a new attempt begins.
+    // While replicas are still starting or failing, mark the service's problems as unknown so that they stay open. They are resolved only
+    // when the tasks are running, not when a restart begins.
     if starting_count > 0 || !faults.is_empty() {
         evaluation.mark_unknown(Kind::ServiceDegraded, affected_object.id);
         if running_count == 0 {
@@ -78,18 +80,21 @@ pub(super) fn check(service_context: &Subject<'_>, evaluation: &mut Evaluation) 
     }
     // The problem is attributed to a down node only if no replica has a fault of its own. The node that failed last is chosen, because the
     // alerts for the others may already have been sent.
-    let down_since =
-        |fault: &Fault<'_>| service_context.context.view.node(fault.node).map(|node| Reverse(node.status.since_ns));
-    if let Some(fault) = faults.iter().min_by_key(|fault| (down_since(fault), fault.since_ns)) {
-        let fault_times = faults.iter().map(|fault| fault.since_ns);
+    let down_since = |replica_fault: &Fault<'_>| {
+        service_context.context.view.node(replica_fault.node).map(|node| Reverse(node.status.since_ns))
+    };
+    if let Some(replica_fault) =
+        faults.iter().min_by_key(|replica_fault| (down_since(replica_fault), replica_fault.since_ns))
+    {
+        let fault_times = faults.iter().map(|replica_fault| replica_fault.since_ns);
         let (kind, state, since_ns) = match running_count {
             0 => (Kind::ServiceDown, State::Down, fault_times.max()),
             _ => (Kind::ServiceDegraded, State::Degraded, fault_times.min()),
         };
-        let cause = format!("{running_count} of {total_count} tasks running: {}", fault.cause);
+        let cause = format!("{running_count} of {total_count} tasks running: {}", replica_fault.cause);
         let problem = evaluation.add(kind, affected_object, cause, service_context.diagnosis());
-        (problem.since_ns, problem.caused_by_node) = (since_ns.unwrap_or(0), fault.node.to_owned());
-        return Summary::new(state, &fault.cause);
+        (problem.since_ns, problem.caused_by_node) = (since_ns.unwrap_or(0), replica_fault.node.to_owned());
+        return Summary::new(state, &replica_fault.cause);
     }
     match service.update_status.as_ref() {
         Some(status) if service.phase().is_active() || status.state == UpdateState::Canary => {
@@ -145,7 +150,8 @@ fn count_global_replicas<'a>(
     replica_counts
 }
 
-/// Determines a replica's state from its slot's tasks. The slot has needed a task since `needed_ns`, or since the service's last change.
+/// Classifies one service replica, for example as running, starting or broken, from its current and past `tasks`. If it has no task, the
+/// timeout for creating one counts from `needed_ns` or from the service's last change, whichever is later.
 fn judge_slot<'a>(service_context: &Subject<'a>, tasks: &[&'a Task], needed_ns: i64) -> Replica<'a> {
     let (context, view) = (service_context.context, service_context.context.view);
     let is_on_down_node = |task: &Task| !task.node_id.is_empty() && view.node_of(task).is_none_or(Node::is_down);
@@ -198,7 +204,8 @@ fn judge_slot<'a>(service_context: &Subject<'a>, tasks: &[&'a Task], needed_ns: 
     if let Some(cause) = service_context.obstacle(task) {
         return broken_replica(cause, node);
     }
-    // A task that was moved inherits the count of failures, but has no restart delay.
+    // A nonzero failure count alone does not mean that this task is a retry, because a task moved to another node inherits that count. Only
+    // a retry also has a restart delay (`not_before_ns`).
     let is_retry =
         previous_task.map_or(task.failures > 0 && task.not_before_ns != 0, |it| has_failed(it) && it.spec == task.spec);
     if has_failed(task) || is_retry {

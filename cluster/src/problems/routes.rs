@@ -18,7 +18,7 @@ enum Finding {
     NoTasks,
     NotProbedYet,
     CannotProbe(String),
-    /// The route fails, with the cause and the remedy.
+    /// The HTTP route does not work. The fields are a description of the cause and the suggested fix.
     Fails(String, String),
 }
 
@@ -80,13 +80,13 @@ fn correction(service: &Service) -> String {
 
 fn check_proxies(context: Context<'_>, proxy: &ProxySpec, evaluation: &mut Evaluation) {
     let is_selected = proxy_node_filter(proxy);
-    let mut has_node = false;
+    let mut has_proxy_node = false;
     for node in context.members().filter(|node| is_selected(node)) {
         if node.is_down() {
             evaluation.mark_unknown(Kind::Proxy, &node.id);
             continue;
         }
-        has_node = true;
+        has_proxy_node = true;
         let error = node.network_report.as_ref().map_or("", |report| &report.proxy_error);
         if !node.supports_routes() {
             evaluation.add(
@@ -103,7 +103,7 @@ fn check_proxies(context: Context<'_>, proxy: &ProxySpec, evaluation: &mut Evalu
             evaluation.add(Kind::Proxy, Object::node(node), error, remedy);
         }
     }
-    if !has_node {
+    if !has_proxy_node {
         let cause = "no node that is up meets the proxy's constraints";
         evaluation.add(
             Kind::Proxy,
@@ -128,9 +128,9 @@ fn check_served_routes(context: Context<'_>, evaluation: &mut Evaluation) {
         for route in &service_routes.routes {
             let name = route.matcher.to_string();
             // A valid router in Traefik's dynamic configuration files counts as a route of the service that it targets.
-            let target =
+            let route_target =
                 route.target.as_ref().filter(|_| service_routes.service_id == FILE_PROVIDER && route.error.is_none());
-            let id = target.map_or(&service_routes.service_id, |target| &target.service_id);
+            let id = route_target.map_or(&service_routes.service_id, |route_target| &route_target.service_id);
             let Some(service) = context.view.services().get(id.as_str()) else {
                 route.error.iter().for_each(|error| add_file_problem(id, &name, error, evaluation));
                 continue;
@@ -171,12 +171,12 @@ fn judge_route(
         _ => None,
     });
     // A stopped service has no problem of its own, but routes that use it for forward authentication reject every request.
-    let is_stopped =
+    let is_service_stopped =
         |id: &str| evaluation.services.get(id).is_some_and(|it| matches!(it.state, State::Stopped | State::Completed));
-    let stopped_auth_service = auth_targets.clone().find(|target| is_stopped(&target.service_id));
+    let stopped_auth_service = auth_targets.clone().find(|target| is_service_stopped(&target.service_id));
     if let Some(stopped_auth_service) =
         stopped_auth_service.and_then(|target| context.view.services().get(target.service_id.as_str()))
-        && route.target.as_ref().is_none_or(|target| !is_stopped(&target.service_id))
+        && route.target.as_ref().is_none_or(|target| !is_service_stopped(&target.service_id))
     {
         let name = stopped_auth_service.name();
         return Finding::Fails(
@@ -186,9 +186,9 @@ fn judge_route(
     }
     let targets = route.target.iter().chain(auth_targets);
     let finding = targets.map(|target| judge_target(context, target, evaluation)).max().unwrap_or(Finding::Works);
-    let is_route_service =
+    let is_owner_or_target =
         |id: &String| service.id == *id || route.target.as_ref().is_some_and(|it| it.service_id == *id);
-    let route_failures = || route_failures.iter().filter(|(_, failure)| is_route_service(&failure.service_id));
+    let route_failures = || route_failures.iter().filter(|(_, failure)| is_owner_or_target(&failure.service_id));
     match route_failures().next() {
         Some((node, failure)) if !matches!(finding, Finding::NoTasks | Finding::Fails(..)) => {
             let nodes = list_names(route_failures().map(|(node, _)| node.hostname()));
@@ -201,8 +201,8 @@ fn judge_route(
     }
 }
 
-fn judge_target(context: Context<'_>, target: &Target, evaluation: &Evaluation) -> Finding {
-    let (view, id, port) = (context.view, target.service_id.as_str(), u32::from(target.port));
+fn judge_target(check_context: Context<'_>, target: &Target, evaluation: &Evaluation) -> Finding {
+    let (view, id, port) = (check_context.view, target.service_id.as_str(), u32::from(target.port));
     let Some(service) = view.services().get(id) else { return Finding::NoTasks };
     let state = evaluation.services.get(id).map(|summary| summary.state);
     match count_backends(view, target) {
@@ -210,10 +210,12 @@ fn judge_target(context: Context<'_>, target: &Target, evaluation: &Evaluation) 
         Ok(_) => {}
         Err(_) if !matches!(state, Some(State::Running | State::Degraded)) => return Finding::NoTasks,
         // The service's update is about to start.
-        Err(_) if context.age_ns(service.meta.updated_at_ns) < MONITOR_DEFAULT_NS => return Finding::NotProbedYet,
+        Err(_) if check_context.age_ns(service.meta.updated_at_ns) < MONITOR_DEFAULT_NS => {
+            return Finding::NotProbedYet;
+        }
         Err(cause) => return Finding::Fails(cause, correction(service)),
     }
-    let probe = context.reports.probes.get(id).filter(|probe| probe.is_current(view, service));
+    let probe = check_context.reports.probes.get(id).filter(|probe| probe.is_current(view, service));
     let remedy = match probe.and_then(|probe| probe.results.get(&port)) {
         None => return Finding::NotProbedYet,
         Some(ProbeOutcome::Accepted) => return Finding::Works,

@@ -1,4 +1,4 @@
-//! Judges each service, and holds what the checks of replicas, updates and jobs share.
+//! Checks each swarm service for problems. Also contains the helpers shared by the replica, update and job checks.
 
 use std::cell::OnceCell;
 
@@ -93,13 +93,13 @@ impl<'a> Subject<'a> {
         Self { context, service, tasks, failures, verdict: OnceCell::new(), has_stopping_task: OnceCell::new() }
     }
 
-    fn check(&self, evaluation: &mut Evaluation) -> Summary {
-        self.failures.check_memory(self.context, self.service, evaluation);
+    fn check(&self, problem_report: &mut Evaluation) -> Summary {
+        self.failures.check_memory(self.context, self.service, problem_report);
         if self.service.spec.mode.is_job() {
-            return jobs::check(self, evaluation);
+            return jobs::check(self, problem_report);
         }
-        updates::check_service(self, evaluation);
-        replicas::check(self, evaluation)
+        updates::check_service(self, problem_report);
+        replicas::check(self, problem_report)
     }
 
     /// The outcome that a deploy waiting for this service would report, and the reason.
@@ -163,7 +163,8 @@ impl<'a> Subject<'a> {
         }
     }
 
-    /// Why tasks are missing that have been needed since `since_ns`; `None` while the orchestrator may still create them.
+    /// Returns a message that explains why the service lacks tasks that it has needed since `since_ns`, such as an allocation error.
+    /// Returns `None` if it is too early to report, because the orchestrator may still create them.
     pub(super) fn missing_tasks_cause(&self, since_ns: i64) -> Option<String> {
         if !self.service.allocation_error.is_empty() {
             return Some(self.service.allocation_error.clone());

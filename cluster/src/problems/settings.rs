@@ -9,7 +9,9 @@ use crate::store::View;
 impl Kind {
     /// How long a problem must last before it is alerted.
     pub(crate) fn delay_ns(self, view: &View) -> i64 {
-        view.record::<ProblemSettings>(self.name()).and_then(|it| it.delay_ns).unwrap_or(self.default_delay_ns())
+        view.record::<ProblemSettings>(self.name())
+            .and_then(|problem_settings| problem_settings.delay_ns)
+            .unwrap_or(self.default_delay_ns())
     }
 
     /// The threshold of this problem kind, in that kind's unit; 0 if the kind has no threshold.

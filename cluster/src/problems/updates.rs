@@ -57,7 +57,9 @@ pub(super) fn check_service(checked_service: &Subject<'_>, evaluation: &mut Eval
 fn is_open_rollback(checked_service: &Subject<'_>, status: &UpdateStatus) -> bool {
     let releases = checked_service.context.view.releases_of(stack_of(checked_service.service));
     is_automatic_rollback(status)
-        && !releases.iter().any(|it| it.state() == ReleaseState::Succeeded && it.started_at_ns > status.started_at_ns)
+        && !releases.iter().any(|stack_release| {
+            stack_release.state() == ReleaseState::Succeeded && stack_release.started_at_ns > status.started_at_ns
+        })
 }
 
 pub(super) fn check_releases(context: Context<'_>, evaluation: &mut Evaluation) {

@@ -33,7 +33,7 @@ impl Codec {
     }
 }
 
-/// Decodes data in either encoding.
+/// Deserializes a Raft value from JSON or MessagePack, detecting the format from the first byte.
 ///
 /// # Errors
 /// If the data is in neither encoding or has a different type.

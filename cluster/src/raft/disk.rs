@@ -26,13 +26,13 @@ static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
 /// The result of parsing a log file.
 pub(super) struct LogContents {
     pub memory: InMemoryLog,
-    /// Length of the readable prefix.
+    /// The number of bytes at the start of the Raft log file that hold valid records.
     pub length: usize,
     /// The number of records.
     pub number: u64,
     /// The last record, in its on-disk form.
     pub last: Vec<u8>,
-    /// What follows the last record.
+    /// The kind of data found in the Raft log file after the last valid record.
     pub end: TailState,
 }
 
@@ -104,13 +104,15 @@ pub(super) fn synced_length_path(path: &Path) -> PathBuf {
     path.with_extension("length")
 }
 
-/// The stored minimum length in bytes; 0 if there is none.
+/// Reads the minimum expected length in bytes of the log file at `path` from its sidecar file. Returns 0 if the sidecar file is missing or
+/// unreadable.
 fn read_synced_length(files: &dyn FileSystem, path: &Path) -> u64 {
     let text = files.read(&synced_length_path(path)).ok().and_then(|bytes| String::from_utf8(bytes).ok());
     text.and_then(|text| text.parse().ok()).unwrap_or(0)
 }
 
-/// Removes the stored length before the file shrinks. This needs no disk space.
+/// Removes the sidecar file that records the log file's minimum length. Call this before shrinking the log file. Unlike rewriting the
+/// sidecar file, removing it works on a full disk.
 fn remove_synced_length(files: &dyn FileSystem, path: &Path) -> Result<(), io::Error> {
     match files.remove(&synced_length_path(path)) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
@@ -129,7 +131,7 @@ pub(super) struct LogFile {
     file: Box<dyn OpenFile>,
     /// End offset of the records; zeros follow.
     length: u64,
-    /// Length of the file, including the zeros.
+    /// The length of the Raft log file in bytes, including the preallocated zeros after the last record.
     filled: u64,
     /// The file length last stored in the sidecar file.
     recorded_length: u64,
@@ -137,9 +139,11 @@ pub(super) struct LogFile {
     number: u64,
     /// Records appended since compaction began.
     missed: Option<Vec<Record>>,
-    /// The size of the largest entry for which space could not be reserved, until that space is available.
+    /// The size in bytes of the largest Raft entry for which disk space could not be preallocated. Reset to `None` once that much space is
+    /// available.
     needed_bytes: Option<u64>,
-    /// Non-zero data may follow the records, in memory or on disk.
+    /// Whether the preallocated area after the last log record may contain leftover data instead of zeros, either in the page cache or on
+    /// disk.
     soiled: bool,
     /// The rename that installed the compacted file is not durable yet, so a power failure could restore the previous file.
     unnamed: bool,
@@ -156,11 +160,11 @@ impl LogFile {
         files: Arc<dyn FileSystem>,
         path: &Path,
         key: Arc<DiskKey>,
-        agreed: AgreedSchemaVersion,
+        agreed_schema_version: AgreedSchemaVersion,
     ) -> Result<(Self, InMemoryLog), RaftError> {
         let LogContents { memory: memory_log, length, number: record_count, last: last_record, end: tail_state } =
             match load_log_file(files.as_ref(), path, &key)? {
-                Some(content) => content,
+                Some(log_contents) => log_contents,
                 None => {
                     // Write the header atomically, so that a shorter file is never a valid log.
                     files.replace(path, HEADER)?;
@@ -184,15 +188,15 @@ impl LogFile {
         }
         // Remove the file left by a compaction during which the agent was killed.
         let _ = files.remove(&compaction_temp_path(path));
-        // A failed sync may have left data on disk that reads do not show, because they return the zeros meant to
-        // replace it.
+        // Set `soiled` even if the area after the last record reads as zeros. After a failed sync, the page cache may hold zeros while the
+        // disk still holds the data that they were meant to overwrite.
         Ok((
             Self {
                 length,
                 filled: file_length,
                 number: record_count,
                 soiled: true,
-                ..Self::from_empty_file(files, path, key, agreed, file)
+                ..Self::from_empty_file(files, path, key, agreed_schema_version, file)
             },
             memory_log,
         ))
@@ -203,7 +207,7 @@ impl LogFile {
         files: Arc<dyn FileSystem>,
         path: &Path,
         key: Arc<DiskKey>,
-        agreed: AgreedSchemaVersion,
+        agreed_schema_version: AgreedSchemaVersion,
         file: Box<dyn OpenFile>,
     ) -> Self {
         let length = HEADER.len() as u64;
@@ -211,7 +215,7 @@ impl LogFile {
             files,
             path: path.to_owned(),
             key,
-            agreed,
+            agreed: agreed_schema_version,
             file,
             length,
             filled: length,
@@ -233,11 +237,11 @@ impl LogFile {
         files: Arc<dyn FileSystem>,
         path: &Path,
         key: Arc<DiskKey>,
-        agreed: AgreedSchemaVersion,
+        agreed_schema_version: AgreedSchemaVersion,
         records: &[Record],
     ) -> Result<Self, RaftError> {
         let file = files.open(path, true).map_err(file_error("create", path))?;
-        let mut log_file = Self::from_empty_file(files, path, key, agreed, file);
+        let mut log_file = Self::from_empty_file(files, path, key, agreed_schema_version, file);
         let write_result =
             log_file.file.write(HEADER, 0).and_then(|()| records.iter().try_for_each(|r| log_file.write_record(r)));
         match write_result.and_then(|()| log_file.file.sync()) {
@@ -260,9 +264,9 @@ impl LogFile {
     pub(super) fn append(&mut self, record: &Record) -> Result<(), io::Error> {
         self.check_open()?;
         self.finish_pending_file_repairs()?;
-        let (length, number) = (self.length, self.number);
+        let (previous_length, record_number) = (self.length, self.number);
         if let Err(error) = self.write_record(record).and_then(|()| self.file.sync()) {
-            (self.length, self.number) = (length, number);
+            (self.length, self.number) = (previous_length, record_number);
             self.soiled = true;
             let _ = self.finish_pending_file_repairs();
             return Err(error);
@@ -272,7 +276,8 @@ impl LogFile {
         }
         if self.recorded_length < self.filled {
             self.recorded_length = self.filled;
-            // On failure, the previously stored length is still a valid minimum.
+            // Ignore errors when updating the sidecar file that records the log file's minimum length. The log has only grown, so the old
+            // value is still a valid minimum.
             let _ = self.files.replace(&synced_length_path(&self.path), self.filled.to_string().as_bytes());
         }
         Ok(())
@@ -311,8 +316,8 @@ impl LogFile {
         let zeros_at =
             |offset: &u64| &ZEROS[..usize::try_from(self.filled - offset).unwrap_or(usize::MAX).min(ZEROS.len())];
         let erase_result = self.file.set_length(self.filled).and_then(|()| {
-            let mut offsets = (self.length..self.filled).step_by(ZEROS.len());
-            offsets.try_for_each(|offset| self.file.write(zeros_at(&offset), offset))
+            let mut chunk_offsets = (self.length..self.filled).step_by(ZEROS.len());
+            chunk_offsets.try_for_each(|offset| self.file.write(zeros_at(&offset), offset))
         });
         if erase_result.is_err() {
             self.recorded_length = 0;

@@ -23,7 +23,7 @@ pub(super) struct DiskSpace {
     files: Arc<dyn FileSystem>,
     clock: Arc<dyn Clock>,
     out_of_space: Arc<Mutex<BTreeSet<(PathBuf, SpaceNeed)>>>,
-    /// When Raft started waiting for each file.
+    /// The start time of each file write that Raft is currently waiting for, by path. Used to detect a stalled disk.
     write_starts: Arc<Mutex<BTreeMap<PathBuf, Instant>>>,
     closing: CancellationToken,
     /// The error message, if the waits for disk space were cancelled because of a failure.
@@ -51,7 +51,7 @@ impl DiskSpace {
         }
     }
 
-    /// The file system being tracked.
+    /// Returns the file system that holds Raft's files.
     pub(super) fn files(&self) -> Arc<dyn FileSystem> {
         self.files.clone()
     }
@@ -86,9 +86,9 @@ impl DiskSpace {
                 Err(error) if is_disk_full(&error) && !self.closing.is_cancelled() => {
                     self.set_space_available(path, SpaceNeed::Now, false)
                 }
-                result => {
+                write_result => {
                     self.set_space_available(path, SpaceNeed::Now, true);
-                    return result;
+                    return write_result;
                 }
             }
             // Cancel safe: both arms only wait.
@@ -121,14 +121,15 @@ impl DiskSpace {
 
     /// The error message, if a write has been pending for longer than `stall_timeout`.
     pub(super) fn stalled_write_error(&self, stall_timeout: Duration) -> Option<String> {
-        let (now, write_starts) =
+        let (current_time, write_starts) =
             (self.clock.instant(), self.write_starts.lock().unwrap_or_else(PoisonError::into_inner));
-        let (path, _) =
-            write_starts.iter().find(|(_, started_at)| now.saturating_duration_since(**started_at) >= stall_timeout)?;
+        let (path, _) = write_starts
+            .iter()
+            .find(|(_, started_at)| current_time.saturating_duration_since(**started_at) >= stall_timeout)?;
         self.disk_full_error().or_else(|| Some(format!("the disk of {} does not answer", path.display())))
     }
 
-    /// Completes when waiting for space has been cancelled.
+    /// Returns a future that completes once Raft's writes should stop waiting for free disk space, for example after `cancel_space_waits`.
     pub(super) fn wait_until_closed(&self) -> impl Future<Output = ()> + use<> {
         self.closing.clone().cancelled_owned()
     }

@@ -3,14 +3,16 @@
 use super::node::{Member, RaftNode};
 use crate::store::Store;
 
-/// This and the retry interval are in milliseconds, before scaling.
+/// How often the Raft leader checks whether its disk is full. Like `RETRY_INTERVAL_MS`, it is in milliseconds, before `scaled_millis` is
+/// applied.
 const CHECK_INTERVAL_MS: u64 = 3000;
 const RETRY_INTERVAL_MS: u64 = 30_000;
 
 impl RaftNode {
     /// Transfers the leadership if the disk is full. Runs during one term, for as long as it is polled.
     ///
-    /// `has_handed_over` outlives the term, so that leadership does not pass around in circles if all disks fill at once.
+    /// The caller keeps `has_handed_over` across Raft terms, so that this manager gives up leadership only once while its disk stays full.
+    /// Otherwise leadership would rotate endlessly if the disks of all managers were full.
     pub(super) async fn hand_over_when_disk_is_full(&self, has_handed_over: &mut bool) {
         let sleep = |ms| self.settings.env.clock.sleep(self.settings.timing.scaled_millis(ms));
         loop {
@@ -22,7 +24,8 @@ impl RaftNode {
             }
             let Some(successor) = self.successor_with_disk_space() else { continue };
             tracing::warn!(successor = successor.addr, "this leader's disk is full: transferring the leadership");
-            // Set the flag before the transfer, because success ends the term and drops this future.
+            // Set `has_handed_over` before transferring leadership. A successful transfer ends this Raft term and drops this future, so
+            // code after the transfer may never run.
             *has_handed_over = true;
             if let Err(error) = self.transfer_leadership_to(&successor).await {
                 tracing::warn!(%error, "cannot transfer raft leadership to another manager");
@@ -41,9 +44,10 @@ impl RaftNode {
                 !node.is_unready() && node.manager_status.as_ref().is_some_and(|status| status.trouble.is_empty())
             })
         };
-        let writable_voters = Vec::from_iter(
-            voters.iter().filter(|it| it.raft_id != self.id && self.is_member_reachable(it.raft_id) && can_write(it)),
-        );
+        let writable_voters =
+            Vec::from_iter(voters.iter().filter(|voter| {
+                voter.raft_id != self.id && self.is_member_reachable(voter.raft_id) && can_write(voter)
+            }));
         self.most_up_to_date_member(writable_voters.iter().copied())
             .filter(|_| writable_voters.len() > voters.len() / 2)
             .cloned()

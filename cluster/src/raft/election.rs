@@ -55,10 +55,10 @@ impl LeaderContact {
         self.signs.lock().unwrap_or_else(PoisonError::into_inner).insert((sign, member), self.clock.instant());
     }
 
-    /// Whether `member` has sent the given pre-vote `signal` within the duration `limit`.
-    pub(super) fn has_recent_signal(&self, signal: PreVoteSignal, member: RaftId, limit: Duration) -> bool {
+    /// Whether `member` has sent the given pre-vote `signal` within the duration `max_age`.
+    pub(super) fn has_recent_signal(&self, signal: PreVoteSignal, member: RaftId, max_age: Duration) -> bool {
         let received_at = self.signs.lock().unwrap_or_else(PoisonError::into_inner).get(&(signal, member)).copied();
-        received_at.is_some_and(|received_at| self.clock.instant().saturating_duration_since(received_at) < limit)
+        received_at.is_some_and(|received_at| self.clock.instant().saturating_duration_since(received_at) < max_age)
     }
 
     pub(super) fn time_since_contact(&self) -> Duration {
@@ -101,7 +101,7 @@ impl Elections {
         }
     }
 
-    /// Notes that the member on this node has sent a [`PreVote`].
+    /// Records that a [`PreVote`] request was received from the Raft member whose swarm node ID is `node_id`.
     pub(super) fn record_pre_vote_from(&self, node_id: &str) {
         let config = self.raft.metrics().borrow().membership_config.clone();
         for (id, _) in config.membership().nodes().filter(|(_, node)| node.node_id == node_id) {
@@ -112,16 +112,17 @@ impl Elections {
     /// Whether exactly this member responds at the address in `node`. The probe has no side effects.
     pub(super) async fn is_member_reachable_at(&self, member: RaftId, node: &Node) -> bool {
         let connection = self.network.clone().new_client(member, node).await;
-        let response =
+        let pre_vote_response =
             connection.request_pre_vote(PreVote { last_log_id: None }, self.timing.follower_response_timeout()).await;
-        !matches!(response, PreVoteResponse::Gone | PreVoteResponse::Silent)
+        !matches!(pre_vote_response, PreVoteResponse::Gone | PreVoteResponse::Silent)
     }
 
     /// Whether another member reports being the leader.
     pub(super) async fn other_member_is_leader(&self) -> bool {
-        let now = self.raft.metrics().borrow().clone();
+        let raft_metrics = self.raft.metrics().borrow().clone();
         let mut requests = Vec::new();
-        for (id, node) in now.membership_config.membership().nodes().filter(|(id, _)| **id != now.id) {
+        for (id, node) in raft_metrics.membership_config.membership().nodes().filter(|(id, _)| **id != raft_metrics.id)
+        {
             let mut network = self.network.clone();
             requests.push(async move {
                 let connection = network.new_client(*id, node).await;
@@ -190,7 +191,8 @@ impl Elections {
         }));
         let responses = responses.await;
         if self.contact.time_since_contact() <= self.timing.leader_lease_duration() {
-            // Meanwhile another member became leader, or received this member's vote.
+            // Do not start an election. While the pre-vote requests were in flight, another Raft member became leader or received this
+            // member's vote.
             return false;
         }
         let members_with_response = |expected_response: PreVoteResponse| {
@@ -198,7 +200,8 @@ impl Elections {
         };
         if let Some(leader) = members_with_response(PreVoteResponse::Leads).next() {
             self.contact.record_pre_vote_signal(PreVoteSignal::Leads, leader);
-            // The leader is only slow: this host is busy, or the route to it is broken.
+            // Do not start an election, because a member responded that it is still the leader. Its heartbeats are missing only because
+            // this host is overloaded or the network path is broken.
             return false;
         }
         // With no leader at all, an election has failed, so there is no reason to wait.

@@ -75,7 +75,7 @@ impl DiskKey {
         self.read_key_ring().bytes.clone()
     }
 
-    /// The newest key's part of [`DiskKey::bytes`].
+    /// Returns the raw bytes of the newest encryption key, which are the first `KEY_BYTES` bytes of [`DiskKey::bytes`].
     pub(crate) fn newest_key_bytes(&self) -> Vec<u8> {
         self.read_key_ring().bytes[..KEY_BYTES].to_vec()
     }
@@ -85,7 +85,7 @@ impl DiskKey {
         self.read_key_ring().keys.len() > 1
     }
 
-    /// Replaces the keys for all holders of this value.
+    /// Replaces the disk encryption keys with those in `bytes`. The change takes effect for all code that shares this `DiskKey`.
     ///
     /// # Errors
     /// The same errors as [`DiskKey::new`]; the keys then stay unchanged.
@@ -119,10 +119,11 @@ impl DiskKey {
         self.read_key_ring()
             .keys
             .iter()
-            .find_map(|key| {
+            .find_map(|candidate_key| {
                 let nonce = Nonce::try_assume_unique_for_key(nonce).ok()?;
                 let mut body = body.to_vec();
-                let plaintext_len = key.open_in_place(nonce, Aad::from(associated_data), &mut body).ok()?.len();
+                let plaintext_len =
+                    candidate_key.open_in_place(nonce, Aad::from(associated_data), &mut body).ok()?.len();
                 body.truncate(plaintext_len);
                 Some(body)
             })

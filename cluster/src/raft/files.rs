@@ -16,8 +16,8 @@ use crate::env::{Work, spawn_with_result_channel};
 
 /// File operations. All of them block, except [`FileSystem::begin`].
 pub(crate) trait FileSystem: Debug + Send + Sync + 'static {
-    /// Runs `work` outside the async threads, to completion even if the caller stops waiting.
-    fn begin(&self, work: Work);
+    /// Runs `blocking_job` outside the async threads, to completion even if the caller stops waiting.
+    fn begin(&self, blocking_job: Work);
 
     /// Like `begin`, but for short, latency-critical work, which runs in order and does not queue behind other blocking work.
     fn begin_in_turn(&self, work: Work) {
@@ -120,8 +120,8 @@ pub(crate) struct SystemFiles {
 }
 
 impl FileSystem for SystemFiles {
-    fn begin(&self, work: Work) {
-        drop(tokio::task::spawn_blocking(work));
+    fn begin(&self, blocking_job: Work) {
+        drop(tokio::task::spawn_blocking(blocking_job));
     }
 
     fn begin_in_turn(&self, work: Work) {
@@ -208,7 +208,7 @@ pub(super) async fn run_blocking<T: Send + 'static>(
     spawn_with_result_channel(work, |work| files.begin(work)).await.map_err(io::Error::other)
 }
 
-/// Runs `work` with [`FileSystem::begin_in_turn`] and returns its result.
+/// Runs the blocking closure `work` in order with other Raft log I/O, using [`FileSystem::begin_in_turn`], and waits for its result.
 ///
 /// # Errors
 /// If `work` did not run to completion.

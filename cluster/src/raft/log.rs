@@ -64,7 +64,8 @@ pub(super) struct LogProgress {
     pub appended: Option<LogId<RaftId>>,
     /// The first index that may not be synced to disk.
     pub unsynced: Option<u64>,
-    /// The last entry that needs no further acknowledgement from other members.
+    /// The ID of the last Raft log entry that enough other members have acknowledged for it to be committed. It may not be synced to the
+    /// local disk yet.
     pub accepted: Option<LogId<RaftId>>,
 }
 
@@ -77,7 +78,7 @@ impl LogProgress {
     }
 }
 
-/// A record that readers see while it is being written.
+/// A Raft log record whose disk write is still in progress. It can already be read from the in-memory log.
 #[derive(Debug)]
 struct PendingWrite {
     record: Arc<Record>,
@@ -125,7 +126,7 @@ impl Log {
         Self { snapshot: Some(snapshot.watch_last_log_id()), ..self }
     }
 
-    /// Sets the member's ID, so that the log can tell when it is the leader's.
+    /// Sets this manager's Raft member ID, which the log uses to detect whether this manager is the leader.
     pub(super) fn with_member_id(self, member: RaftId) -> Self {
         Self { member: Some(member), ..self }
     }
@@ -201,7 +202,7 @@ impl Log {
         self.complete_write(&record, self.start_write(&record)).await
     }
 
-    /// Makes the entries visible to readers and starts writing them.
+    /// Appends `entries` to the in-memory Raft log and starts writing them to disk, without waiting for that write to finish.
     async fn append_unsynced(&self, entries: Vec<LogEntry>) -> Result<(), std::io::Error> {
         self.finish_pending_write().await?;
         self.tip.send_modify(|progress| progress.unsynced = entries.first().map(|entry| entry.log_id.index));
@@ -288,7 +289,7 @@ impl Log {
     /// Rewrites the file without removed entries, concurrently with other writers. Blocking.
     fn compact(&self) -> Result<(), RaftError> {
         let _one_at_a_time = self.copying.lock().unwrap_or_else(PoisonError::into_inner);
-        let (records, key) = {
+        let (compacted_records, disk_key) = {
             let mut log_file = self.lock_log_file();
             log_file.begin_compaction()?;
             (
@@ -299,9 +300,9 @@ impl Log {
         let compacted_file = LogFile::create(
             self.disk_space.files(),
             &disk::compaction_temp_path(&self.path),
-            key,
+            disk_key,
             self.agreed.clone(),
-            &records,
+            &compacted_records,
         );
         self.lock_log_file().finish_compaction(compacted_file)
     }
@@ -323,10 +324,10 @@ impl Log {
         if memory_log.bytes <= max_bytes {
             return None;
         }
-        let mut bytes = 0;
+        let mut total_bytes = 0;
         let exceeds_limit = |entry: &&LogEntry| {
-            bytes += payload_size(entry);
-            bytes > max_bytes
+            total_bytes += payload_size(entry);
+            total_bytes > max_bytes
         };
         memory_log.entries.values().rev().find(exceeds_limit).map(|entry| entry.log_id.index)
     }
@@ -334,7 +335,8 @@ impl Log {
     /// Waits until all writes have ended, so that another instance can open the file.
     pub(super) async fn close(&self) {
         self.disk_space.cancel_space_waits();
-        // A write that Raft did not wait for may hold the lock for as long as the disk stalls.
+        // Close the log file on the log thread, because locking it can block. A background write may hold the file's lock for as long as
+        // the disk stalls.
         let log = self.clone();
         if let Err(error) =
             files::run_on_log_thread(self.disk_space.files().as_ref(), move || log.lock_log_file().close()).await
@@ -355,8 +357,8 @@ impl InMemoryLog {
     }
 
     /// Applies one record to the in-memory state.
-    pub(super) fn apply_record(&mut self, record: Record) {
-        match record {
+    pub(super) fn apply_record(&mut self, log_record: Record) {
+        match log_record {
             Record::Vote(vote) => self.vote = Some(vote),
             Record::Append(entries) => {
                 for entry in entries {
@@ -378,7 +380,8 @@ impl InMemoryLog {
         }
     }
 
-    /// The whole state as records, each with at most `max_bytes` bytes of entries or a single entry.
+    /// Converts the in-memory Raft log (purge position, vote and entries) to the records of a compacted log file. Each record holds at most
+    /// `max_bytes` bytes of entries, unless a single entry is larger.
     fn to_compacted_records(&self, max_bytes: usize) -> Vec<Record> {
         let purge_record = self.purged.map(Record::Purge);
         let vote_record = self.vote.map(Record::Vote);
@@ -419,19 +422,19 @@ fn proposal_time_ns(entry: &LogEntry) -> Option<i64> {
 impl RaftLogReader<TypeConfig> for Log {
     async fn try_get_log_entries<RB: RangeBounds<u64> + Clone + Debug + Send>(
         &mut self,
-        range: RB,
+        index_range: RB,
     ) -> Result<Vec<LogEntry>, Failure> {
         let memory_log = self.memory.read().unwrap_or_else(PoisonError::into_inner);
-        Ok(memory_log.entries.range(range).map(|(_, entry)| entry.clone()).collect())
+        Ok(memory_log.entries.range(index_range).map(|(_, entry)| entry.clone()).collect())
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<LogEntry>, Failure> {
         let memory_log = self.memory.read().unwrap_or_else(PoisonError::into_inner);
-        let mut bytes = 0;
+        let mut batch_bytes = 0;
         let mut batch = Vec::new();
         for (_, entry) in memory_log.entries.range(start..end) {
-            bytes += payload_size(entry);
-            if !batch.is_empty() && bytes > READ_BYTES_MAX {
+            batch_bytes += payload_size(entry);
+            if !batch.is_empty() && batch_bytes > READ_BYTES_MAX {
                 break;
             }
             batch.push(entry.clone());

@@ -45,7 +45,7 @@ impl StateMachine {
         file: SnapshotFile,
         path: &Path,
         disk_space: DiskSpace,
-        agreed: AgreedSchemaVersion,
+        agreed_schema_version: AgreedSchemaVersion,
     ) -> Result<Self, RaftError> {
         let file = Arc::new(file);
         let mut state_machine = Self {
@@ -54,7 +54,7 @@ impl StateMachine {
             membership: StoredMembership::default(),
             file: file.clone(),
             disk_space,
-            agreed,
+            agreed: agreed_schema_version,
             member: None,
         };
         if let Some(stored_snapshot) = file.current() {
@@ -80,9 +80,9 @@ impl StateMachine {
 
     /// Decodes the leader's snapshot before saving it, because it replaces one that this release can read.
     async fn decode_and_save_snapshot(&self, stored_snapshot: StoredSnapshot) -> Result<View, Failure> {
-        let (data, signature) = (stored_snapshot.data.clone(), stored_snapshot.meta.signature());
+        let (snapshot_bytes, signature) = (stored_snapshot.data.clone(), stored_snapshot.meta.signature());
         let view = files::run_blocking(self.disk_space.files().as_ref(), move || {
-            decode_rejecting_unknown_fields(&data).map(View::from_snapshot)
+            decode_rejecting_unknown_fields(&snapshot_bytes).map(View::from_snapshot)
         })
         .await;
         let view = view.and_then(|view| view.map_err(std::io::Error::other));
@@ -111,16 +111,16 @@ impl StateMachine {
     /// Updates the newest view in place, copying only the parts that readers still hold.
     fn apply_transaction(
         &self,
-        index: u64,
+        log_index: u64,
         transaction: Option<&StoreTransaction>,
     ) -> Result<Outcome, UnknownFieldsError> {
-        let mut outcome = Err(UnknownFieldsError);
+        let mut apply_result = Err(UnknownFieldsError);
         self.views.send_if_modified(|view| {
-            outcome = apply_transaction(Arc::make_mut(view), index, transaction);
+            apply_result = apply_transaction(Arc::make_mut(view), log_index, transaction);
             self.update_agreed_schema_version(view);
-            outcome.is_ok()
+            apply_result.is_ok()
         });
-        outcome
+        apply_result
     }
 }
 
@@ -142,7 +142,7 @@ pub(crate) fn decode_rejecting_unknown_fields<M: Message + Default>(bytes: &[u8]
     if message.encoded_len() == bytes.len() { Ok(message) } else { Err(UnknownFieldsError) }
 }
 
-/// The view in the snapshot at `path`.
+/// Decodes the swarm state from the Raft snapshot `stored`, which was read from `path`.
 ///
 /// # Errors
 /// If a newer release wrote the snapshot.
@@ -170,18 +170,18 @@ fn decode_transaction(entry: &Entry<TypeConfig>) -> Result<Option<StoreTransacti
 
 fn apply_transaction(
     view: &mut View,
-    index: u64,
+    log_index: u64,
     transaction: Option<&StoreTransaction>,
 ) -> Result<Outcome, UnknownFieldsError> {
     let mut rejection = None;
     if let Some(transaction) = transaction {
         view.raise_version_base(transaction.version_base);
-        rejection = view.apply_transaction(transaction, view.version_at_log_index(index)).err();
+        rejection = view.apply_transaction(transaction, view.version_at_log_index(log_index)).err();
         if rejection == Some(ApplyError::Unknown) {
             return Err(UnknownFieldsError);
         }
     }
-    let version = view.version_at_log_index(index);
+    let version = view.version_at_log_index(log_index);
     view.advance_version(version);
     Ok(Outcome { version, refused: rejection })
 }
@@ -198,25 +198,27 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         I: IntoIterator<Item = Entry<TypeConfig>> + Send,
         I::IntoIter: Send,
     {
-        let mut outcomes = Vec::new();
+        let mut entry_results = Vec::new();
         for entry in entries {
-            if !outcomes.is_empty() {
-                // A member that catches up applies thousands of entries, on the thread that also answers heartbeats.
+            if !entry_results.is_empty() {
+                // Yield to the async runtime periodically. A Raft member that is catching up applies thousands of entries, which would
+                // otherwise block heartbeat responses on the same thread.
                 tokio::task::coop::consume_budget().await;
             } else if self.member != Some(entry.log_id.leader_id.node_id) {
-                // A follower learns of this commit with the next entry. Yield, because the leader is waiting for the response to that
-                // entry.
+                // On a follower, yield before applying this entry so that the response to the leader is sent first. The follower learned of
+                // this commit from the request that carries the next entry, and the leader is waiting for that request to be acknowledged.
                 tokio::task::yield_now().await;
             }
             let apply_result = decode_transaction(&entry)
                 .and_then(|transaction| self.apply_transaction(entry.log_id.index, transaction.as_ref()));
-            outcomes.push(apply_result.map_err(|error| StorageIOError::apply(entry.log_id, AnyError::new(&error)))?);
+            entry_results
+                .push(apply_result.map_err(|error| StorageIOError::apply(entry.log_id, AnyError::new(&error)))?);
             self.applied = Some(entry.log_id);
             if let EntryPayload::Membership(membership) = entry.payload {
                 self.membership = StoredMembership::new(Some(entry.log_id), membership);
             }
         }
-        Ok(outcomes)
+        Ok(entry_results)
     }
 
     async fn get_snapshot_builder(&mut self) -> ViewSnapshotBuilder {
@@ -272,10 +274,11 @@ impl RaftSnapshotBuilder<TypeConfig> for ViewSnapshotBuilder {
             snapshot_id: format!("{position}-{}", SystemRng.id()),
         };
         let view = self.view.clone();
-        let data =
+        let snapshot_bytes =
             files::run_blocking(self.disk_space.files().as_ref(), move || view.to_snapshot().encode_to_vec()).await;
-        let data = data.map_err(|error| StorageIOError::write_snapshot(None, AnyError::new(&error)))?;
-        let stored_snapshot = StoredSnapshot { meta, data: Arc::new(data) };
+        let snapshot_bytes =
+            snapshot_bytes.map_err(|error| StorageIOError::write_snapshot(None, AnyError::new(&error)))?;
+        let stored_snapshot = StoredSnapshot { meta, data: Arc::new(snapshot_bytes) };
         let keep_count = snapshots_to_keep(&self.view);
         let write_snapshot = || save_snapshot(self.file.clone(), &self.disk_space, stored_snapshot.clone(), keep_count);
         self.disk_space

@@ -163,7 +163,8 @@ impl RaftNode {
         Ok(())
     }
 
-    /// Raises the schema level to the highest that every manager has recently reported. No manager is added meanwhile.
+    /// Raises the store's schema version to the highest one that all managers have recently reported supporting. Holds the membership lock,
+    /// so that no manager can join during the change.
     ///
     /// # Errors
     /// If the new schema level could not be committed.
@@ -210,7 +211,8 @@ impl RaftNode {
     /// # Errors
     /// If no voter can take over, or the transfer times out.
     pub(crate) async fn transfer_leadership(&self) -> Result<(), MembershipError> {
-        // A member that lacks entries gets no votes, and the lease does not expire while entries are in flight.
+        // Wait until all log entries are committed before transferring leadership. A successor that lacks entries would get no votes, and
+        // this leader's lease does not expire while it is still replicating entries.
         let (last_index, metrics_waiter) =
             (self.raft.metrics().borrow().last_log_index, self.raft.wait(Some(self.settings.timing.request_timeout())));
         let commit_result = metrics_waiter.applied_index_at_least(last_index, "another voter has the log").await;
@@ -234,7 +236,8 @@ impl RaftNode {
         let timing = self.settings.timing;
         let unreachable_error = |reason: String| MembershipError::Unreachable { addr: successor.addr.clone(), reason };
         self.settings.env.clock.sleep(timing.scaled_millis(100) + timing.leader_lease_duration()).await;
-        // If this member's port refuses connections, the others have already held an election.
+        // Ask the successor to take over only if there is no new leader yet. If this manager's port refuses connections, the other managers
+        // have already elected one.
         if !self.elections.other_member_is_leader().await {
             let channel =
                 self.settings.peers.channel(&successor.addr).map_err(|error| unreachable_error(error.to_string()))?;
@@ -248,16 +251,17 @@ impl RaftNode {
         let (id, metrics_waiter) = (self.id, self.raft.wait(Some(timing.leader_wait_timeout())));
         let new_leader_elected = metrics_waiter
             .metrics(|metrics| metrics.current_leader.is_some_and(|leader| leader != id), "another leader");
-        // Cancel safe: one arm only waits, and the other only polls.
+        // Either `select!` branch can safely be cancelled: the first only waits for Raft metrics, and the second only polls the other
+        // managers.
         tokio::select! {
             new_leader_elected = new_leader_elected => new_leader_elected.map(drop).map_err(|error| MembershipError::Timeout(error.to_string())),
             error = self.wait_for_successor() => Err(error),
         }
     }
 
-    /// A leader that accepts no inbound connections learns of its successor only from a heartbeat response. The
-    /// heartbeat is sent once all members follow the successor: an earlier one would delay the election or get a
-    /// response naming no leader. Returns if Raft has stopped.
+    /// Polls until another manager is leader, and then triggers a Raft heartbeat, because an old leader that accepts no inbound connections
+    /// learns of its successor only from a heartbeat response. A heartbeat sent before all members follow the successor would delay the
+    /// election or get a response that names no leader. Returns only if Raft has stopped.
     async fn wait_for_successor(&self) -> MembershipError {
         loop {
             let has_new_leader = self.elections.other_member_is_leader().await;
@@ -344,8 +348,8 @@ impl RaftNode {
         if is_duplicate { Err(MembershipError::Twice(known_node.addr)) } else { Ok(()) }
     }
 
-    /// Rejects a non-member that has log entries. They may date from before the swarm was recreated from a state too old to list this Raft
-    /// ID as removed, and Raft would mistake them for entries of the current log.
+    /// Rejects a joining manager that is not a Raft member but already has Raft log entries, because Raft would mistake them for entries of
+    /// the current log. This can happen after the swarm was recreated from a state too old to list that manager's Raft ID as removed.
     async fn reject_non_member_with_log(&self, raft_id: RaftId, addr: &str) -> Result<(), MembershipError> {
         let is_member = || self.members().iter().any(|member| member.raft_id == raft_id);
         if is_member() || !self.peer_has_log_entries(addr).await? {
@@ -486,7 +490,13 @@ impl RaftMembership for MembershipService {
         .await;
         add_task.map_err(|error| Status::internal(error.to_string()))?.map_err(|error| to_grpc_status(&error))?;
         let members = self.raft.members().into_iter();
-        let members = members.map(|m| RaftMember { raft_id: m.raft_id, node_id: m.node_id, addr: m.addr }).collect();
+        let members = members
+            .map(|raft_member| RaftMember {
+                raft_id: raft_member.raft_id,
+                node_id: raft_member.node_id,
+                addr: raft_member.addr,
+            })
+            .collect();
         let cluster_id = view.cluster().map(|cluster| cluster.id.to_string()).unwrap_or_default();
         Ok(Response::new(JoinRaftResponse { members, cluster_id }))
     }

@@ -32,10 +32,11 @@ use crate::transport::{ConnectionKind, Peers};
 /// Largest raft message: a snapshot's part or a batch of entries, encoded.
 pub(super) const MESSAGE_BYTES_MAX: usize = 64 << 20;
 
-/// How long a commit notification waits for another entry to carry it.
+/// How long the Raft leader delays notifying a follower of a new commit index, in case it can send the index with the next log entry
+/// instead of in a separate message.
 const COMMIT_PIGGYBACK_DELAY: Duration = Duration::from_millis(2);
-/// Under continuous writes, a member that the quorum does not need gets entries at most this often, batched into one
-/// message and one sync. If it is needed after all, a write is delayed by twice this.
+/// Under continuous writes, the minimum interval between appends to a Raft follower that is not needed for the quorum. This batches its
+/// entries into one message and one disk sync. If that follower becomes needed, a write is delayed by twice this interval.
 const NON_QUORUM_BATCH_DELAY: Duration = Duration::from_millis(5);
 /// On a slow link, entries larger than this would delay a heartbeat queued behind them.
 const LARGE_BYTES: usize = 16 << 10;
@@ -62,7 +63,7 @@ struct PeerStatus {
 }
 
 impl PeerLiveness {
-    /// Starts with no members.
+    /// Creates a liveness tracker that has no information about any Raft peer yet.
     pub(super) fn new(clock: Arc<dyn Clock>, timing: Timing) -> Self {
         Self { members: Arc::default(), clock, timing }
     }
@@ -152,8 +153,15 @@ impl RaftNetworkFactory<TypeConfig> for Network {
 
     async fn new_client(&mut self, target: RaftId, node: &Node) -> Connection {
         let Self { peers, liveness, tip: log_progress } = self.clone();
-        let line = Arc::new(PeerClient { peers, liveness, target, addr: node.addr.clone() });
-        Connection { line, tip: log_progress, delivery: None, has_delivered: false, is_spare: false, confirmed: None }
+        let peer_client = Arc::new(PeerClient { peers, liveness, target, addr: node.addr.clone() });
+        Connection {
+            line: peer_client,
+            tip: log_progress,
+            delivery: None,
+            has_delivered: false,
+            is_spare: false,
+            confirmed: None,
+        }
     }
 }
 
@@ -174,7 +182,8 @@ pub(super) struct Connection {
     delivery: Option<InFlightAppend>,
     /// The last message carried entries, and the member accepted them.
     has_delivered: bool,
-    /// Whether a quorum had the last delivered entries before this member did.
+    /// Whether the last entries sent to this Raft follower reached a quorum without it. If so, the next append to it may be delayed for
+    /// batching.
     is_spare: bool,
     /// The last log entry that the member has acknowledged.
     confirmed: Option<LogId<RaftId>>,
@@ -221,11 +230,11 @@ pub(super) enum PreVoteResponse {
 
 impl PeerClient {
     fn grpc_client(&self, connection_kind: ConnectionKind) -> Result<RaftClient<Channel>, Status> {
-        let channel = self
+        let grpc_channel = self
             .peers
             .channel_of_kind(&self.addr, connection_kind)
             .map_err(|error| Status::unavailable(error.to_string()))?;
-        Ok(RaftClient::new(channel)
+        Ok(RaftClient::new(grpc_channel)
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX))
     }
@@ -318,55 +327,57 @@ impl Connection {
         rpc: &AppendEntriesRequest<TypeConfig>,
         last_log_id: LogId<RaftId>,
     ) -> AppendResult {
-        // A member with a backlog would fall further behind if delayed.
+        // Delay the append to a follower that the quorum does not need, so that entries are batched. Skip the delay if more entries are
+        // already waiting, because the follower would fall further behind.
         if std::mem::take(&mut self.is_spare) && Some(last_log_id) >= self.tip.borrow().appended {
             self.line.liveness.clock.sleep(NON_QUORUM_BATCH_DELAY).await;
         }
-        let in_flight = self
-            .delivery
-            .take()
-            .filter(|in_flight| in_flight.after == rpc.prev_log_id && in_flight.last <= last_log_id);
-        let is_resumed = in_flight.is_some();
-        let pending_append = match in_flight {
-            Some(in_flight) => in_flight,
+        let in_flight_append = self.delivery.take().filter(|in_flight_append| {
+            in_flight_append.after == rpc.prev_log_id && in_flight_append.last <= last_log_id
+        });
+        let was_already_sent = in_flight_append.is_some();
+        let pending_append = match in_flight_append {
+            Some(in_flight_append) => in_flight_append,
             None => {
-                let (line, payload) = (self.line.clone(), self.line.encode_request(rpc)?);
-                let limit = line.liveness.timing.transfer_timeout(payload.len());
+                let (peer_client, payload) = (self.line.clone(), self.line.encode_request(rpc)?);
+                let limit = peer_client.liveness.timing.transfer_timeout(payload.len());
                 let heartbeat_connection =
                     if payload.len() > LARGE_BYTES { ConnectionKind::Heartbeats } else { ConnectionKind::Calls };
-                let response =
-                    async move { line.send_raw_request(Method::Append(ConnectionKind::Calls), payload, limit).await };
+                let append_response = async move {
+                    peer_client.send_raw_request(Method::Append(ConnectionKind::Calls), payload, limit).await
+                };
                 InFlightAppend {
                     after: rpc.prev_log_id,
                     last: last_log_id,
                     heartbeat_connection,
-                    response: response.boxed().shared(),
+                    response: append_response.boxed().shared(),
                 }
             }
         };
         self.delivery = Some(pending_append.clone());
         // Cancel safe: the entries stay in flight, and losing a heartbeat is harmless.
-        let (response, matched_log_id) = tokio::select! {
+        let (append_response, matched_log_id) = tokio::select! {
             biased;
-            response = pending_append.response => {
-                let response = match self.line.decode_response(response).inspect_err(|_| self.delivery = None)? {
-                    // Confirm with a fresh heartbeat: openraft would take an old response as proof that the member still follows.
-                    AppendEntriesResponse::Success if is_resumed => self.line.send_heartbeat(rpc, ConnectionKind::Calls).await?,
-                    response => response,
+            append_response = pending_append.response => {
+                let append_response = match self.line.decode_response(append_response).inspect_err(|_| self.delivery = None)? {
+                    // This success belongs to a request sent by an earlier call, so confirm it with a new heartbeat. Otherwise openraft
+                    // would treat the stale response as proof that the follower still accepts this leader.
+                    AppendEntriesResponse::Success if was_already_sent => self.line.send_heartbeat(rpc, ConnectionKind::Calls).await?,
+                    append_response => append_response,
                 };
                 self.delivery = None;
-                (response, Some(pending_append.last))
+                (append_response, Some(pending_append.last))
             }
             // openraft accepts no progress report for a member with an empty log.
-            response = self.line.send_delayed_heartbeat(rpc, pending_append.heartbeat_connection), if rpc.prev_log_id.is_some() => (response?, rpc.prev_log_id),
+            append_response = self.line.send_delayed_heartbeat(rpc, pending_append.heartbeat_connection), if rpc.prev_log_id.is_some() => (append_response?, rpc.prev_log_id),
         };
-        Ok(match response {
+        Ok(match append_response {
             AppendEntriesResponse::Success if matched_log_id < Some(last_log_id) => {
                 AppendEntriesResponse::PartialSuccess(matched_log_id)
             }
-            response => {
+            append_response => {
                 self.delivery = None;
-                response
+                append_response
             }
         })
     }
@@ -518,7 +529,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn stale_append_response_does_not_prove_that_member_still_follows() {
+    async fn raft_append_to_unreachable_follower_fails_despite_earlier_success_response() {
         let (mut connection, ..) = unreachable_connection().await;
         let success = Ok::<_, RaftError<RaftId>>(AppendEntriesResponse::<RaftId>::Success);
         let response = std::future::ready(Ok(serde_json::to_vec(&success).unwrap())).boxed().shared();
@@ -533,7 +544,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn append_to_spare_raft_member_is_delayed_unless_more_entries_are_queued() {
+    async fn raft_leader_delays_append_to_follower_outside_quorum_unless_it_has_a_backlog() {
         let ((mut connection, ..), rpc) = (unreachable_connection().await, append_request(3));
         for (is_spare, last, waits) in [(true, 5, true), (true, 4, false), (false, 5, false)] {
             connection.is_spare = is_spare;

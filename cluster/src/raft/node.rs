@@ -134,18 +134,18 @@ impl RaftNode {
     /// # Errors
     /// If the files cannot be used or are damaged, or openraft does not start.
     pub(crate) async fn start(settings: RaftSettings) -> Result<Arc<Self>, RaftError> {
-        let dir = settings.dir.clone();
+        let raft_dir = settings.dir.clone();
         let files = settings.files.clone();
-        files.make_directory(&dir).map_err(file_error("create", &dir))?;
-        let log = dir.join("log");
-        let has_log = files.list(&dir).map_err(file_error("list", &dir))?.contains(&log);
-        let id = load_or_create_member_id(files.as_ref(), &dir.join("id"), has_log, &settings.env)?;
+        files.make_directory(&raft_dir).map_err(file_error("create", &raft_dir))?;
+        let log = raft_dir.join("log");
+        let has_log = files.list(&raft_dir).map_err(file_error("list", &raft_dir))?.contains(&log);
+        let id = load_or_create_member_id(files.as_ref(), &raft_dir.join("id"), has_log, &settings.env)?;
         let clock = settings.env.clock.clone();
         let disk_space = DiskSpace::new(files.clone(), clock.clone());
         let agreed_version = AgreedSchemaVersion::default();
         let log = Log::open(&log, settings.key.clone(), disk_space.clone(), agreed_version.clone())?;
         let is_log_empty = log.was_never_written();
-        let path = dir.join("snapshot");
+        let path = raft_dir.join("snapshot");
         let snapshot = SnapshotFile::open(files, &path, settings.key.clone())?;
         let log = log.with_snapshot(&snapshot).with_member_id(id);
         let mut state_machine =
@@ -279,9 +279,9 @@ impl RaftNode {
     /// never expires.
     pub(crate) fn live_leader(&self) -> Option<Member> {
         let current_leadership = self.leadership.borrow();
-        let is_live = current_leadership.leading
+        let is_leader_alive = current_leadership.leading
             || self.elections.contact.time_since_contact() <= self.settings.timing.leader_lease_duration();
-        current_leadership.leader.clone().filter(|_| is_live)
+        current_leadership.leader.clone().filter(|_| is_leader_alive)
     }
 
     /// Returns when [`Store::view`] shows everything that was committed before the call, and this member still leads.
@@ -316,7 +316,10 @@ impl RaftNode {
     async fn wait_for_leadership_transfer(&self) -> Result<(), ProposeError> {
         let mut handing_over = self.handing_over.subscribe();
         let transfer_finished = self
-            .with_timeout(self.settings.timing.leader_wait_timeout(), handing_over.wait_for(|now| !now))
+            .with_timeout(
+                self.settings.timing.leader_wait_timeout(),
+                handing_over.wait_for(|is_transferring| !is_transferring),
+            )
             .await
             .is_ok();
         if transfer_finished { Ok(()) } else { Err(ProposeError::NoQuorum) }
@@ -390,14 +393,14 @@ impl RaftNode {
     /// Checks whether a full disk has free space again.
     pub(crate) async fn recheck_disk_space(&self) {
         if self.disk_space.disk_full_error().is_some() {
-            // The call records its result in `disk_space`.
+            // The result can be ignored, because `reserve_log_space` itself records in `disk_space` whether the disk is still full.
             let _ = self.reserve_log_space(0).await;
         }
     }
 
     /// Waits for the proposal's result, with a timeout. A timed-out proposal with a request ID is kept for the retry.
     async fn await_proposal(&self, mut proposal: Proposal) -> Result<u64, ProposeError> {
-        let Ok(outcome) = self.with_timeout(self.settings.timing.proposal_timeout(), &mut proposal.written).await
+        let Ok(write_result) = self.with_timeout(self.settings.timing.proposal_timeout(), &mut proposal.written).await
         else {
             if !proposal.transaction.request_id.is_empty() {
                 let mut timed_out = self.timed_out.lock().unwrap_or_else(PoisonError::into_inner);
@@ -407,7 +410,8 @@ impl RaftNode {
             return Err(ProposeError::NoQuorum);
         };
         let AgentEnv { clock, measures: metrics, .. } = &self.settings.env;
-        outcome.inspect(|_| metrics.record_commit_latency(clock.instant().saturating_duration_since(proposal.started)))
+        write_result
+            .inspect(|_| metrics.record_commit_latency(clock.instant().saturating_duration_since(proposal.started)))
     }
 
     /// Takes the pending proposal of the same transaction if it timed out in this term. Submitting a duplicate behind it would take even
@@ -581,14 +585,15 @@ fn load_or_create_member_id(
     env: &AgentEnv,
 ) -> Result<RaftId, RaftError> {
     match files.read(path) {
-        Ok(text) => {
-            let id = std::str::from_utf8(&text).ok().and_then(|text| text.trim().parse().ok());
-            id.ok_or_else(|| RaftError::Corrupt { path: path.to_owned(), offset: 0 })
+        Ok(file_contents) => {
+            let member_id =
+                std::str::from_utf8(&file_contents).ok().and_then(|file_contents| file_contents.trim().parse().ok());
+            member_id.ok_or_else(|| RaftError::Corrupt { path: path.to_owned(), offset: 0 })
         }
         Err(error) if error.kind() == std::io::ErrorKind::NotFound && !has_log => {
-            let id = env.chance.number().max(1);
-            files.replace(path, id.to_string().as_bytes())?;
-            Ok(id)
+            let member_id = env.chance.number().max(1);
+            files.replace(path, member_id.to_string().as_bytes())?;
+            Ok(member_id)
         }
         Err(error) => Err(file_error("read", path)(error)),
     }
@@ -618,7 +623,8 @@ async fn track_leadership(
     let (mut leader_since, mut reported_at) = (None, clock.instant());
     loop {
         let mut latest_metrics = metrics.borrow_and_update().clone();
-        // openraft publishes no metrics while it waits for the disk, so add the age of the last report.
+        // Add the age of the metrics to `millis_since_quorum_ack`. openraft publishes no new metrics while it is blocked on the disk, so
+        // that value would otherwise stop growing.
         let report_age = clock.instant().saturating_duration_since(reported_at);
         let report_age = u64::try_from(report_age.as_millis()).unwrap_or(u64::MAX);
         latest_metrics.millis_since_quorum_ack =
@@ -659,10 +665,10 @@ async fn run_snapshot_loop(
             (index_of(current_metrics.last_applied), index_of(current_metrics.snapshot))
         };
         let entries_since_snapshot = applied_index.saturating_sub(snapshot_index);
-        let is_log_large =
+        let exceeds_size_limit =
             log.total_entry_bytes() > LOG_BYTES_MAX && log.entry_bytes_after_index(snapshot_index) > LOG_BYTES_MAX / 2;
         let is_snapshot_due =
-            entries_since_snapshot >= snapshot_interval(&views.borrow(), default_interval) || is_log_large;
+            entries_since_snapshot >= snapshot_interval(&views.borrow(), default_interval) || exceeds_size_limit;
         // Trigger only once: every trigger makes Raft publish metrics, and a full disk may delay the snapshot for a long time.
         if is_snapshot_due && triggered_at_snapshot != Some(snapshot_index) {
             triggered_at_snapshot = Some(snapshot_index);
@@ -703,7 +709,7 @@ fn leadership(
     let is_sole_voter = metrics.membership_config.membership().voter_ids().count() == 1;
     let quorum_timeout_ms = u64::try_from(timing.quorum_loss_timeout().as_millis()).unwrap_or(u64::MAX);
     let has_quorum_ack = match metrics.millis_since_quorum_ack {
-        Some(ms) => ms < quorum_timeout_ms,
+        Some(quorum_ack_age_ms) => quorum_ack_age_ms < quorum_timeout_ms,
         None => now.saturating_duration_since(leading_since) < timing.quorum_loss_timeout(),
     };
     let is_active_leader = is_leader && (is_sole_voter || has_quorum_ack);

@@ -204,7 +204,7 @@ async fn slow_raft_snapshot_is_triggered_only_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_write_error_is_reported_as_a_stop_only_if_raft_stops() {
+async fn raft_propose_returns_stopped_on_disk_error_only_if_raft_has_failed() {
     for seed in 0..8 {
         let disk = Disk::new(Arc::new(SeededRng::new(seed)), AgentEnv::system().clock);
         let node = lonely(Arc::new(disk.mounted(CancellationToken::new(), TaskTracker::new()))).await;

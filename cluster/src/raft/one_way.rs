@@ -15,7 +15,8 @@ impl RaftNode {
         self.elections.contact.has_recent_signal(PreVoteSignal::Asks, member, limit)
     }
 
-    /// Whether a member can call this one but does not respond to its calls.
+    /// Whether connectivity with the Raft peer `member` is one-way: it recently sent this manager a pre-vote request, but does not respond
+    /// to this manager's requests.
     pub(crate) fn has_inbound_only_connectivity(&self, member: RaftId) -> bool {
         self.has_sent_pre_vote(member, self.settings.timing.leader_silence_timeout())
             && !self.is_member_reachable(member)
@@ -29,8 +30,8 @@ impl RaftNode {
         })
     }
 
-    /// Explains a missing leader if another manager runs, but one of the two does not accept the other. Either may be the
-    /// outdated one.
+    /// Returns an error message for the case where there is no leader because a connection to another running manager was recently rejected
+    /// by either side. Either of the two managers may be the one with outdated state.
     pub(crate) fn refusal_message(&self) -> Option<String> {
         self.members().iter().find_map(|Member { raft_id, addr, .. }| {
             let (reason, local_addr) = (self.liveness.recent_refusal(*raft_id)?, &self.settings.addr);

@@ -34,7 +34,8 @@ type ReachabilityMap = BTreeMap<RaftId, Vec<RaftId>>;
 /// Monitors whether other managers can reach this manager's port while it is leader.
 pub(crate) struct ReachabilityMonitor {
     raft: Arc<RaftNode>,
-    /// The monitor's deadlines. The lock is held for the duration of a reachability check.
+    /// When the nodes' heartbeat grace period and the cooldown between leadership transfers end. This mutex stays locked during a whole
+    /// reachability check.
     until: Mutex<Deadlines>,
     has_handed_over_for_space: Mutex<bool>,
 }
@@ -63,20 +64,21 @@ impl ReachabilityMonitor {
         tokio::join!(port, self.raft.hand_over_when_disk_is_full(&mut has_handed_over));
     }
 
-    /// Transfers leadership if necessary. Returns whether silent nodes should get a fresh timeout: they could not
-    /// connect to this manager, and now can connect to it or to its successor.
+    /// Transfers Raft leadership if most managers cannot connect to this leader. Returns true if the nodes' heartbeat timeouts should be
+    /// restarted, because the nodes could not reach this manager and can now reach it or its successor.
     pub(crate) async fn check_leader_reachability(&self) -> bool {
-        let mut deadlines = self.until.lock().await;
+        let mut monitor_deadlines = self.until.lock().await;
         if self.raft.is_leader()
-            && deadlines.rest <= Some(self.now())
-            && self.hand_over_if_unreachable(&mut deadlines).await
+            && monitor_deadlines.rest <= Some(self.now())
+            && self.hand_over_if_unreachable(&mut monitor_deadlines).await
         {
-            deadlines.heartbeat_grace = Some(self.deadline_after(HEARTBEAT_GRACE_MS));
+            monitor_deadlines.heartbeat_grace = Some(self.deadline_after(HEARTBEAT_GRACE_MS));
         }
-        !self.raft.is_leader() || deadlines.heartbeat_grace > Some(self.now())
+        !self.raft.is_leader() || monitor_deadlines.heartbeat_grace > Some(self.now())
     }
 
-    /// Returns whether the port was blocked and has since opened, or a leadership transfer was attempted.
+    /// Transfers Raft leadership if most voters cannot connect to this leader. Returns true if a transfer was attempted, or if this
+    /// leader's port was unreachable at first and has become reachable.
     async fn hand_over_if_unreachable(&self, deadlines: &mut Deadlines) -> bool {
         let (raft, local_id) = (&self.raft, self.raft.id);
         let voters: Vec<Member> = raft.members().into_iter().filter(|member| member.voter).collect();
@@ -139,14 +141,14 @@ impl ReachabilityMonitor {
         let channel = settings.peers.channel(&voter.addr).ok()?;
         let mut client = RaftMembershipClient::new(channel);
         let reach_request = client.reach(ReachRequest { raft_ids: ids.to_vec() });
-        let response = self
+        let reachability_response = self
             .raft
             .with_timeout(
                 settings.timing.reachability_timeout() + settings.timing.follower_response_timeout(),
                 reach_request,
             )
             .await;
-        Some(response.ok()?.ok()?.into_inner().raft_ids)
+        Some(reachability_response.ok()?.ok()?.into_inner().raft_ids)
     }
 
     fn now(&self) -> Instant {
@@ -189,11 +191,12 @@ fn can_reach(reachability: &ReachabilityMap, from: RaftId, to: RaftId) -> bool {
 
 /// Whether a majority of the voters report that they cannot connect to the leader.
 fn is_unreachable_by_majority(leader: RaftId, voter_count: usize, reachability: &ReachabilityMap) -> bool {
-    reachability.values().filter(|ids| !ids.contains(&leader)).count() * 2 > voter_count
+    reachability.values().filter(|reachable_ids| !reachable_ids.contains(&leader)).count() * 2 > voter_count
 }
 
-/// Whether a voter may take over the leadership. The leader must also have reached that voter, because a leader that is merely too busy to
-/// accept connections in time cannot open any either.
+/// Whether voter `id` can replace an unreachable leader: it must have two-way connectivity with a majority, and the leader must be able to
+/// connect to it. The second condition avoids replacing a leader that is merely overloaded, because such a leader cannot open connections
+/// in time either.
 fn is_eligible_successor(id: RaftId, leader: RaftId, voter_count: usize, reachability: &ReachabilityMap) -> bool {
     let connected_voters = reachability
         .keys()
@@ -216,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn unreachable_leader_hands_over_only_to_better_connected_member() {
+    fn raft_leader_with_blocked_port_picks_only_successors_connected_to_a_majority() {
         assert_eq!(successors(&["123", "23", "23"]), [2, 3]);
         assert!(successors(&["123", "23", "123"]).is_empty(), "one can call it");
         assert!(successors(&["123", "23"]).is_empty(), "one is gone, or of an earlier release");

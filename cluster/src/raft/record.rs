@@ -1,7 +1,7 @@
 //! Framing of Raft log records, and telling a torn write from corruption.
 //!
-//! A record is `mark, length, ciphertext`; its position in the file is authenticated, so records cannot be reordered.
-//! Called by the log only.
+//! On disk, a record consists of the marker `RECORD_MAGIC`, the ciphertext's length and the ciphertext. The encryption authenticates the
+//! record's sequence number, so reordered records fail to decrypt. Only the Raft log storage uses this module.
 
 use openraft::{Entry, LogId, Vote};
 use serde::{Deserialize, Serialize};
@@ -26,7 +26,7 @@ pub(super) type LogEntry = Entry<TypeConfig>;
 /// The unit of writing to the log file.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) enum Record {
-    /// The newest vote.
+    /// Stores this member's Raft election vote, replacing any earlier vote in the log.
     Vote(Vote<RaftId>),
     /// Entries appended to the log.
     Append(Vec<LogEntry>),
@@ -41,12 +41,12 @@ pub(super) enum Record {
 /// # Errors
 /// If the record is too long to be read back.
 pub(super) fn encode_record(
-    record: &Record,
+    log_record: &Record,
     record_number: u64,
     key: &DiskKey,
     codec: Codec,
 ) -> Result<Vec<u8>, std::io::Error> {
-    let plaintext = codec.encode(record)?;
+    let plaintext = codec.encode(log_record)?;
     let ciphertext = key.encrypt(&record_number.to_le_bytes(), plaintext).map_err(std::io::Error::other)?;
     let length = checked_record_length(ciphertext.len())?;
     let mut bytes = Vec::with_capacity(FRAME_HEADER_BYTES + ciphertext.len());
@@ -80,9 +80,9 @@ pub(super) fn decode_record(content: &[u8], record_number: u64, key: &DiskKey) -
 /// where record `record_number` failed to decode. It is not torn if that record was written completely, or if another starts
 /// after it.
 ///
-/// A gap may have destroyed an unknown number of records, so a record after it may have any sequence number that the
-/// gap's size allows. It need not be authenticated if another record follows: four random bytes are unlikely to form a
-/// marker whose length field points to another marker.
+/// A corrupt region may have destroyed several records, so a later record is tried with every sequence number that the region's size
+/// allows. Two consecutive frames count as a later record even without decryption. Four random bytes are unlikely to match `RECORD_MAGIC`
+/// and be followed by a length that points to another match.
 pub(super) fn is_torn_write(tail: &[u8], file_offset: usize, record_number: u64, key: &DiskKey) -> bool {
     let frame_offsets = || (1..tail.len()).filter(|offset| tail[*offset..].starts_with(RECORD_MAGIC));
     let has_next_record =
@@ -90,7 +90,7 @@ pub(super) fn is_torn_write(tail: &[u8], file_offset: usize, record_number: u64,
     // If the very first record fails to decrypt and more data follows, the file belongs to another node.
     let is_from_other_node =
         record_number == 0 && bytes_after_frame(tail).is_some_and(|following_bytes| !following_bytes.is_empty());
-    let has_chained_frames = || {
+    let has_consecutive_records = || {
         frame_offsets().any(|offset| {
             bytes_after_frame(&tail[offset..]).is_some_and(|following_bytes| following_bytes.starts_with(RECORD_MAGIC))
         })
@@ -106,7 +106,7 @@ pub(super) fn is_torn_write(tail: &[u8], file_offset: usize, record_number: u64,
     !(has_next_record
         || is_from_other_node
         || was_fully_written(tail, file_offset, record_number, key)
-        || has_chained_frames()
+        || has_consecutive_records()
         || has_decryptable_record())
 }
 

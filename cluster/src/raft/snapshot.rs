@@ -18,7 +18,7 @@ const OLD_SNAPSHOT_PREFIX: &str = "snapshot-";
 /// A snapshot's metadata and the encoded `StoreSnapshot`.
 #[derive(Debug, Clone)]
 pub(super) struct StoredSnapshot {
-    /// The last entry covered and the membership at that point.
+    /// The ID of the last Raft log entry included in the snapshot, and the Raft membership as of that entry.
     pub meta: SnapshotMeta<RaftId, Node>,
     /// The store's serialized objects.
     pub data: Arc<Vec<u8>>,
@@ -60,7 +60,8 @@ impl SnapshotFile {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => None,
             Err(error) => return Err(file_error("read", path)(error)),
         };
-        let last_log_id_tx = watch::Sender::new(current_snapshot.as_ref().and_then(|stored| stored.meta.last_log_id));
+        let last_log_id_tx =
+            watch::Sender::new(current_snapshot.as_ref().and_then(|stored_snapshot| stored_snapshot.meta.last_log_id));
         Ok(Self {
             files: file_system,
             path: path.to_owned(),
@@ -76,7 +77,7 @@ impl SnapshotFile {
         &self.path
     }
 
-    /// Watches the last entry that the snapshot covers.
+    /// Returns a watch channel with the ID of the last Raft log entry included in the newest snapshot.
     pub(super) fn watch_last_log_id(&self) -> watch::Receiver<Option<LogId<RaftId>>> {
         self.reaches.subscribe()
     }
@@ -164,8 +165,8 @@ impl SnapshotFile {
 fn decode_stored_snapshot(plaintext: &[u8]) -> Option<StoredSnapshot> {
     let (length, rest) = plaintext.split_at_checked(4)?;
     let length = usize::try_from(u32::from_le_bytes(length.try_into().ok()?)).ok()?;
-    let (meta, data) = rest.split_at_checked(length)?;
-    Some(StoredSnapshot { meta: serde_json::from_slice(meta).ok()?, data: Arc::new(data.to_vec()) })
+    let (metadata_json, data) = rest.split_at_checked(length)?;
+    Some(StoredSnapshot { meta: serde_json::from_slice(metadata_json).ok()?, data: Arc::new(data.to_vec()) })
 }
 
 #[cfg(test)]

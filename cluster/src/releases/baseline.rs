@@ -19,7 +19,8 @@ use crate::store::{AdmissionState, View};
 const FINGERPRINTS_MAX: usize = 24;
 /// The fingerprint of a service that does not exist.
 const ABSENT: Vec<u8> = Vec::new();
-/// The prefix of a fingerprint that holds one hash for each of a service's routes, backup policies and enabled flags.
+/// Marks the entry in a rollback baseline's `fingerprints` that lists a service's protective settings. The prefix is followed by one hash
+/// for each proxy route, each backup policy, and each of `single` and `volume_affinity` that is enabled.
 const PROTECTIONS: &[u8] = b"protections:";
 const SINGLE: &[u8] = b"single";
 const VOLUME_AFFINITY: &[u8] = b"volume affinity";
@@ -30,7 +31,9 @@ pub(super) fn capture(view: &View, release: &Release, plan: &ReleasePlan, now_ns
     let stored_baseline = history::read_message::<ReleaseBaseline>(view, &history::baseline_key(&release.stack)).ok();
     // A stack whose first release did not succeed may still be in use, so it must not be rolled back to an empty stack.
     let inherited_baseline = stored_baseline
-        .filter(|it| it.services.iter().any(|baseline_entry| baseline_entry.service.is_some()))
+        .filter(|previous_baseline| {
+            previous_baseline.services.iter().any(|baseline_entry| baseline_entry.service.is_some())
+        })
         .unwrap_or_default();
     let mut services: BTreeMap<_, _> = inherited_baseline
         .services
@@ -68,10 +71,10 @@ fn save_blobs(view: &View, release: &Release, inherited_versions: &[ReleaseBlob]
 
 fn inherit(view: &View, baseline_entry: ReleaseBaselineService) -> Option<ReleaseBaselineService> {
     let current_service = service_named(view, &baseline_entry.name);
-    let is_restorable =
+    let can_restore_service =
         !baseline_entry.was_never_good && (current_service.is_some() || baseline_entry.service.is_some());
     let service = saved_service(&baseline_entry, current_service).map(Into::into);
-    (is_restorable && !was_changed_by_hand(&baseline_entry, current_service))
+    (can_restore_service && !was_changed_by_hand(&baseline_entry, current_service))
         .then_some(ReleaseBaselineService { service, ..baseline_entry })
 }
 
@@ -86,7 +89,7 @@ fn save_service(view: &View, service: &Service, action: ReleaseAction, now_ns: i
     };
     let name = service.name().to_owned();
     let completion_dependency = Dependency { service: name.clone(), condition: DependencyCondition::Completed.into() };
-    // A restored job counts as completed, so one that has not completed must not be restored.
+    // Exclude a one-time job that has not completed from the rollback baseline. A rollback treats every job that it restores as completed.
     let was_never_good = super::is_held(view, service)
         || service.is_one_time_job()
             && !matches!(check_dependency(view, &completion_dependency, ANY_VERSION), Condition::Met);
@@ -136,8 +139,8 @@ pub(super) fn saved_service(
     current_service: Option<&Service>,
 ) -> Option<Service> {
     let mut service = Service::from(baseline_entry.service.clone()?);
-    if let Some(current_service) =
-        current_service.filter(|it| !baseline_entry.fingerprints.contains(&replicas_fingerprint(&it.spec)))
+    if let Some(current_service) = current_service
+        .filter(|live_service| !baseline_entry.fingerprints.contains(&replicas_fingerprint(&live_service.spec)))
     {
         service.spec.mode = current_service.spec.mode;
     }
@@ -148,12 +151,12 @@ pub(super) fn saved_service(
 }
 
 fn protections_fingerprint(spec: &ServiceSpec) -> Vec<u8> {
-    let mut fingerprint = PROTECTIONS.to_vec();
-    fingerprint.extend(spec.routes.iter().flat_map(|route| specs::hash(route.as_bytes())));
-    fingerprint.extend(spec.backups.iter().flat_map(|policy| specs::hash(&policy.encode_to_vec())));
+    let mut setting_hashes = PROTECTIONS.to_vec();
+    setting_hashes.extend(spec.routes.iter().flat_map(|route| specs::hash(route.as_bytes())));
+    setting_hashes.extend(spec.backups.iter().flat_map(|policy| specs::hash(&policy.encode_to_vec())));
     let flags = [spec.task.single.then_some(SINGLE), spec.volume_affinity.then_some(VOLUME_AFFINITY)];
-    fingerprint.extend(flags.into_iter().flatten().flat_map(specs::hash));
-    fingerprint
+    setting_hashes.extend(flags.into_iter().flatten().flat_map(specs::hash));
+    setting_hashes
 }
 
 /// Copies the routes, backup policies and protective flags that were added outside any release from `current_spec` to `target_spec`, so
@@ -163,24 +166,25 @@ fn keep_added_protections(
     current_spec: &ServiceSpec,
     target_spec: &mut ServiceSpec,
 ) {
-    let is_added = |item: &[u8]| {
-        let hash = specs::hash(item);
-        let hash_lists = baseline_entry.fingerprints.iter().filter_map(|it| it.strip_prefix(PROTECTIONS));
+    let added_outside_release = |setting_bytes: &[u8]| {
+        let hash = specs::hash(setting_bytes);
+        let hash_lists =
+            baseline_entry.fingerprints.iter().filter_map(|fingerprint| fingerprint.strip_prefix(PROTECTIONS));
         hash_lists.flat_map(|list| list.chunks(hash.len())).all(|known_hash| known_hash != hash.as_slice())
     };
-    for route in current_spec.routes.iter().filter(|route| is_added(route.as_bytes())) {
+    for route in current_spec.routes.iter().filter(|route| added_outside_release(route.as_bytes())) {
         target_spec.routes.retain(|old| route_name(old).ok() != route_name(route).ok());
         target_spec.routes.push(route.clone());
     }
-    for policy in current_spec.backups.iter().filter(|policy| is_added(&policy.encode_to_vec())) {
+    for policy in current_spec.backups.iter().filter(|policy| added_outside_release(&policy.encode_to_vec())) {
         if target_spec.task.container.mounts.iter().any(|mount| mount.source == policy.volume) {
             target_spec.backups.retain(|old| old.volume != policy.volume || old.target != policy.target);
             target_spec.backups.push(policy.clone());
         }
     }
-    target_spec.task.single |= current_spec.task.single && is_added(SINGLE);
+    target_spec.task.single |= current_spec.task.single && added_outside_release(SINGLE);
     let has_volume = target_spec.task.container.mounts.iter().any(|mount| mount.r#type() == MountType::Volume);
-    if has_volume && current_spec.volume_affinity && is_added(VOLUME_AFFINITY) {
+    if has_volume && current_spec.volume_affinity && added_outside_release(VOLUME_AFFINITY) {
         (target_spec.volume_affinity, target_spec.no_volume_affinity) = (true, false);
     }
 }
@@ -191,7 +195,7 @@ mod tests {
     use crate::api::{BackupPolicy, Mount};
 
     #[test]
-    fn release_baseline_keeps_volume_protections_set_outside_a_release() {
+    fn stack_rollback_keeps_manually_added_backups_affinity_and_single_flag() {
         let mut old = Service::default();
         let mount = Mount { r#type: MountType::Volume.into(), source: "data".into(), ..Mount::default() };
         old.spec.task.container.mounts.push(mount);

@@ -1,4 +1,5 @@
-//! Orders a release's steps, and decides whether a step's conditions are met by this release's versions.
+//! Sorts the per-service steps of a stack deploy by their dependencies, and checks each step's start conditions against the service
+//! versions being deployed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,8 +12,8 @@ use crate::store::View;
 
 type Step = (ReleaseService, ReleaseStep);
 
-/// Adds the implied conditions of cron jobs to a release's steps, and sorts the steps so that dependencies come first. `resulting_view` is
-/// the state after all steps.
+/// Sorts the per-service steps of a stack deploy so that dependencies come first. Before sorting, makes each cron service depend on the
+/// deployed jobs that use the same image. `resulting_view` is the swarm state after all steps.
 pub(super) fn order_steps(mut steps: Vec<Step>, resulting_view: &View) -> Vec<Step> {
     add_cron_conditions(&mut steps, resulting_view);
     let index_by_name: BTreeMap<String, usize> = steps.iter().map(|(entry, _)| entry.name.clone()).zip(0..).collect();
@@ -24,7 +25,11 @@ pub(super) fn order_steps(mut steps: Vec<Step>, resulting_view: &View) -> Vec<St
         } else if visited_steps.insert(index) {
             stack.push((index, true));
             stack.extend(
-                steps[index].1.conditions.iter().filter_map(|it| Some((*index_by_name.get(&it.service)?, false))),
+                steps[index]
+                    .1
+                    .conditions
+                    .iter()
+                    .filter_map(|dependency| Some((*index_by_name.get(&dependency.service)?, false))),
             );
         }
     }
@@ -41,7 +46,8 @@ fn add_cron_conditions(steps: &mut [Step], resulting_view: &View) {
         let Some(job) = live_service(resulting_view, &entry.service_id).filter(|it| it.is_one_time_job()) else {
             continue;
         };
-        // An unchanged job may still run for a superseded release.
+        // Also wait for a job that this deploy does not change if it is still running, as an earlier, superseded deploy may have started
+        // it.
         if entry.action() != ReleaseAction::Keep || resulting_view.has_job_run_in_progress(&job) {
             let completion_dependency =
                 Dependency { service: entry.name.clone(), condition: DependencyCondition::Completed.into() };
@@ -57,24 +63,27 @@ fn add_cron_conditions(steps: &mut [Step], resulting_view: &View) {
 
 impl Pass<'_> {
     /// Evaluates the dependency conditions of one step of the release. A failed condition takes precedence over one that is not met yet.
-    pub(super) fn check_conditions(&self, index: usize) -> Condition {
-        let mut result = Condition::Met;
-        for dependency in self.plan.steps[index].conditions.iter().filter(|_| !self.skips_jobs()) {
-            match self.check_condition(index, dependency) {
-                failed @ Condition::Failed(_) => return failed,
-                other if matches!(result, Condition::Met) => result = other,
+    pub(super) fn check_conditions(&self, service_index: usize) -> Condition {
+        let mut overall_status = Condition::Met;
+        for dependency in self.plan.steps[service_index].conditions.iter().filter(|_| !self.skips_jobs()) {
+            match self.check_condition(service_index, dependency) {
+                failed_condition @ Condition::Failed(_) => return failed_condition,
+                other if matches!(overall_status, Condition::Met) => overall_status = other,
                 _ => {}
             }
         }
-        result
+        overall_status
     }
 
     fn check_condition(&self, index: usize, dependency: &Dependency) -> Condition {
         let name = &dependency.service;
-        // A running service that the release does not change only waits for dependencies that are changing, so that its own dependents wait
-        // for them too.
+        // A running service that this deploy leaves unchanged waits only for those of its dependencies that are being changed. It has
+        // nothing to apply, but waiting makes its own dependents wait for those changes too.
         let is_running_unchanged = self.entry(index).action() == ReleaseAction::Keep && self.is_admitted(index);
-        let position = self.positions.get(name).filter(|it| self.entry(**it).action() != ReleaseAction::Remove);
+        let position = self
+            .positions
+            .get(name)
+            .filter(|dependency_index| self.entry(**dependency_index).action() != ReleaseAction::Remove);
         let Some(&position) = position else {
             return if is_running_unchanged {
                 Condition::Met
@@ -101,27 +110,28 @@ impl Pass<'_> {
             if self.is_changing(position) && !accepts_canary { dependency_entry.spec_version } else { ANY_VERSION };
         match check_dependency(self.view(), dependency, min_version) {
             Condition::Waiting(_) if has_failed => dependency_failed(),
-            condition => condition,
+            condition_status => condition_status,
         }
     }
 
     /// Whether this release changes the service, or an earlier change is still unfinished.
-    fn is_changing(&self, index: usize) -> bool {
-        let entry = self.entry(index);
-        let is_unfinished = || {
-            self.service(index).is_some_and(|service| {
+    fn is_changing(&self, service_index: usize) -> bool {
+        let service_entry = self.entry(service_index);
+        let is_service_unfinished = || {
+            self.service(service_index).is_some_and(|service| {
                 let mut desired = self.view().tasks_of_service(&service.id).filter(|task| task.is_desired_to_run());
                 service.is_one_time_job()
                     || service.phase() != Phase::Idle
                     || desired.any(|task| self.view().is_task_outdated(&service, task))
             })
         };
-        entry.action() != ReleaseAction::Keep || entry.stage() != ReleaseStage::Done && is_unfinished()
+        service_entry.action() != ReleaseAction::Keep
+            || service_entry.stage() != ReleaseStage::Done && is_service_unfinished()
     }
 }
 
-/// Whether a service that failed in this way may still meet its dependents' conditions. After these failures it has the release's spec, and
-/// may have started or even be healthy.
+/// Whether a service whose deploy failed with `kind` can still satisfy the start conditions of the services that depend on it. After these
+/// kinds of failure the service keeps its new spec, so it may have started or even be healthy.
 fn may_still_meet_conditions(kind: ReleaseFailureKind) -> bool {
     use ReleaseFailureKind::{JobFailed, Paused, RouteRefused, TasksFailed};
     matches!(kind, RouteRefused | JobFailed | TasksFailed | Paused)

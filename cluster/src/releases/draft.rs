@@ -9,7 +9,8 @@ use crate::api::{Meta, Object, StoreAction, object};
 use crate::model::Service;
 use crate::store::{ObjectId, View, create, update};
 
-/// The size at which further steps are left to the next commit. This is half of what a Raft entry holds.
+/// Once the pending store transaction reaches this size in bytes, the remaining deploy steps are deferred to the next transaction. This is
+/// half the maximum size of a Raft entry.
 const BYTES_MAX: usize = 4 << 20;
 
 #[derive(Clone)]
@@ -25,7 +26,7 @@ impl Draft {
         Self { view: view.clone(), now_ns, actions: BTreeMap::new(), bytes: 0 }
     }
 
-    /// The cluster state with the draft's changes so far applied.
+    /// Returns the swarm state as it will be once the changes collected so far are committed.
     pub(crate) fn view(&self) -> &View {
         &self.view
     }
@@ -63,7 +64,8 @@ impl Draft {
 
     pub(super) fn remove_service(&mut self, id: &str) {
         if let Some(service) = super::live_service(&self.view, id) {
-            // External volume records are only added here, never removed, because a draft cannot recreate an object that it has removed.
+            // Record which of the service's volumes are external to its stack, but skip any deletion of such records. A later step may need
+            // the record again, and a `Draft` cannot recreate an object that it has deleted.
             let volume_records = self.view.record_external_volumes(&service).into_iter();
             self.apply(volume_records.filter(|it| matches!(it.action, Some(Action::Create(_)))));
             self.put_service(Service { pending_delete: true, ..Service::clone(&service) });

@@ -24,13 +24,12 @@ pub(super) fn find_route_moves(
     service_ids: &BTreeSet<String>,
 ) -> Result<Vec<ReleaseRouteMove>, Error> {
     let (old_routes, new_routes) = (validator.resolve_routes(view), validator.resolve_routes(resulting_view));
-    // A transfer of a route between services that an earlier release left unfinished must be completed or abandoned.
+    // An earlier deploy may have left an HTTP route half moved, declared by both its old and its new service. Treat that as a conflict too,
+    // so that this deploy must complete or abandon the move.
     let standby_ids = &view.standby_services() & service_ids;
-    if let Some(conflict) = new_routes
-        .conflicts
-        .iter()
-        .find(|it| !old_routes.conflicts.contains(it) || standby_ids.contains(&it.service_ids[1]))
-    {
+    if let Some(conflict) = new_routes.conflicts.iter().find(|route_conflict| {
+        !old_routes.conflicts.contains(route_conflict) || standby_ids.contains(&route_conflict.service_ids[1])
+    }) {
         return Err(Error::conflict(conflict.message.clone()));
     }
     let (old_routes, new_routes) = (route_owners(&old_routes), route_owners(&new_routes));
@@ -41,20 +40,22 @@ pub(super) fn find_route_moves(
     Ok(route_moves.collect())
 }
 
-fn route_owners(resolved: &Resolved) -> BTreeSet<(String, String)> {
-    let services = resolved.services.iter();
+fn route_owners(route_table: &Resolved) -> BTreeSet<(String, String)> {
+    let services = route_table.services.iter();
     services.flat_map(|it| it.routes.iter().map(|route| (route.matcher.to_string(), it.service_id.clone()))).collect()
 }
 
-/// Ends the standby of the services that no longer lose a route conflict.
+/// Returns the actions that delete the standby marker of each service that has finished taking over HTTP routes, meaning that no other
+/// service's conflicting route overrides its routes any more.
 pub(crate) fn finished_standbys(validator: &dyn Validator, view: &View) -> Vec<StoreAction> {
-    let loses_conflict =
-        |id: &String| validator.resolve_routes(view).conflicts.iter().any(|it| it.service_ids[1] == *id);
+    let loses_conflict = |id: &String| {
+        validator.resolve_routes(view).conflicts.iter().any(|route_conflict| route_conflict.service_ids[1] == *id)
+    };
     let finished_standby_ids = view.standby_services().into_iter().filter(|id| !loses_conflict(id));
     finished_standby_ids.map(|id| remove_record::<ReleaseData>(&format!("{STANDBY_PREFIX}{id}"))).collect()
 }
 
-/// Whether the control API refuses `spec` while `holder` has its ports and addresses.
+/// Whether `spec` requests a published port or virtual IP that the service `holder` currently has. The control API rejects such a spec.
 pub(super) fn holds_endpoint(holder: &Service, spec: &ServiceSpec) -> bool {
     let has_address = |network: &NetworkAttachmentSpec| {
         let virtual_ip = holder.endpoint.as_ref().and_then(|endpoint| endpoint.virtual_ip_on(&network.target));
@@ -64,7 +65,8 @@ pub(super) fn holds_endpoint(holder: &Service, spec: &ServiceSpec) -> bool {
         || spec.task.networks.iter().any(has_address)
 }
 
-/// Whether `holding_service`, which is to be removed, must be removed before another service changes from `current_spec` to `spec`.
+/// Whether the obsolete `holding_service` must be removed before another service is updated from `current_spec` to `spec`. This is the case
+/// if it holds a port, virtual IP or node resource that the new spec needs.
 pub(super) fn must_go_first(holding_service: &Service, current_spec: Option<&ServiceSpec>, spec: &ServiceSpec) -> bool {
     let gained_resources = &node_resources(spec) - &current_spec.map(node_resources).unwrap_or_default();
     holds_endpoint(holding_service, spec) || !gained_resources.is_disjoint(&node_resources(&holding_service.spec))
@@ -99,9 +101,9 @@ fn copy_traefik_labels(from: &ServiceSpec, to: &mut ServiceSpec) {
 }
 
 impl Pass<'_> {
-    pub(super) fn start_standby(&mut self, index: usize) {
-        let id = &self.entry(index).service_id;
-        if self.plan.route_moves.iter().any(|it| it.to_service_id == *id) {
+    pub(super) fn start_standby(&mut self, service_index: usize) {
+        let id = &self.entry(service_index).service_id;
+        if self.plan.route_moves.iter().any(|route_move| route_move.to_service_id == *id) {
             let standby_record = self.view().put_record(&format!("{STANDBY_PREFIX}{id}"), ReleaseData::default());
             self.draft.apply([standby_record]);
         }
@@ -109,16 +111,21 @@ impl Pass<'_> {
 
     /// The routes that the service gives up, and that their new owners cannot serve yet.
     pub(super) fn retained_routes(&self, index: usize) -> impl Iterator<Item = &String> {
-        let route_moves =
-            self.plan.route_moves.iter().filter(move |it| it.from_service_id == self.entry(index).service_id);
-        route_moves.filter(|it| !self.can_take_routes(&it.to_service_id)).map(|it| &it.route)
+        let route_moves = self
+            .plan
+            .route_moves
+            .iter()
+            .filter(move |route_move| route_move.from_service_id == self.entry(index).service_id);
+        route_moves
+            .filter(|route_move| !self.can_take_routes(&route_move.to_service_id))
+            .map(|route_move| &route_move.route)
     }
 
     fn can_take_routes(&self, id: &str) -> bool {
         self.release.services.iter().find(|entry| entry.service_id == id).is_none_or(|entry| match entry.stage() {
             ReleaseStage::Done | ReleaseStage::Canary => true,
-            // A service that also gives up a route need not converge first, because two services that swap routes must not both lose the
-            // route conflict.
+            // A service that both gains and gives up HTTP routes may take its new routes before its update has converged. Otherwise two
+            // services that swap routes would both stay on standby, losing their route conflicts.
             ReleaseStage::Applied => self.plan.route_moves.iter().any(|it| it.from_service_id == id),
             _ => false,
         })
@@ -126,11 +133,11 @@ impl Pass<'_> {
 
     pub(super) fn with_retained_routes(
         &self,
-        index: usize,
+        service_index: usize,
         current_spec: &ServiceSpec,
         mut spec: ServiceSpec,
     ) -> ServiceSpec {
-        for name in self.retained_routes(index) {
+        for name in self.retained_routes(service_index) {
             match current_spec.routes.iter().find(|route| route_name(route).is_ok_and(|it| it == *name)) {
                 Some(route) => spec.routes.push(route.clone()),
                 // Keep all of the Traefik labels, because they cannot be separated by route.
@@ -157,11 +164,13 @@ impl Pass<'_> {
         }
     }
 
-    fn drop_moved_routes(&mut self, index: usize) -> Result<(), Error> {
-        let (Some(current_service), Some(planned_spec)) = (self.service(index), self.planned_spec(index)) else {
+    fn drop_moved_routes(&mut self, service_index: usize) -> Result<(), Error> {
+        let (Some(current_service), Some(planned_spec)) =
+            (self.service(service_index), self.planned_spec(service_index))
+        else {
             return Ok(());
         };
-        let target_spec = self.with_retained_routes(index, &current_service.spec, planned_spec);
+        let target_spec = self.with_retained_routes(service_index, &current_service.spec, planned_spec);
         let is_moved = |name: String| self.plan.route_moves.iter().any(|it| it.route == name);
         let mut spec = current_service.spec.clone();
         spec.routes.retain(|route| target_spec.routes.contains(route) || !route_name(route).is_ok_and(is_moved));
@@ -169,14 +178,15 @@ impl Pass<'_> {
         if spec == current_service.spec || current_service.update_state() == UpdateState::RollbackStarted {
             return Ok(());
         }
-        let mut service = self.validate(index, spec)?;
-        // This completes the release's update, and is not one that `service rollback` should undo by itself.
+        let mut service = self.validate(service_index, spec)?;
+        // Keep the existing `previous_spec`. Dropping the moved routes is only the last part of the deploy's update, so `service rollback`
+        // should undo the whole update rather than just this change.
         service.previous_spec.clone_from(&current_service.previous_spec);
         service.previous_spec_version = current_service.previous_spec_version;
         self.draft.apply(self.view().admit_spec(&service));
-        self.put_service(index, service);
-        if self.entry(index).stage() == ReleaseStage::Done {
-            self.set_stage(index, ReleaseStage::Applied, String::new());
+        self.put_service(service_index, service);
+        if self.entry(service_index).stage() == ReleaseStage::Done {
+            self.set_stage(service_index, ReleaseStage::Applied, String::new());
         }
         Ok(())
     }

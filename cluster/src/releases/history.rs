@@ -93,10 +93,10 @@ fn remove_release(release: &Release) -> [StoreAction; 2] {
 }
 
 pub(crate) fn remove_history(view: &View, stack: &str) -> Vec<StoreAction> {
-    let keys = [plan_key(stack), baseline_key(stack)];
-    let data = keys.iter().filter(|key| view.record::<ReleaseData>(key).is_some());
+    let record_keys = [plan_key(stack), baseline_key(stack)];
+    let existing_keys = record_keys.iter().filter(|key| view.record::<ReleaseData>(key).is_some());
     let remove_actions = view.releases_of(stack).into_iter().flat_map(remove_release);
-    remove_actions.chain(data.map(|key| remove_record::<ReleaseData>(key))).collect()
+    remove_actions.chain(existing_keys.map(|key| remove_record::<ReleaseData>(key))).collect()
 }
 
 /// Removes the oldest releases that exceed the history limits. Restorable releases are removed last. The last good release is always kept,
@@ -107,16 +107,16 @@ pub(super) fn trim_history(view: &View, stack: &str) -> Vec<StoreAction> {
         release.encoded_len() + document.map_or(0, Message::encoded_len)
     };
     let mut removal_candidates = view.releases_of(stack);
-    let (mut count, mut bytes) =
+    let (mut release_count, mut bytes) =
         (removal_candidates.len(), removal_candidates.iter().map(|it| release_size(it)).sum::<usize>());
     let restorable_numbers: Vec<u64> = view.restorable_releases(stack).iter().map(|release| release.number).collect();
-    removal_candidates.truncate(count.saturating_sub(2));
+    removal_candidates.truncate(release_count.saturating_sub(2));
     removal_candidates.retain(|release| Some(&release.number) != restorable_numbers.first());
     removal_candidates.sort_by_key(|release| restorable_numbers.contains(&release.number));
     let mut actions = Vec::new();
     for release in removal_candidates {
-        if count > RELEASES_MAX || bytes > HISTORY_BYTES_MAX {
-            (count, bytes) = (count - 1, bytes - release_size(release));
+        if release_count > RELEASES_MAX || bytes > HISTORY_BYTES_MAX {
+            (release_count, bytes) = (release_count - 1, bytes - release_size(release));
             actions.extend(remove_release(release));
         }
     }
@@ -127,7 +127,8 @@ pub(super) fn is_in_stack(annotations: &Annotations, stack: &str) -> bool {
     annotations.labels.get(STACK_LABEL).is_some_and(|label| label == stack)
 }
 
-/// Whether the stack of this latest release has no service or network left, as after `docker stack rm`.
+/// Whether the stack that `latest_release` deployed has been removed, meaning that none of its services or networks remain (as after
+/// `docker stack rm`).
 pub(crate) fn is_stack_removed(view: &View, latest_release: &Release) -> bool {
     let is_live_in_stack =
         |is_removed: bool, annotations| !is_removed && is_in_stack(annotations, &latest_release.stack);

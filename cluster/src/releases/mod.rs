@@ -1,6 +1,7 @@
 //! Stack releases: deploys that the leader applies in stages, and undoes if they are atomic.
 //!
-//! Only [`probe`] does I/O. The other modules compute a [`Draft`] from a view, which the control API commits.
+//! Only the [`probe`] submodule does I/O. The others read a snapshot of the swarm state and collect their changes in a [`Draft`], which the
+//! control API commits as one transaction.
 
 mod baseline;
 mod dependencies;
@@ -34,10 +35,17 @@ use crate::error::Error;
 use crate::model::{Service, ServiceSpec};
 use crate::store::{AdmissionState, View};
 
-/// The control API's validation, through which a release makes its changes.
+/// Gives a stack deploy access to the control API's validation, so that its changes to services, secrets and configs are checked like
+/// direct API requests.
 pub(crate) trait Validator {
-    /// The service `id` as created or updated with `spec`. Its routes may conflict with those of the services in `peers`.
-    fn with_spec(&self, view: &View, id: &str, spec: ServiceSpec, peers: &BTreeSet<String>) -> Result<Service, Error>;
+    /// The service `id` as created or updated with `spec`. Its routes may conflict with those of the services in `peer_service_ids`.
+    fn with_spec(
+        &self,
+        view: &View,
+        id: &str,
+        spec: ServiceSpec,
+        peer_service_ids: &BTreeSet<String>,
+    ) -> Result<Service, Error>;
 
     /// Makes a stored version of a secret or config current, and applies it to the services that use it, except those in
     /// `excluded_services`.
@@ -55,13 +63,13 @@ pub(crate) trait Validator {
     fn new_id(&self) -> String;
 }
 
-/// The service, unless it is being removed.
+/// Returns the service with this ID, or `None` if it does not exist or is pending deletion.
 fn live_service(view: &View, id: &str) -> Option<Arc<Service>> {
     view.services().get(id).filter(|service| !service.pending_delete).cloned()
 }
 
-/// Whether the service has never been allowed to start. A service without start conditions is not held merely because it has had no task
-/// yet.
+/// Whether the service is still blocked from starting its first task, by its `--after` dependencies or by a stack deploy. A service that
+/// merely has had no task yet does not count as blocked.
 fn is_held(view: &View, service: &Service) -> bool {
     view.admission(service) == AdmissionState::Never
         && (!service.spec.after.is_empty() || view.release_hold_reason(service).is_some())

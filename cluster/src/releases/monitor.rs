@@ -18,7 +18,8 @@ const PROBE_INTERVAL_NS: i64 = SECOND_NS;
 
 #[derive(Default)]
 struct Probe {
-    /// The service check that the requested probe will refine. Set until the probe starts.
+    /// The service's convergence status, queued here to request a connection test of its route ports. The test takes the value when it
+    /// starts, and updates it with the result.
     request: Option<ServiceCheck>,
     is_pending: bool,
     /// The route probe's last result, and when it was recorded.
@@ -95,8 +96,8 @@ impl Monitor {
         check.outcome() == ServiceOutcome::Stalled && self.has_reached(stalled_ns, limit_ns)
     }
 
-    /// Restarts the progress timers once the pruned services are gone. `are_pending` comes from the stored state, because a pass may be
-    /// repeated.
+    /// Resets the deploy's stall timers when the last service to be pruned has been removed. The caller must derive `are_pending` from the
+    /// committed state, because an uncommitted reconciliation pass may be repeated.
     pub(super) fn observe_removals(&mut self, are_pending: bool) {
         if std::mem::replace(&mut self.had_pending_removals, are_pending) && !are_pending {
             self.stalls.clear();

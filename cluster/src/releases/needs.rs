@@ -1,4 +1,5 @@
-//! Protects the networks, secrets and configs of specs that are not a service's current one, but may yet run.
+//! Prevents the removal of networks, secrets and configs that a service does not use now but may soon need, for example in a pending deploy
+//! step or after a rollback.
 
 use super::{baseline, history, live_service};
 use crate::api::{Release, ReleaseBaseline, ReleasePlan, ReleaseStage};
@@ -7,10 +8,11 @@ use crate::model::ServiceSpec;
 use crate::store::releases::is_active;
 use crate::store::{AdmissionState, View};
 
-/// Rejects the removal of `object`, such as "network back", if `uses_object` is true for a spec that is not current but may still run.
+/// Rejects the removal of a network, secret or config if `uses_object` is true for a service spec that a pending deploy or a rollback may
+/// still apply. `object_description`, such as "network backend", names the object in the error.
 pub(crate) fn check_not_needed(
     view: &View,
-    object: &str,
+    object_description: &str,
     uses_object: impl Fn(&ServiceSpec) -> bool,
 ) -> Result<(), Error> {
     let live_services = view.services().values().filter(|service| !service.pending_delete);
@@ -18,7 +20,7 @@ pub(crate) fn check_not_needed(
     if let Some(service) = withheld_services.find(|service| uses_object(&view.admitted_service(service).spec)) {
         let name = service.name();
         return Err(Error::in_use(format!(
-            "{object} is in use by service {name}, whose update waits for another service: wait for it, or use `service rm`"
+            "{object_description} is in use by service {name}, whose update waits for another service: wait for it, or use `service rm`"
         )));
     }
     // Ignore a release whose services are all gone, because `docker stack rm` removes the services first and does not end the release.
@@ -29,7 +31,7 @@ pub(crate) fn check_not_needed(
         if let Some(spec) = stored_specs(view, release)?.into_iter().find(&uses_object) {
             let (Release { number, stack, .. }, name) = (release, spec.annotations.name);
             return Err(Error::in_use(format!(
-                "{object} is in use by release {number} of stack {stack}, for service {name}: wait until the release has ended"
+                "{object_description} is in use by release {number} of stack {stack}, for service {name}: wait until the release has ended"
             )));
         }
     }

@@ -1,4 +1,4 @@
-//! One pass over an active release, and the operations that its stages and its rollback share.
+//! Runs one reconciliation iteration of a stack deploy in progress. Also contains the helpers shared by the deploy and rollback logic.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -39,38 +39,38 @@ pub(super) struct Pass<'a> {
     unfinished: BTreeMap<usize, ServiceCheck>,
 }
 
-/// Adds to the draft the changes that the stack's active release can apply now. Adds nothing if the release is only waiting.
-pub(crate) fn advance(validator: &dyn Validator, draft: &mut Draft, stack: &str, monitor: &mut Monitor) {
+/// Advances the stack's in-progress deploy by adding to `draft` the store changes that can be applied now. Adds nothing if every remaining
+/// step has to wait.
+pub(crate) fn advance(spec_validator: &dyn Validator, draft: &mut Draft, stack: &str, release_monitor: &mut Monitor) {
     let Some(stored_release) =
-        draft.view().latest_release(stack).filter(|it| is_active(it) && monitor.is_for(it)).cloned()
+        draft.view().latest_release(stack).filter(|it| is_active(it) && release_monitor.is_for(it)).cloned()
     else {
         return;
     };
-    if let Err(error) = run_pass(validator, draft, &stored_release, monitor) {
+    if let Err(error) = run_pass(spec_validator, draft, &stored_release, release_monitor) {
         draft.apply(history::abort_release(draft.view(), &stored_release, error.message(), draft.now_ns()));
     }
 }
 
 fn run_pass(
     validator: &dyn Validator,
-    draft: &mut Draft,
+    draft_transaction: &mut Draft,
     stored_release: &Release,
-    monitor: &mut Monitor,
+    release_monitor: &mut Monitor,
 ) -> Result<(), Error> {
-    let release_plan = monitor.plan(draft.view(), &stored_release.stack)?;
+    let release_plan = release_monitor.plan(draft_transaction.view(), &stored_release.stack)?;
     let mut release_pass = Pass {
         validator,
-        draft,
-        monitor,
+        draft: draft_transaction,
+        monitor: release_monitor,
         plan: &release_plan,
         release: stored_release.clone(),
         options: stored_release.options.clone().unwrap_or_default(),
         positions: stored_release.services.iter().map(|entry| entry.name.clone()).zip(0..).collect(),
         service_ids: stored_release.services.iter().map(|entry| entry.service_id.clone()).collect(),
-        has_pending_removals: stored_release
-            .services
-            .iter()
-            .any(|it| it.action() == ReleaseAction::Remove && it.stage() == ReleaseStage::Waiting),
+        has_pending_removals: stored_release.services.iter().any(|service_entry| {
+            service_entry.action() == ReleaseAction::Remove && service_entry.stage() == ReleaseStage::Waiting
+        }),
         suspects_lock: false,
         unfinished: BTreeMap::new(),
     };
@@ -87,19 +87,19 @@ fn run_pass(
 
 impl Pass<'_> {
     fn store_release(self, earlier_state: ReleaseState) {
-        let Self { mut release, draft, .. } = self;
+        let Self { mut release, draft: draft_transaction, .. } = self;
         let begins_rollback = release.state() == ReleaseState::RollingBack && earlier_state == ReleaseState::Running;
         release.elapsed_ns = if begins_rollback { 0 } else { self.monitor.elapsed_ns };
         if is_active(&release) {
-            return history::put_release(draft, release);
+            return history::put_release(draft_transaction, release);
         }
-        draft.apply([remove_record::<ReleaseData>(&history::plan_key(&release.stack))]);
+        draft_transaction.apply([remove_record::<ReleaseData>(&history::plan_key(&release.stack))]);
         if release.state() != ReleaseState::Failed {
             (release.needed_blobs, release.baseline_images) = (Vec::new(), Vec::new());
-            draft.apply([remove_record::<ReleaseData>(&history::baseline_key(&release.stack))]);
+            draft_transaction.apply([remove_record::<ReleaseData>(&history::baseline_key(&release.stack))]);
         }
-        history::put_release(draft, release);
-        draft.apply(self.validator.remove_unused_logins(draft.view()));
+        history::put_release(draft_transaction, release);
+        draft_transaction.apply(self.validator.remove_unused_logins(draft_transaction.view()));
     }
 
     pub(super) fn view(&self) -> &View {
@@ -119,8 +119,9 @@ impl Pass<'_> {
     }
 
     /// Whether the service exists, and its tasks may run its current spec.
-    pub(super) fn is_admitted(&self, index: usize) -> bool {
-        self.service(index).is_some_and(|service| matches!(self.view().admission(&service), AdmissionState::Admitted))
+    pub(super) fn is_admitted(&self, service_index: usize) -> bool {
+        self.service(service_index)
+            .is_some_and(|service| matches!(self.view().admission(&service), AdmissionState::Admitted))
     }
 
     /// Whether this is a `stack rollback` that runs no jobs, and so waits for no conditions.
@@ -160,22 +161,25 @@ impl Pass<'_> {
     }
 
     /// Records the first failure of the release, or of its rollback.
-    pub(super) fn record_failure(&mut self, index: usize, failure: ReleaseFailure) {
-        let ReleaseService { name: service, service_id, .. } = self.entry(index).clone();
+    pub(super) fn record_failure(&mut self, service_index: usize, failure: ReleaseFailure) {
+        let ReleaseService { name: service, service_id, .. } = self.entry(service_index).clone();
         let is_rolling_back = self.release.state() == ReleaseState::RollingBack;
         let first_failure =
             if is_rolling_back { &mut self.release.rollback_failure } else { &mut self.release.failure };
         first_failure.get_or_insert(ReleaseFailure { service, service_id, ..failure });
     }
 
-    pub(super) fn fail(&mut self, index: usize, failure: ReleaseFailure) {
-        self.release.services[index].failure_kind = Some(failure.kind);
-        self.set_stage(index, ReleaseStage::Failed, failure.cause.clone());
-        self.record_failure(index, failure);
+    pub(super) fn fail(&mut self, service_index: usize, failure: ReleaseFailure) {
+        self.release.services[service_index].failure_kind = Some(failure.kind);
+        self.set_stage(service_index, ReleaseStage::Failed, failure.cause.clone());
+        self.record_failure(service_index, failure);
     }
 
-    pub(super) fn refuse(&mut self, index: usize, cause: String) {
-        self.fail(index, ReleaseFailure { kind: ReleaseFailureKind::Refused.into(), cause, ..Default::default() });
+    pub(super) fn refuse(&mut self, service_index: usize, cause: String) {
+        self.fail(
+            service_index,
+            ReleaseFailure { kind: ReleaseFailureKind::Refused.into(), cause, ..Default::default() },
+        );
     }
 
     pub(super) fn check_service(&mut self, index: usize, service: &Service) -> ServiceCheck {
@@ -207,15 +211,18 @@ impl Pass<'_> {
             return false;
         }
         let mut overdue_services = self.in_stage(stage);
-        overdue_services.sort_by_key(|index| {
-            self.unfinished.get(index).map(ServiceCheck::outcome) != Some(ServiceOutcome::Stalled)
+        overdue_services.sort_by_key(|service_index| {
+            self.unfinished.get(service_index).map(ServiceCheck::outcome) != Some(ServiceOutcome::Stalled)
         });
-        for index in overdue_services {
-            let failure_detail = self.unfinished.remove(&index).and_then(|check| check.detail);
+        for service_index in overdue_services {
+            let failure_detail = self.unfinished.remove(&service_index).and_then(|check| check.detail);
             let failure_detail =
                 failure_detail.unwrap_or(ReleaseFailure { cause: "it has not converged".into(), ..Default::default() });
             let cause = format!("timed out: {}", failure_detail.cause);
-            self.fail(index, ReleaseFailure { kind: ReleaseFailureKind::Timeout.into(), cause, ..failure_detail });
+            self.fail(
+                service_index,
+                ReleaseFailure { kind: ReleaseFailureKind::Timeout.into(), cause, ..failure_detail },
+            );
         }
         true
     }

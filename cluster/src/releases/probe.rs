@@ -57,15 +57,19 @@ async fn check_and_probe(
     clock: &dyn Clock,
     view: &View,
     request: &CheckServicesRequest,
-    id: &str,
+    service_id: &str,
 ) -> ServiceCheck {
-    let Some(service) = view.services().get(id).filter(|service| !service.pending_delete) else {
+    let Some(service) = view.services().get(service_id).filter(|service| !service.pending_delete) else {
         let cause = "the service was removed".to_owned();
-        let failure_detail =
-            ReleaseFailure { service: id.into(), service_id: id.into(), cause, ..ReleaseFailure::default() };
+        let failure_detail = ReleaseFailure {
+            service: service_id.into(),
+            service_id: service_id.into(),
+            cause,
+            ..ReleaseFailure::default()
+        };
         let outcome = ServiceOutcome::Failed.into();
         return ServiceCheck {
-            service_id: id.into(),
+            service_id: service_id.into(),
             outcome,
             detail: Some(failure_detail),
             ..ServiceCheck::default()
@@ -100,9 +104,15 @@ pub(crate) async fn probe_routes(
     let running_tasks = view.tasks_of_service(&service.id).filter(|task| task.is_running_as_desired());
     let tasks: Vec<&Task> = running_tasks.map(|task| &**task).sorted_by_key(|task| task.status.running_at_ns).collect();
     let Some(&oldest_task) = tasks.first() else { return check };
-    let is_grace_over = clock.now_ns().abs_diff(oldest_task.status.running_at_ns) >= grace_ns.unsigned_abs();
-    let prober =
-        Prober { broker, clock, view, service, tasks, confirmations: if is_grace_over { CONFIRMATIONS } else { 0 } };
+    let startup_grace_elapsed = clock.now_ns().abs_diff(oldest_task.status.running_at_ns) >= grace_ns.unsigned_abs();
+    let prober = Prober {
+        broker,
+        clock,
+        view,
+        service,
+        tasks,
+        confirmations: if startup_grace_elapsed { CONFIRMATIONS } else { 0 },
+    };
     let routes: Vec<&RoutePort> = service.route_ports().iter().unique_by(|route| route.port).collect();
     let port_probes: Vec<_> = routes.iter().map(|route| prober.probe_port(route.port)).collect();
     let probe_results = join_all(port_probes).await;
@@ -113,7 +123,7 @@ pub(crate) async fn probe_routes(
     if probe_results.iter().any(|result| *result >= ProbeOutcome::LoopbackOnly) {
         detail.set_kind(ReleaseFailureKind::RouteRefused);
         detail.task_id = oldest_task.id.to_string();
-        check.set_outcome(if is_grace_over { ServiceOutcome::Failed } else { ServiceOutcome::Stalled });
+        check.set_outcome(if startup_grace_elapsed { ServiceOutcome::Failed } else { ServiceOutcome::Stalled });
     }
     check
 }
@@ -125,9 +135,9 @@ pub(crate) async fn probe_ports(
     view: &View,
     service: &Service,
 ) -> BTreeMap<u32, ProbeOutcome> {
-    let tasks =
+    let running_tasks =
         view.tasks_of_service(&service.id).map(|task| &**task).filter(|task| task.is_running_as_desired()).collect();
-    let prober = Prober { broker, clock, view, service, tasks, confirmations: 0 };
+    let prober = Prober { broker, clock, view, service, tasks: running_tasks, confirmations: 0 };
     let ports: Vec<u32> = service.route_ports().iter().map(|route| route.port).unique().collect();
     let port_probes: Vec<_> = ports.iter().map(|port| prober.probe_port(*port)).collect();
     ports.into_iter().zip(join_all(port_probes).await).collect()
@@ -196,10 +206,11 @@ impl Prober<'_> {
     }
 }
 
-/// Interprets the first message of a tunnel from a node with this schema level.
+/// Converts a node's first reply to a request to connect to a task's port into a `ProbeOutcome`. A refused connection is inconclusive if
+/// `schema_level` shows an older node, which tries only the loopback address.
 fn interpret_reply(first_reply: Option<Part>, node: &str, schema_level: u32) -> ProbeOutcome {
     match first_reply {
-        Some(Part::Opened(opened)) if opened.warnings.iter().any(|it| it == LOOPBACK_ONLY) => {
+        Some(Part::Opened(tunnel_opened)) if tunnel_opened.warnings.iter().any(|it| it == LOOPBACK_ONLY) => {
             ProbeOutcome::LoopbackOnly
         }
         Some(Part::Opened(_)) => ProbeOutcome::Accepted,
@@ -220,7 +231,7 @@ mod tests {
     use crate::api::TunnelFailed;
 
     #[test]
-    fn route_probe_counts_only_econnrefused_from_up_to_date_node_as_refused() {
+    fn port_probe_is_inconclusive_unless_current_version_node_reports_econnrefused() {
         let failure = |errno| {
             let message = format!("cannot connect: {}", std::io::Error::from_raw_os_error(errno));
             Some(Part::Failed(TunnelFailed { message, exit_code: 1 }))

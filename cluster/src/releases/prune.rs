@@ -1,7 +1,8 @@
 //! Decides when a release removes the services that its file no longer has.
 //!
-//! A service that is to be pruned may hold something that the swarm cannot see, such as a lock in a database. The release can only guess
-//! this, so it never removes a service on that suspicion if the service hands over a route or the release is atomic.
+//! A service awaiting removal may hold a resource that the swarm cannot see, such as a database lock, and so block its replacement. The
+//! deploy can only guess this from the replacement's behavior. It never removes a service early on that guess if the service is handing
+//! over an HTTP route, or if the deploy is atomic.
 
 use skep_common::duration::SECOND_NS;
 
@@ -49,10 +50,10 @@ impl Pass<'_> {
         }
     }
 
-    /// Records whether an unfinished service behaves as if a service awaiting pruning held a lock that it needs. The signs are repeated
-    /// crashes, or a job that does not end.
-    pub(super) fn note_possible_lock(&mut self, index: usize, service: &Service, check: &ServiceCheck) {
-        if !self.has_pending_removals || self.entry(index).action() == ReleaseAction::Keep {
+    /// Records whether a service being deployed appears to be blocked by an external lock, such as a database lock, held by an old service
+    /// that has not been pruned yet. The symptoms are repeated crashes, or a job that does not finish.
+    pub(super) fn note_possible_lock(&mut self, service_index: usize, service: &Service, check: &ServiceCheck) {
+        if !self.has_pending_removals || self.entry(service_index).action() == ReleaseAction::Keep {
             return;
         }
         let view = self.draft.view();
@@ -62,20 +63,21 @@ impl Pass<'_> {
                 tasks.filter(|task| task.is_running_as_desired()).map(|task| task.status.running_at_ns).min();
             // Cap the duration by the monotonic elapsed time, in case the wall clock has jumped.
             let running_ns =
-                since_ns.map(|it| self.draft.now_ns().saturating_sub(it).min(self.monitor.elapsed_ns).max(0));
-            self.options.timeout_ns == 0 && running_ns.is_some_and(|it| self.monitor.has_reached(it, WAIT_MAX_NS))
+                since_ns.map(|time_ns| self.draft.now_ns().saturating_sub(time_ns).min(self.monitor.elapsed_ns).max(0));
+            self.options.timeout_ns == 0
+                && running_ns.is_some_and(|time_ns| self.monitor.has_reached(time_ns, WAIT_MAX_NS))
         } else {
             let limits = [self.options.progress_timeout_ns / 2, self.options.timeout_ns / 2];
-            let limit_ns = limits.into_iter().filter(|it| *it > 0).fold(CRASH_LOOP_NS, i64::min);
+            let limit_ns = limits.into_iter().filter(|time_ns| *time_ns > 0).fold(CRASH_LOOP_NS, i64::min);
             tasks.any(|task| matches!(task.state(), TaskState::Failed | TaskState::Complete))
                 && self.monitor.has_stalled_for(check, limit_ns)
         };
     }
 
-    /// Whether a service in `stage` has an unscheduled task, possibly because the service at `index` reserves or occupies the node that the
-    /// task needs.
-    pub(super) fn may_block_placement(&self, index: usize, stage: ReleaseStage) -> bool {
-        let Some(pruned_service) = self.service(index) else { return false };
+    /// Whether the obsolete service at `pruned_index` may be preventing another service's task from being scheduled, by reserving or
+    /// occupying the node that the task needs. Only services in `deploy_stage` are considered.
+    pub(super) fn may_block_placement(&self, pruned_index: usize, deploy_stage: ReleaseStage) -> bool {
+        let Some(pruned_service) = self.service(pruned_index) else { return false };
         let has_reservations = |spec: &ServiceSpec| spec.task.resources.reservations != Resources::default();
         let has_affinity = |spec: &ServiceSpec| {
             let placement_constraints = constraints::parse_stored_constraints(&spec.task.placement.constraints);
@@ -85,7 +87,9 @@ impl Pass<'_> {
             task.state() == TaskState::Pending && !task.status.err.is_empty() && task.service_id != pruned_service.id
         });
         unschedulable_tasks.filter_map(|task| self.view().services().get(&task.service_id)).any(|service| {
-            self.positions.get(service.name()).is_some_and(|it| self.entry(*it).stage() == stage)
+            self.positions
+                .get(service.name())
+                .is_some_and(|service_index| self.entry(*service_index).stage() == deploy_stage)
                 && (has_reservations(&pruned_service.spec) && has_reservations(&service.spec)
                     || has_affinity(&pruned_service.spec)
                     || has_affinity(&service.spec))

@@ -1,4 +1,5 @@
-//! Returns a failed atomic release to its baseline. No job runs, no condition is awaited, and no volume is touched.
+//! Rolls a failed `stack deploy --atomic` back to the stack's saved earlier state (the baseline). The rollback runs no jobs, does not wait
+//! for service dependencies, and does not change volumes.
 
 use std::collections::BTreeMap;
 
@@ -21,7 +22,7 @@ const LOG_GRACE_NS: i64 = 3 * SECOND_NS;
 /// The minimum progress timeout of a rollback, because the release's own timeouts may be too short or unset.
 const PROGRESS_TIMEOUT_MIN_NS: i64 = 60 * SECOND_NS;
 const TIMEOUT_MIN_NS: i64 = 600 * SECOND_NS;
-/// The spec version of a reverting service whose old spec has yet to be written.
+/// A placeholder spec version for a service that is being rolled back, used until its old spec has been written to the store.
 const UNWRITTEN: u64 = 0;
 
 impl Pass<'_> {
@@ -37,7 +38,7 @@ impl Pass<'_> {
         let versions_to_restore = self.blobs_to_restore(&baseline);
         for baseline_entry in &baseline.services {
             let current_service = service_named(self.view(), &baseline_entry.name).cloned();
-            let entry = self.positions.get(&baseline_entry.name).map(|index| self.entry(*index));
+            let entry = self.positions.get(&baseline_entry.name).map(|service_index| self.entry(*service_index));
             let was_written =
                 entry.is_some_and(|it| it.action() != ReleaseAction::Keep && it.stage() != ReleaseStage::Skipped);
             let was_spared = entry.is_some_and(|it| it.action() == ReleaseAction::Remove) && !was_written;
@@ -57,8 +58,8 @@ impl Pass<'_> {
                 self.mark_reverting(&baseline_entry.name, current_service.as_ref(), skip_reason);
             }
         }
-        for index in [ReleaseStage::Applied, ReleaseStage::Canary].map(|stage| self.in_stage(stage)).concat() {
-            self.set_stage(index, ReleaseStage::Skipped, "the release failed before it converged".to_owned());
+        for service_index in [ReleaseStage::Applied, ReleaseStage::Canary].map(|stage| self.in_stage(stage)).concat() {
+            self.set_stage(service_index, ReleaseStage::Skipped, "the release failed before it converged".to_owned());
         }
         Ok(())
     }
@@ -78,7 +79,8 @@ impl Pass<'_> {
         self.set_stage(index, ReleaseStage::Reverting, "the release is being rolled back".to_owned());
     }
 
-    /// The secrets and configs that still have the version that releases gave them.
+    /// Returns the saved versions of the secrets and configs that the rollback must restore. A secret or config is restored only if its
+    /// current version was set by a stack deploy, so manual changes are preserved.
     fn blobs_to_restore(&self, baseline: &ReleaseBaseline) -> Vec<ReleaseBlob> {
         let needs_restore = |saved_version: &&ReleaseBlob| {
             let live_version =
@@ -104,9 +106,9 @@ impl Pass<'_> {
             reference.version = restored_version.or(stored_version).unwrap_or_default();
         }
         // A forced restart or a new registry login does not need to be rolled back.
-        if let Some(current_service) =
-            current_service.filter(|it| specs::fingerprint(&it.spec) == specs::fingerprint(&target_service.spec))
-        {
+        if let Some(current_service) = current_service.filter(|existing_service| {
+            specs::fingerprint(&existing_service.spec) == specs::fingerprint(&target_service.spec)
+        }) {
             target_service.spec.task.force_update = current_service.spec.task.force_update;
             target_service
                 .spec
@@ -123,15 +125,21 @@ impl Pass<'_> {
         if !self.restore_blobs(&baseline) {
             return Ok(());
         }
-        let saved: BTreeMap<&str, _> = baseline.services.iter().map(|saved| (saved.name.as_str(), saved)).collect();
+        let pre_deploy_state: BTreeMap<&str, _> = baseline
+            .services
+            .iter()
+            .map(|pre_deploy_state| (pre_deploy_state.name.as_str(), pre_deploy_state))
+            .collect();
         let (mut to_restore, mut added_services) = (Vec::new(), Vec::new());
         for index in self.in_stage(ReleaseStage::Reverting) {
             if self.entry(index).spec_version != UNWRITTEN {
                 self.judge_reverting(index);
                 continue;
             }
-            let saved = saved.get(self.entry(index).name.as_str());
-            match saved.and_then(|saved| self.goal(saved, self.service(index).as_deref(), &[])) {
+            let pre_deploy_state = pre_deploy_state.get(self.entry(index).name.as_str());
+            match pre_deploy_state
+                .and_then(|pre_deploy_state| self.goal(pre_deploy_state, self.service(index).as_deref(), &[]))
+            {
                 Some(target_service) => to_restore.push((index, target_service)),
                 None => added_services.push(index),
             }
@@ -149,7 +157,8 @@ impl Pass<'_> {
         Ok(())
     }
 
-    /// Restores the baseline's secrets and configs. Returns whether all of them fitted into this commit.
+    /// Restores secrets and configs to their versions from before the failed deploy. Returns false if some did not fit into the current
+    /// store transaction.
     fn restore_blobs(&mut self, baseline: &ReleaseBaseline) -> bool {
         let reverting_indexes = self.in_stage(ReleaseStage::Reverting);
         let excluded_ids: Vec<String> =
@@ -187,24 +196,27 @@ impl Pass<'_> {
 
     fn restore_service(
         &mut self,
-        index: usize,
+        service_index: usize,
         target_service: &Service,
         added_services: &[usize],
     ) -> Result<(), Error> {
-        let current_service = self.service(index);
+        let current_service = self.service(service_index);
         for &added_index in added_services {
-            if self
-                .service(added_index)
-                .is_some_and(|it| must_go_first(&it, current_service.as_ref().map(|it| &it.spec), &target_service.spec))
-            {
+            if self.service(added_index).is_some_and(|existing_service| {
+                must_go_first(
+                    &existing_service,
+                    current_service.as_ref().map(|existing_service| &existing_service.spec),
+                    &target_service.spec,
+                )
+            }) {
                 self.remove_service(added_index, ReleaseStage::Reverted);
             }
         }
         let mut service = match current_service {
             // The service's update was rolled back already.
             Some(current_service) if current_service.spec == target_service.spec => Service::clone(&current_service),
-            Some(_) => self.with_rollback_status(self.validate(index, target_service.spec.clone())?),
-            None if self.entry(index).service_id.is_empty() => {
+            Some(_) => self.with_rollback_status(self.validate(service_index, target_service.spec.clone())?),
+            None if self.entry(service_index).service_id.is_empty() => {
                 let id = self.validator.new_id();
                 with_volumes_of(
                     target_service,
@@ -213,10 +225,10 @@ impl Pass<'_> {
             }
             None => return Err(Error::conflict(REMOVED_BY_HAND)),
         };
-        self.release.services[index].service_id = service.id.to_string();
+        self.release.services[service_index].service_id = service.id.to_string();
         self.service_ids.insert(service.id.to_string());
         self.draft.apply(self.view().skip_job_run(&mut service, self.draft.now_ns()));
-        self.put_service(index, service);
+        self.put_service(service_index, service);
         Ok(())
     }
 
@@ -234,26 +246,36 @@ impl Pass<'_> {
         Service { update_status, previous_spec: None, previous_spec_version: 0, ..service }
     }
 
-    fn judge_reverting(&mut self, index: usize) {
-        let Some(service) = self.service(index) else { return self.refuse(index, REMOVED_BY_HAND.to_owned()) };
-        let check = self.check_service(index, &service);
+    fn judge_reverting(&mut self, service_index: usize) {
+        let Some(service) = self.service(service_index) else {
+            return self.refuse(service_index, REMOVED_BY_HAND.to_owned());
+        };
+        let check = self.check_service(service_index, &service);
         match check.outcome() {
             ServiceOutcome::Converged | ServiceOutcome::Canary => {
-                self.set_stage(index, ReleaseStage::Reverted, String::new())
+                self.set_stage(service_index, ReleaseStage::Reverted, String::new())
             }
-            _ => self.track_progress(index, check, self.options.progress_timeout_ns.max(PROGRESS_TIMEOUT_MIN_NS)),
+            _ => {
+                self.track_progress(service_index, check, self.options.progress_timeout_ns.max(PROGRESS_TIMEOUT_MIN_NS))
+            }
         }
     }
 
     /// Removes the services that the release added. Running services are removed last, because the tasks that are being replaced may use
     /// them.
     fn remove_added_services(&mut self, added_services: &[usize]) {
-        let are_others_restored =
-            self.in_stage(ReleaseStage::Reverting).iter().all(|it| added_services.binary_search(it).is_ok());
+        let are_others_restored = self
+            .in_stage(ReleaseStage::Reverting)
+            .iter()
+            .all(|reverting_index| added_services.binary_search(reverting_index).is_ok());
         for &index in added_services {
-            let caused_failure =
-                self.release.failure.as_ref().is_some_and(|it| it.service_id == self.entry(index).service_id);
-            let may_serve = self.is_admitted(index) && self.service(index).is_some_and(|it| !it.spec.mode.is_job());
+            let caused_failure = self
+                .release
+                .failure
+                .as_ref()
+                .is_some_and(|reverting_index| reverting_index.service_id == self.entry(index).service_id);
+            let may_serve = self.is_admitted(index)
+                && self.service(index).is_some_and(|reverting_index| !reverting_index.spec.mode.is_job());
             let can_remove =
                 are_others_restored || !may_serve || self.may_block_placement(index, ReleaseStage::Reverting);
             if can_remove && !self.draft.is_full() && (!caused_failure || self.monitor.has_run_for(LOG_GRACE_NS)) {

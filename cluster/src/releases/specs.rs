@@ -1,4 +1,4 @@
-//! Compares and adjusts the specs that a release stores for later.
+//! Helpers that hash, compare and adjust the service specs that a stack deploy saves for its later steps and for rollback.
 
 use prost::Message;
 use ring::digest::{SHA256, digest};

@@ -1,4 +1,5 @@
-//! Advances a running release: judges the applied steps, applies those whose conditions are met, and ends it.
+//! Advances a running stack deploy: checks whether the updated services have converged, updates the services whose dependencies are
+//! satisfied, and finishes the deploy when no work remains.
 
 use super::handover::{holds_endpoint, must_go_first};
 use super::pass::Pass;
@@ -17,10 +18,13 @@ pub(super) const REMOVED_BY_HAND: &str = "it was removed by another command duri
 
 impl Pass<'_> {
     pub(super) fn advance_stages(&mut self) -> Result<(), Error> {
-        (0..self.plan.steps.len()).for_each(|index| self.judge(index));
-        for index in self.in_stage(ReleaseStage::Waiting) {
-            if self.entry(index).action() != ReleaseAction::Remove && !self.must_roll_back() && !self.draft.is_full() {
-                self.try_step(index);
+        (0..self.plan.steps.len()).for_each(|service_index| self.judge(service_index));
+        for service_index in self.in_stage(ReleaseStage::Waiting) {
+            if self.entry(service_index).action() != ReleaseAction::Remove
+                && !self.must_roll_back()
+                && !self.draft.is_full()
+            {
+                self.try_step(service_index);
             }
         }
         if !self.must_roll_back() {
@@ -30,7 +34,8 @@ impl Pass<'_> {
         self.monitor.is_suspended = self.has_stage(ReleaseStage::Canary) && !self.has_stage(ReleaseStage::Applied);
         let is_finished = self.is_settled() || self.has_run_out_of_time();
         if is_finished {
-            // A skipped step may have no failed service in this release to blame.
+            // A service can be skipped even though no service in this deploy has failed. In that case, report the first skipped service as
+            // the cause of the deploy's failure.
             self.blame_first(ReleaseStage::Skipped, ReleaseFailureKind::Refused);
         }
         if self.must_roll_back() {
@@ -54,8 +59,8 @@ impl Pass<'_> {
 
     fn has_run_out_of_time(&mut self) -> bool {
         // If no service is converging, the waiting steps depend on something that the release does not control.
-        let is_blocked = !self.has_stage(ReleaseStage::Applied) && !self.has_stage(ReleaseStage::Canary);
-        let outcome = if is_blocked { ServiceOutcome::Stalled } else { ServiceOutcome::Working };
+        let no_update_running = !self.has_stage(ReleaseStage::Applied) && !self.has_stage(ReleaseStage::Canary);
+        let outcome = if no_update_running { ServiceOutcome::Stalled } else { ServiceOutcome::Working };
         let progress = self.in_stage(ReleaseStage::Done).len() as u64;
         let overall_check = ServiceCheck { outcome: outcome.into(), progress, ..ServiceCheck::default() };
         let failure_kind = if self.enforce_timeout(self.options.timeout_ns, ReleaseStage::Applied) {
@@ -70,67 +75,74 @@ impl Pass<'_> {
     }
 
     fn blame_first(&mut self, stage: ReleaseStage, kind: ReleaseFailureKind) {
-        let first_index =
-            self.in_stage(stage).into_iter().min_by_key(|it| self.entry(*it).action() == ReleaseAction::Remove);
+        let first_index = self
+            .in_stage(stage)
+            .into_iter()
+            .min_by_key(|service_index| self.entry(*service_index).action() == ReleaseAction::Remove);
         if let Some(index) = first_index {
             let cause = self.entry(index).message.clone();
             self.record_failure(index, ReleaseFailure { kind: kind.into(), cause, ..ReleaseFailure::default() });
         }
     }
 
-    /// Updates the stage of a service that has the release's spec.
-    fn judge(&mut self, index: usize) {
-        let release_stage = self.entry(index).stage();
+    /// Checks the convergence of a service whose new spec has already been applied, and updates its `ReleaseStage` accordingly.
+    fn judge(&mut self, service_index: usize) {
+        let release_stage = self.entry(service_index).stage();
         let has_spec = matches!(release_stage, ReleaseStage::Applied | ReleaseStage::Canary | ReleaseStage::Done);
-        if !has_spec || release_stage == ReleaseStage::Done && self.service(index).is_none() {
+        if !has_spec || release_stage == ReleaseStage::Done && self.service(service_index).is_none() {
             return;
         }
-        let Some(service) = self.service(index) else { return self.refuse(index, REMOVED_BY_HAND.to_owned()) };
-        if !self.was_rolled_back(index, &service) {
+        let Some(service) = self.service(service_index) else {
+            return self.refuse(service_index, REMOVED_BY_HAND.to_owned());
+        };
+        if !self.was_rolled_back(service_index, &service) {
             let container_differs =
                 |planned_spec| container_fingerprint(&planned_spec) != container_fingerprint(&service.spec);
-            if service.spec_version != self.entry(index).spec_version
-                && self.planned_spec(index).is_some_and(container_differs)
+            if service.spec_version != self.entry(service_index).spec_version
+                && self.planned_spec(service_index).is_some_and(container_differs)
             {
-                return self.refuse(index, CHANGED_BY_HAND.to_owned());
+                return self.refuse(service_index, CHANGED_BY_HAND.to_owned());
             }
-            if release_stage != ReleaseStage::Done && self.is_cancelled_job(index, &service) {
-                return self.refuse(index, "the job was scaled to 0 before it completed".to_owned());
+            if release_stage != ReleaseStage::Done && self.is_cancelled_job(service_index, &service) {
+                return self.refuse(service_index, "the job was scaled to 0 before it completed".to_owned());
             }
-            if release_stage == ReleaseStage::Done && !self.has_broken_down(index, &service) {
+            if release_stage == ReleaseStage::Done && !self.has_broken_down(service_index, &service) {
                 return;
             }
         }
-        let mut service_check = self.check_service(index, &service);
+        let mut service_check = self.check_service(service_index, &service);
         // The new tasks need not serve a route that the service is handing over. The route is probed after it has moved.
         if service_check.outcome() == ServiceOutcome::Converged
             && probe::needs_probe(self.view(), &service)
-            && self.retained_routes(index).next().is_none()
+            && self.retained_routes(service_index).next().is_none()
         {
             service_check = self.monitor.with_probe(&service, service_check);
         }
         match service_check.outcome() {
             ServiceOutcome::Converged => {
-                self.set_stage(index, ReleaseStage::Done, service_check.detail.unwrap_or_default().cause)
+                self.set_stage(service_index, ReleaseStage::Done, service_check.detail.unwrap_or_default().cause)
             }
-            outcome => {
-                let release_stage =
-                    if outcome == ServiceOutcome::Canary { ReleaseStage::Canary } else { ReleaseStage::Applied };
-                self.set_stage(index, release_stage, String::new());
-                self.note_possible_lock(index, &service, &service_check);
-                self.track_progress(index, service_check, self.progress_limit_ns());
+            service_outcome => {
+                let release_stage = if service_outcome == ServiceOutcome::Canary {
+                    ReleaseStage::Canary
+                } else {
+                    ReleaseStage::Applied
+                };
+                self.set_stage(service_index, release_stage, String::new());
+                self.note_possible_lock(service_index, &service, &service_check);
+                self.track_progress(service_index, service_check, self.progress_limit_ns());
             }
         }
     }
 
     /// Whether another command has scaled a job to 0, which would otherwise count as its completion.
-    fn is_cancelled_job(&self, index: usize, service: &Service) -> bool {
+    fn is_cancelled_job(&self, service_index: usize, service: &Service) -> bool {
         let has_zero_completions = |mode| matches!(mode, Mode::ReplicatedJob(job) if job.total_completions == 0);
         service.is_one_time_job()
             && has_zero_completions(service.spec.mode)
-            && match self.planned_spec(index) {
+            && match self.planned_spec(service_index) {
                 Some(planned_spec) => !has_zero_completions(planned_spec.mode),
-                None => service.spec_version != self.entry(index).spec_version,
+                None => service.spec_version != self.entry(service_index).spec_version,
             }
     }
 
@@ -149,32 +161,36 @@ impl Pass<'_> {
         }
     }
 
-    fn was_rolled_back(&self, index: usize, service: &Service) -> bool {
-        service.has_rollback_status() && service.update_start_spec_version() > self.entry(index).spec_version
+    fn was_rolled_back(&self, service_index: usize, service: &Service) -> bool {
+        service.has_rollback_status() && service.update_start_spec_version() > self.entry(service_index).spec_version
     }
 
-    fn try_step(&mut self, index: usize) {
+    fn try_step(&mut self, service_index: usize) {
         let awaits_creation =
-            self.entry(index).action() == ReleaseAction::Create && self.entry(index).spec_version == 0;
-        if !awaits_creation && self.service(index).is_none() {
-            return self.refuse(index, REMOVED_BY_HAND.to_owned());
+            self.entry(service_index).action() == ReleaseAction::Create && self.entry(service_index).spec_version == 0;
+        if !awaits_creation && self.service(service_index).is_none() {
+            return self.refuse(service_index, REMOVED_BY_HAND.to_owned());
         }
-        match self.check_conditions(index) {
-            Condition::Met => self.apply_step(index).unwrap_or_else(|error| self.refuse(index, error.to_string())),
-            Condition::Waiting(reason) => self.set_stage(index, ReleaseStage::Waiting, reason),
-            Condition::Failed(cause) => self.set_stage(index, ReleaseStage::Skipped, cause),
+        match self.check_conditions(service_index) {
+            Condition::Met => {
+                self.apply_step(service_index).unwrap_or_else(|error| self.refuse(service_index, error.to_string()))
+            }
+            Condition::Waiting(reason) => self.set_stage(service_index, ReleaseStage::Waiting, reason),
+            Condition::Failed(cause) => self.set_stage(service_index, ReleaseStage::Skipped, cause),
         }
-        match self.entry(index).stage() {
-            ReleaseStage::Waiting | ReleaseStage::Skipped if awaits_creation => self.create_held(index),
-            _ => self.judge(index),
+        match self.entry(service_index).stage() {
+            ReleaseStage::Waiting | ReleaseStage::Skipped if awaits_creation => self.create_held(service_index),
+            _ => self.judge(service_index),
         }
     }
 
-    /// Creates a service whose tasks are held back. A service that needs another service's port is created only when its step is applied.
-    fn create_held(&mut self, index: usize) {
-        if let Some(service) = self.planned_spec(index).and_then(|spec| self.validate(index, spec).ok()) {
-            self.start_standby(index);
-            self.put_service(index, service);
+    /// Creates a new service ahead of its deploy step, without letting its tasks start. If validation fails, for example because another
+    /// service still has its port, the service is created later, when its step is applied.
+    fn create_held(&mut self, service_index: usize) {
+        if let Some(service) = self.planned_spec(service_index).and_then(|spec| self.validate(service_index, spec).ok())
+        {
+            self.start_standby(service_index);
+            self.put_service(service_index, service);
         }
     }
 
@@ -188,7 +204,8 @@ impl Pass<'_> {
             self.set_stage(index, ReleaseStage::Waiting, reason);
             return Ok(());
         }
-        // If the step is rejected, the removal of the services that block it must be undone.
+        // Remove the obsolete services whose ports or other resources the new spec needs. Save a checkpoint first, so that the removals can
+        // be undone if the new spec is rejected.
         let blocking_services = self.obstacles(current_service.as_deref(), &spec);
         let checkpoint = (!blocking_services.is_empty()).then(|| (self.draft.clone(), self.release.clone()));
         blocking_services.into_iter().for_each(|other| self.remove_service(other, ReleaseStage::Done));
@@ -209,11 +226,11 @@ impl Pass<'_> {
             }
             (_, Some(held_service)) => held_service.clone(),
         };
-        let admission = match self.skips_jobs() {
+        let admission_action = match self.skips_jobs() {
             true => self.view().skip_job_run(&mut service, self.draft.now_ns()),
             false => self.view().admit_spec(&service),
         };
-        self.draft.apply(admission);
+        self.draft.apply(admission_action);
         self.start_standby(index);
         self.put_service(index, service);
         Ok(())
@@ -221,14 +238,15 @@ impl Pass<'_> {
 
     fn updated_service(
         &self,
-        index: usize,
+        service_index: usize,
         current_service: &Service,
         mut spec: ServiceSpec,
     ) -> Result<Service, Error> {
-        let release_step = &self.plan.steps[index];
-        // The update of a superseded release may have failed meanwhile.
+        let release_step = &self.plan.steps[service_index];
+        // Fail if the service's spec has changed since the deploy was planned, unless the change was a rollback. An update from an earlier,
+        // superseded deploy may have failed and rolled back in the meantime.
         if fingerprint(&current_service.spec) != release_step.planned_fingerprint
-            && !self.was_rolled_back(index, current_service)
+            && !self.was_rolled_back(service_index, current_service)
         {
             return Err(Error::conflict(CHANGED_BY_HAND));
         }
@@ -236,8 +254,8 @@ impl Pass<'_> {
             spec.mode = current_service.spec.mode;
         }
         // If the new spec is invalid with the old routes added, the service loses those routes at once.
-        let interim_spec = self.with_retained_routes(index, &current_service.spec, spec.clone());
-        let mut service = self.validate(index, interim_spec).or_else(|_| self.validate(index, spec))?;
+        let interim_spec = self.with_retained_routes(service_index, &current_service.spec, spec.clone());
+        let mut service = self.validate(service_index, interim_spec).or_else(|_| self.validate(service_index, spec))?;
         if self.options.rollback_to != 0 && service.spec.update.is_some_and(|config| config.canary > 0) {
             service.update_status = Some(UpdateStatus {
                 state: UpdateState::Updating,
@@ -252,18 +270,22 @@ impl Pass<'_> {
     }
 
     /// A service whose pending update frees a port or an address for `spec`.
-    fn waiting_holder(&self, index: usize, spec: &ServiceSpec) -> Option<usize> {
-        let mut pending_updates = self.pending(ReleaseAction::Update).filter(|other_index| *other_index != index);
+    fn waiting_holder(&self, service_index: usize, spec: &ServiceSpec) -> Option<usize> {
+        let mut pending_updates =
+            self.pending(ReleaseAction::Update).filter(|other_index| *other_index != service_index);
         pending_updates
             .find(|other_index| self.service(*other_index).is_some_and(|holder| holds_endpoint(&holder, spec)))
     }
 
     /// The indexes of the services awaiting removal that must be removed before `spec` is applied.
     fn obstacles(&self, current_service: Option<&Service>, spec: &ServiceSpec) -> Vec<usize> {
-        let running_spec =
-            current_service.filter(|it| !matches!(self.view().admission(it), AdmissionState::Never)).map(|it| &it.spec);
-        let must_be_removed =
-            |other: &usize| self.service(*other).is_some_and(|it| must_go_first(&it, running_spec, spec));
+        let running_spec = current_service
+            .filter(|existing_service| !matches!(self.view().admission(existing_service), AdmissionState::Never))
+            .map(|existing_service| &existing_service.spec);
+        let must_be_removed = |other_index: &usize| {
+            self.service(*other_index)
+                .is_some_and(|existing_service| must_go_first(&existing_service, running_spec, spec))
+        };
         self.pending(ReleaseAction::Remove).filter(must_be_removed).collect()
     }
 

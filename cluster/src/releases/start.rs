@@ -21,7 +21,8 @@ use crate::store::{AdmissionState, View};
 pub(crate) struct ServiceChange {
     pub id: String,
     pub action: ReleaseAction,
-    /// The new spec, without a registry password; the current one if the service is kept or removed.
+    /// The service spec to deploy, with any registry password removed. For a service that is unchanged or being removed, this is its
+    /// current spec.
     pub spec: ServiceSpec,
 }
 
@@ -40,39 +41,47 @@ pub(crate) struct Start<'a> {
 }
 
 impl Start<'_> {
-    /// Adds the release to a draft that has its networks, secrets and configs. Returns its number.
-    pub(crate) fn store(&self, draft: &mut Draft) -> Result<u64, Error> {
+    /// Adds the new stack release to `draft_transaction`, which must already contain the stack's networks, secrets and configs. Returns the
+    /// release number.
+    pub(crate) fn store(&self, draft_transaction: &mut Draft) -> Result<u64, Error> {
         let stack = &self.request.stack;
         let service_ids = self.changes.iter().map(|change| change.id.clone()).collect();
-        let resulting_draft = self.try_changes(draft.clone(), &service_ids)?;
+        let resulting_draft = self.try_changes(draft_transaction.clone(), &service_ids)?;
         let route_moves =
-            handover::find_route_moves(self.validator, draft.view(), resulting_draft.view(), &service_ids)?;
-        check_no_route_breaks(draft.view(), || {
-            [draft.view(), resulting_draft.view()].map(|it| self.validator.resolve_routes(it))
+            handover::find_route_moves(self.validator, draft_transaction.view(), resulting_draft.view(), &service_ids)?;
+        check_no_route_breaks(draft_transaction.view(), || {
+            [draft_transaction.view(), resulting_draft.view()].map(|it| self.validator.resolve_routes(it))
         })?;
-        self.admit_idle_services(draft);
-        self.record_existing_stack(draft)?;
-        let mut release = self.new_release(draft.view(), self.request.options.clone(), draft.now_ns());
-        let mut release_steps: Vec<_> =
-            self.changes.iter().map(|it| self.plan_step(it, draft.view(), resulting_draft.view())).collect();
-        release_steps
-            .extend(self.external_services(draft.view(), &release.blobs).map(|entry| (entry, ReleaseStep::default())));
+        self.admit_idle_services(draft_transaction);
+        self.record_existing_stack(draft_transaction)?;
+        let mut release =
+            self.new_release(draft_transaction.view(), self.request.options.clone(), draft_transaction.now_ns());
+        let mut release_steps: Vec<_> = self
+            .changes
+            .iter()
+            .map(|it| self.plan_step(it, draft_transaction.view(), resulting_draft.view()))
+            .collect();
+        release_steps.extend(
+            self.external_services(draft_transaction.view(), &release.blobs)
+                .map(|entry| (entry, ReleaseStep::default())),
+        );
         let mut release_plan = ReleasePlan { route_moves, ..ReleasePlan::default() };
         (release.services, release_plan.steps) =
             dependencies::order_steps(release_steps, resulting_draft.view()).into_iter().unzip();
-        let baseline = baseline::capture(self.before, &release, &release_plan, draft.now_ns());
+        let baseline = baseline::capture(self.before, &release, &release_plan, draft_transaction.now_ns());
         record_needs(&mut release, &release_plan, &baseline);
-        supersede_latest(draft, stack);
-        history::write_data(draft, &history::plan_key(stack), &release_plan.encode_to_vec())?;
-        history::write_data(draft, &history::baseline_key(stack), &baseline.encode_to_vec())?;
-        let (number, mut monitor) = (release.number, Monitor::new(&release, 0, true));
-        store_with_document(draft, release, &self.request.document)?;
-        super::advance(self.validator, draft, stack, &mut monitor);
-        draft.apply(history::trim_history(draft.view(), stack));
-        Ok(number)
+        supersede_latest(draft_transaction, stack);
+        history::write_data(draft_transaction, &history::plan_key(stack), &release_plan.encode_to_vec())?;
+        history::write_data(draft_transaction, &history::baseline_key(stack), &baseline.encode_to_vec())?;
+        let (release_number, mut release_monitor) = (release.number, Monitor::new(&release, 0, true));
+        store_with_document(draft_transaction, release, &self.request.document)?;
+        super::advance(self.validator, draft_transaction, stack, &mut release_monitor);
+        draft_transaction.apply(history::trim_history(draft_transaction.view(), stack));
+        Ok(release_number)
     }
 
-    /// Applies all changes to a trial draft, and returns the resulting state.
+    /// Validates all service changes of the deploy by applying them to `trial_draft`, a scratch copy of the swarm state. Returns the
+    /// modified copy.
     fn try_changes(&self, mut trial_draft: Draft, peer_services: &BTreeSet<String>) -> Result<Draft, Error> {
         if let Some(change) = self.changes.iter().duplicates_by(|change| &change.spec.annotations.name).next() {
             return Err(Error::bad_argument(format!(
@@ -82,8 +91,8 @@ impl Start<'_> {
         }
         self.changes
             .iter()
-            .filter(|it| it.action == ReleaseAction::Remove)
-            .for_each(|it| trial_draft.remove_service(&it.id));
+            .filter(|service_change| service_change.action == ReleaseAction::Remove)
+            .for_each(|service_change| trial_draft.remove_service(&service_change.id));
         for ServiceChange { id, action, spec } in &self.changes {
             let step_description = match action {
                 ReleaseAction::Create => "create service",
@@ -97,12 +106,12 @@ impl Start<'_> {
         Ok(trial_draft)
     }
 
-    /// Marks the spec of each existing service that has never had a task as allowed to run, so that the release does not hold it back. An
-    /// example is a cron service before its first run.
-    fn admit_idle_services(&self, draft: &mut Draft) {
+    /// Explicitly marks existing services that have never had a task, such as a cron service before its first run, as allowed to start.
+    /// Otherwise the deploy would block them as it does newly created services.
+    fn admit_idle_services(&self, draft_transaction: &mut Draft) {
         for service in self.changes.iter().filter_map(|change| live_service(self.before, &change.id)) {
             if self.before.admission(&service) == AdmissionState::Never && !super::is_held(self.before, &service) {
-                draft.apply(draft.view().admit_spec(&service));
+                draft_transaction.apply(draft_transaction.view().admit_spec(&service));
             }
         }
     }
@@ -120,10 +129,13 @@ impl Start<'_> {
             release_step.conditions.clone_from(&service.spec.after);
             if change.action != ReleaseAction::Keep {
                 release_step.spec = Some(specs::following_current_versions(view, service.spec.clone()).into());
-                release_step.planned_fingerprint =
-                    current_service.as_ref().map(|it| specs::fingerprint(&it.spec)).unwrap_or_default();
-                release_step.keeps_replicas =
-                    current_service.as_ref().is_some_and(|it| it.spec.mode == service.spec.mode);
+                release_step.planned_fingerprint = current_service
+                    .as_ref()
+                    .map(|existing_service| specs::fingerprint(&existing_service.spec))
+                    .unwrap_or_default();
+                release_step.keeps_replicas = current_service
+                    .as_ref()
+                    .is_some_and(|existing_service| existing_service.spec.mode == service.spec.mode);
             }
         }
         entry.set_action(change.action);
@@ -195,7 +207,7 @@ impl Start<'_> {
 /// Why the service's stored spec is not one that a rollback should return to.
 fn unproven_spec(view: &View, service: &Service, now_ns: i64) -> Option<ReleaseFailure> {
     let has_waiting_tasks = super::is_held(view, service) && view.tasks_of_service(&service.id).next().is_some();
-    let cause =
+    let failure_cause =
         if !service.spec.mode.is_job() && (has_waiting_tasks || view.admission(service) == AdmissionState::Withheld) {
             "it was waiting for a dependency"
         } else if view.has_failed_update(service, now_ns) {
@@ -207,7 +219,7 @@ fn unproven_spec(view: &View, service: &Service, now_ns: i64) -> Option<ReleaseF
         kind: ReleaseFailureKind::Paused.into(),
         service: service.name().to_owned(),
         service_id: service.id.to_string(),
-        cause: cause.to_owned(),
+        cause: failure_cause.to_owned(),
         ..ReleaseFailure::default()
     })
 }
@@ -224,32 +236,40 @@ fn new_entry(service: &Service, stage: ReleaseStage) -> ReleaseService {
     }
 }
 
-fn store_with_document(draft: &mut Draft, mut release: Release, document: &[u8]) -> Result<(), Error> {
+fn store_with_document(draft_transaction: &mut Draft, mut release: Release, document: &[u8]) -> Result<(), Error> {
     let mut content_hash = specs::hash(document);
     content_hash.extend(release.blobs.iter().flat_map(Message::encode_to_vec));
     release.content_digest = specs::hash(&content_hash);
-    history::write_data(draft, &release_key(&release.stack, release.number), document)?;
-    history::put_release(draft, release);
+    history::write_data(draft_transaction, &release_key(&release.stack, release.number), document)?;
+    history::put_release(draft_transaction, release);
     Ok(())
 }
 
-/// Records the objects that the compressed plan and baseline refer to, so that those objects are not deleted.
+/// Lists in `release` the objects, such as secret and config versions, that its pending steps and its rollback state refer to, so that they
+/// are not deleted. The list is needed because `plan` and `baseline` are stored compressed.
 fn record_needs(release: &mut Release, plan: &ReleasePlan, baseline: &ReleaseBaseline) {
-    let saved = || baseline.services.iter().filter_map(|saved| Some(baseline::saved_service(saved, None)?.spec));
+    let pre_deploy_state = || {
+        baseline
+            .services
+            .iter()
+            .filter_map(|pre_deploy_state| Some(baseline::saved_service(pre_deploy_state, None)?.spec))
+    };
     let pending_specs = plan.steps.iter().filter_map(|step| step.spec.clone()).map(ServiceSpec::from);
     let needed_versions =
-        saved().chain(pending_specs).flat_map(specs::needed_blobs).chain(baseline.blobs.iter().cloned());
+        pre_deploy_state().chain(pending_specs).flat_map(specs::needed_blobs).chain(baseline.blobs.iter().cloned());
     release.needed_blobs = needed_versions.unique_by(|blob| (blob.id.clone(), blob.version)).collect();
     let images =
         |spec: ServiceSpec| specs::mounted_images(&spec).chain([spec.task.container.image.clone()]).collect_vec();
-    release.baseline_images = saved().flat_map(images).unique().collect();
+    release.baseline_images = pre_deploy_state().flat_map(images).unique().collect();
 }
 
-fn supersede_latest(draft: &mut Draft, stack: &str) {
-    if let Some(mut release) = draft.view().latest_release(stack).filter(|latest| is_active(latest)).cloned() {
+fn supersede_latest(draft_transaction: &mut Draft, stack: &str) {
+    if let Some(mut release) =
+        draft_transaction.view().latest_release(stack).filter(|latest| is_active(latest)).cloned()
+    {
         let has_failed = release.state() == ReleaseState::Running && release.failure.is_some();
         let final_state = if has_failed { ReleaseState::Failed } else { ReleaseState::Superseded };
-        history::end_release(&mut release, final_state, draft.now_ns());
-        history::put_release(draft, release);
+        history::end_release(&mut release, final_state, draft_transaction.now_ns());
+        history::put_release(draft_transaction, release);
     }
 }

@@ -28,7 +28,8 @@ const IN_PLACE_REPORT_NS: i64 = 3 * SECOND_NS;
 #[derive(Debug, Clone)]
 pub(crate) struct Verdict {
     pub check: ServiceCheck,
-    /// When the verdict may change without a change in the store, in nanoseconds since the epoch.
+    /// The time, in nanoseconds since the epoch, at which to check the service again even if the store has not changed, because a waiting
+    /// period ends then.
     pub recheck_at_ns: Option<i64>,
 }
 
@@ -201,8 +202,8 @@ impl<'a> Judge<'a> {
         if let Some(finding) = self.judge_slots(newest_tasks.values().copied().chain(retried_tasks)) {
             return finding;
         }
-        let is_skipped = newest_tasks.is_empty() && self.tasks.are_all_outdated();
-        if self.service.phase().is_active() || !self.has_all_slots(&newest_tasks) && !is_skipped {
+        let all_tasks_skipped = newest_tasks.is_empty() && self.tasks.are_all_outdated();
+        if self.service.phase().is_active() || !self.has_all_slots(&newest_tasks) && !all_tasks_skipped {
             return self.judge_missing_tasks();
         }
         match self.tasks.final_failure() {
@@ -211,7 +212,7 @@ impl<'a> Judge<'a> {
         }
     }
 
-    /// The last failed attempt on each node where a start-first update of a global service has no current task.
+    /// For a global service with a start-first update, returns the most recent failed task on each node that has no up-to-date task.
     fn failed_beside_old_tasks(&self, newest_tasks: &BTreeMap<TaskSlot, &Task>) -> Vec<&'a Task> {
         if self.service.spec.mode != Mode::Global {
             return Vec::new();
@@ -233,9 +234,9 @@ impl<'a> Judge<'a> {
         match (self.has_all_slots(&tasks), failed_task) {
             (true, Some(task)) => {
                 let (incomplete_count, total_count, reason) = (incomplete_tasks.len(), tasks.len(), task.end_reason());
-                let cause =
+                let failure_message =
                     format!("the job failed: {incomplete_count} out of {total_count} tasks did not complete: {reason}");
-                Finding::failed(ReleaseFailureKind::JobFailed, cause, Some(task))
+                Finding::failed(ReleaseFailureKind::JobFailed, failure_message, Some(task))
             }
             (true, None) if incomplete_tasks.is_empty() => Finding::converged(),
             _ => self.judge_missing_tasks(),
@@ -264,7 +265,7 @@ impl<'a> Judge<'a> {
         let (service, message) = (self.service, self.update_message());
         let is_updating = service.phase().is_active();
         let is_global = matches!(service.spec.mode, Mode::Global | Mode::GlobalJob);
-        let (outcome, cause) = match message.find("waits for ").and_then(|start| message.get(start..)) {
+        let (service_outcome, cause) = match message.find("waits for ").and_then(|start| message.get(start..)) {
             Some(reason) if is_updating => (ServiceOutcome::WaitingForDependency, reason),
             _ if !service.allocation_error.is_empty() => (ServiceOutcome::Stalled, service.allocation_error.as_str()),
             _ if is_global && self.eligible_node_slots().is_empty() => {
@@ -273,7 +274,7 @@ impl<'a> Judge<'a> {
             _ if is_updating => (ServiceOutcome::Working, "replacing tasks"),
             _ => (ServiceOutcome::Working, "waiting for new tasks"),
         };
-        Finding::new(outcome, cause, None)
+        Finding::new(service_outcome, cause, None)
     }
 
     /// Checks the current task of each slot; `None` if all have converged. The slot in the worst state gives the reported cause.
@@ -360,18 +361,20 @@ impl<'a> Judge<'a> {
         failed_tasks
     }
 
-    /// Whether the slot keeps failing, and the current attempt has not outlasted the failed ones.
+    /// Whether the replica is in a crash loop: its tasks have failed repeatedly, and the current task has not yet run longer than the
+    /// failed ones did.
     fn is_crash_loop(&mut self, task: &Task, failed_tasks: &[&Task]) -> bool {
         let (policy, is_job) = (task.spec.restart_policy(), self.service.spec.mode.is_job());
         if is_job && policy.max_attempts > 0 && policy.window_ns == 0 {
             return false;
         }
         let threshold = if is_job { JOB_CRASH_LOOP_FAILURES } else { CRASH_LOOP_FAILURES };
-        // A long attempt or an exit with 0 resets `failures`, so the history counts too, as far as it is kept.
+        // `task.failures` is reset by a long run or by exit code 0, so also count the failed tasks in the task history. The swarm's task
+        // history limit caps how many of those exist.
         let history_limit = self.view.cluster().map_or(HISTORY_DEFAULT, |cluster| cluster.history_limit());
         let retained_count = usize::try_from(history_limit).map_or(usize::MAX, |limit| limit.saturating_sub(1));
-        let count = failed_tasks.len().max(task.failures as usize).max(usize::from(task.not_before_ns != 0));
-        if count < retained_count.clamp(1, threshold) {
+        let failure_count = failed_tasks.len().max(task.failures as usize).max(usize::from(task.not_before_ns != 0));
+        if failure_count < retained_count.clamp(1, threshold) {
             return false;
         }
         if task.desired_state != TaskState::Running || task.state() > TaskState::Running {
@@ -382,8 +385,8 @@ impl<'a> Judge<'a> {
         !self.has_elapsed(task.waits_since_ns(), recovery_ns)
     }
 
-    /// Whether a period is over; if not, schedules a check for its end. A start far in the future comes from a wrong
-    /// clock, and is not waited for.
+    /// Whether `period_ns` has passed since `since_ns`. If not, schedules another check for the end of the period. A `since_ns` that is a
+    /// full period or more in the future indicates a wrong clock, and counts as elapsed.
     fn has_elapsed(&mut self, since_ns: i64, period_ns: i64) -> bool {
         let period_elapsed = self.now_ns.saturating_sub(since_ns).saturating_abs() >= period_ns;
         if !period_elapsed {

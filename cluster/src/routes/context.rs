@@ -1,4 +1,5 @@
-//! What routes depend on, besides the services.
+//! The swarm-wide inputs for resolving HTTP routes, other than the service specs: for example the Traefik configuration and the TLS
+//! certificates.
 
 use std::sync::Arc;
 

@@ -26,7 +26,8 @@ pub(crate) struct RouteResolver {
     cache: ContextCache,
     /// The IDs of the services that are taking over a route, and therefore count as the newest in a route conflict.
     standby: BTreeSet<String>,
-    /// Each service's declaration, including services without routes, which a forward-auth URL may name.
+    /// The parsed HTTP route configuration of each service. Services without routes are included, because another service's forward-auth
+    /// URL may refer to them.
     declarations: BTreeMap<ServiceId, (Arc<Service>, Declaration)>,
     resolved: Arc<Resolved>,
 }
@@ -51,25 +52,28 @@ impl RouteResolver {
         self.resolve_services(view, view.services().update(service.id.clone(), Arc::new(service.clone())))
     }
 
-    /// The reasons to refuse a service's spec, as of the last resolution.
+    /// Returns the errors found in this service's HTTP route configuration when the routes were last resolved. A spec with such errors is
+    /// rejected.
     pub(crate) fn spec_errors(&self, id: &str) -> &[String] {
         self.declarations.get(id).map_or(&[], |(_, declaration)| declaration.errors())
     }
 
     fn resolve_services(&mut self, view: &View, services: Table<ServiceId, Service>) -> Arc<Resolved> {
-        let has_same_setting = !self.cache.update_traefik(view);
-        let has_same_context = !self.cache.update_certificates(view) && has_same_setting;
+        let traefik_config_unchanged = !self.cache.update_traefik(view);
+        let route_inputs_unchanged = !self.cache.update_certificates(view) && traefik_config_unchanged;
         let standby_ids = view.standby_services();
-        if has_same_context && self.standby == standby_ids && self.services.ptr_eq(&services) {
+        if route_inputs_unchanged && self.standby == standby_ids && self.services.ptr_eq(&services) {
             return self.resolved.clone();
         }
         let count = self.declarations.len();
         self.declarations.retain(|id, _| services.get(id).is_some_and(|service| !service.pending_delete));
-        let mut has_changed = !has_same_context || self.declarations.len() != count || self.standby != standby_ids;
+        let mut has_changed =
+            !route_inputs_unchanged || self.declarations.len() != count || self.standby != standby_ids;
         self.standby = standby_ids;
         for service in services.values().filter(|service| !service.pending_delete) {
             let cached_entry = self.declarations.get(&service.id);
-            if has_same_setting && cached_entry.is_some_and(|(cached_service, _)| Arc::ptr_eq(cached_service, service))
+            if traefik_config_unchanged
+                && cached_entry.is_some_and(|(cached_service, _)| Arc::ptr_eq(cached_service, service))
             {
                 continue;
             }
@@ -119,22 +123,23 @@ pub(crate) fn target_ports(resolved: &Resolved, service: &Service) -> Vec<RouteP
 
 /// Whether an existing service gets no route ports yet. Adding the first route port replaces the service's tasks. Traefik's labels must not
 /// cause that while the proxy is off, or while all of the service's routers are rejected.
-fn are_ports_deferred(view: &View, resolved: &Resolved, service: &Service) -> bool {
+fn are_ports_deferred(view: &View, route_table: &Resolved, service: &Service) -> bool {
     let endpoint = view.services().get(&service.id).and_then(|stored| stored.endpoint.as_ref());
     view.reads_traefik_labels()
         && service.spec.routes.is_empty()
         && endpoint.is_some_and(|endpoint| endpoint.route_ports.is_empty())
-        && (view.enabled_proxy().is_none() || !resolved.served_targets.contains(service.id.as_str()))
+        && (view.enabled_proxy().is_none() || !route_table.served_targets.contains(service.id.as_str()))
 }
 
-/// The [`target_ports`], unless they are deferred.
+/// Returns the container ports that the HTTP proxy needs to reach on the service ([`target_ports`]), or an empty list while
+/// `are_ports_deferred` is true.
 pub(crate) fn ports_to_open(view: &View, resolved: &Resolved, service: &Service) -> Vec<RoutePort> {
     if are_ports_deferred(view, resolved, service) { Vec::new() } else { target_ports(resolved, service) }
 }
 
-/// The container port on which a task receives the requests for one of its service's target ports. An outdated task receives them on the
-/// port to which its own spec sent the same routes. All routes of a target share their backends, so the result is `None` unless one port is
-/// right for all of those routes. A route must never reach a port that another route protected.
+/// Returns the container port of `task` to which the HTTP proxy should send requests for the service's `target_port`. For a task with an
+/// outdated spec, this is the port that the old spec used for the same routes. Returns `None` unless one port suits all routes to
+/// `target_port`, because these routes share one backend list. Otherwise a route could expose a port that another route restricted.
 pub(crate) fn serving_port(service: &Service, task: &Task, target_port: u32) -> Option<u32> {
     let task_ports = task.endpoint.route_ports.as_slice();
     // The node is not passed to `is_dirty`, because the endpoint table is not rebuilt when a node's labels change.
@@ -146,10 +151,12 @@ pub(crate) fn serving_port(service: &Service, task: &Task, target_port: u32) -> 
     let (mut ports, mut has_new_route) = (BTreeSet::new(), false);
     for desired in service.route_ports().iter().filter(|desired| desired.port == target_port) {
         // Traefik's routers can share a name and differ in their ports.
-        let is_unchanged = task_ports.contains(desired);
+        let port_routes_unchanged = task_ports.contains(desired);
         let mut same_route_ports = task_ports
             .iter()
-            .filter(|task_port| task_port.route == desired.route && (!is_unchanged || task_port.port == target_port))
+            .filter(|task_port| {
+                task_port.route == desired.route && (!port_routes_unchanged || task_port.port == target_port)
+            })
             .peekable();
         has_new_route |= same_route_ports.peek().is_none();
         ports.extend(same_route_ports.map(|task_port| task_port.port));

@@ -1,4 +1,5 @@
-//! The routes that other labels or another configuration of Traefik would open, or stop serving.
+//! Detects HTTP routes that would lose their access restrictions, or stop being served, after a change to Traefik labels or to the Traefik
+//! configuration.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -12,13 +13,16 @@ use crate::api::TraefikConfig;
 use crate::error::Error;
 use crate::store::View;
 
-/// Refuses a change whose errors in Traefik's labels would stop or open a route that the proxy serves. `resolve` gives the routes
-/// before and after it.
-pub(crate) fn check_no_route_breaks(view: &View, resolve: impl FnOnce() -> [Arc<Resolved>; 2]) -> Result<(), Error> {
+/// Rejects a change if errors in its Traefik labels would disable a currently served HTTP route or remove the route's access restrictions.
+/// `resolve_route_tables` returns the route tables before and after the change.
+pub(crate) fn check_no_route_breaks(
+    view: &View,
+    resolve_route_tables: impl FnOnce() -> [Arc<Resolved>; 2],
+) -> Result<(), Error> {
     if !view.reads_traefik_labels() || view.enabled_proxy().is_none() {
         return Ok(());
     }
-    let [old_routes, new_routes] = resolve();
+    let [old_routes, new_routes] = resolve_route_tables();
     old_routes.breakage_in(&new_routes).map_or(Ok(()), |message| Err(Error::bad_argument(message)))
 }
 
@@ -34,7 +38,8 @@ pub(crate) fn find_regressions(view: &View, new_config: &TraefikConfig) -> BTree
     let (old_routes, new_routes) = (resolve(view, &old_config), resolve(view, new_config));
     let (old_routes, new_routes) = (served_routes(&old_routes), served_routes(&new_routes));
     let mut add_regression = |(service, matcher, _): &Key<'_>, effect: &str| {
-        // Pick the same effect for a route regardless of the order in which the tables are read.
+        // If a route has several regression messages, keep the one that sorts last, so that the result does not depend on hash map
+        // iteration order.
         let recorded_effect = regressions.entry(format!("route {matcher} of {service}")).or_insert_with(String::new);
         *recorded_effect = effect.max(recorded_effect.as_str()).to_owned();
     };
@@ -68,13 +73,17 @@ pub(crate) fn find_regressions(view: &View, new_config: &TraefikConfig) -> BTree
 
 /// The routes that the swarm would have if it read Traefik's labels with this configuration.
 fn resolve(view: &View, config: &TraefikConfig) -> Resolved {
-    let context = Context { traefik: Some(parse_traefik(config)), ..base_context(view) };
-    let services = view.services().values().filter(|it| !it.pending_delete).sorted_by_key(|it| age_order(it));
-    let declarations = services.map(|it| parse_declaration(&it.id, &it.spec, context.traefik.as_deref())).collect_vec();
-    skep_routes::resolve_with(&declarations.iter().collect_vec(), &context)
+    let route_context = Context { traefik: Some(parse_traefik(config)), ..base_context(view) };
+    let services =
+        view.services().values().filter(|service| !service.pending_delete).sorted_by_key(|service| age_order(service));
+    let declarations = services
+        .map(|service| parse_declaration(&service.id, &service.spec, route_context.traefik.as_deref()))
+        .collect_vec();
+    skep_routes::resolve_with(&declarations.iter().collect_vec(), &route_context)
 }
 
-/// The service's name, the matcher without its schemes, and one scheme.
+/// Identifies an HTTP route when two route tables are compared: the service name, the request matcher with its schemes cleared, and a
+/// single scheme (HTTP or HTTPS).
 type Key<'a> = (&'a str, Matcher, Schemes);
 
 /// The routes by which requests reach a task.

@@ -55,9 +55,9 @@ fn is_https_url(text: &str) -> bool {
 /// Whether the PEM contains only root certificates. A private key is rejected, because the swarm's settings are not secret.
 fn has_only_root_certificates(pem: &str) -> bool {
     let mut roots = rustls::RootCertStore::empty();
-    let is_valid =
+    let all_certs_valid =
         CertificateDer::pem_slice_iter(pem.as_bytes()).all(|der| der.is_ok_and(|der| roots.add(der).is_ok()));
-    is_valid && !roots.is_empty() && !pem.contains("PRIVATE KEY") && !pem.starts_with('\u{feff}')
+    all_certs_valid && !roots.is_empty() && !pem.contains("PRIVATE KEY") && !pem.starts_with('\u{feff}')
 }
 
 #[cfg(test)]

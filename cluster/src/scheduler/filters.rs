@@ -13,7 +13,7 @@ pub(super) enum RejectReason {
     NotReady,
     /// The reservations exceed the node's free resources.
     Resources,
-    /// A constraint is not met, on the node or on its other tasks.
+    /// The node fails a placement constraint, either on its own attributes or on which other services it runs.
     Constraint,
     /// A named device is missing.
     Device,
@@ -47,7 +47,8 @@ pub(super) struct Filter {
     pub neighbours: Vec<AffinityConstraint>,
     pub devices: Vec<String>,
     pub platforms: Vec<Platform>,
-    /// For each agent feature level, the task feature that it does not support.
+    /// Indexed by a node agent's feature level: the name of a task spec field that agents of that level do not support, or `None` if they
+    /// can run the task.
     pub left_out: Vec<Option<String>>,
     pub host_ports: Vec<(PortProtocol, u32)>,
     pub max_replicas: usize,
@@ -92,17 +93,20 @@ impl Filter {
     /// The constraints that the node does not meet, as they were written.
     pub(super) fn unmet_constraints<'a>(&'a self, info: &'a NodeInfo) -> impl Iterator<Item = &'a str> {
         let unmet_node_constraints = self.constraints.iter().filter(|c| !c.matches(&info.node)).map(Constraint::text);
-        let is_violated = |n: &&AffinityConstraint| match n.is_affinity {
-            true => !info.runs_any_service_of(&n.services),
-            false => n.services.iter().any(|service| info.tasks_including_leaving(service) > 0),
+        let is_rule_violated = |affinity_rule: &&AffinityConstraint| match affinity_rule.is_affinity {
+            true => !info.runs_any_service_of(&affinity_rule.services),
+            false => affinity_rule.services.iter().any(|service| info.tasks_including_leaving(service) > 0),
         };
-        unmet_node_constraints.chain(self.neighbours.iter().filter(is_violated).map(|n| n.text.as_str()))
+        unmet_node_constraints
+            .chain(self.neighbours.iter().filter(is_rule_violated).map(|affinity_rule| affinity_rule.text.as_str()))
     }
 
     /// Whether services that the task must share a node with have left it, or services that it must avoid have arrived.
     pub(super) fn violates_affinity(&self, info: &NodeInfo) -> bool {
-        let mut other_service_rules = self.neighbours.iter().filter(|n| !n.services.contains(&self.service));
-        other_service_rules.any(|n| info.runs_any_service_of(&n.services) != n.is_affinity)
+        let mut other_service_rules =
+            self.neighbours.iter().filter(|affinity_rule| !affinity_rule.services.contains(&self.service));
+        other_service_rules
+            .any(|affinity_rule| info.runs_any_service_of(&affinity_rule.services) != affinity_rule.is_affinity)
     }
 
     /// The devices that the node does not have.
@@ -118,7 +122,9 @@ impl Filter {
 
     fn matches_platform(&self, info: &NodeInfo) -> bool {
         let Some(node) = info.node.platform() else { return true };
-        let is_compatible = |a: &str, b: &str| a.is_empty() || b.is_empty() || a.eq_ignore_ascii_case(b);
+        let is_compatible = |left_name: &str, right_name: &str| {
+            left_name.is_empty() || right_name.is_empty() || left_name.eq_ignore_ascii_case(right_name)
+        };
         self.platforms.is_empty()
             || self.platforms.iter().any(|p| {
                 is_compatible(&p.os, &node.os)

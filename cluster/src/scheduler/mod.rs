@@ -110,7 +110,7 @@ impl Reconciler for Scheduler {
             }
             let dependent_services = service
                 .filter(|_| matches!(priority, SchedulingPriority::Succeeds | SchedulingPriority::Displaced))
-                .map(|it| scheduling_pass.affinity_rules.services_with_affinity_to(it));
+                .map(|task_service| scheduling_pass.affinity_rules.services_with_affinity_to(task_service));
             scheduling_pass.place_tasks(unbound_tasks, &filter, dependent_services.unwrap_or_default());
         }
         let SchedulingPass { used_nodes, decision, .. } = scheduling_pass;
@@ -136,10 +136,10 @@ fn pending_task_groups(view: &View) -> BTreeMap<(SchedulingPriority, &ServiceId,
         let predecessors: &BTreeMap<TaskSlot, &Task> = predecessors.entry(&task.service_id).or_insert_with(|| {
             let previous_tasks = view
                 .tasks_of_service(&task.service_id)
-                .filter(|it| !it.is_desired_to_run() && it.keeps_reservation_for_successor());
+                .filter(|old_task| !old_task.is_desired_to_run() && old_task.keeps_reservation_for_successor());
             let mut previous_tasks: Vec<&Task> = previous_tasks.map(AsRef::as_ref).collect();
             previous_tasks.sort_by(|a, b| a.creation_order_key().cmp(&b.creation_order_key()));
-            previous_tasks.into_iter().map(|it| (it.task_slot(), it)).collect()
+            previous_tasks.into_iter().map(|old_task| (old_task.task_slot(), old_task)).collect()
         });
         let priority = match view
             .services()
@@ -244,22 +244,22 @@ impl<'a> SchedulingPass<'a> {
         &self,
         service: Option<&Service>,
         task: &Task,
-        filter: &Filter,
+        node_filter: &Filter,
         moving_slots: &OnceCell<BTreeSet<u64>>,
     ) -> Option<NodeId> {
         let pinned_node = self.nodes.get(&task.preferred_node).filter(|_| task.node_id.is_empty())?;
         let has_repeated_failures =
             |info: &NodeInfo| info.has_repeated_service_failures(&task.service_id, task.spec_version);
         if service?.node_holding_slot_volumes(task.slot).is_some()
-            || filter.reject_reason(pinned_node).is_none() && !has_repeated_failures(pinned_node)
+            || node_filter.reject_reason(pinned_node).is_none() && !has_repeated_failures(pinned_node)
         {
             return None;
         }
         let moving_slots = moving_slots.get_or_init(|| {
             let service_tasks = self.affinity_rules.view.tasks_of_service(&task.service_id);
             service_tasks
-                .filter(|it| it.is_desired_to_run() && it.is_moving_to_other_node())
-                .map(|it| it.slot)
+                .filter(|service_task| service_task.is_desired_to_run() && service_task.is_moving_to_other_node())
+                .map(|service_task| service_task.slot)
                 .collect()
         });
         if moving_slots.contains(&task.slot) {
@@ -269,7 +269,7 @@ impl<'a> SchedulingPass<'a> {
         let eligible_nodes = self
             .nodes
             .values()
-            .filter(|info| task.has_load_balancers_on(&info.node) && filter.reject_reason(info).is_none());
+            .filter(|info| task.has_load_balancers_on(&info.node) && node_filter.reject_reason(info).is_none());
         let best_node = eligible_nodes
             .min_by_key(|info| (has_repeated_failures(info), info.service_task_count(&task.service_id), info.tasks))?;
         Some(best_node.node.id.clone())
@@ -306,8 +306,8 @@ impl<'a> SchedulingPass<'a> {
         }
     }
 
-    /// Assigns the tasks to nodes. `dependent_services` are the services that were co-located with the tasks being replaced, so their tasks
-    /// are no reason to prefer an emptier node.
+    /// Assigns the tasks to nodes. When the tasks replace earlier ones, `dependent_services` lists the services with affinity to them.
+    /// Tasks of those services do not count against a node, because they are meant to run alongside these tasks.
     fn place_tasks(&mut self, mut tasks: Vec<&Task>, filter: &Filter, dependent_services: Vec<ServiceId>) {
         let Some(first_task) = tasks.first() else { return };
         let hints = self.hint_source.map(|hints_for| hints_for(&first_task.spec.container.image)).unwrap_or_default();

@@ -6,7 +6,7 @@ use crate::store::{ServiceGroup, View};
 
 /// The affinity constraints of all services in the swarm.
 pub(super) struct AffinityRules<'a> {
-    /// The view that the rules were read from.
+    /// The snapshot of the swarm state from which the affinity rules were read.
     pub view: &'a View,
     all: Vec<(&'a Service, Constraint)>,
 }

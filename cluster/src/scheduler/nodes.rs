@@ -9,8 +9,8 @@ use skep_common::duration::SECOND_NS;
 use crate::model::{FreeResources, Node, NodeId, PortProtocol, ServiceId, Task, TaskState};
 use crate::store::{View, ViewChanges};
 
-/// This many failures of a service version within [`FAILURE_WINDOW_NS`] make a node the last choice. A slot's history
-/// holds four dead tasks besides the live one.
+/// The scheduler ranks a node last once this many tasks of the same service version have failed on it within [`FAILURE_WINDOW_NS`]. The
+/// value matches the task history, which keeps four terminated tasks per replica besides the live one.
 pub(crate) const FAILURES_MAX: usize = 4;
 /// How long a task failure counts against a node.
 pub(crate) const FAILURE_WINDOW_NS: i64 = 300 * SECOND_NS;
@@ -60,7 +60,7 @@ impl NodeInfo {
         self.service_task_count(service) + self.leaving.get(service).copied().unwrap_or(0)
     }
 
-    /// Stops counting a task that is leaving; its resources remain in use.
+    /// Removes a task that is moving off this node from the node's task counts. The task's resource reservations still count as used.
     pub(crate) fn mark_task_leaving(&mut self, task: &Task) {
         self.tasks = self.tasks.saturating_sub(1);
         if let Some(count) = self.by_service.get_mut(&task.service_id) {
@@ -111,19 +111,22 @@ impl NodeInfoCache {
         });
     }
 
-    /// Marks these nodes as stale, because the assignments that were counted on them may not get committed.
+    /// Invalidates the cached scheduling data of these nodes. The data includes tentative task assignments, which might never be committed
+    /// to the store.
     pub(super) fn mark_nodes_stale(&mut self, nodes: BTreeSet<NodeId>) {
         if let Some(stale_nodes) = &mut self.stale {
             stale_nodes.extend(nodes);
         }
     }
 
-    /// Recomputes the stale nodes from `view`. Changes to the result last until a node is marked stale again.
+    /// Recomputes the cached `NodeInfo` of each invalidated node from `view`, and returns the whole cache. The caller's changes to an entry
+    /// persist until that node is invalidated again.
     pub(super) fn refresh_stale_nodes(&mut self, view: &View, now_ns: i64) -> &mut BTreeMap<NodeId, NodeInfo> {
         match self.stale.replace(BTreeSet::new()) {
             None => self.nodes = collect_node_infos(view, now_ns),
             Some(mut stale_nodes) => {
-                // Failures expire over time, so nodes with failures are always refreshed.
+                // Always recompute nodes with recent task failures, because a failure stops counting after `FAILURE_WINDOW_NS` even if
+                // nothing in the store changes.
                 let nodes_with_failures = self.nodes.values().filter(|info| !info.failures.is_empty());
                 stale_nodes.extend(nodes_with_failures.map(|info| info.node.id.clone()));
                 for id in stale_nodes {

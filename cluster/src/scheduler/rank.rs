@@ -32,7 +32,8 @@ pub(super) struct RankingPreferences {
     pub packed_by: Option<Resources>,
     /// Hints that break ties between otherwise equal nodes.
     pub hints: PlacementHints,
-    /// When tasks are spread, these nodes come after all others that run as many tasks of the service.
+    /// The nodes that hold an outdated copy of one of the task's volumes. With spread placement, they rank below other nodes that run the
+    /// same number of the service's tasks.
     pub avoided: BTreeSet<NodeId>,
 }
 
@@ -50,9 +51,10 @@ struct SpreadBranch {
     tasks: usize,
     /// Child branches, by the next preference's value.
     children: BTreeMap<String, SpreadBranch>,
-    /// The child branches that have queued nodes, with their task counts.
+    /// The child branches of the spread tree that still have candidate nodes, as pairs of task count and label value. The branch with the
+    /// fewest tasks sorts first.
     order: BTreeSet<(usize, String)>,
-    /// The queued nodes, if this is a leaf.
+    /// The candidate swarm nodes in this branch, best first. Only the leaves of the spread tree have any.
     nodes: BTreeSet<Candidate>,
 }
 
@@ -64,19 +66,19 @@ impl SpreadBranch {
         worst_queued.is_none_or(|(worst_queued, ..)| score <= worst_queued)
     }
 
-    /// Counts a node's tasks, and queues the node if it is among the `limit` best nodes in the spread tree leaf at `path`.
-    fn add_node(&mut self, path: &[String], tasks: usize, node: Option<Candidate>, limit: usize) {
-        self.tasks += tasks;
+    /// Counts a node's tasks, and queues the node if it is among the `max_candidates` best nodes in the spread tree leaf at `path`.
+    fn add_node(&mut self, path: &[String], task_count: usize, node: Option<Candidate>, max_candidates: usize) {
+        self.tasks += task_count;
         let Some((value, remaining_path)) = path.split_first() else {
             self.nodes.extend(node);
-            if self.nodes.len() > limit {
+            if self.nodes.len() > max_candidates {
                 self.nodes.pop_last();
             }
             return;
         };
         let child = self.children.entry(value.clone()).or_default();
         self.order.remove(&(child.tasks, value.clone()));
-        child.add_node(remaining_path, tasks, node, limit);
+        child.add_node(remaining_path, task_count, node, max_candidates);
         if !child.is_empty() {
             self.order.insert((child.tasks, value.clone()));
         }
@@ -96,23 +98,23 @@ impl SpreadBranch {
         if let Some(node) = self.nodes.pop_first() {
             return Some(node);
         }
-        let (tasks, value) = self.order.pop_first()?;
-        let child = self.children.get_mut(&value)?;
+        let (task_count, label_value) = self.order.pop_first()?;
+        let child = self.children.get_mut(&label_value)?;
         let best_candidate = child.pop_best_node();
         if !child.is_empty() {
-            self.order.insert((tasks, value));
+            self.order.insert((task_count, label_value));
         }
         best_candidate
     }
 
-    /// The best node that beats a task's current node. `path` leads to the current node, and `current_candidate` is its score without
-    /// that task.
+    /// Returns the best node for a task, if it ranks higher than the task's current node. `path` is the current node's spread label values,
+    /// and `current_candidate` is that node scored as if the task were not on it.
     fn find_better_node(&self, path: &[String], current_candidate: &Candidate) -> Option<&Candidate> {
         let Some((value, remaining_path)) = path.split_first() else {
             return self
                 .nodes
                 .iter()
-                .find(|(.., id)| *id != current_candidate.2)
+                .find(|(.., node_id)| *node_id != current_candidate.2)
                 .filter(|(score, ..)| *score < current_candidate.0);
         };
         let child = self.children.get(value)?;
@@ -124,11 +126,11 @@ impl SpreadBranch {
         }
     }
 
-    /// The service's task count in each branch along the path.
+    /// Returns the number of the service's tasks at each level of the spread preference tree, following the label values in `path`.
     fn task_counts_along_path(&self, path: &[String]) -> Vec<usize> {
         let mut branch = Some(self);
-        let mut descend = |value: &String| {
-            branch = branch?.children.get(value);
+        let mut descend = |label_value: &String| {
+            branch = branch?.children.get(label_value);
             branch.map(|branch| branch.tasks)
         };
         path.iter().map_while(&mut descend).collect()
@@ -136,12 +138,12 @@ impl SpreadBranch {
 }
 
 impl<'a> NodeQueue<'a> {
-    /// Queues the nodes that currently pass `filter`. At most `tasks` nodes are taken from any branch, so only that
-    /// many of its best are kept.
+    /// Builds a priority queue of the nodes that pass `node_filter`. `tasks` is the number of tasks to place, so each branch of the spread
+    /// preference tree keeps only that many of its best nodes.
     pub(super) fn new(
         task: &'a Task,
         nodes: &BTreeMap<NodeId, NodeInfo>,
-        filter: &Filter,
+        node_filter: &Filter,
         preferences: RankingPreferences,
         tasks: usize,
     ) -> Self {
@@ -150,9 +152,9 @@ impl<'a> NodeQueue<'a> {
             let (path, service_tasks) =
                 (queue.spread_preference_values(info), info.service_task_count(&task.service_id));
             let score = queue.score_node(info, service_tasks, 0);
-            let is_eligible =
-                queue.root.may_rank_among_best(&path, &score, tasks) && filter.reject_reason(info).is_none();
-            let candidate = is_eligible.then(|| queue.candidate_with_score(info, score));
+            let is_node_eligible =
+                queue.root.may_rank_among_best(&path, &score, tasks) && node_filter.reject_reason(info).is_none();
+            let candidate = is_node_eligible.then(|| queue.candidate_with_score(info, score));
             queue.root.add_node(&path, service_tasks, candidate, tasks);
         }
         queue
@@ -166,13 +168,13 @@ impl<'a> NodeQueue<'a> {
             .collect()
     }
 
-    /// Builds the node's candidate as if it had the given number of this group's tasks removed.
+    /// Builds the ranking entry for a node, scored as if `removed_count` of the service's tasks had been removed from the node.
     fn build_candidate(&self, info: &NodeInfo, removed_count: usize) -> Candidate {
         let task_count = info.service_task_count(&self.task.service_id).saturating_sub(removed_count);
         self.candidate_with_score(info, self.score_node(info, task_count, removed_count))
     }
 
-    /// Scores the node as if it ran `task_count` tasks of the group, which is its actual count minus `removed_count`.
+    /// Computes the node's placement score as if `removed_count` of the service's tasks had been removed from it, leaving `task_count`.
     fn score_node(&self, info: &NodeInfo, task_count: usize, removed_count: usize) -> Score {
         let this_service = &self.task.service_id;
         // Missing route support lowers the node's rank instead of excluding it, because a service can become a route's target without a
@@ -215,36 +217,39 @@ impl<'a> NodeQueue<'a> {
         (score, tie_breaker, id.clone())
     }
 
-    /// The best node left; it is out of the queue until [`NodeQueue::record_placement`].
+    /// Removes and returns the best-ranked node that passes `node_filter`. Call [`NodeQueue::record_placement`] to put the node back into
+    /// the queue.
     pub(super) fn pop_eligible_node<'n>(
         &mut self,
         nodes: &'n mut BTreeMap<NodeId, NodeInfo>,
-        filter: &Filter,
+        node_filter: &Filter,
     ) -> Option<&'n mut NodeInfo> {
         loop {
             let (.., id) = self.root.pop_best_node()?;
-            if nodes.get(&id).is_some_and(|info| filter.reject_reason(info).is_none()) {
+            if nodes.get(&id).is_some_and(|info| node_filter.reject_reason(info).is_none()) {
                 return nodes.get_mut(&id);
             }
         }
     }
 
-    /// Counts a task just placed on `info` and queues the node again.
+    /// Records that a task was just assigned to this node, and puts the node back into the priority queue with its new score.
     pub(super) fn record_placement(&mut self, info: &NodeInfo) {
         let candidate = self.build_candidate(info, 0);
-        // This node evicts no other candidate, since it may turn out to be full.
+        // Requeue the node without a size limit, so that no other candidate is dropped. This node may have no capacity left for the next
+        // task.
         self.root.add_node(&self.spread_preference_values(info), 1, Some(candidate), usize::MAX);
     }
 
     /// Where a new task would go.
     pub(super) fn best_node(&self) -> Option<NodeId> {
-        self.root.best_node().map(|(.., id)| id.clone())
+        self.root.best_node().map(|(.., node_id)| node_id.clone())
     }
 
-    /// A better node for one of this node's tasks, and that task's current imbalance.
-    pub(super) fn find_better_node(&self, info: &NodeInfo) -> Option<(Imbalance, NodeId)> {
-        let path = self.spread_preference_values(info);
-        let current_candidate = self.build_candidate(info, 1);
+    /// Finds a node that would be a better placement for one of the service's tasks on the given node. Also returns a measure of how badly
+    /// the task is placed now.
+    pub(super) fn find_better_node(&self, node_info: &NodeInfo) -> Option<(Imbalance, NodeId)> {
+        let path = self.spread_preference_values(node_info);
+        let current_candidate = self.build_candidate(node_info, 1);
         let (.., destination) = self.root.find_better_node(&path, &current_candidate)?;
         Some(((self.root.task_counts_along_path(&path), current_candidate.0), destination.clone()))
     }

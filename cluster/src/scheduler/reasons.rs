@@ -32,15 +32,16 @@ pub(super) fn explain_unschedulable<'n>(filter: &Filter, nodes: impl IntoIterato
     }
 }
 
-/// Strips a reason's nested parenthesized details, which change whenever a task starts or ends.
+/// Removes the text in nested parentheses from a "no suitable node" message. That text holds details that change whenever a task starts or
+/// ends.
 pub(super) fn strip_reason_details(reason: &str) -> String {
     let mut paren_depth = 0_i32;
-    let is_outside_details = |c: &char| {
+    let outside_nested_parens = |character: &char| {
         let previous_depth = paren_depth;
-        paren_depth += i32::from(*c == '(') - i32::from(*c == ')');
+        paren_depth += i32::from(*character == '(') - i32::from(*character == ')');
         previous_depth.max(paren_depth) < 2
     };
-    reason.chars().filter(is_outside_details).collect()
+    reason.chars().filter(outside_nested_parens).collect()
 }
 
 fn describe_reason(filter: &Filter, rejection: RejectReason, nodes: &[&NodeInfo]) -> String {
@@ -97,11 +98,11 @@ fn describe_reason(filter: &Filter, rejection: RejectReason, nodes: &[&NodeInfo]
 
 /// Counts each value's occurrences, most frequent first.
 fn count_by_frequency<'a>(texts: impl Iterator<Item = &'a str>) -> Vec<(&'a str, usize)> {
-    let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
-    texts.for_each(|text| *counts.entry(text).or_default() += 1);
-    let mut counts: Vec<_> = counts.into_iter().collect();
-    counts.sort_by_key(|(_, count)| Reverse(*count));
-    counts
+    let mut count_by_text: BTreeMap<&str, usize> = BTreeMap::new();
+    texts.for_each(|text| *count_by_text.entry(text).or_default() += 1);
+    let mut count_by_text: Vec<_> = count_by_text.into_iter().collect();
+    count_by_text.sort_by_key(|(_, count)| Reverse(*count));
+    count_by_text
 }
 
 fn unavailability_label(node: &Node) -> &'static str {
@@ -158,7 +159,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn stripping_scheduler_reason_details_removes_nested_parentheses() {
+    fn strip_reason_details_keeps_only_outermost_parentheses() {
         let reason = "no suitable node (constraints on 2 nodes (zone in (a, b) on 2); 1 node down)";
         assert_eq!(strip_reason_details(reason), "no suitable node (constraints on 2 nodes ; 1 node down)");
     }

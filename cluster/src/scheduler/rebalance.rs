@@ -32,7 +32,7 @@ impl Reconciler for Rebalancer {
 
     fn decide(&mut self, view: &View, now_ns: i64, _: IdSource<'_>) -> Decision {
         let mut decision = Decision::default();
-        let mut nodes = None;
+        let mut cached_node_infos = None;
         for service in view.services_in_group(&ServiceGroup::Rebalanced).filter(|service| !service.pending_delete) {
             if let Some(last_request) =
                 service.rebalance.and_then(|last_request| clamp_request_timestamps(last_request, now_ns))
@@ -43,8 +43,8 @@ impl Reconciler for Rebalancer {
             let Some(request) = current_request(service, now_ns, &mut decision) else { continue };
             match service.phase() {
                 Phase::Idle => {
-                    let nodes = nodes.get_or_insert_with(|| collect_node_infos(view, now_ns));
-                    advance_rebalance(view, service, request, nodes, now_ns, &mut decision);
+                    let cached_node_infos = cached_node_infos.get_or_insert_with(|| collect_node_infos(view, now_ns));
+                    advance_rebalance(view, service, request, cached_node_infos, now_ns, &mut decision);
                 }
                 // End the request, or its client would wait until a user resolves the paused update.
                 Phase::Paused if service.rebalance == Some(request) => {
@@ -52,7 +52,7 @@ impl Reconciler for Rebalancer {
                     decision
                         .push_action(update(Service { rebalance: Some(completed_request), ..Service::clone(service) }));
                 }
-                // An update schedules the service's tasks again anyway.
+                // Do not rebalance a service during a rolling update, because the update reschedules its tasks anyway.
                 Phase::Paused | Phase::Active { .. } => {}
             }
         }
@@ -60,13 +60,13 @@ impl Reconciler for Rebalancer {
     }
 }
 
-/// The request with future timestamps clamped to `now_ns`; `None` if it has none. Tasks moved for a request dated in
-/// the future would look older than it, and would not be monitored.
+/// Returns the rebalance request with its future timestamps clamped to `now_ns`, or `None` if none is in the future. Only tasks newer than
+/// the request are monitored for failures, so a future timestamp would leave the moved tasks unmonitored.
 fn clamp_request_timestamps(last_request: Rebalance, now_ns: i64) -> Option<Rebalance> {
     let (requested_at_ns, completed_at_ns) =
         (last_request.requested_at_ns.min(now_ns), last_request.completed_at_ns.min(now_ns));
-    let now = Rebalance { requested_at_ns, completed_at_ns, ..last_request };
-    (now != last_request).then_some(now)
+    let clamped_request = Rebalance { requested_at_ns, completed_at_ns, ..last_request };
+    (clamped_request != last_request).then_some(clamped_request)
 }
 
 /// The service's current rebalance request, if any.
@@ -137,12 +137,12 @@ fn advance_rebalance(
         marked_tasks.push(marked_task);
     }
     let is_complete = moving_tasks.is_empty() && monitor_deadlines.is_empty() && marked_tasks.is_empty();
-    let has_stayed = |task: &&Arc<Task>| {
+    let stayed_on_node = |task: &&Arc<Task>| {
         task.is_running_as_desired()
             && task.preferred_node == task.node_id
             && task.meta.updated_at_ns >= request.requested_at_ns
     };
-    let unmoved_count = if is_complete { view.tasks_of_service(&service.id).filter(has_stayed).count() } else { 0 };
+    let unmoved_count = if is_complete { view.tasks_of_service(&service.id).filter(stayed_on_node).count() } else { 0 };
     let progress = Rebalance {
         moved: (request.moved + marked_tasks.len() as u64).saturating_sub(unmoved_count as u64),
         completed_at_ns: if is_complete { now_ns } else { request.completed_at_ns },
@@ -160,8 +160,8 @@ fn advance_rebalance(
 /// Tasks by node.
 type ByNode<'a> = BTreeMap<&'a NodeId, Vec<&'a Task>>;
 
-/// Splits tasks into those that may still move and those already moving, the latter with whether the replacement has a
-/// node.
+/// Splits the service's tasks for a rebalance. Returns the tasks that could still be moved, grouped by node, and the tasks already being
+/// moved. Each moving task is paired with whether its replacement has been assigned to a node.
 fn partition_staying_and_moving<'a>(
     view: &'a View,
     service: &Service,
@@ -182,7 +182,8 @@ fn partition_staying_and_moving<'a>(
         } else if let [task] = tasks[..]
             && task.is_running_as_desired()
             && task.meta.created_at_ns < request.requested_at_ns
-            // A task that was marked for a move after the rebalance request has already tried to move.
+            // Try to move each task only once per rebalance. A task whose `preferred_node` was set after the rebalance was requested has
+            // already been tried.
             && (task.preferred_node.is_empty() || task.meta.updated_at_ns < request.requested_at_ns)
         {
             staying_tasks.entry(&task.node_id).or_default().push(task);
@@ -198,7 +199,8 @@ fn count_task_at_destination(nodes: &mut BTreeMap<NodeId, NodeInfo>, task: &Task
     }
 }
 
-/// Removes the worst-placed task from the staying ones and returns it with a better node.
+/// Picks the task that would benefit most from moving to another node, and removes it from `staying_tasks`. Returns the task and its
+/// destination node.
 fn take_worst_placed_task<'a>(
     view: &View,
     service: &Service,
@@ -220,17 +222,17 @@ fn take_worst_placed_task<'a>(
     );
     let dependent_services = affinity_rules.services_with_affinity_to(service);
     let possible_moves = staying_tasks.keys().filter_map(|source_node| {
-        let info = nodes.get(*source_node)?;
+        let source_node_info = nodes.get(*source_node)?;
         // Do not move the service's only task on a node that also runs services with affinity to it. That would strand them, and the task
         // would move away again once they had followed.
-        let is_affinity_anchor =
-            info.service_task_count(&service.id) == 1 && info.runs_any_service_of(&dependent_services);
-        let (imbalance, target_node) = queue.find_better_node(info).filter(|_| !is_affinity_anchor)?;
+        let would_strand_dependents = source_node_info.service_task_count(&service.id) == 1
+            && source_node_info.runs_any_service_of(&dependent_services);
+        let (imbalance, target_node) = queue.find_better_node(source_node_info).filter(|_| !would_strand_dependents)?;
         Some((imbalance, *source_node, target_node))
     });
-    let violating_node = staying_tasks
-        .keys()
-        .find(|source_node| nodes.get(**source_node).is_some_and(|info| filter.violates_affinity(info)));
+    let violating_node = staying_tasks.keys().find(|source_node| {
+        nodes.get(**source_node).is_some_and(|source_node_info| filter.violates_affinity(source_node_info))
+    });
     let (source_node, target_node) = violating_node
         .copied()
         .zip(queue.best_node())

@@ -40,7 +40,8 @@ pub(super) fn wait_reason(view: &View, task: &Task, node: &Node) -> Option<(Task
         if copy.is_unconfirmed && node_id == id || has_rejoined() {
             data_guard::describe(DataProblem::Missing, name, hostname)
         } else if task.slot != 0 && view.node(node_id).is_none() {
-            // A service that was removed and created again starts afresh, with a warning.
+            // Do not wait for volume data that was released when its service was removed. A recreated service starts without the old data,
+            // and only gets a warning.
             view.data_problem(copy).filter(|_| !view.volume_data(copy).is_some_and(|data| data.is_released))
         } else {
             (has_volume_node && view.volume_copy(name, id).is_none()).then(|| {
@@ -53,14 +54,18 @@ pub(super) fn wait_reason(view: &View, task: &Task, node: &Node) -> Option<(Task
         }
     });
     unavailable_reason.map(|text| (TaskReason::DataUnavailable, text)).or_else(|| {
-        let writer = earlier_writer(view, task, node)?.name();
-        Some((TaskReason::PreviousTask, format!("waits until task {writer} has stopped writing to its volumes")))
+        let writing_task_name = earlier_writer(view, task, node)?.name();
+        Some((
+            TaskReason::PreviousTask,
+            format!("waits until task {writing_task_name} has stopped writing to its volumes"),
+        ))
     })
 }
 
-/// A stopping task that still writes to the task's volumes: of a removed service, or of its slot on a node that was down.
+/// Finds a task that is shutting down but may still write to the volumes of `task`. It belongs either to a removed service, or to the same
+/// replica slot on a node that was down.
 fn earlier_writer<'a>(view: &'a View, task: &Task, node: &Node) -> Option<&'a Task> {
-    let is_earlier_writer = |other_task: &Task| match view
+    let is_predecessor_task = |other_task: &Task| match view
         .services()
         .get(&other_task.service_id)
         .filter(|other_service| !other_service.pending_delete)
@@ -76,7 +81,7 @@ fn earlier_writer<'a>(view: &'a View, task: &Task, node: &Node) -> Option<&'a Ta
         .tasks_of_node(&node.id)
         .map(AsRef::as_ref)
         .filter(|other_service: &&Task| other_service.is_on_its_node() && !node.is_down());
-    node_tasks.find(|other_task| is_earlier_writer(other_task) && task.shares_writable_volume(other_task, Some(node)))
+    node_tasks.find(|other_task| is_predecessor_task(other_task) && task.shares_writable_volume(other_task, Some(node)))
 }
 
 /// The nodes with a copy of the task's volumes that a restore or a move has replaced.
@@ -86,7 +91,8 @@ pub(super) fn nodes_with_superseded_copies<'a>(view: &'a View, task: &Task) -> V
     copies.filter(|copy| view.is_superseded(copy)).map(|copy| copy.node_id.as_str()).collect()
 }
 
-/// The warning for a task that starts on this node with other data than its slot had; empty if there is none.
+/// Returns a warning if the task's volumes on this node hold different data than the replica used before. Returns an empty string
+/// otherwise.
 pub(super) fn data_warning(view: &View, task: &Task, info: &NodeInfo) -> String {
     let warning_for_volume = |name: &String| {
         let changed_warning = || view.changed_data_warning(view.volume_copy(name, &info.node.id)?);
@@ -128,8 +134,8 @@ fn left_behind_warning(view: &View, task: &Task, node: &Node, name: &str) -> Opt
     Some(format!("data left behind on {previous_host}: started on {qualifier} volume {name}; {remedy}"))
 }
 
-/// The warning for a slot's first task on a volume if the same-numbered slot of a removed service used another copy. The task's service may
-/// be the removed service under a new name.
+/// Warns when a replica first uses a volume on this node, while the replica with the same number of a removed service used that volume on
+/// another node. The service may only have been renamed, so the user may expect the old data.
 fn predecessor_warning(view: &View, task: &Task, node: &Node, name: &str) -> Option<String> {
     let local_copy = view.volume_copy(name, &node.id);
     if task.slot == 0
@@ -139,17 +145,18 @@ fn predecessor_warning(view: &View, task: &Task, node: &Node, name: &str) -> Opt
         return None;
     }
     let predecessor_slot = |copy: &VolumeCopy| {
-        let is_predecessor =
+        let is_removed_replica =
             |(service_name, slot): &(&str, u64)| *slot == task.slot && view.existing_service(service_name).is_none();
-        copy.parsed_slots().find(is_predecessor).map(|(service_name, slot)| format!("{service_name}.{slot}"))
+        copy.parsed_slots().find(is_removed_replica).map(|(service_name, slot)| format!("{service_name}.{slot}"))
     };
-    // Constraints distinguish services that are renamed at the same time.
+    // If this node's volume also came from a removed service, ignore the copies on nodes that the task's placement constraints exclude.
+    // Those probably belong to another service that was renamed at the same time.
     let (meets_constraints, takes_over) =
         (task.spec.constraint_filter(), local_copy.and_then(predecessor_slot).is_some());
-    let is_candidate = |copy: &&VolumeCopy| {
+    let is_alternative_copy = |copy: &&VolumeCopy| {
         node.id != copy.node_id.as_str() && (!takes_over || view.node(&copy.node_id).is_none_or(&meets_constraints))
     };
-    view.copies_of_volume(name).filter(is_candidate).find_map(|copy| {
+    view.copies_of_volume(name).filter(is_alternative_copy).find_map(|copy| {
         let (slot, host) = (predecessor_slot(copy)?, &copy.hostname);
         Some(format!(
             "started on another volume {name} than the removed {slot} had on {host}; see `skep volume ls --all-nodes`"
@@ -177,8 +184,8 @@ fn other_service_warning(view: &View, task: &Task, node: &Node, name: &str) -> O
     })
 }
 
-/// The warning for a slot's first task on another slot's volume copy, if the user may have intended a different copy. A copy's record drops
-/// the slots of a removed service when another service takes it over.
+/// Warns when a replica first uses a volume that another replica used on this node, and the user may have intended a volume of the same
+/// name on another node. Note that a `VolumeCopy` stops listing a removed service's replicas once another service takes the volume over.
 fn ambiguous_copy_warning(view: &View, task: &Task, node: &Node, name: &str) -> Option<String> {
     let is_replica = task.slot != 0 && task.job_iteration.is_none();
     let local_copy =
@@ -191,7 +198,7 @@ fn ambiguous_copy_warning(view: &View, task: &Task, node: &Node, name: &str) -> 
     Some(format!("started on the volume {name} of {user}, and {host} has another; see `skep volume ls --all-nodes`"))
 }
 
-/// The warning for a job whose slot last wrote to a volume of this name on another node.
+/// Returns a warning if the previous run of this job task wrote to the volume of the same name on a different node.
 fn earlier_run_warning(view: &View, task: &Task, node: &Node, name: &String) -> Option<String> {
     // Do not warn if this node has a recorded copy of the volume, because a service's volume may have been moved here.
     if task.job_iteration.is_none() || task.slot == 0 || view.volume_copy(name, &node.id).is_some() {
@@ -211,9 +218,9 @@ fn earlier_run_warning(view: &View, task: &Task, node: &Node, name: &String) -> 
 /// The warning for the first task of a slot with volume affinity that writes to another replica's volume copy.
 fn sharing_warning(view: &View, task: &Task, info: &NodeInfo, name: &String) -> Option<String> {
     let service = view.services().get(&task.service_id).filter(|service| service.has_volume_affinity())?;
-    let has_other_slot = info.service_task_count(&service.id) > 0
+    let hosts_other_replica = info.service_task_count(&service.id) > 0
         || service.volume_nodes.values().any(|node| info.node.id == node.as_str());
-    let shares_volume = has_other_slot
+    let shares_volume = hosts_other_replica
         && !service.volume_nodes.contains_key(&task.slot)
         && is_same_for_all_slots(task, name)
         && task.writable_volume_names(Some(&info.node)).contains(name);
@@ -226,7 +233,7 @@ fn sharing_warning(view: &View, task: &Task, info: &NodeInfo, name: &String) -> 
     })
 }
 
-/// The candidates that can run the tasks of all these slots together, those with the fewest tasks first.
+/// Returns the candidate nodes that can run the tasks of all the given replica slots at once, sorted with the fewest existing tasks first.
 ///
 /// # Errors
 /// The scheduler's explanation if no candidate is suitable.

@@ -47,7 +47,7 @@ fn each_node_with_tasks_gets_a_load_balancer_address_in_a_small_subnet() {
 }
 
 #[test]
-fn vip_of_a_service_that_cannot_change_network_is_not_reallocated() {
+fn allocator_does_not_reuse_vip_of_service_whose_new_network_has_no_free_ip() {
     let mut world = World::new(1, 0);
     add_tiny(&mut world, "a", "10.9.0.0/29");
     add_tiny(&mut world, "b", "10.9.1.0/29");
@@ -110,7 +110,7 @@ fn publishing_a_port_fails_while_the_ingress_network_is_being_removed() {
 }
 
 #[test]
-fn task_waiting_on_a_full_subnet_does_not_take_a_replaced_tasks_address() {
+fn ip_freed_by_task_restart_is_not_assigned_to_another_services_pending_task() {
     let mut world = World::new(1, 0);
     let mut cluster = Cluster::clone(world.view.cluster().unwrap());
     cluster.spec.task_history_limit = Some(0);
@@ -148,7 +148,7 @@ fn full_with_a_new_node(parallelism: u64) -> World {
 }
 
 #[test]
-fn node_outside_a_full_subnet_does_not_block_a_rolling_update() {
+fn rolling_update_completes_on_existing_node_when_subnet_has_no_ip_for_new_node() {
     for parallelism in 1..=3 {
         let mut world = full_with_a_new_node(parallelism);
         world.update_service("s", image("new")).unwrap();
@@ -159,7 +159,7 @@ fn node_outside_a_full_subnet_does_not_block_a_rolling_update() {
 }
 
 #[test]
-fn node_outside_a_full_subnet_does_not_block_task_restarts() {
+fn failed_tasks_restart_even_if_subnet_has_no_free_ip_for_a_new_node() {
     for count in 1..=3 {
         let mut world = full_with_a_new_node(1);
         let failing = world.up("s").into_iter().take(count);
@@ -181,7 +181,7 @@ fn node_outside_a_full_subnet_does_not_block_task_restarts() {
 }
 
 #[test]
-fn start_first_update_does_not_take_the_address_a_stop_first_slot_released() {
+fn ip_freed_by_stop_first_update_is_not_taken_by_another_services_start_first_update() {
     let mut world = World::new(1, 0);
     add_tiny(&mut world, "tiny", "10.9.0.0/29");
     for (name, order) in [("web", UpdateOrder::StartFirst), ("db", UpdateOrder::StopFirst)] {
@@ -222,7 +222,7 @@ fn failing_task_moves_to_another_node_on_a_full_subnet() {
 }
 
 #[test]
-fn drain_moves_tasks_to_a_node_already_on_the_full_subnet() {
+fn drain_moves_tasks_to_node_already_attached_to_network_when_ips_are_exhausted() {
     let mut world = full_on_two_nodes_of_three();
     world.set_availability("node0", NodeAvailability::Drain).unwrap();
     for _ in 0..80 {
@@ -233,7 +233,7 @@ fn drain_moves_tasks_to_a_node_already_on_the_full_subnet() {
 }
 
 #[test]
-fn draining_the_only_node_of_a_full_subnet_needs_max_unavailable_two() {
+fn drain_with_exhausted_subnet_stalls_until_max_unavailable_is_raised_to_two() {
     let mut world = full_with_a_new_node(1);
     world.add_node("node2");
     world.set_availability("node0", NodeAvailability::Drain).unwrap();

@@ -73,7 +73,7 @@ fn assert_runs_only(world: &mut World, image: &str, count: usize) {
 }
 
 #[test]
-fn replacement_tasks_use_the_old_spec_while_a_migration_job_runs_or_has_failed() {
+fn service_keeps_running_old_image_while_its_dependency_job_is_unfinished_or_failed() {
     let orders = [UpdateOrder::StopFirst, UpdateOrder::StartFirst];
     for (level, order, migration) in itertools::iproduct!(LEVELS, orders, ["slow", "bad"]) {
         let world = &mut migrated(level, with_policy(replicated(2, "v1"), order, UpdateFailureAction::Continue));
@@ -244,7 +244,7 @@ fn cron_job_runs_its_old_spec_while_its_update_waits_for_a_dependency() {
 }
 
 #[test]
-fn skipping_a_job_run_stops_its_tasks_and_satisfies_dependent_services() {
+fn skipping_a_running_job_stops_its_tasks_and_lets_dependent_services_start() {
     for mode in [job("").mode, Mode::GlobalJob] {
         let world = &mut World::at_level(2, 0, LEVEL);
         world.add_service("migrate", ServiceSpec { mode, ..replicated(0, "slow") }).unwrap();
@@ -263,7 +263,7 @@ fn skipping_a_job_run_stops_its_tasks_and_satisfies_dependent_services() {
 }
 
 #[test]
-fn task_slot_left_waiting_by_a_0_2_leader_runs_the_spec_from_before_the_blocked_update() {
+fn replica_held_for_dependency_by_old_version_manager_restarts_with_pre_update_spec() {
     let world = &mut migrated(RECORDS_SINCE - 1, replicated(1, "v1"));
     deploy(world, "slow", "v3");
     let mut service = Service::clone(&world.view.services()["app"]);
@@ -286,7 +286,7 @@ fn task_slot_left_waiting_by_a_0_2_leader_runs_the_spec_from_before_the_blocked_
 }
 
 #[test]
-fn previous_one_shot_run_does_not_satisfy_started_dependency() {
+fn service_update_waits_until_new_version_of_run_once_dependency_has_started() {
     let world = &mut World::at_level(1, 0, LEVEL);
     world.set_fate("once1", Fate::Completes);
     world.set_fate("once2", Fate::IsRejected);

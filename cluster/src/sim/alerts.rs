@@ -263,7 +263,7 @@ fn node_down_alert_opens_and_resolves_once_despite_flapping_and_elections() {
 }
 
 #[test]
-fn a_crashing_service_opens_and_ends_each_alert_once_across_elections() {
+fn crash_loop_alerts_fire_and_resolve_exactly_once_despite_leader_elections() {
     for seed in 0..3 {
         let mut swarm = Swarm::new(seed);
         swarm.world.set_fate("crashes", Fate::Fails);
@@ -355,7 +355,7 @@ fn leader_without_quorum_sends_no_alerts_or_heartbeats() {
 }
 
 #[test]
-fn a_leader_that_cannot_write_alerts_once_and_stops_its_heartbeat() {
+fn leader_with_full_store_sends_node_down_alert_once_and_pauses_heartbeat_webhook() {
     let mut swarm = Swarm::new(0);
     swarm.leader.store.is_full.store(true, SeqCst);
     swarm.world.cut("node1");
@@ -421,7 +421,7 @@ fn failing_alert_target_is_reported_and_retried_without_delaying_others() {
 }
 
 #[test]
-fn the_heartbeat_stops_while_no_target_accepts_alerts() {
+fn heartbeat_webhook_pauses_while_all_alert_webhooks_fail() {
     let mut swarm = Swarm::new(0);
     swarm.fail("ops", Some(WebhookResponse::new(404, None)));
     swarm.world.cut("node1");

@@ -38,7 +38,7 @@ fn promoting_a_canary_updates_the_remaining_tasks() {
 }
 
 #[test]
-fn scaling_up_adds_no_canary_and_survives_an_abort() {
+fn scale_up_during_canary_update_uses_old_image_and_persists_after_abort() {
     let mut world = with_canary();
     world.update_service("s", scale(6)).unwrap();
     world.ticks(10);
@@ -67,7 +67,7 @@ fn failing_canary_pauses_the_update() {
 }
 
 #[test]
-fn in_place_limit_change_adds_no_canary_task() {
+fn memory_limit_change_during_canary_update_does_not_roll_out_more_replicas() {
     let mut world = with_canary();
     for bytes in [100 << 20, 200 << 20] {
         world.update_service("s", |spec| spec.task.resources.limits.memory_bytes = bytes).unwrap();
@@ -126,7 +126,7 @@ fn constrained(rule: &'static str) -> impl Fn(&mut ServiceSpec) {
 }
 
 #[test]
-fn placement_change_adds_no_canary_task() {
+fn constraint_change_during_canary_update_does_not_roll_out_more_replicas() {
     let mut world = with_canary();
     for rule in ["node.id!=a", "node.id!=b", "node.id!=c"] {
         world.update_service("s", constrained(rule)).unwrap();
@@ -146,7 +146,7 @@ fn placement_change_after_canary_promotion_keeps_the_rollback_spec() {
 }
 
 #[test]
-fn resumed_update_counts_a_recovered_task_as_its_canary() {
+fn resuming_paused_canary_update_awaits_promotion_without_updating_another_replica() {
     let mut world = with_canary();
     world.abort_service("s").unwrap();
     world.ticks(20);
@@ -162,7 +162,7 @@ fn resumed_update_counts_a_recovered_task_as_its_canary() {
 }
 
 #[test]
-fn canary_abort_reverts_the_whole_update_but_keeps_separate_changes() {
+fn aborting_canary_update_reverts_its_spec_but_keeps_later_scale_and_label_edits() {
     let mut world = with_canary();
     world.abort_service("s").unwrap();
     world.ticks(20);

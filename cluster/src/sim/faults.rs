@@ -39,7 +39,7 @@ fn tasks_of_a_removed_node_are_orphaned_and_replaced() {
 }
 
 #[test]
-fn tasks_of_a_lost_node_are_released_after_a_day() {
+fn tasks_on_unreachable_node_are_marked_orphaned_after_a_day() {
     let mut world = World::new(2, 0);
     world.add_network("app", false);
     world.add_service("s", on_network(replicated(2, "x"), "app")).unwrap();

@@ -193,7 +193,7 @@ async fn full_disk_on_the_leader_does_not_end_node_sessions() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn nodes_register_again_after_the_schema_level_rises() {
+async fn dispatcher_rejects_heartbeat_after_store_schema_upgrade_until_node_reregisters() {
     with_one_node(async |store, dispatcher| {
         store.level.store(0, Ordering::Relaxed);
         let (session, _stream) = register(dispatcher, 0).await;
@@ -313,7 +313,7 @@ async fn session_of_a_cloned_node_is_rejected_but_a_moved_node_is_accepted() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn health_reports_reach_the_leader_without_a_write_and_end_with_the_session() {
+async fn dispatcher_keeps_node_health_only_in_memory_and_drops_it_when_session_expires() {
     with_one_node(async |store, dispatcher| {
         let (session, _stream) = register(dispatcher, 0).await;
         let (version, reports) = (store.view().version(), dispatcher.node_reports());

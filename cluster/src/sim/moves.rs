@@ -36,7 +36,7 @@ fn service_keeps_vip_on_removed_network_while_old_tasks_serve() {
 }
 
 #[test]
-fn second_update_keeps_target_port_of_old_tasks() {
+fn old_tasks_keep_their_target_port_when_a_stalled_port_update_is_forced_again() {
     let mut world = serving(0);
     change(&mut world, |spec| (spec.task.container.image, spec.endpoint.ports[0].target_port) = ("ill".into(), 90));
     change(&mut world, |spec| spec.task.force_update += 1);
@@ -53,7 +53,7 @@ fn paused_update_retains_network_needed_for_rollback() {
 }
 
 #[test]
-fn aborting_network_update_keeps_later_published_port_change() {
+fn aborting_service_network_change_does_not_revert_a_later_published_port_edit() {
     let mut world = serving(1);
     change(&mut world, |spec| spec.task.networks.clear());
     change(&mut world, |spec| spec.endpoint.ports[0].published_port = 9090);
@@ -63,7 +63,7 @@ fn aborting_network_update_keeps_later_published_port_change() {
 }
 
 #[test]
-fn aborting_update_reverts_port_served_only_by_new_tasks() {
+fn aborting_update_that_changed_target_port_restores_original_port_mapping() {
     let mut world = serving(1);
     let before = service(&world).spec.endpoint.clone();
     change(&mut world, |spec| (spec.task.container.image, spec.endpoint.ports[0].target_port) = ("v2".into(), 90));
@@ -73,7 +73,7 @@ fn aborting_update_reverts_port_served_only_by_new_tasks() {
 }
 
 #[test]
-fn drain_during_canary_places_old_tasks_by_new_constraints() {
+fn node_drain_during_canary_update_reschedules_all_tasks_with_updated_constraints() {
     let mut world = serving(1);
     world.add_node("node3");
     change(&mut world, |spec| spec.task.placement.constraints = vec!["node.id==node3".into()]);

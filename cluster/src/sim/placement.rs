@@ -507,7 +507,7 @@ fn rebalance_does_not_move_task_away_from_colocated_dependents() {
 }
 
 #[test]
-fn rebalance_request_completes_without_waiting_for_canary() {
+fn service_rebalance_finishes_while_canary_update_awaits_promotion() {
     let mut world = World::new(1, 0);
     let update = Some(crate::model::UpdateConfig { canary: 1, ..Default::default() });
     world.add_service("s", ServiceSpec { update, ..replicated(3, "x") }).unwrap();
@@ -520,7 +520,7 @@ fn rebalance_request_completes_without_waiting_for_canary() {
 }
 
 #[test]
-fn moving_task_enforces_anti_affinity_until_moved() {
+fn anti_affinity_blocks_scheduling_on_node_until_conflicting_task_has_left_it() {
     let mut world = World::new(1, 0);
     world.add_service("s", replicated(1, "x")).unwrap();
     world.ticks(5);

@@ -23,7 +23,7 @@ fn end(world: &mut World, state: TaskState, error: &str) {
 }
 
 #[test]
-fn task_stopped_for_lack_of_a_manager_uses_no_restart_attempt() {
+fn task_stopped_by_lost_manager_connection_does_not_count_toward_max_restart_attempts() {
     let mut world = World::new(1, 0);
     let mut spec = replicated(1, "x");
     spec.task.restart = Some(RestartPolicy { max_attempts: 1, delay_ns: Some(0), ..RestartPolicy::default() });

@@ -134,7 +134,7 @@ fn automatic_rollback_does_not_reclaim_route_from_new_owner() {
 }
 
 #[test]
-fn routed_tasks_avoid_nodes_of_an_older_release() {
+fn scheduler_keeps_services_with_proxy_routes_off_nodes_running_older_skep_version() {
     let mut world = World::new(2, 0);
     world.change_node("node0", |node| node.description.as_mut().unwrap().level = 1);
     world.add_service("s", routed(2, "a.localhost:80")).unwrap();
@@ -153,7 +153,7 @@ fn service_scaling_reuses_resolved_routes() {
 }
 
 #[test]
-fn forward_auth_service_pinned_to_an_outdated_node_runs_but_has_no_proxy_backends() {
+fn forward_auth_service_on_old_version_node_keeps_running_but_gets_no_proxy_traffic() {
     let mut world = World::new(2, 0);
     world.change_node("node0", |node| node.description.as_mut().unwrap().level = 1);
     let mut spec = replicated(3, "x");
@@ -186,7 +186,7 @@ fn ingress_join_failure_does_not_roll_back_earlier_service_update() {
 }
 
 #[test]
-fn first_published_port_replaces_routed_tasks_on_internal_networks() {
+fn publishing_a_port_recreates_tasks_of_proxied_service_on_internal_network() {
     let mut world = World::new(2, 0);
     world.add_network("inner", false);
     let mut network = crate::model::Network::clone(&world.view.networks()["inner"]);
@@ -202,7 +202,7 @@ fn first_published_port_replaces_routed_tasks_on_internal_networks() {
 }
 
 #[test]
-fn public_route_never_reaches_restricted_port_of_old_tasks() {
+fn proxy_never_sends_public_traffic_to_ip_restricted_port_during_service_update() {
     // The new public route and its port, the new admin port, and the old task's ports for the two.
     for (host, public, admin, expected) in [
         ("a", 8080, 9000, [Some(80), Some(8080)]),
@@ -242,7 +242,7 @@ fn old_tasks_remain_proxy_backends_across_route_changes_and_rollbacks() {
 }
 
 #[test]
-fn traefik_labels_replace_tasks_only_once_the_proxy_serves_them() {
+fn service_with_traefik_labels_is_redeployed_only_when_proxy_can_serve_its_routes() {
     let mut spec = replicated(3, "x");
     let labels = [
         ("routers.s.rule", "Host(`a`)"),

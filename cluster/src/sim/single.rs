@@ -67,7 +67,7 @@ fn singleton_task_is_replaced_only_after_the_lease_of_its_lost_node_expires() {
 }
 
 #[test]
-fn recreated_single_service_waits_for_the_removed_services_task() {
+fn recreated_singleton_service_does_not_start_while_its_old_task_may_still_run() {
     for removes_node in [false, true] {
         let mut world = World::new(2, 0);
         world.add_service("s", single(1)).unwrap();
@@ -90,7 +90,7 @@ fn recreated_single_service_waits_for_the_removed_services_task() {
 }
 
 #[test]
-fn task_is_not_replaced_if_the_single_flag_was_set_while_its_node_was_partitioned() {
+fn task_on_partitioned_node_is_not_rescheduled_after_service_becomes_singleton() {
     let mut world = World::new(2, 0);
     let mut spec = single(1);
     spec.task.single = false;
@@ -111,7 +111,7 @@ fn task_is_not_replaced_if_the_single_flag_was_set_while_its_node_was_partitione
 }
 
 #[test]
-fn task_is_not_replaced_if_its_node_was_lost_before_acknowledging_the_single_flag() {
+fn task_is_not_rescheduled_if_node_disconnects_before_confirming_singleton_mode() {
     let mut world = World::new(2, 0);
     let mut spec = single(1);
     spec.task.single = false;
@@ -137,7 +137,7 @@ fn task_is_not_replaced_if_its_node_was_lost_before_acknowledging_the_single_fla
 }
 
 #[test]
-fn forward_clock_jump_does_not_replace_single_task_early() {
+fn forward_clock_jump_does_not_shorten_failover_delay_of_singleton_service() {
     let mut world = World::new(2, 0);
     world.add_service("s", single(1)).unwrap();
     let mut slots = Slots::default();
@@ -153,7 +153,7 @@ fn forward_clock_jump_does_not_replace_single_task_early() {
 }
 
 #[test]
-fn backward_clock_jump_does_not_delay_single_task_replacement() {
+fn backward_clock_jump_does_not_extend_failover_delay_of_singleton_service() {
     for removes_node in [false, true] {
         let mut world = World::new(2, 0);
         world.add_service("s", single(1)).unwrap();

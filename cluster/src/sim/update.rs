@@ -247,7 +247,7 @@ fn rollback_that_drops_the_last_published_port_detaches_tasks_from_the_ingress_n
 }
 
 #[test]
-fn automatic_rollback_omits_address_taken_by_a_container() {
+fn service_rollback_does_not_restore_static_vip_that_a_container_now_uses() {
     let mut world = World::new(1, 0);
     world.set_fate("bad", Fate::Fails);
     world.add_network("app", false);
@@ -478,7 +478,7 @@ fn changing_limits_retries_permanently_failed_task() {
 }
 
 #[test]
-fn global_service_gets_no_task_on_a_node_that_only_its_failed_update_allows() {
+fn global_service_keeps_old_placement_constraints_after_update_removing_them_fails() {
     let mut world = World::new(3, 0);
     world.set_fate("bad", Fate::FailsToStart);
     let mut spec = ServiceSpec { mode: Mode::Global, ..replicated(0, "v1") };
@@ -532,7 +532,7 @@ fn paused_update_whose_tasks_have_recovered_becomes_the_next_rollback_target() {
 }
 
 #[test]
-fn resuming_stalled_update_stops_no_further_task() {
+fn resumed_rolling_update_keeps_old_replicas_running_while_new_task_is_not_ready() {
     let mut world = World::new(3, 0);
     world.set_fate("slow", Fate::NeverReady);
     let config = UpdateConfig { progress_deadline_ns: 3 * SECOND, ..one_by_one() };
@@ -578,7 +578,7 @@ fn port_change_during_a_canary_update_is_kept_when_the_update_is_aborted() {
 }
 
 #[test]
-fn rollback_spec_survives_label_limit_and_scale_changes_after_a_failed_update() {
+fn editing_labels_limits_or_replicas_after_failed_update_preserves_rollback_target() {
     let changes: [fn(&mut ServiceSpec, i64); 3] = [
         |spec, iteration| _ = spec.annotations.labels.insert("round".into(), iteration.to_string()),
         |spec, iteration| spec.task.resources.limits.memory_bytes = (100 + iteration) << 20,
@@ -603,7 +603,7 @@ fn rollback_spec_survives_label_limit_and_scale_changes_after_a_failed_update() 
 }
 
 #[test]
-fn fully_failed_update_completes_once_new_limits_fix_it() {
+fn failed_service_update_completes_after_memory_limit_change_stops_the_crashes() {
     let mut world = World::new(3, 0);
     world.set_fate("v2", Fate::Fails);
     world.add_service("s", with_update(replicated(1, "v1"), one_by_one())).unwrap();
@@ -673,7 +673,7 @@ fn rolling_update_completes_by_avoiding_a_node_whose_disk_is_read_only() {
 }
 
 #[test]
-fn unstarted_task_of_a_paused_update_does_not_block_rescheduling_the_old_task() {
+fn old_task_is_rescheduled_from_drained_or_lost_node_while_start_first_update_is_paused() {
     let unschedulable: fn(&mut ServiceSpec) =
         |spec| spec.task.placement.constraints = vec!["node.hostname==none".into()];
     let drain: fn(&mut World, &str) = |world, node| world.set_availability(node, NodeAvailability::Drain).unwrap();
@@ -721,7 +721,7 @@ fn unschedulable_slot_does_not_block_update_of_other_slots() {
 }
 
 #[test]
-fn update_with_new_reservations_tries_the_pending_slot_first() {
+fn update_raising_memory_reservation_replaces_pending_replica_before_running_ones() {
     let mut world = crowded();
     for name in ["v2", "v3"] {
         let larger = |spec: &mut ServiceSpec| {

@@ -129,7 +129,7 @@ fn task_waits_until_volume_data_returns_or_loss_is_accepted() {
 }
 
 #[test]
-fn node_blocks_task_and_job_before_leader_detects_volume_loss() {
+fn node_does_not_start_tasks_with_missing_volume_until_operator_accepts_data_loss() {
     let mut spec = stateful(1);
     spec.task.restart = Some(RestartPolicy { condition: RestartCondition::None, ..RestartPolicy::default() });
     let mut world = world_with(1, spec.clone());
@@ -147,7 +147,7 @@ fn node_blocks_task_and_job_before_leader_detects_volume_loss() {
 }
 
 #[test]
-fn upgrade_assigns_volume_data_ids_in_two_writes_and_then_detects_a_reverted_disk() {
+fn upgrade_starts_tracking_existing_volumes_and_detects_later_disk_rollback() {
     let mut world = World::with_disks(3, 0);
     change_cluster(&mut world, |cluster| cluster.level = 2);
     deploy(&mut world, "s", stateful(3));
@@ -248,7 +248,7 @@ fn recreated_service_gets_volume_loss_warning() {
 }
 
 #[test]
-fn renamed_service_gets_a_warning_when_it_starts_away_from_its_shared_volume() {
+fn renamed_service_warns_when_scheduled_on_node_without_its_previous_volume_data() {
     let spec = ServiceSpec { volume_affinity: false, ..stateful(1) };
     let mut world = world_with(2, spec.clone());
     deploy(&mut world, "sidecar", stateful(1));
@@ -258,7 +258,7 @@ fn renamed_service_gets_a_warning_when_it_starts_away_from_its_shared_volume() {
 }
 
 #[test]
-fn recreated_service_reuses_each_volume_once_despite_a_gap_in_old_slot_numbers() {
+fn recreated_service_reuses_old_volumes_even_if_replica_numbers_were_not_contiguous() {
     for name in ["s", "new"] {
         let mut world = world_with(3, stateful(3));
         world.cut("node1");
@@ -278,7 +278,7 @@ fn recreated_service_reuses_each_volume_once_despite_a_gap_in_old_slot_numbers()
 }
 
 #[test]
-fn task_warns_of_shared_or_abandoned_volume_copy() {
+fn task_warns_if_replicas_share_a_volume_or_volume_data_is_left_on_another_node() {
     let mut world = world_with(2, stateful(2));
     change(&mut world, scale(3));
     assert!(world.up("s").iter().all(|task| task.volume_warning.contains("with another replica") == (task.slot == 3)));
@@ -309,7 +309,7 @@ fn volume_copy_replaced_by_restore_is_unused_and_prunable() {
 }
 
 #[test]
-fn source_of_a_moved_volume_counts_as_outdated_if_a_disk_revert_brings_it_back() {
+fn moved_volume_reappearing_on_old_node_after_disk_rollback_is_reported_as_outdated() {
     let mut world = world_with(2, stateful(1));
     let before = world.disk("node0").clone();
     switch(&mut world, VolumeOperationKind::Move, &["data"]);
@@ -385,7 +385,7 @@ fn scale_down_keeps_the_replica_with_the_original_volume_even_while_it_restarts(
 }
 
 #[test]
-fn periodic_volume_checks_write_to_the_store_only_for_running_tasks_with_volume_affinity() {
+fn periodic_volume_check_makes_no_store_writes_for_stateless_unpinned_or_stopped_service() {
     // Four periods of 30 seconds.
     let writes = |world: &mut World| {
         let version = world.view.version();

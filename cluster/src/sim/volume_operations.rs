@@ -329,7 +329,7 @@ fn scheduled_backups_run_once_across_leaders_and_restore_a_lost_node() {
 }
 
 #[test]
-fn task_waits_for_volume_confirmation_after_swarm_restore() {
+fn task_stays_pending_after_swarm_restore_until_its_volume_is_confirmed_to_exist() {
     let mut swarm = Swarm::new(0, stateful(1));
     let home = swarm.home();
     swarm.world.commit(distrust_saved_volumes(&swarm.world.view, swarm.world.now_ns()));

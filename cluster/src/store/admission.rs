@@ -1,10 +1,10 @@
 //! Which spec of a service may run. A spec is *admitted* once its `--after` conditions have been met.
 //!
-//! **Invariant:** while a service's spec is withheld, its previous spec is an admitted one. Whatever keeps images,
-//! secrets and logins for a rollback therefore keeps them for replacement tasks too.
+//! **Invariant:** while a service's new spec waits for its `--after` dependencies, `previous_spec` is a spec that is allowed to run.
+//! Replacement tasks use that spec, so the images, secrets and registry logins retained for a rollback also cover those tasks.
 //!
-//! A task that was allowed to start proves that its spec is admitted. A record keeps that fact for services without
-//! tasks, once every manager supports records.
+//! If a task was allowed to start, its spec's `--after` conditions must have been met. For services without tasks, an `Admission` record
+//! stores this fact, provided that every manager supports such records.
 
 use std::borrow::Cow;
 
@@ -21,7 +21,8 @@ pub(crate) enum AdmissionState {
     Admitted,
     /// Only the previous spec may run.
     Withheld,
-    /// No spec may run yet: the service is new, or this is a new run of a one-time job.
+    /// The service is waiting for its `--after` dependencies and has no earlier spec to run meanwhile. Either the service is new, or this
+    /// is a new run of a one-time job.
     Never,
 }
 
@@ -39,7 +40,8 @@ impl Service {
 
     /// Whether the service's update status names a dependency that the update waits for.
     pub(crate) fn has_waiting_status(&self) -> bool {
-        self.phase().is_active() && self.update_status.as_ref().is_some_and(|it| it.message.contains(WAITS_FOR_SERVICE))
+        self.phase().is_active()
+            && self.update_status.as_ref().is_some_and(|status| status.message.contains(WAITS_FOR_SERVICE))
     }
 }
 
@@ -56,15 +58,15 @@ impl View {
         if !self.was_ever_admitted(service) {
             return AdmissionState::Never;
         }
-        let is_withheld = !service.spec.after.is_empty()
+        let awaits_dependencies = !service.spec.after.is_empty()
             && !service.has_rollback_status()
             && service.previous_spec.as_ref().is_some_and(|old_spec| requires_replacement(old_spec, &service.spec))
             && !self.has_started_current_spec(service);
-        if is_withheld { AdmissionState::Withheld } else { AdmissionState::Admitted }
+        if awaits_dependencies { AdmissionState::Withheld } else { AdmissionState::Admitted }
     }
 
-    /// The service from which to create tasks. If its spec is withheld, this is a stand-in with the admitted spec and
-    /// a paused update, which must never be stored.
+    /// Returns the service definition from which to create tasks. While the new spec waits for its `--after` dependencies, this is a
+    /// temporary copy with the previous spec and a paused update. That copy must never be written to the store.
     pub(crate) fn admitted_service<'a>(&self, service: &'a Service) -> Cow<'a, Service> {
         if self.admission(service) != AdmissionState::Withheld {
             return Cow::Borrowed(service);
@@ -76,8 +78,8 @@ impl View {
         (spec.annotations, spec.after) = (old_spec.annotations, old_spec.after);
         effective_service.spec_version = service.previous_spec_version;
         effective_service.update_status = Some(UpdateStatus { state: UpdateState::Paused, ..UpdateStatus::default() });
-        // If a leader running skep 0.2.0 stored two updates that both had to wait, only the tasks still have the spec that is allowed to
-        // run.
+        // Fall back to the spec of the newest task that was allowed to start. If a skep 0.2.0 leader stored two successive updates that
+        // both wait for `--after` dependencies, `previous_spec` is not allowed to run either.
         if self.record::<Admission>(&service.id).is_none()
             && self.admitted_tasks(service).all(|task| self.is_task_outdated(&effective_service, task))
             && let Some(task) = self.admitted_tasks(service).max_by_key(|task| task.spec_version)
@@ -88,11 +90,14 @@ impl View {
         Cow::Owned(effective_service)
     }
 
-    /// The service's admission record, if it applies to the current spec or, for a one-time job, the current run.
+    /// Returns the stored record that allows the service to run despite its `--after` dependencies. Returns `None` unless it applies to the
+    /// current spec or, for a one-time job, to the current run.
     pub(crate) fn current_admission(&self, service: &Service) -> Option<&Admission> {
-        self.record::<Admission>(&service.id).filter(|record| match service.is_one_time_job() {
-            true => record.job_iteration == service.job_iteration(),
-            false => (service.update_start_spec_version()..=service.spec_version).contains(&record.spec_version),
+        self.record::<Admission>(&service.id).filter(|admission_record| match service.is_one_time_job() {
+            true => admission_record.job_iteration == service.job_iteration(),
+            false => {
+                (service.update_start_spec_version()..=service.spec_version).contains(&admission_record.spec_version)
+            }
         })
     }
 
@@ -114,19 +119,20 @@ impl View {
             |task: &Task| task.is_desired_to_run() && !task.waits_for.is_empty() && is_current(task);
         let is_waiting = service.has_waiting_status()
             || service.phase().is_active() && self.tasks_of_service(&service.id).any(|task| waits_for_dependency(task));
-        let is_recent =
+        let is_task_current =
             |task: &Task| task.is_desired_to_run() || task.spec_version >= service.update_start_spec_version();
-        !is_waiting && self.admitted_tasks(service).any(|task| is_recent(task) && is_current(task))
+        !is_waiting && self.admitted_tasks(service).any(|task| is_task_current(task) && is_current(task))
     }
 
-    /// The action that admits the service's spec, and the current run of a one-time job. `None` if the managers do not all support records
-    /// yet.
+    /// Returns the store action that records that the `--after` conditions are met for the service's current spec and, for a one-time job,
+    /// its current run. Returns `None` if some manager does not support `Admission` records yet.
     pub(crate) fn admit_spec(&self, service: &Service) -> Option<StoreAction> {
         let job_admission = self.current_admission(service).filter(|_| service.is_one_time_job());
         self.put_admission(service, job_admission.copied().unwrap_or_default())
     }
 
-    /// The store action that allows a spec restored by a rollback to run. `None` if not all managers support `Admission` records yet.
+    /// Returns the store action that lets a rolled-back service run without waiting for its `--after` dependencies. Returns `None` if some
+    /// manager does not support `Admission` records yet.
     pub(crate) fn admit_rollback(&self, service: &Service) -> Option<StoreAction> {
         self.put_admission(service, Admission { is_rollback: true, ..Admission::default() })
     }
@@ -136,8 +142,9 @@ impl View {
         (service.spec.mode.is_job() && self.was_ever_admitted(service)).then(|| self.admit_rollback(service))?
     }
 
-    /// As [`Self::admit_rollback`], but a one-time job does not run. It gets an iteration without tasks, which stops
-    /// the previous one and counts as completed. The caller commits the service together with the action.
+    /// Like [`Self::admit_rollback`], but prevents a rolled-back one-time job from running again. The job gets a new iteration with no
+    /// tasks, which stops the previous iteration and counts as completed. The caller must commit the modified `service` together with the
+    /// returned action.
     pub(crate) fn skip_job_run(&self, service: &mut Service, now_ns: i64) -> Option<StoreAction> {
         if !service.is_one_time_job() {
             return self.admit_rollback(service);
@@ -152,8 +159,9 @@ impl View {
         self.current_admission(service).is_some_and(|record| record.is_run_skipped)
     }
 
-    fn put_admission(&self, service: &Service, flags: Admission) -> Option<StoreAction> {
-        let record = Admission { spec_version: service.spec_version, job_iteration: service.job_iteration(), ..flags };
-        (schema_level(self) >= RECORDS_SINCE).then(|| self.put_record(&service.id, record))
+    fn put_admission(&self, service: &Service, admission_flags: Admission) -> Option<StoreAction> {
+        let admission_record =
+            Admission { spec_version: service.spec_version, job_iteration: service.job_iteration(), ..admission_flags };
+        (schema_level(self) >= RECORDS_SINCE).then(|| self.put_record(&service.id, admission_record))
     }
 }

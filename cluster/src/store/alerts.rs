@@ -25,7 +25,7 @@ pub(crate) fn is_heartbeat(target: &AlertTarget) -> bool {
 
 impl View {
     pub(crate) fn alert_targets(&self) -> impl Iterator<Item = &AlertTarget> {
-        self.records().map(|(_, target)| target)
+        self.records().map(|(_, alert_target)| alert_target)
     }
 
     pub(crate) fn active_silences(&self, now_ns: i64) -> impl Iterator<Item = &AlertSilence> {

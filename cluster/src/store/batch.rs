@@ -17,26 +17,27 @@ pub(crate) struct TransactionBatch {
     pub(crate) units: usize,
 }
 
-/// Batches atomic action groups into transactions of at most `limit` actions and [`TRANSACTION_BYTES_MAX`] bytes. A
+/// Batches atomic action groups into transactions of at most `max_actions` actions and [`TRANSACTION_BYTES_MAX`] bytes. A
 /// single group may exceed either.
 pub(crate) fn batch_into_transactions(
     groups: impl IntoIterator<Item = Vec<StoreAction>>,
-    limit: usize,
+    max_actions: usize,
 ) -> Vec<TransactionBatch> {
     let mut transactions: Vec<TransactionBatch> = Vec::new();
     let mut batch_bytes = 0;
-    for group in groups.into_iter().filter(|group| !group.is_empty()) {
-        let bytes: usize = group.iter().map(Message::encoded_len).sum();
+    for action_group in groups.into_iter().filter(|action_group| !action_group.is_empty()) {
+        let bytes: usize = action_group.iter().map(Message::encoded_len).sum();
         match transactions.last_mut() {
             Some(last_batch)
-                if last_batch.actions.len() + group.len() <= limit && batch_bytes + bytes <= TRANSACTION_BYTES_MAX =>
+                if last_batch.actions.len() + action_group.len() <= max_actions
+                    && batch_bytes + bytes <= TRANSACTION_BYTES_MAX =>
             {
-                last_batch.actions.extend(group);
+                last_batch.actions.extend(action_group);
                 last_batch.units += 1;
                 batch_bytes += bytes;
             }
             _ => {
-                transactions.push(TransactionBatch { actions: group, units: 1 });
+                transactions.push(TransactionBatch { actions: action_group, units: 1 });
                 batch_bytes = bytes;
             }
         }

@@ -16,7 +16,7 @@ pub(crate) struct ChangeLog<K> {
     steps: OrdMap<u64, Arc<[K]>>,
     /// Total number of keys across all retained versions.
     key_count: usize,
-    /// Changes up to this version are unknown.
+    /// The change log has no entries for this store version or earlier ones, so it can only report later changes.
     forgotten: u64,
 }
 
@@ -52,7 +52,7 @@ impl<K> ChangeLog<K> {
 impl<K> ChangeLog<K> {
     /// All retained changes, by version.
     pub(crate) fn all(&self) -> impl Iterator<Item = &K> {
-        self.steps.values().flat_map(|keys| keys.iter())
+        self.steps.values().flat_map(|changed_keys| changed_keys.iter())
     }
 }
 
@@ -142,15 +142,15 @@ impl ChangedObjects {
 
     pub(super) fn from_object_ids<'a>(changes: impl Iterator<Item = &'a ObjectId>) -> Self {
         let mut changed_objects = Self::default();
-        for id in changes {
-            match id {
+        for object_id in changes {
+            match object_id {
                 ObjectId::Cluster => changed_objects.cluster = true,
-                ObjectId::Node(id) => _ = changed_objects.nodes.insert(id.clone()),
-                ObjectId::Service(id) => _ = changed_objects.services.insert(id.clone()),
-                ObjectId::Task(id) => _ = changed_objects.tasks.insert(id.clone()),
-                ObjectId::Network(id) => _ = changed_objects.networks.insert(id.clone()),
-                ObjectId::Attachment(id) => _ = changed_objects.attachments.insert(id.clone()),
-                ObjectId::Blob(id) => _ = changed_objects.blobs.insert(id.clone()),
+                ObjectId::Node(object_id) => _ = changed_objects.nodes.insert(object_id.clone()),
+                ObjectId::Service(object_id) => _ = changed_objects.services.insert(object_id.clone()),
+                ObjectId::Task(object_id) => _ = changed_objects.tasks.insert(object_id.clone()),
+                ObjectId::Network(object_id) => _ = changed_objects.networks.insert(object_id.clone()),
+                ObjectId::Attachment(object_id) => _ = changed_objects.attachments.insert(object_id.clone()),
+                ObjectId::Blob(object_id) => _ = changed_objects.blobs.insert(object_id.clone()),
                 ObjectId::VolumeCopy(_) | ObjectId::VolumeOperation(_) | ObjectId::Record(_) => {
                     changed_objects.volumes = true
                 }

@@ -9,16 +9,18 @@ const URGENT_INTERVAL: Duration = Duration::from_secs(1);
 /// Burst size: this many consecutive changes are not rate limited.
 const URGENT_BURST: u32 = 8;
 
-/// Rate-limited detection of service changes, for code that batches commits but should not keep a user waiting.
+/// Decides whether a service change is handled immediately instead of being debounced, since a user is probably waiting for it. A rate
+/// limit caps how often this happens.
 #[derive(Debug, Default)]
 struct UrgencyLimiter {
     last_version: u64,
-    /// The time up to which the rate budget is spent, at one change per [`URGENT_INTERVAL`].
+    /// The rate limiter's state. Each service change that skips debouncing moves this time forward by [`URGENT_INTERVAL`]. No further
+    /// change may skip debouncing while it is `URGENT_BURST` or more intervals in the future.
     spent_until: Option<Instant>,
 }
 
 impl UrgencyLimiter {
-    /// Whether an urgent service change has occurred since the last call.
+    /// Returns true if a service has changed since the last call and the rate limit allows handling that change without debouncing.
     fn poll_urgent_change(&mut self, view: &View, now: Instant) -> bool {
         let services_changed = std::mem::replace(&mut self.last_version, view.services_version()) != self.last_version;
         let budget_start = self.spent_until.map_or(now, |budget_end| budget_end.max(now));
@@ -30,7 +32,8 @@ impl UrgencyLimiter {
     }
 }
 
-/// Counts the passes that may run without debouncing: a few after an idle period, and after an urgent change.
+/// Tracks how many more times a control loop may skip its debounce delay. The allowance is reset to `max_skips` after an idle period, and
+/// after a service change that `UrgencyLimiter` accepts.
 #[derive(Debug)]
 pub(crate) struct DebounceBypass {
     max_skips: usize,
@@ -44,7 +47,8 @@ impl DebounceBypass {
         Self { max_skips, skips_left: max_skips, urgency: UrgencyLimiter::default() }
     }
 
-    /// Whether a new urgent change has occurred. If so, the bypass count is reset.
+    /// Returns true if a service has changed since the last call and the rate limit allows skipping the debounce delay. If so, resets
+    /// `skips_left` to `max_skips`.
     pub(crate) fn poll_urgent_change(&mut self, view: &View, now: Instant) -> bool {
         let is_urgent = self.urgency.poll_urgent_change(view, now);
         if is_urgent {
@@ -54,8 +58,8 @@ impl DebounceBypass {
     }
 
     /// Whether the next pass may skip debouncing. If so, one bypass is consumed.
-    pub(crate) fn try_skip_debounce(&mut self, view: &View, now: Instant, has_paused: bool) -> bool {
-        if self.poll_urgent_change(view, now) || has_paused {
+    pub(crate) fn try_skip_debounce(&mut self, view: &View, now: Instant, was_idle: bool) -> bool {
+        if self.poll_urgent_change(view, now) || was_idle {
             self.skips_left = self.max_skips;
         }
         self.skips_left.checked_sub(1).map(|remaining| self.skips_left = remaining).is_some()

@@ -47,16 +47,17 @@ impl EventSubject {
     /// Whether the change from `previous` is worth an event.
     fn is_significant_change(&self, previous: &Self) -> bool {
         match (previous, self) {
-            (Self::Service(previous), Self::Service(current)) => {
-                previous.spec != current.spec || event_attributes(previous) != event_attributes(current)
+            (Self::Service(previous), Self::Service(updated_object)) => {
+                previous.spec != updated_object.spec || event_attributes(previous) != event_attributes(updated_object)
             }
-            (Self::Node(previous), Self::Node(current)) => {
-                previous.spec != current.spec || node_event_attributes(previous) != node_event_attributes(current)
+            (Self::Node(previous), Self::Node(updated_object)) => {
+                previous.spec != updated_object.spec
+                    || node_event_attributes(previous) != node_event_attributes(updated_object)
             }
-            (Self::Network(previous), Self::Network(current)) => previous.spec != current.spec,
-            (Self::Blob(previous), Self::Blob(current)) => previous.version != current.version,
-            (Self::Task(previous), Self::Task(current)) => {
-                previous.state() != current.state() || container_id(previous) != container_id(current)
+            (Self::Network(previous), Self::Network(updated_object)) => previous.spec != updated_object.spec,
+            (Self::Blob(previous), Self::Blob(updated_object)) => previous.version != updated_object.version,
+            (Self::Task(previous), Self::Task(updated_object)) => {
+                previous.state() != updated_object.state() || container_id(previous) != container_id(updated_object)
             }
             _ => false,
         }
@@ -74,15 +75,15 @@ impl EventSubject {
     }
 }
 
-/// The event, if any, for an object that changed from `before` to `now`.
+/// The event, if any, for an object that changed from `before` to `after`.
 pub(super) fn event_for_change(
     id: &ObjectId,
     before: Option<&EventSubject>,
-    now: Option<&EventSubject>,
+    after: Option<&EventSubject>,
     time_ns: i64,
 ) -> Option<SwarmEvent> {
-    let is_significant = match (before, now) {
-        (Some(before), Some(now)) => now.is_significant_change(before),
+    let should_emit_event = match (before, after) {
+        (Some(before), Some(after)) => after.is_significant_change(before),
         // Removing an ended task is only cleanup, so it causes no event.
         (Some(EventSubject::Task(_)), None) | (None, None) => false,
         (Some(_), None) | (None, Some(_)) => true,
@@ -103,9 +104,9 @@ pub(super) fn event_for_change(
             return None;
         }
     };
-    is_significant.then(|| {
-        let (before, now) = (before.map(EventSubject::event_attributes), now.map(EventSubject::event_attributes));
-        SwarmEvent { id, time_ns, before, now, converged_after_ns: None }
+    should_emit_event.then(|| {
+        let (before, after) = (before.map(EventSubject::event_attributes), after.map(EventSubject::event_attributes));
+        SwarmEvent { id, time_ns, before, now: after, converged_after_ns: None }
     })
 }
 
@@ -118,11 +119,11 @@ pub(super) fn is_task_event(event: &SwarmEvent) -> bool {
 pub(crate) fn reconstruct_task_events(task: &Arc<Task>) -> Vec<SwarmEvent> {
     let current_facts = EventSubject::Task(task.clone()).event_attributes();
     let facts_in_state = |state_event: TaskState| {
-        let mut facts = current_facts.clone();
-        if let Some(Object::Task(task)) = &mut facts.object {
+        let mut task_attributes = current_facts.clone();
+        if let Some(Object::Task(task)) = &mut task_attributes.object {
             task.set_state(state_event);
         }
-        facts
+        task_attributes
     };
     let task_id = || task.id.to_string();
     let ran_at = Some(task.status.running_at_ns).filter(|time_ns| *time_ns != 0);
@@ -142,8 +143,14 @@ pub(crate) fn reconstruct_task_events(task: &Arc<Task>) -> Vec<SwarmEvent> {
 
 /// The event for a service that has converged: all its tasks run as specified, `after_ns` after the change began.
 pub(crate) fn converged_event(service: &Arc<Service>, time_ns: i64, after_ns: i64) -> SwarmEvent {
-    let now = Some(EventSubject::Service(service.clone()).event_attributes());
-    SwarmEvent { id: service.id.to_string(), time_ns, before: now.clone(), now, converged_after_ns: Some(after_ns) }
+    let current_attributes = Some(EventSubject::Service(service.clone()).event_attributes());
+    SwarmEvent {
+        id: service.id.to_string(),
+        time_ns,
+        before: current_attributes.clone(),
+        now: current_attributes,
+        converged_after_ns: Some(after_ns),
+    }
 }
 
 fn container_id(task: &Task) -> Option<&str> {

@@ -26,11 +26,11 @@ pub(crate) enum ServiceGroup {
 }
 
 impl ServiceGroup {
-    /// All groups that a service belongs to.
+    /// Returns the categories under which the store indexes `service`, such as services with `--after` dependencies.
     pub(super) fn groups_of(service: &Arc<Service>) -> Vec<Self> {
         let spec = &service.spec;
         let rules = constraints::parse_stored_constraints(&spec.task.placement.constraints);
-        let groups = [
+        let matching_groups = [
             (!spec.after.is_empty()).then_some(Self::Ordered),
             (spec.rebalance || service.rebalance.is_some()).then_some(Self::Rebalanced),
             spec.autoscale.is_some().then_some(Self::Autoscaled),
@@ -39,7 +39,7 @@ impl ServiceGroup {
             spec.has_traefik_labels().then_some(Self::WithTraefikLabels),
         ];
         let network_groups = service.virtual_ips().iter().map(|vip| Self::AddressedOn(vip.network_id.clone()));
-        groups.into_iter().flatten().chain(network_groups).collect()
+        matching_groups.into_iter().flatten().chain(network_groups).collect()
     }
 }
 
@@ -55,15 +55,15 @@ pub(crate) enum NodeGroup {
 }
 
 impl NodeGroup {
-    /// All groups that a node belongs to.
+    /// Returns the categories under which the store indexes `node`, such as nodes that cannot take tasks.
     pub(super) fn groups_of(node: &Arc<Node>) -> Vec<Self> {
         let has_foreign_vnis = node.description.as_ref().is_some_and(|description| !description.taken_vnis.is_empty());
-        let groups = [
+        let matching_groups = [
             (!node.has_registered()).then_some(Self::Unseen),
             (!node.may_take_tasks()).then_some(Self::Unavailable),
             has_foreign_vnis.then_some(Self::WithForeignVnis),
         ];
-        groups.into_iter().flatten().collect()
+        matching_groups.into_iter().flatten().collect()
     }
 }
 

@@ -17,7 +17,7 @@ pub(crate) struct MemoryStore {
     clock: Arc<dyn Clock>,
     /// Makes the next transaction time out before it is committed.
     times_out_next: AtomicBool,
-    /// The transaction that timed out and is yet to be committed.
+    /// A transaction whose proposal failed with a simulated timeout (see `times_out_next`). It is committed late, during the next proposal.
     in_flight: Mutex<Option<StoreTransaction>>,
     /// Whether writes are limited to the schema version that all managers support.
     heeds_level: AtomicBool,
@@ -52,7 +52,8 @@ impl MemoryStore {
         self.times_out_next.store(true, Ordering::SeqCst);
     }
 
-    /// Enforces the cluster object's schema version from now on, as if a manager might run an earlier release.
+    /// Makes this store drop or reject fields that are newer than the swarm's schema version (`Cluster::level`), as if a manager ran an
+    /// older skep version.
     pub(crate) fn enforce_schema_level(&self) {
         self.heeds_level.store(true, Ordering::SeqCst);
     }

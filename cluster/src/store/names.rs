@@ -72,10 +72,11 @@ impl<K: Ord + Clone + Default + Borrow<str>, V: Named> NamedTable<K, V> {
     }
 
     /// Removes an object; returns whether it existed.
-    pub(super) fn remove(&mut self, id: &str) -> bool {
-        let removed_entry = self.objects.remove_with_key(id);
-        removed_entry
-            .is_some_and(|(id, removed_entry)| self.names.remove(&(Arc::from(removed_entry.called()), id)).is_some())
+    pub(super) fn remove(&mut self, object_id: &str) -> bool {
+        let removed_entry = self.objects.remove_with_key(object_id);
+        removed_entry.is_some_and(|(object_id, removed_entry)| {
+            self.names.remove(&(Arc::from(removed_entry.called()), object_id)).is_some()
+        })
     }
 }
 

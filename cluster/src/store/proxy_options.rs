@@ -15,8 +15,9 @@ impl View {
 }
 
 impl Node {
-    /// Whether the node's proxy would ignore one of these options. Such a node gets no proxy: it would mistake a front proxy for the
-    /// client, and so admit every client to a route that allows the front proxy's network.
+    /// Whether the node runs an older skep version whose HTTP proxy would ignore some of `options`. Such a node must not run a proxy,
+    /// because it would treat a load balancer in front of it as the client. A route that allows the load balancer's network would then be
+    /// open to everyone.
     pub(crate) fn ignores_proxy_options(&self, options: &ProxyOptions) -> bool {
         let is_older_release = self.description.as_ref().is_some_and(|description| description.level < RECORDS_SINCE);
         is_older_release && self.supports_routes() && options.affect_proxies()

@@ -26,9 +26,9 @@ impl View {
     /// Whether a job run is in progress. An unschedulable run does not block the next.
     pub(crate) fn has_job_run_in_progress(&self, service: &Service) -> bool {
         let is_unschedulable = |task: &Task| task.state() < TaskState::Assigned && !task.status.err.is_empty();
-        let is_unfinished =
+        let is_active_job_task =
             |task: &Task| task.job_iteration.is_some() && task.is_desired_to_run() && !task.has_completed();
-        self.tasks_of_service(&service.id).any(|task| is_unfinished(task) && !is_unschedulable(task))
+        self.tasks_of_service(&service.id).any(|task| is_active_job_task(task) && !is_unschedulable(task))
     }
 
     /// Whether a service's update is paused and has not converged anyway: tasks that failed earlier may be running by
@@ -36,14 +36,16 @@ impl View {
     pub(crate) fn has_failed_update(&self, service: &Service, now_ns: i64) -> bool {
         let monitor_period_ns = service.spec.update.and_then(|config| config.monitor_ns).unwrap_or(MONITOR_DEFAULT_NS);
         // A task in a crash loop runs briefly on each attempt.
-        let is_stable =
+        let outlived_monitor_period =
             |task: &Task| now_ns.saturating_sub(task.status.running_at_ns).saturating_abs() > monitor_period_ns;
         let has_converged = || {
             let mut desired_tasks =
                 self.tasks_of_service(&service.id).filter(|task| task.is_desired_to_run()).peekable();
             desired_tasks.peek().is_some()
                 && desired_tasks.all(|task| {
-                    task.is_running_as_desired() && is_stable(task) && !self.is_task_outdated(service, task)
+                    task.is_running_as_desired()
+                        && outlived_monitor_period(task)
+                        && !self.is_task_outdated(service, task)
                 })
         };
         service.update_state() == UpdateState::Paused && !has_converged()
@@ -55,8 +57,9 @@ impl View {
         tasks.flat_map(|task| blob_references(&task.spec.container)).map(|(_, reference)| reference)
     }
 
-    /// Disables in-place updates for secret and config versions that tasks cannot be notified of, so that the tasks are
-    /// replaced. The notification method is known only for the current version.
+    /// Clears `in_place` on each secret or config reference whose running tasks cannot be notified of a changed file, so that those tasks
+    /// are replaced instead. This includes all references to older versions, because the `on_change` action is known only for the current
+    /// version.
     pub(crate) fn restrict_in_place_updates(&self, container: &mut ContainerSpec) {
         for reference in container.secrets.iter_mut().chain(&mut container.configs) {
             let secret_or_config = self.blobs().get(reference.blob_id.as_str());
@@ -80,22 +83,23 @@ impl View {
         }
     }
 
-    /// The earlier entries of the machine with this host name and address, which has joined again as node `id`.
+    /// Returns the stale node objects left by a host that has rejoined the swarm as `new_node_id`. They are matched by `hostname` and
+    /// `address`.
     pub(crate) fn previous_node_entries<'a>(
         &'a self,
-        id: &'a str,
+        new_node_id: &'a str,
         hostname: &'a str,
         address: &'a str,
     ) -> impl Iterator<Item = &'a Node> {
         let joined_at = self
             .nodes()
-            .get(id)
+            .get(new_node_id)
             .map(|node| node.meta.created_at_ns)
             .filter(|_| !hostname.is_empty() && !address.is_empty());
         self.nodes().values().map(AsRef::as_ref).filter(move |other_node: &&Node| {
-            let is_earlier =
+            let is_stale_node =
                 Some(other_node.meta.created_at_ns) < joined_at && other_node.status.state != NodeState::Ready;
-            is_earlier && other_node.hostname() == hostname && other_node.status.addr == address
+            is_stale_node && other_node.hostname() == hostname && other_node.status.addr == address
         })
     }
 
@@ -107,7 +111,7 @@ impl View {
         same_hostname_nodes
             .filter(|node| {
                 self.previous_node_entries(&node.id, node.hostname(), &node.status.addr)
-                    .any(|it| it.id == former_node.id)
+                    .any(|previous_entry| previous_entry.id == former_node.id)
             })
             .max_by_key(|node| node.meta.created_at_ns)
     }

@@ -12,7 +12,7 @@ pub(crate) struct ChangeReader {
     last: Option<(View, i64)>,
 }
 
-/// The changes since the previous view.
+/// The objects that differ between the current swarm state and the state that a `ChangeReader` last read.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct ViewChanges {
     /// The cluster has changed.
@@ -56,13 +56,13 @@ impl ChangeReader {
 
 impl ViewChanges {
     fn add_task_change(&mut self, old_task: Option<&Arc<Task>>, new_task: Option<&Arc<Task>>) {
-        let has_same_usage =
+        let same_node_resources =
             old_task.zip(new_task).is_some_and(|(old_task, new_task)| uses_same_node_resources(old_task, new_task));
         for task in old_task.into_iter().chain(new_task) {
             if !self.services.contains(&task.service_id) {
                 self.services.insert(task.service_id.clone());
             }
-            if !has_same_usage && !task.node_id.is_empty() && !self.nodes.contains(&task.node_id) {
+            if !same_node_resources && !task.node_id.is_empty() && !self.nodes.contains(&task.node_id) {
                 self.nodes.insert(task.node_id.clone());
             }
         }
@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn change_reader_reports_objects_changed_since_last_view() {
+    fn read_changes_returns_service_and_node_of_removed_or_updated_task() {
         let (mut view, mut reader) = (View::default(), ChangeReader::default());
         let tasks = (0..100).map(|index| create(task(format!("t{index}"))));
         commit(&mut view, tasks.chain([create(Node { id: "a".into(), ..Node::default() })]).collect());

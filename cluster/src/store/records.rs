@@ -5,10 +5,10 @@ use crate::api::record::Body;
 use crate::api::store_action::Action;
 use crate::api::{self, Object, ObjectKind, Record, StoreAction};
 
-/// The schema level that introduced records.
+/// The first store schema version that supports `Record` objects, the generic store entries defined in `records.proto`.
 pub(crate) const RECORDS_SINCE: u32 = 3;
 
-/// A message that is stored as a record.
+/// A protobuf message type that can be saved in the swarm store as the body of a generic `Record` object.
 pub(crate) trait RecordBody: Sized + 'static {
     /// The prefix of the store IDs of all records of this kind.
     const PREFIX: &'static str;
@@ -74,17 +74,18 @@ impl View {
         from_prefix.map_while(|(id, record)| id.strip_prefix(T::PREFIX).zip(T::from_record(record)))
     }
 
-    /// The action that creates or replaces a record. It conflicts if the record has changed since this view.
+    /// Returns the store action that saves `body` under `key`, creating or replacing the record. Committing it fails with a conflict if the
+    /// record was modified after this `View` was taken.
     pub(crate) fn put_record<T: RecordBody>(&self, key: &str, body: T) -> StoreAction {
         let id = record_id::<T>(key);
         let stored_record = self.records.get(&id);
-        let record = Record {
+        let new_record = Record {
             id,
             meta: stored_record.and_then(|stored_record| stored_record.meta),
             body: Some(body.into_body()),
         };
         let action = if stored_record.is_some() { Action::Update } else { Action::Create };
-        StoreAction { action: Some(action(Object::from(record))) }
+        StoreAction { action: Some(action(Object::from(new_record))) }
     }
 }
 

@@ -12,9 +12,10 @@ use crate::model::Service;
 pub(crate) const STACK_LABEL: &str = "com.docker.stack.namespace";
 /// The number of distinct good releases of a stack whose images and secrets are kept for rollbacks.
 const RESTORABLE_MAX: usize = 5;
-/// The prefix of the empty records that mark standby services. No stack's key starts with a slash.
+/// The key prefix of the empty store records that mark a service as waiting to take over a proxy route from another service. It cannot
+/// collide with a stack release's key, because those never start with a slash.
 pub(crate) const STANDBY_PREFIX: &str = "/standby/";
-/// The prefix of the empty records that mark external volumes, by name.
+/// The key prefix of the empty store records that mark a volume as `external` in a stack file. The volume's name follows the prefix.
 const EXTERNAL_VOLUME_PREFIX: &str = "/external-volume/";
 
 /// The record key of a release. A stack's keys sort by release number.
@@ -22,7 +23,7 @@ pub(crate) fn release_key(stack: &str, number: u64) -> String {
     format!("{stack}/{number:020}")
 }
 
-/// Whether the leader still works on the release.
+/// Whether the stack release is still being deployed or rolled back.
 pub(crate) fn is_active(release: &Release) -> bool {
     matches!(release.state(), ReleaseState::Running | ReleaseState::RollingBack)
 }
@@ -31,7 +32,9 @@ impl View {
     fn records_under<T: RecordBody>(&self, prefix: &str) -> Vec<(&str, &T)> {
         let start_key = [T::PREFIX, prefix].concat();
         let from_prefix = self.records.range(start_key.clone()..);
-        from_prefix.map_while(|(id, record)| id.strip_prefix(&start_key).zip(T::from_record(record))).collect()
+        from_prefix
+            .map_while(|(record_key, record)| record_key.strip_prefix(&start_key).zip(T::from_record(record)))
+            .collect()
     }
 
     /// The stack's releases, oldest first.
@@ -55,7 +58,8 @@ impl View {
         })
     }
 
-    /// The last good releases that differ from each other, newest first.
+    /// Returns up to `RESTORABLE_MAX` successful releases of `stack`, newest first. Of several releases with identical content, only the
+    /// newest is included.
     pub(crate) fn restorable_releases(&self, stack: &str) -> Vec<&Release> {
         let successful_releases =
             self.releases_of(stack).into_iter().rev().filter(|candidate| candidate.state() == ReleaseState::Succeeded);
@@ -94,13 +98,16 @@ impl View {
             .collect()
     }
 
-    /// Why a release prevents a new service from starting. After the release has ended, a manual change to the service lifts the hold.
+    /// Returns the reason why its stack's latest deployment (release) keeps a newly created `service` from starting, or `None` if the
+    /// service may start. Once the deployment has ended, updating the service manually allows it to start.
     pub(crate) fn release_hold_reason(&self, service: &Service) -> Option<&str> {
         let release = self.latest_release(service.spec.annotations.labels.get(STACK_LABEL)?)?;
         let entry = release.services.iter().find(|entry| entry.service_id == *service.id)?;
-        let is_held = matches!(entry.stage(), ReleaseStage::Waiting | ReleaseStage::Skipped | ReleaseStage::Reverting)
-            || entry.stage() == ReleaseStage::Failed && entry.failure_kind() == ReleaseFailureKind::Refused;
-        (is_held && (is_active(release) || entry.spec_version == service.spec_version)).then_some(&entry.message)
+        let stage_blocks_start =
+            matches!(entry.stage(), ReleaseStage::Waiting | ReleaseStage::Skipped | ReleaseStage::Reverting)
+                || entry.stage() == ReleaseStage::Failed && entry.failure_kind() == ReleaseFailureKind::Refused;
+        (stage_blocks_start && (is_active(release) || entry.spec_version == service.spec_version))
+            .then_some(&entry.message)
     }
 
     /// The IDs of the services that are taking over a route. They lose every route conflict, so the route's old owner still serves it.

@@ -12,7 +12,8 @@ use crate::api::{RequestDone, StoreTransaction};
 const RETAINED_MAX: usize = 4000;
 /// Retention period, by the leaders' clocks. Retries arrive within seconds.
 const RETENTION_NS: i64 = 600 * SECOND_NS;
-/// This many requests are retained regardless of age: a clock may have jumped, or another manager's may be ahead.
+/// The minimum number of completed requests that the idempotency cache retains, however old they appear. Their ages may be wrong if the
+/// clock has jumped or another manager's clock is ahead.
 const RETAINED_MIN: usize = 500;
 
 /// Recently completed requests. Cheap to clone.
@@ -65,13 +66,13 @@ impl CompletedRequests {
         self.by_version.iter().map(to_request_done).collect()
     }
 
-    /// Restores the requests from a snapshot.
+    /// Rebuilds the idempotency cache from the completed requests saved in a store snapshot.
     pub(super) fn from_snapshot(snapshot: &[RequestDone]) -> Self {
-        let mut requests = Self::default();
+        let mut completed_requests = Self::default();
         snapshot.iter().for_each(|request| {
-            requests.insert_response(&request.id, &request.answer, request.version, request.time_ns)
+            completed_requests.insert_response(&request.id, &request.answer, request.version, request.time_ns)
         });
-        requests
+        completed_requests
     }
 }
 

@@ -15,7 +15,8 @@ use crate::model::{Placement, Task, TaskSpec};
 
 include!(concat!(env!("OUT_DIR"), "/levels.rs"));
 
-/// Fields that no user asked for and that may be missing for a while, as if an earlier release were the leader.
+/// The protobuf fields that are silently dropped from a transaction while some manager is too old to support them. This is safe because
+/// they hold no user settings, and would also be missing if that older manager were the leader.
 const OMITTABLE_FIELDS: [&str; 21] = [
     "StoreTransaction.request_id",
     "StoreTransaction.answer",
@@ -86,7 +87,7 @@ pub(crate) fn schema_level(view: &View) -> u32 {
 /// Checks that these actions write only what exists at `schema_version`.
 ///
 /// # Errors
-/// The first field that some manager may not know.
+/// Fails if `actions` use a protobuf field that managers at `schema_version` may not support. The error names the first such field.
 pub(crate) fn check_actions_fit_level(
     schema_version: u32,
     actions: &[StoreAction],
@@ -106,9 +107,14 @@ pub(crate) fn unsupported_field_per_level(spec: &TaskSpec) -> Vec<Option<String>
     let has_options = spec.networks.iter().any(|network| !network.driver_opts.is_empty());
     let options = has_options.then(|| "NetworkAttachmentSpec.driver_opts".to_owned());
     let actions = [create(Task { spec, ..Task::default() })];
-    let unsupported_field =
-        |level| check_actions_fit_level(level, &actions).err().map(|unsupported_field| unsupported_field.part);
-    (0..LEVEL).map(|level| unsupported_field(level).or_else(|| options.clone().filter(|_| level == 0))).collect()
+    let unsupported_field = |schema_version| {
+        check_actions_fit_level(schema_version, &actions).err().map(|unsupported_field| unsupported_field.part)
+    };
+    (0..LEVEL)
+        .map(|schema_version| {
+            unsupported_field(schema_version).or_else(|| options.clone().filter(|_| schema_version == 0))
+        })
+        .collect()
 }
 
 /// Checks that the schema level is at least `min_level`, for a feature `feature_name` that has no field of its own.
@@ -123,8 +129,8 @@ pub(crate) fn require_min_schema_level(
     if schema_level(view) >= min_level { Ok(()) } else { Err(UnsupportedByManagers { part: feature_name.to_owned() }) }
 }
 
-/// Reduces the transaction to what every manager knows. Updates that become no-ops are dropped, since the reconciler
-/// would propose them again and again.
+/// Removes from `transaction` the optional fields that some manager is too old to support. An update that then changes nothing is dropped,
+/// because the reconciler would otherwise propose it endlessly.
 ///
 /// # Errors
 /// If some manager may not know a field that cannot be omitted.
@@ -132,7 +138,8 @@ pub(crate) fn downgrade_for_managers(
     view: &View,
     transaction: StoreTransaction,
 ) -> Result<StoreTransaction, UnsupportedByManagers> {
-    // A transaction that raises the level has already checked every manager.
+    // If this transaction itself raises the swarm's schema version, use the new version. Its proposer has already verified that every
+    // manager supports it.
     let written_levels = transaction.actions.iter().filter_map(|action| match written_object(action)? {
         object::Object::Cluster(cluster) => Some(cluster.level),
         _ => None,
@@ -167,22 +174,22 @@ fn downgrade_to_level(transaction: &StoreTransaction, level: u32) -> Result<Stor
     Ok(StoreTransaction::decode(downgraded_bytes.as_slice()).unwrap_or_default())
 }
 
-/// Copies those fields of an encoded `message` that exist at schema `level`.
+/// Copies those fields of an encoded `message` that exist at schema `schema_version`.
 fn copy_known_fields(
     message: &Message,
     mut bytes: &[u8],
-    level: u32,
+    schema_version: u32,
     output: &mut Vec<u8>,
 ) -> Result<(), UnsupportedByManagers> {
     while !bytes.is_empty() {
         let field_start = bytes;
         let Ok((number, wire_type)) = decode_key(&mut bytes) else { return Ok(()) };
-        let mut value = bytes;
+        let mut field_bytes = bytes;
         if skip_field(wire_type, number, &mut bytes, DecodeContext::default()).is_err() {
             return Ok(());
         }
         let Some(field) = message.fields.iter().find(|field| field.number == number) else { continue };
-        if !field.is_supported_at_level(value, wire_type, level) {
+        if !field.is_supported_at_level(field_bytes, wire_type, schema_version) {
             let field_name = message.qualified_name(field);
             if OMITTABLE_FIELDS.contains(&field_name.as_str()) {
                 continue;
@@ -192,9 +199,14 @@ fn copy_known_fields(
         match field.kind {
             Kind::Message(index) => {
                 // Skip the nested message's length prefix.
-                let _ = decode_varint(&mut value);
+                let _ = decode_varint(&mut field_bytes);
                 let mut nested_bytes = Vec::new();
-                copy_known_fields(&MESSAGES[index], &value[..value.len() - bytes.len()], level, &mut nested_bytes)?;
+                copy_known_fields(
+                    &MESSAGES[index],
+                    &field_bytes[..field_bytes.len() - bytes.len()],
+                    schema_version,
+                    &mut nested_bytes,
+                )?;
                 encode_key(number, WireType::LengthDelimited, output);
                 encode_varint(nested_bytes.len() as u64, output);
                 output.extend(nested_bytes);
@@ -244,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn every_release_that_changed_store_schema_has_schema_level() {
+    fn store_schema_version_increases_with_each_release_that_adds_protobuf_fields() {
         let directories = std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/formats")).unwrap();
         let wires = directories.flatten().map(|entry| entry.path().join("wire")).filter(|path| path.exists());
         // The protocol only grows, so two versions of the state are the same if they have equally many fields and enum values.
@@ -275,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn omittable_fields_exist_in_store_schema() {
+    fn every_name_in_omittable_fields_matches_a_stored_protobuf_field() {
         let exists = |part: &&str| {
             MESSAGES.iter().any(|message| message.fields.iter().any(|f| message.qualified_name(f) == **part))
         };
@@ -283,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn fields_above_schema_level_are_dropped_or_rejected() {
+    fn store_drops_or_rejects_fields_that_older_managers_do_not_support() {
         let task = |version| Task { id: "t".into(), slot: 3, made_at_version: version, ..Task::default() };
         let new = transaction(create(task(5)));
         assert_eq!(downgrade_for_managers(&view(LEVEL), new.clone()), Ok(new.clone()));
@@ -324,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn update_that_is_noop_after_schema_downgrade_is_dropped() {
+    fn store_skips_update_that_only_changes_fields_unknown_to_older_managers() {
         let authority = Some(NodeAuthority { signer: "d".into(), ..NodeAuthority::default() });
         let node = Node::clone(&view(0).nodes()["n"]);
         let action_count =
@@ -334,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn transaction_raising_schema_level_is_not_downgraded() {
+    fn store_keeps_all_fields_of_transaction_that_upgrades_the_schema_version() {
         let raised = transaction(update(Cluster { level: LEVEL, ..Cluster::clone(view(0).cluster().unwrap()) }));
         assert_eq!(downgrade_for_managers(&view(0), raised.clone()), Ok(raised));
     }

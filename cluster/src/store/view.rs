@@ -179,7 +179,7 @@ impl View {
         self.secrets_and_configs.objects_by_id()
     }
 
-    /// The secrets and configs of that name.
+    /// Returns all secrets and configs whose name is `name`.
     pub(crate) fn blobs_named<'a, 'n>(&'a self, name: &'n str) -> impl Iterator<Item = &'a Arc<Blob>> + use<'a, 'n> {
         self.secrets_and_configs.called(name)
     }
@@ -192,7 +192,7 @@ impl View {
         self.services_by_group.get(group).into_iter().flat_map(|services| services.values())
     }
 
-    /// The nodes of a group, in the order of their ids.
+    /// Returns the nodes in the index category `group`, such as unavailable nodes, sorted by node ID.
     pub(crate) fn nodes_in_group<'a>(&'a self, group: &NodeGroup) -> impl Iterator<Item = &'a Arc<Node>> + use<'a> {
         self.nodes_by_group.get(group).into_iter().flat_map(|nodes| nodes.values())
     }
@@ -321,7 +321,7 @@ impl View {
         }
     }
 
-    /// Records that the entry at `version` was processed, although it changed nothing.
+    /// Advances the store version to `version` for a Raft log entry that modified no objects.
     pub(crate) fn advance_version(&mut self, version: u64) {
         self.version = self.version.max(version);
     }
@@ -331,7 +331,7 @@ impl View {
         fn all<K: Ord, V: Clone + Into<object::Object>>(table: &Table<K, V>) -> impl Iterator<Item = Object> {
             table.values().map(|stored_object| Object::from(V::clone(stored_object).into()))
         }
-        let objects = all(&self.clusters)
+        let store_objects = all(&self.clusters)
             .chain(all(&self.nodes))
             .chain(all(self.services.objects_by_id()))
             .chain(all(&self.tasks))
@@ -344,7 +344,7 @@ impl View {
             .chain(self.records.values().map(|record| Record::clone(record).into()))
             .chain(all(self.secrets_and_configs.objects_by_id()));
         StoreSnapshot {
-            objects: objects.collect(),
+            objects: store_objects.collect(),
             version: self.version,
             requests: self.requests.to_snapshot(),
             version_base: self.base,
@@ -368,7 +368,8 @@ impl View {
         view
     }
 
-    /// The object in its protobuf form; `None` for a record.
+    /// Returns the stored object `id` as a protobuf message. Returns `None` if it does not exist, or if it is a generic `Record`, which has
+    /// no `object::Object` variant.
     pub(super) fn object_as_proto(&self, id: &ObjectId) -> Option<object::Object> {
         fn to_proto<K: Ord, V: Clone + Into<object::Object>>(table: &Table<K, V>, id: &K) -> Option<object::Object> {
             table.get(id).map(|stored_object| V::clone(stored_object).into())
@@ -445,17 +446,17 @@ impl View {
     fn put_object(&mut self, object: &Object, version: u64, time_ns: i64) {
         let mut object = object.clone();
         let meta = object.object.as_mut().map(|object| match object {
-            object::Object::Cluster(o) => &mut o.meta,
-            object::Object::Node(o) => &mut o.meta,
-            object::Object::Service(o) => &mut o.meta,
-            object::Object::Task(o) => &mut o.meta,
-            object::Object::Network(o) => &mut o.meta,
-            object::Object::Attachment(o) => &mut o.meta,
-            object::Object::Blob(o) => &mut o.meta,
-            object::Object::VolumeCopy(o) => &mut o.meta,
-            object::Object::VolumeOperation(o) => &mut o.meta,
-            object::Object::RouteCertificate(o) => &mut o.meta,
-            object::Object::RouteAuthority(o) => &mut o.meta,
+            object::Object::Cluster(proto_object) => &mut proto_object.meta,
+            object::Object::Node(proto_object) => &mut proto_object.meta,
+            object::Object::Service(proto_object) => &mut proto_object.meta,
+            object::Object::Task(proto_object) => &mut proto_object.meta,
+            object::Object::Network(proto_object) => &mut proto_object.meta,
+            object::Object::Attachment(proto_object) => &mut proto_object.meta,
+            object::Object::Blob(proto_object) => &mut proto_object.meta,
+            object::Object::VolumeCopy(proto_object) => &mut proto_object.meta,
+            object::Object::VolumeOperation(proto_object) => &mut proto_object.meta,
+            object::Object::RouteCertificate(proto_object) => &mut proto_object.meta,
+            object::Object::RouteAuthority(proto_object) => &mut proto_object.meta,
         });
         let Some(meta) = object.record.as_mut().map(|record| &mut record.meta).or(meta) else { return };
         let created_at_ns = meta.as_ref().map_or(0, |m| m.created_at_ns);
@@ -473,23 +474,35 @@ impl View {
         }
         let Some(object) = object.object else { return };
         match object {
-            object::Object::Cluster(o) => put_object(&mut self.clusters, Cluster::from(o), |o| &o.id),
-            object::Object::Node(o) => self.insert_node(Node::from(o)),
-            object::Object::Service(o) => self.insert_service(Service::from(*o)),
-            object::Object::Network(o) => {
-                let object = Network::from(o);
+            object::Object::Cluster(typed_object) => {
+                put_object(&mut self.clusters, Cluster::from(typed_object), |typed_object| &typed_object.id)
+            }
+            object::Object::Node(typed_object) => self.insert_node(Node::from(typed_object)),
+            object::Object::Service(typed_object) => self.insert_service(Service::from(*typed_object)),
+            object::Object::Network(typed_object) => {
+                let object = Network::from(typed_object);
                 self.networks.upsert(object.id.clone(), object);
             }
-            object::Object::Attachment(o) => put_object(&mut self.attachments, Attachment::from(o), |o| &o.id),
-            object::Object::VolumeCopy(o) => put_object(&mut self.volume_copies, o, |o| &o.id),
-            object::Object::VolumeOperation(o) => put_object(&mut self.volume_operations, *o, |o| &o.id),
-            object::Object::RouteCertificate(o) => put_object(&mut self.route_certificates, *o, |o| &o.id),
-            object::Object::RouteAuthority(o) => put_object(&mut self.route_authorities, o, |o| &o.id),
-            object::Object::Blob(o) => {
-                let object = Blob::from(o);
+            object::Object::Attachment(typed_object) => {
+                put_object(&mut self.attachments, Attachment::from(typed_object), |typed_object| &typed_object.id)
+            }
+            object::Object::VolumeCopy(typed_object) => {
+                put_object(&mut self.volume_copies, typed_object, |typed_object| &typed_object.id)
+            }
+            object::Object::VolumeOperation(typed_object) => {
+                put_object(&mut self.volume_operations, *typed_object, |typed_object| &typed_object.id)
+            }
+            object::Object::RouteCertificate(typed_object) => {
+                put_object(&mut self.route_certificates, *typed_object, |typed_object| &typed_object.id)
+            }
+            object::Object::RouteAuthority(typed_object) => {
+                put_object(&mut self.route_authorities, typed_object, |typed_object| &typed_object.id)
+            }
+            object::Object::Blob(typed_object) => {
+                let object = Blob::from(typed_object);
                 self.secrets_and_configs.upsert(object.id.clone(), object);
             }
-            object::Object::Task(o) => self.insert_task(Task::from(*o)),
+            object::Object::Task(typed_object) => self.insert_task(Task::from(*typed_object)),
         }
     }
 
@@ -497,11 +510,11 @@ impl View {
         let id = service.id.clone();
         let previous_service = self.services.objects_by_id().get(&id).cloned();
         self.services.upsert(id.clone(), service);
-        let now = self.services.objects_by_id().get(&id);
+        let inserted_service = self.services.objects_by_id().get(&id);
         update_index(
             &mut self.services_by_group,
             previous_service.as_ref(),
-            now,
+            inserted_service,
             |service| &service.id,
             ServiceGroup::groups_of,
         );
@@ -591,14 +604,14 @@ fn update_index<Owner: Ord + Clone, K: Ord + Clone, V>(
     index: &mut Index<Owner, K, V>,
     old_object: Option<&Arc<V>>,
     new_object: Option<&Arc<V>>,
-    id: impl Fn(&V) -> &K,
+    id_of: impl Fn(&V) -> &K,
     owners: impl Fn(&Arc<V>) -> Vec<Owner>,
 ) {
     let current_owners = new_object.map(&owners).unwrap_or_default();
     if let Some(old_object) = old_object {
         for old_owner in owners(old_object).iter().filter(|old_owner| !current_owners.contains(old_owner)) {
             let Some(objects) = index.get_mut(old_owner) else { continue };
-            objects.remove(id(old_object));
+            objects.remove(id_of(old_object));
             if objects.is_empty() {
                 index.remove(old_owner);
             }
@@ -607,8 +620,8 @@ fn update_index<Owner: Ord + Clone, K: Ord + Clone, V>(
     let Some(new_object) = new_object else { return };
     for owner in current_owners {
         match index.get_mut(&owner) {
-            Some(objects) => _ = objects.insert(id(new_object).clone(), new_object.clone()),
-            None => _ = index.insert(owner, Table::unit(id(new_object).clone(), new_object.clone())),
+            Some(objects) => _ = objects.insert(id_of(new_object).clone(), new_object.clone()),
+            None => _ = index.insert(owner, Table::unit(id_of(new_object).clone(), new_object.clone())),
         }
     }
 }

@@ -27,18 +27,19 @@ impl View {
         self.volume_data(copy)?.identity.as_ref()
     }
 
-    /// Whether a restore or a move has put this volume copy's data on another node.
+    /// Whether this node's copy of a volume is obsolete, because a restore or a move has put the current data on another node.
     pub(crate) fn is_superseded(&self, copy: &VolumeCopy) -> bool {
-        self.volume_data(copy).is_some_and(|data| data.is_superseded && !data.is_loss_accepted)
+        self.volume_data(copy).is_some_and(|data_record| data_record.is_superseded && !data_record.is_loss_accepted)
     }
 
-    /// The problem that the last probe found, unless an operator has accepted the data.
+    /// Returns the problem, such as missing or outdated data, found when this copy of a volume was last inspected. Returns
+    /// `DataProblem::None` if the user has since run `volume accept-loss`.
     pub(crate) fn probed_problem(&self, copy: &VolumeCopy) -> DataProblem {
         self.volume_data(copy).filter(|data| !data.is_loss_accepted).map_or(DataProblem::None, VolumeData::problem)
     }
 
-    /// Whether this copy of a volume went missing while a replica needed it. The store then remembers the copy even after the service is
-    /// removed, because the service may return under any name.
+    /// Whether this copy of a volume was found missing while a service replica was using it. The store retains its entry even after the
+    /// service is removed, because the service may be recreated under any name.
     pub(crate) fn is_known_loss(&self, copy: &VolumeCopy) -> bool {
         self.probed_problem(copy) == DataProblem::Missing && copy.parsed_slots().any(|(_, slot)| slot != 0)
     }
@@ -67,11 +68,11 @@ impl View {
         self.slots_keeping(copy).any(|(service, _)| service.guards_data())
     }
 
-    pub(crate) fn data_expectation(&self, copy: &VolumeCopy, is_guarded: bool) -> DataExpectation {
+    pub(crate) fn data_expectation(&self, copy: &VolumeCopy, requires_existing_data: bool) -> DataExpectation {
         let data_record = self.volume_data(copy).cloned().unwrap_or_default();
-        let rule = match () {
+        let mismatch_rule = match () {
             () if data_record.is_loss_accepted => DataRule::Replace,
-            () if !is_guarded => DataRule::Adopt,
+            () if !requires_existing_data => DataRule::Adopt,
             () if data_record.is_released => DataRule::RefuseOutdated,
             () => DataRule::Require,
         };
@@ -81,10 +82,11 @@ impl View {
             replaced_ids,
             ..DataIdentity::default()
         });
-        DataExpectation { identity, rule: rule.into(), is_superseded: data_record.is_superseded }
+        DataExpectation { identity, rule: mismatch_rule.into(), is_superseded: data_record.is_superseded }
     }
 
-    /// The data that a task must find on a node, by volume name.
+    /// Returns, by volume name, the data identity that each of the task's volumes should have on `node`, and the rule for handling a
+    /// mismatch.
     pub(crate) fn task_expectations(&self, task: &Task, node: &Node) -> BTreeMap<String, DataExpectation> {
         let service_guards_data = || self.services().get(&task.service_id).is_some_and(|service| service.guards_data());
         let expectation_for = |name: String| {
@@ -94,7 +96,8 @@ impl View {
         task.volume_names(Some(node)).into_iter().filter_map(expectation_for).collect()
     }
 
-    /// Why a task must not start with a node's copies of its volumes, as far as the leader knows.
+    /// Returns an error message if `task` must not start on `node` because one of its volumes there is, for example, missing or outdated.
+    /// Based on the last volume inspection reported to the leader.
     pub(crate) fn blocking_problem(&self, task: &Task, node: &Node) -> Option<String> {
         self.task_expectations(task, node).iter().find_map(|(name, expectation)| {
             let copy = self.volume_copy(name, &node.id)?;
@@ -102,7 +105,8 @@ impl View {
         })
     }
 
-    /// The warning for a task that starts on a copy whose data has changed.
+    /// Returns the warning to show when a task starts with this copy of a volume although it is outdated or has lost its earlier data.
+    /// Returns `None` if no warning is needed.
     pub(crate) fn changed_data_warning(&self, copy: &VolumeCopy) -> Option<String> {
         let data = self.volume_data(copy)?;
         let state = match self.probed_problem(copy) {
@@ -130,7 +134,8 @@ impl View {
         let copies = self.copies_of_slot(task, Some(pinned_node));
         let earlier_copy = *copies.first().filter(|_| !copies.iter().any(|copy| is_on_pinned_node(copy)))?;
         let slot = task.slot_name();
-        // If this is false, the slot only ran elsewhere while affinity was off, and returns to its copy on the pinned node.
+        // Check whether the replica has switched to different volumes on the node that it is pinned to. If not, it only ran elsewhere while
+        // volume affinity was off, and should return to its volume on the pinned node.
         let uses_other_volumes = self.volume_copy(&earlier_copy.name, &pinned_node.id).is_none()
             || self.volume_copies().values().any(|copy| is_on_pinned_node(copy) && copy.slots.contains(&slot));
         self.node(&earlier_copy.node_id).filter(|_| uses_other_volumes).map(|node| node.id.as_str())
@@ -150,13 +155,15 @@ impl View {
             return None;
         }
         // No move or restore has replaced this volume copy, so it may hold data that the service's current copy lacks.
-        if let Some((service, _)) = self.copies_of_volume(&copy.name).find_map(|it| self.slots_keeping(it).next()) {
+        if let Some((service, _)) =
+            self.copies_of_volume(&copy.name).find_map(|volume_copy| self.slots_keeping(volume_copy).next())
+        {
             return Some(format!("it may have data that {} left behind", service.name()));
         }
-        let is_older = |other_copy: &&VolumeCopy| {
+        let is_stale_copy = |other_copy: &&VolumeCopy| {
             self.is_superseded(other_copy) || other_copy.slots.is_empty() && !copy.slots.is_empty()
         };
-        let older_copy = self.copies_of_volume(&copy.name).find(is_older)?;
+        let older_copy = self.copies_of_volume(&copy.name).find(is_stale_copy)?;
         Some(format!("it is the current copy, and {} still has an older one", older_copy.hostname))
     }
 }

@@ -59,14 +59,16 @@ impl View {
         self.services_named(name).find(|service| !service.pending_delete).map(AsRef::as_ref)
     }
 
-    /// The service slots that are recorded as users of this volume copy, if their services exist and still mount it.
+    /// Returns the service replicas listed in `copy.slots` as `(service, slot number)` pairs. Omits those whose service was removed or no
+    /// longer mounts the volume.
     pub(crate) fn recorded_users<'a>(&'a self, copy: &VolumeCopy) -> Vec<ServiceSlot<'a>> {
         let node = self.node(&copy.node_id);
         let slots = copy.parsed_slots().filter_map(|(name, slot)| Some((self.existing_service(name)?, slot)));
         slots.filter(|(service, slot)| service.mounts_volume(&service.spec.task, *slot, &copy.name, node)).collect()
     }
 
-    /// Returns [`Self::recorded_users`] plus the slots that would mount the copy after a rollback.
+    /// Returns the service replicas that still need this copy of a volume: those from [`Self::recorded_users`], plus those that would mount
+    /// it again after a service rollback.
     pub(crate) fn slots_keeping<'a>(&'a self, copy: &'a VolumeCopy) -> impl Iterator<Item = ServiceSlot<'a>> {
         let slots = copy.parsed_slots().filter_map(|(name, slot)| Some((self.existing_service(name)?, slot)));
         slots.filter(|(service, slot)| {
@@ -75,7 +77,8 @@ impl View {
         })
     }
 
-    /// The slots that have their data in these volumes on a node, whether or not that is recorded yet. Jobs have no such slots.
+    /// Returns the service replicas that store data in the volumes `names` on `node`, as `(service, slot number)` pairs. Includes replicas
+    /// whose tasks use a volume but are not yet listed in its `VolumeCopy`. Jobs are excluded.
     pub(crate) fn volume_users(&self, names: &[String], node: &str) -> Vec<ServiceSlot<'_>> {
         let copies = names.iter().filter_map(|name| self.volume_copy(name, node));
         let mut user_slots: Vec<ServiceSlot<'_>> = copies.flat_map(|copy| self.recorded_users(copy)).collect();
@@ -92,15 +95,20 @@ impl View {
         }
         let user_slots =
             user_slots.into_iter().filter(|(service, _)| !service.pending_delete && !service.spec.mode.is_job());
-        user_slots.map(|user| ((user.0.name(), user.1), user)).collect::<BTreeMap<_, _>>().into_values().collect()
+        user_slots
+            .map(|service_slot| ((service_slot.0.name(), service_slot.1), service_slot))
+            .collect::<BTreeMap<_, _>>()
+            .into_values()
+            .collect()
     }
 
-    /// A task's volumes, except those that its slot has only on another node, as after a rollback.
+    /// Returns the names of the task's volumes on `node`. Omits a volume if this replica's copy of it exists only on another node, which
+    /// can happen after a service rollback.
     fn volumes_on_node(&self, task: &Task, node: &str) -> Vec<String> {
         let (mut names, slot) = (task.volume_names(self.node(node)), task.slot_name());
-        let is_elsewhere =
-            |name: &str| task.slot != 0 && self.copies_of_volume(name).any(|it| it.slots.contains(&slot));
-        names.retain(|name| self.volume_copy(name, node).is_some() || !is_elsewhere(name));
+        let slot_has_copy =
+            |name: &str| task.slot != 0 && self.copies_of_volume(name).any(|slot_copy| slot_copy.slots.contains(&slot));
+        names.retain(|name| self.volume_copy(name, node).is_some() || !slot_has_copy(name));
         names
     }
 

@@ -19,11 +19,11 @@ pub(crate) enum Access {
 pub(crate) enum HandledBy {
     /// The manager that received the request.
     Here,
-    /// The leader; other managers forward the request.
+    /// The Raft leader handles the gRPC method. Any other manager forwards the request to the leader.
     Leader,
 }
 
-/// Whether another manager may serve a user whose own manager does not work.
+/// Whether a client's gRPC request may be sent to another manager if the manager on the client's node cannot serve it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Failover {
     /// No other manager serves the request. The user gets the error of the local manager.
@@ -54,7 +54,7 @@ pub(crate) fn access_rule_for_method(path: &str) -> Option<(Access, HandledBy, F
             (Access::Manager, HandledBy::Here, Failover::Nobody)
         }
         ("Images", "Tell" | "Seek" | "Authorize") => (Access::Node, HandledBy::Leader, Failover::Nobody),
-        // Served by every node, on a separate port.
+        // Image layer and volume transfers are served by every node, including workers, on a different port from the managers' API.
         ("Layers", "Fetch") | ("NodeVolumes", "Transfer") => (Access::Node, HandledBy::Here, Failover::Nobody),
         ("Moves", "TellAddress")
         | ("NodeVolumes", "RunStep" | "Maintain")
@@ -120,7 +120,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn access_table_covers_exactly_the_remote_grpc_methods() {
+    fn every_grpc_method_has_an_access_rule_except_those_of_the_local_service() {
         let files = std::fs::read_dir("proto").unwrap().map(|entry| entry.unwrap().path());
         let descriptors = protox::compile(files, ["proto"]).unwrap();
         let mut methods = 0;
@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn rpc_fails_over_to_another_manager_only_if_the_authorization_table_allows_it() {
+    fn manager_failover_is_allowed_for_list_nodes_but_not_for_remove_node() {
         assert!(allows_failover("/skep.v1.Control/ListNodes"));
         assert!(!allows_failover("/skep.v1.Control/RemoveNode") && !allows_failover("/skep.v1.Control/GetOrCreate"));
     }

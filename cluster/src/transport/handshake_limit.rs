@@ -78,11 +78,11 @@ impl Drop for EvictablePermit {
 impl LimiterState {
     fn eviction_candidate(&self) -> Option<u64> {
         let mut permits_by_ip: HashMap<IpAddr, usize> = HashMap::new();
-        self.holders.values().for_each(|holder| *permits_by_ip.entry(holder.from).or_default() += 1);
+        self.holders.values().for_each(|permit_holder| *permits_by_ip.entry(permit_holder.from).or_default() += 1);
         let max_count = permits_by_ip.values().max()?;
         self.holders
             .iter()
-            .find(|(_, holder)| permits_by_ip.get(&holder.from) == Some(max_count))
+            .find(|(_, permit_holder)| permits_by_ip.get(&permit_holder.from) == Some(max_count))
             .map(|(holder_id, _)| *holder_id)
     }
 }

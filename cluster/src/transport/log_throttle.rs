@@ -40,21 +40,21 @@ impl LogThrottle {
     pub(crate) fn should_log(&self, source: Option<SocketAddr>, reason: &str) -> Option<u64> {
         let now = self.clock.instant();
         let mut log_records = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
-        let mut key = (source.map(|source| source.ip()), reason.to_owned());
-        if log_records.len() >= KINDS_MAX && !log_records.contains_key(&key) {
+        let mut ip_and_reason = (source.map(|source| source.ip()), reason.to_owned());
+        if log_records.len() >= KINDS_MAX && !log_records.contains_key(&ip_and_reason) {
             log_records.retain(|_, log_records| now.saturating_duration_since(log_records.at) < REPEAT_INTERVAL);
             if log_records.len() >= KINDS_MAX {
-                key = (None, String::new());
+                ip_and_reason = (None, String::new());
             }
         }
-        match log_records.get_mut(&key) {
+        match log_records.get_mut(&ip_and_reason) {
             Some(last_logged) if now.saturating_duration_since(last_logged.at) < REPEAT_INTERVAL => {
                 last_logged.suppressed += 1;
                 None
             }
             last_logged => {
                 let suppressed_count = last_logged.map_or(0, |last_logged| last_logged.suppressed);
-                log_records.insert(key, LastLogged { at: now, suppressed: 0 });
+                log_records.insert(ip_and_reason, LastLogged { at: now, suppressed: 0 });
                 Some(suppressed_count)
             }
         }

@@ -1,8 +1,8 @@
 //! A node's list of managers, with failover between them. Any manager will do, since they forward leader-only requests
 //! to the leader.
 //!
-//! **Each node tries them in its own order** (rendezvous hashing), so that all managers get an equal share of the
-//! nodes, including the nodes of a manager that is gone.
+//! **Each node tries the managers in a node-specific order**, computed by rendezvous hashing. This spreads the nodes evenly over the
+//! managers, including when a manager fails and its nodes reconnect to the others.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -48,7 +48,8 @@ impl Managers {
         self
     }
 
-    /// The addresses from [`Self::with_fallback_addrs`] that are still useful.
+    /// Returns the join addresses passed to [`Self::with_fallback_addrs`], except those that are now known to be a manager's direct
+    /// address. The list is empty if this node is itself a manager.
     pub(crate) fn fallback_addrs(&self) -> Vec<String> {
         self.lock_list().detours.clone()
     }
@@ -91,7 +92,7 @@ impl Managers {
             })
         });
         let probes: Vec<_> = probes.collect();
-        // With a single manager there is no choice.
+        // Switch to the first manager that responds. Skip the probes if there is only one address to choose from.
         if probes.len() > 1
             && let Ok(Ok((addr, _))) = self.clock.timeout(self.timing.connect_timeout(), select_ok(probes)).await
         {
@@ -99,16 +100,16 @@ impl Managers {
         }
     }
 
-    /// Switches back to this node's preferred manager, if another is in use and the preferred one can forward requests
-    /// of `session` to the leader. Returns whether it did.
+    /// Switches back to the first manager in this node's preference order, if it is not in use and can forward a test request for the agent
+    /// session `session` to the leader. Returns true if the switch was made.
     pub(crate) async fn try_use_preferred_manager(&self, session: &str) -> bool {
         let Some(preferred_addr) = self.lock_list().unused_preferred_addr() else { return false };
         let Ok(channel) = self.peers.channel(&preferred_addr) else { return false };
         let empty_request = UpdateTaskStatusRequest { session_id: session.to_owned(), updates: Vec::new() };
         let mut client = DispatcherClient::new(channel);
-        let response =
+        let probe_response =
             self.clock.timeout(self.timing.connect_timeout(), client.update_task_status(empty_request)).await;
-        let reaches_leader = matches!(response, Ok(Ok(_)));
+        let reaches_leader = matches!(probe_response, Ok(Ok(_)));
         if reaches_leader {
             let previous_addr = self.lock_list().current_addr();
             self.lock_list().select_manager(&preferred_addr);
@@ -142,15 +143,16 @@ struct ManagerList {
     used: usize,
     /// Fallback addresses that reach a manager.
     detours: Vec<String>,
-    /// The fallback address in use until a manager responds at its own address.
+    /// The join address (such as a load balancer's) that this node currently uses because no manager responded at its direct address.
+    /// `None` while a direct address is in use.
     detour: Option<String>,
 }
 
 impl ManagerList {
     fn new(node: &str, managers: Vec<ManagerPeer>) -> Self {
-        let mut list = Self { node: node.to_owned(), ..Self::default() };
-        list.set_managers(managers);
-        list
+        let mut manager_list = Self { node: node.to_owned(), ..Self::default() };
+        manager_list.set_managers(managers);
+        manager_list
     }
 
     fn set_managers(&mut self, managers: Vec<ManagerPeer>) {
@@ -236,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn nodes_spread_evenly_over_managers_as_managers_change() {
+    fn manager_list_balances_nodes_evenly_after_a_manager_fails_or_is_added() {
         let three = managers(&["10.0.0.1:2377", "10.0.0.2:2377", "10.0.0.3:2377"]);
         let new_list = |number| ManagerList::new(&format!("node{number}"), three.clone());
         let mut nodes: Vec<ManagerList> = (0..1000).map(new_list).collect();

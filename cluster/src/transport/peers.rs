@@ -34,7 +34,7 @@ const BULK_WINDOW: u32 = 4 * BULK_BYTES;
 /// The purpose of a pooled connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) enum ConnectionKind {
-    /// Calls that get a prompt response.
+    /// The connection for ordinary gRPC requests that are expected to complete quickly.
     Calls,
     /// A connection for streams that are paced by their reader. They can fill the HTTP/2 flow control window, and would delay heartbeats on
     /// a shared connection.
@@ -48,7 +48,8 @@ pub(crate) enum ConnectionKind {
 /// Creates the connection to an address.
 type ConnectFn = dyn Fn(&str) -> Result<Channel, WireError> + Send + Sync;
 
-/// An address that reaches this host only from outside, and the address to connect to instead.
+/// A pair `(external, replacement)`. `external` is an address of this host that only other hosts can connect to, so this host connects to
+/// `replacement` instead.
 type AddressOverride = (SocketAddr, SocketAddr);
 
 /// One multiplexed connection for each address and purpose.
@@ -97,7 +98,8 @@ impl Peers {
         self.channel_of_kind(addr, ConnectionKind::Calls)
     }
 
-    /// As [`Peers::channel`], for one purpose; a new one each time for [`ConnectionKind::Alone`].
+    /// Like [`Peers::channel`], but returns the pooled gRPC channel to `addr` for the traffic class `kind`. For [`ConnectionKind::Alone`],
+    /// every call creates a new channel.
     ///
     /// # Errors
     /// If the address is invalid.

@@ -7,7 +7,8 @@ use std::io;
 use rustls::{AlertDescription, CertificateError};
 use tonic::{Code, Status};
 
-/// The prefix of [`crate::api::ManagerPosition::silence`] if that manager is running, but one side rejects the other.
+/// The error text in [`crate::api::ManagerPosition::silence`] starts with this prefix if the queried manager is running but either side
+/// rejected the connection, for example because of an untrusted certificate.
 pub const REFUSED_PREFIX: &str = "refused: ";
 
 const OTHER_ROOT: &str = "the two nodes trust different root certificates";

@@ -111,7 +111,8 @@ pub(crate) struct Connection {
     stream: TlsStream<TcpStream>,
     peer: Peer,
     clock: Arc<dyn Clock>,
-    /// Completes when the connection must be closed unconditionally.
+    /// A future that completes when the server must abort this connection, for example because the peer's certificate is no longer trusted
+    /// or an unauthenticated client has timed out.
     cut: Pin<Box<dyn Future<Output = ()> + Send>>,
     _permit: OwnedSemaphorePermit,
     _anonymous: Option<EvictablePermit>,
@@ -292,8 +293,9 @@ async fn accept_loop(
 
 /// Waits until the connection's certificate is no longer trusted because its root was dropped.
 ///
-/// Nodes keep their connections when their certificates are renewed, so a worker certificate's expiry does not close a connection.
-/// Otherwise all would be closed at once. A manager certificate's expiry does, because Raft remembers a removed manager only until then.
+/// The expiry of a worker's certificate does not close its connection. Nodes keep their connections after renewing certificates, so all of
+/// them would otherwise be disconnected at once. The expiry of a manager's certificate does close it, because Raft remembers a removed
+/// manager only until that time.
 async fn wait_until_certificate_untrusted(
     tls: &Tls,
     chain: &[CertificateDer<'static>],

@@ -48,11 +48,11 @@ impl Credentials {
         let key = PrivateKeyDer::from_pem_slice(key)
             .map_err(|source| WireError::Pem { what: "the node's private key", source })?;
 
-        let nodes = client_verifier(roots.clone())?;
+        let client_cert_verifier = client_verifier(roots.clone())?;
         let mut server = ServerConfig::builder_with_details(crypto_provider(), time_provider(clock))
             .with_safe_default_protocol_versions()
             .map_err(WireError::Credentials)?
-            .with_client_cert_verifier(nodes.clone())
+            .with_client_cert_verifier(client_cert_verifier.clone())
             .with_single_cert(chain.clone(), key.clone_key())
             .map_err(WireError::Credentials)?;
         server.alpn_protocols = vec![ALPN.to_vec()];
@@ -64,7 +64,12 @@ impl Credentials {
             .with_webpki_verifier(server_verifier(roots)?)
             .with_client_auth_cert(chain, key)
             .map_err(WireError::Credentials)?;
-        Ok(Self { identity, server: Arc::new(server), client: finish_client_config(client), nodes })
+        Ok(Self {
+            identity,
+            server: Arc::new(server),
+            client: finish_client_config(client),
+            nodes: client_cert_verifier,
+        })
     }
 
     /// Whether a node that presented `chain` would still be accepted.

@@ -1,7 +1,7 @@
-//! What a check of a repository means for the backups in it.
+//! Applies the result of a repository integrity check (`skep backup check`) to the status of the backups stored in that repository.
 //!
-//! A backup whose snapshot is damaged or gone is *lost*: its operation turns from complete to failed. So it no longer counts as the last
-//! good one, and its schedule repeats it.
+//! A backup is *lost* if its snapshot is corrupt or missing from the repository. Its `VolumeOperation` is then changed from complete to
+//! failed. As a result it no longer counts as the last successful backup, and the backup schedule runs it again.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,7 +18,7 @@ use crate::store::{RECORDS_SINCE, TRANSACTION_ACTIONS_MAX, View, create, schema_
 const PROBLEMS_MAX: usize = 50;
 const PROBLEM_CHARS_MAX: usize = 500;
 const DAMAGED_SNAPSHOTS_MAX: usize = 10_000;
-/// Every error about a damaged repository recommends this command.
+/// The start of the `skep backup check` suggestion that appears in every error message about a corrupt backup repository.
 const CHECK_ADVICE: &str = "`skep backup check";
 
 /// Builds an operation that checks or prunes a backup target's repository. It has no ID or time yet.
@@ -29,8 +29,12 @@ pub(crate) fn repository_operation(purpose: OperationPurpose, target: &str, sche
 
 /// The backup operations that have saved a snapshot in a backup target, including those whose snapshot has since been lost.
 pub(super) fn saved_backups<'a>(view: &'a View, target: &str) -> impl Iterator<Item = &'a VolumeOperation> {
-    view.operations()
-        .filter(move |it| it.is_backup() && it.has_ended() && it.target() == target && !it.snapshot_id.is_empty())
+    view.operations().filter(move |operation| {
+        operation.is_backup()
+            && operation.has_ended()
+            && operation.target() == target
+            && !operation.snapshot_id.is_empty()
+    })
 }
 
 pub(super) fn is_lost(operation: &VolumeOperation) -> bool {
@@ -44,8 +48,9 @@ fn mark_lost(backup: &VolumeOperation, cause: &str) -> StoreAction {
 
 /// The latest check of a target that has produced a report.
 pub(super) fn last_report<'a>(view: &'a View, target: &str) -> Option<(&'a VolumeOperation, &'a CheckReport)> {
-    let check_operations =
-        view.operations().filter(|it| it.purpose() == OperationPurpose::Check && it.target() == target);
+    let check_operations = view.operations().filter(|volume_operation| {
+        volume_operation.purpose() == OperationPurpose::Check && volume_operation.target() == target
+    });
     let reports =
         check_operations.filter_map(|check| Some((check, view.record::<OperationDetails>(&check.id)?.check.as_ref()?)));
     reports.max_by_key(|(check, _)| (!check.has_ended(), check.ended_ns))
@@ -57,8 +62,8 @@ pub(crate) fn damaged_snapshots<'a>(view: &'a View, target: &str) -> &'a [String
 
 /// When a restore or a verification found damage in a backup target. `None` if there was none, or if the repository has been checked since.
 pub(super) fn time_of_unchecked_damage(view: &View, target: &str) -> Option<i64> {
-    let ended_operations = |purpose| {
-        view.operations().filter(move |it| it.purpose() == purpose && it.has_ended() && it.target() == target)
+    let ended_operations = |operation_purpose| {
+        view.operations().filter(move |it| it.purpose() == operation_purpose && it.has_ended() && it.target() == target)
     };
     let read_operations = ended_operations(OperationPurpose::Restore).chain(ended_operations(OperationPurpose::Verify));
     let damage_ns = read_operations
@@ -77,10 +82,10 @@ pub(super) fn record_findings(view: &View, target: &str, result: &VolumeStepResu
     let damaged_ids = BTreeSet::from_iter(std::mem::take(&mut report.damaged_snapshots));
     let listed_snapshots: BTreeMap<&String, usize> = result.entries.iter().map(|entry| &entry.id).zip(0..).collect();
     let is_unusable = |id: &String| damaged_ids.contains(id) || !listed_snapshots.contains_key(id);
-    let is_affected = |backup: &&VolumeOperation| {
+    let is_backup_affected = |backup_operation: &&VolumeOperation| {
         let saved_snapshots =
-            view.record::<OperationDetails>(&backup.id).into_iter().flat_map(|details| &details.saved);
-        saved_snapshots.map(|entry| &entry.id).chain([&backup.snapshot_id]).any(is_unusable)
+            view.record::<OperationDetails>(&backup_operation.id).into_iter().flat_map(|details| &details.saved);
+        saved_snapshots.map(|entry| &entry.id).chain([&backup_operation.snapshot_id]).any(is_unusable)
     };
     let (history, mut lost_backup_ids) = (History::new(view), BTreeSet::new());
     for runs in history.by_key.values() {
@@ -89,17 +94,17 @@ pub(super) fn record_findings(view: &View, target: &str, result: &VolumeStepResu
         // Stop at the newest intact backup, because the retention policy may have removed older ones.
         lost_backup_ids.extend(
             saved_runs
-                .take_while(is_affected)
+                .take_while(is_backup_affected)
                 .filter(|backup_run| is_tracked(view, backup_run))
                 .map(|backup_run| &backup_run.id),
         );
     }
-    let still_lost = saved_backups(view, target).filter(|backup_run| is_lost(backup_run)).filter(is_affected);
+    let still_lost = saved_backups(view, target).filter(|backup_run| is_lost(backup_run)).filter(is_backup_affected);
     lost_backup_ids.extend(still_lost.map(|backup_run| &backup_run.id));
-    let is_newly_lost =
+    let is_newly_lost_backup =
         |backup_run: &&VolumeOperation| lost_backup_ids.contains(&backup_run.id) && !is_lost(backup_run);
     if let Some(backup_run) =
-        saved_backups(view, target).filter(is_newly_lost).max_by_key(|backup_run| backup_run.ended_ns)
+        saved_backups(view, target).filter(is_newly_lost_backup).max_by_key(|backup_run| backup_run.ended_ns)
     {
         report.problems.push(format!("the backup with snapshot {:.8} is damaged or missing", backup_run.snapshot_id));
     }
@@ -113,11 +118,11 @@ pub(super) fn record_findings(view: &View, target: &str, result: &VolumeStepResu
     details.check = Some(report);
 }
 
-/// Whether any data is shown as backed up because of this backup run.
+/// Whether the backup status shown to users relies on `backup_run` for any of the data that it saved.
 fn is_tracked(view: &View, backup_run: &VolumeOperation) -> bool {
     super::history::subjects(view, backup_run)
         .into_iter()
-        .any(|subject| super::health::is_reported(view, subject, backup_run))
+        .any(|backed_up_data| super::health::is_reported(view, backed_up_data, backup_run))
 }
 
 /// The groups of store actions that mark the backups that a check has found lost, or intact again.
@@ -149,19 +154,29 @@ pub(super) fn summarize_findings(view: &View, check_operation: &VolumeOperation)
     ))
 }
 
-/// The store actions for a target whose URL has changed. Its backups may not exist at the new URL.
-pub(crate) fn doubt_saved_backups(view: &View, target: &str, id: String, now_ns: i64) -> Vec<StoreAction> {
+/// Returns the store actions needed after a backup target's URL has changed, since earlier backups may not exist at the new URL. They
+/// schedule a repository check or, if some manager is too old for checks, mark those backups as lost.
+pub(crate) fn doubt_saved_backups(
+    view: &View,
+    backup_target: &str,
+    check_operation_id: String,
+    now_ns: i64,
+) -> Vec<StoreAction> {
     if schema_level(view) < RECORDS_SINCE {
-        let intact_backups =
-            saved_backups(view, target).filter(|backup_run| !is_lost(backup_run)).take(TRANSACTION_ACTIONS_MAX - 1);
+        let intact_backups = saved_backups(view, backup_target)
+            .filter(|backup_run| !is_lost(backup_run))
+            .take(TRANSACTION_ACTIONS_MAX - 1);
         return intact_backups
-            .map(|backup_run| mark_lost(backup_run, &format!("was saved before the URL of {target} changed")))
+            .map(|backup_run| mark_lost(backup_run, &format!("was saved before the URL of {backup_target} changed")))
             .collect();
     }
     let has_started_backups = view
         .operations()
-        .any(|backup_run| backup_run.is_backup() && backup_run.target() == target && backup_run.started_ns != 0);
-    let check_operation =
-        VolumeOperation { id, due_ns: now_ns, ..repository_operation(OperationPurpose::Check, target, "") };
+        .any(|backup_run| backup_run.is_backup() && backup_run.target() == backup_target && backup_run.started_ns != 0);
+    let check_operation = VolumeOperation {
+        id: check_operation_id,
+        due_ns: now_ns,
+        ..repository_operation(OperationPurpose::Check, backup_target, "")
+    };
     Vec::from_iter(has_started_backups.then(|| create(check_operation)))
 }

@@ -41,7 +41,8 @@ impl<'a> CopyEdits<'a> {
     }
 }
 
-/// The groups of store actions that bring the copies in line with the nodes, and with the tasks of these services.
+/// Updates the `VolumeCopy` records, which track which node holds which volume, after nodes rejoin or are removed and after tasks of
+/// `services` start. Returns the changes as atomic groups of store actions.
 pub(super) fn reconcile_copies(view: &View, services: &[&Service]) -> Vec<Vec<StoreAction>> {
     if let Some(actions) = view.volume_copies().values().find_map(|copy| follow_node_change(view, copy)) {
         return vec![actions];
@@ -51,7 +52,8 @@ pub(super) fn reconcile_copies(view: &View, services: &[&Service]) -> Vec<Vec<St
     data::remove_orphaned_records(view).chain(copy_edits.into_actions()).map(|action| vec![action]).collect()
 }
 
-/// Transfers a copy to its host's new node after a rejoin. Deletes the copy of a removed node, unless a slot has lost its data there.
+/// Updates a volume's location record after its node changes. If the host rejoined the swarm, the record moves to the new node ID. If the
+/// node was removed, the record is deleted, or marked as missing if a replica still needs the data.
 fn follow_node_change(view: &View, copy: &VolumeCopy) -> Option<Vec<StoreAction>> {
     let remove_copy = || remove(ObjectKind::VolumeCopy, &copy.id);
     if view.node(&copy.node_id).is_none() {
@@ -76,21 +78,24 @@ fn follow_node_change(view: &View, copy: &VolumeCopy) -> Option<Vec<StoreAction>
     Some(edits.into_actions().chain(record_action).chain([remove_copy()]).collect())
 }
 
-/// Removes a deleted service's slots from a copy that a slot with another number takes over. Otherwise a later replica with the old number
-/// would share that copy.
-fn forget_renumbered_slots(view: &View, service: &Service, number: u64, copy: &mut VolumeCopy) {
-    let is_gone = |(name, slot): (&str, u64)| {
-        let has_slot =
+/// When a replica takes over a volume from a deleted service, removes that service's other replica numbers from the volume's record.
+/// Otherwise a replica created later with one of the old numbers would share the volume.
+fn forget_renumbered_slots(view: &View, service: &Service, slot_number: u64, volume_copy: &mut VolumeCopy) {
+    let is_obsolete_slot = |(name, slot): (&str, u64)| {
+        let service_has_replica =
             || service.volume_nodes.contains_key(&slot) || view.tasks_of_service(&service.id).any(|it| it.slot == slot);
-        slot != number && view.existing_service(name).is_none_or(|user| user.id == service.id && !has_slot())
+        slot != slot_number
+            && view
+                .existing_service(name)
+                .is_none_or(|owning_service| owning_service.id == service.id && !service_has_replica())
     };
-    if service.has_volume_affinity() && copy.parsed_slots().all(is_gone) {
-        copy.slots.clear();
+    if service.has_volume_affinity() && volume_copy.parsed_slots().all(is_obsolete_slot) {
+        volume_copy.slots.clear();
     }
 }
 
-/// Records which copies a service's started tasks use. Stopped tasks are ignored, because after a move the last of them is on a node that
-/// no longer has the volume.
+/// Records, for each started task of `service`, which volumes it uses on its node. Stopped tasks are ignored, because after a volume move
+/// the last stopped task is on a node that no longer has the volume.
 fn record_started_tasks(view: &View, service: &Service, edits: &mut CopyEdits<'_>) {
     let mut started_tasks: Vec<&Task> = view.tasks_of_service(&service.id).map(AsRef::as_ref).collect();
     started_tasks.retain(|task| task.is_desired_to_run() && task.has_started());
@@ -122,7 +127,8 @@ fn record_started_tasks(view: &View, service: &Service, edits: &mut CopyEdits<'_
                     && nodes.get(&slot).is_some_and(|slot_node| *slot_node != volume_copy.node_id)
             };
             if volume_copy.parsed_slots().any(has_left) {
-                // Also remove slots recorded under the service's earlier names, which would make the copy look current.
+                // Also remove the volume's `SERVICE.SLOT` entries whose service name no longer exists, as after a rename. They would make
+                // this node's volume appear to hold the replica's current data.
                 let stale_slots = volume_copy
                     .parsed_slots()
                     .filter(|slot| has_left(*slot) || view.existing_service(slot.0).is_none());

@@ -1,4 +1,5 @@
-//! Keeps the records of which data each copy has, and updates the tasks that they concern.
+//! Maintains the `VolumeData` records, which store the data ID and generation of each volume on each node. It also adds warnings to tasks,
+//! or reschedules them, when their volume's data has changed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,13 +27,13 @@ pub(crate) fn record_identities(
     identities: &BTreeMap<String, DataIdentity>,
 ) -> Vec<StoreAction> {
     let record_identity = |(name, reported_identity): (&String, &DataIdentity)| {
-        edit_record(view, &view.volume_copy(name, node_id)?.id, |data| {
-            let is_later = |known_identity: &DataIdentity| match known_identity.id == reported_identity.id {
+        edit_record(view, &view.volume_copy(name, node_id)?.id, |data_record| {
+            let is_report_current = |known_identity: &DataIdentity| match known_identity.id == reported_identity.id {
                 true => reported_identity.generation >= known_identity.generation,
                 false => data_guard::replaces(reported_identity, known_identity),
             };
-            if data.identity.as_ref().is_none_or(is_later) {
-                data.identity = Some(reported_identity.clone());
+            if data_record.identity.as_ref().is_none_or(is_report_current) {
+                data_record.identity = Some(reported_identity.clone());
             }
         })
     };
@@ -75,13 +76,14 @@ pub(super) fn remove_orphaned_records(view: &View) -> impl Iterator<Item = Store
     orphaned_records.map(|(id, _)| remove_record::<VolumeData>(id))
 }
 
-/// The groups of store actions that the `VolumeData` records require. The copies must be up to date.
-pub(super) fn reconcile_data(view: &View, now_ns: i64, ids: IdSource<'_>) -> Vec<Vec<StoreAction>> {
+/// Returns atomic groups of store actions that mark unused volumes as released, add warnings to tasks whose volume data changed, and
+/// reschedule tasks that wait for data. The `VolumeCopy` records must have been reconciled first.
+pub(super) fn reconcile_data(view: &View, now_ns: i64, id_generator: IdSource<'_>) -> Vec<Vec<StoreAction>> {
     let tracked_copies = || view.volume_copies().values().filter(|_| view.tracks_data());
     let unused_copies = tracked_copies().filter(|copy| view.slots_keeping(copy).next().is_none());
     let mut action_groups: Vec<_> = unused_copies
-        .filter_map(|copy| edit_record(view, &copy.id, |data| data.is_released = true))
-        .map(|it| vec![it])
+        .filter_map(|copy| edit_record(view, &copy.id, |data_record| data_record.is_released = true))
+        .map(|store_action| vec![store_action])
         .collect();
     if action_groups.is_empty() {
         action_groups.extend(tracked_copies().find_map(|copy| warn_started_task(view, copy)));
@@ -89,12 +91,13 @@ pub(super) fn reconcile_data(view: &View, now_ns: i64, ids: IdSource<'_>) -> Vec
     if action_groups.is_empty() {
         let nodes: BTreeSet<&str> = tracked_copies().map(|copy| copy.node_id.as_str()).collect();
         let tasks = nodes.into_iter().flat_map(|node| view.tasks_of_node(node));
-        action_groups.extend(tasks.filter_map(|task| reschedule_waiting_task(view, task, now_ns, ids)));
+        action_groups.extend(tasks.filter_map(|task| reschedule_waiting_task(view, task, now_ns, id_generator)));
     }
     action_groups
 }
 
-/// Adds a warning to a task that started on changed data before the leader knew of the change. Each call handles one task.
+/// Sets `volume_warning` on a task that started before the leader detected that its volume's contents had been replaced. Each call updates
+/// at most one task.
 fn warn_started_task(view: &View, copy: &VolumeCopy) -> Option<Vec<StoreAction>> {
     view.volume_data(copy).filter(|data| data.needs_warning)?;
     let mut tasks = view.tasks_using_volumes(std::slice::from_ref(&copy.name), &copy.node_id);
@@ -106,8 +109,9 @@ fn warn_started_task(view: &View, copy: &VolumeCopy) -> Option<Vec<StoreAction>>
     Some(vec![action])
 }
 
-/// Replaces a task that waits on its node for volume data, if the expected data has changed or the node's copy is unusable. The data that
-/// an assigned task expects never changes, whereas a pending task expects the current data and follows a restore to another node.
+/// Replaces an assigned task that is waiting for volume data, if the expected data has changed or the volume on its node is unusable. A new
+/// task is needed because the expected data is fixed when a task is assigned. An unassigned task expects the current data, and can be
+/// scheduled on the node to which the volume is restored.
 fn reschedule_waiting_task(view: &View, task: &Task, now_ns: i64, ids: IdSource<'_>) -> Option<Vec<StoreAction>> {
     if !task.is_on_its_node() || !data_guard::waits_for_data(task) {
         return None;
@@ -116,11 +120,12 @@ fn reschedule_waiting_task(view: &View, task: &Task, now_ns: i64, ids: IdSource<
     let node = view.node_of(task)?;
     let (attached_expectations, current_expectations) =
         (data_guard::expectations(task).ok()?, view.task_expectations(task, node));
-    let is_stale = attached_expectations.iter().any(|(name, old)| {
+    let expects_outdated_data = attached_expectations.iter().any(|(name, assigned_expectation)| {
         let id_of = |identity: &Option<DataIdentity>| identity.as_ref().map(|identity| identity.id.clone());
-        current_expectations
-            .get(name)
-            .is_none_or(|new| new.rule != old.rule || id_of(&new.identity) != id_of(&old.identity))
+        current_expectations.get(name).is_none_or(|new| {
+            new.rule != assigned_expectation.rule || id_of(&new.identity) != id_of(&assigned_expectation.identity)
+        })
     });
-    (is_stale || view.blocking_problem(task, node).is_some()).then(|| replace_task(view, service, task, now_ns, ids))
+    (expects_outdated_data || view.blocking_problem(task, node).is_some())
+        .then(|| replace_task(view, service, task, now_ns, ids))
 }

@@ -29,8 +29,8 @@ pub(super) fn move_off_drained_nodes(
             };
             match plan_drain_move(view, service, task.slot, pinned_node, now_ns, decision) {
                 Ok(operation) => return decision.push_action(create(VolumeOperation { id: ids(), ..operation })),
-                Err((reason, text)) => {
-                    let waits_out = format!("stays on its drained node: {text}");
+                Err((reason, blocking_message)) => {
+                    let waits_out = format!("stays on its drained node: {blocking_message}");
                     if task.is_running_as_desired() && task.node_id == pinned_node.id && task.waits_out != waits_out {
                         decision.push_action(update(Task::clone(task).with_waits_out(reason, &waits_out)));
                     }
@@ -63,30 +63,38 @@ fn plan_drain_move(
             view.node_name(&active_move.destination)
         )));
     }
-    let failure = slot_moves()
+    let last_failed_move = slot_moves()
         .max_by_key(|operation| operation.ended_ns)
         .filter(|last_move| last_move.phase() == VolumePhase::Failed);
-    if let Some(failure) = failure.filter(|failure| now_ns < failure.ended_ns.saturating_add(RETRY_DELAY_NS)) {
-        decision.schedule_wakeup(failure.ended_ns.saturating_add(RETRY_DELAY_NS));
-        return Err(blocked_reason(format!("the move of its volumes failed, and will be retried: {}", failure.error)));
+    if let Some(last_failed_move) =
+        last_failed_move.filter(|last_failed_move| now_ns < last_failed_move.ended_ns.saturating_add(RETRY_DELAY_NS))
+    {
+        decision.schedule_wakeup(last_failed_move.ended_ns.saturating_add(RETRY_DELAY_NS));
+        return Err(blocked_reason(format!(
+            "the move of its volumes failed, and will be retried: {}",
+            last_failed_move.error
+        )));
     }
     if move_operations().any(|operation| !operation.has_ended() && operation.service == service.name()) {
         return Err(waiting_reason("another slot of the service is moving".to_owned()));
     }
-    let is_candidate = |node: &Node| {
+    let can_receive_volumes = |node: &Node| {
         supports_volume_steps(node) && names.iter().all(|name| view.volume_copy(name, &node.id).is_none())
     };
-    let mut nodes = nodes_for_slots(view, &view.volume_users(&names, &source_node.id), is_candidate, now_ns)
+    let mut nodes = nodes_for_slots(view, &view.volume_users(&names, &source_node.id), can_receive_volumes, now_ns)
         .map_err(|reason| blocked_reason(format!("no node without a volume of the same name can run {reason}")))?;
     // Prefer nodes on which this move has not failed, and then those with the fewest incoming moves.
     nodes.sort_by_cached_key(|node| {
         let targets_node = |operation: &&VolumeOperation| *node == operation.destination.as_str();
         let last_failure_ns = slot_moves()
             .filter(targets_node)
-            .filter(|it| it.phase() == VolumePhase::Failed)
-            .map(|it| it.ended_ns)
+            .filter(|volume_operation| volume_operation.phase() == VolumePhase::Failed)
+            .map(|volume_operation| volume_operation.ended_ns)
             .max();
-        (last_failure_ns, move_operations().filter(targets_node).filter(|it| !it.has_ended()).count())
+        (
+            last_failure_ns,
+            move_operations().filter(targets_node).filter(|volume_operation| !volume_operation.has_ended()).count(),
+        )
     });
     let (destination_node, name) = nodes
         .first()

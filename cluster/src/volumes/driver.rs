@@ -46,7 +46,7 @@ impl Driver {
     async fn run_jobs(&self) {
         let mut view_updates = self.store.watch();
         let mut running_jobs = BTreeMap::new();
-        let mut futures = FuturesUnordered::new();
+        let mut job_futures = FuturesUnordered::new();
         loop {
             view_updates.mark_unchanged();
             let jobs: Vec<Job> = self.store.view().operations().flat_map(pending_jobs).collect();
@@ -54,7 +54,7 @@ impl Driver {
             for job in jobs {
                 running_jobs.entry(job.clone()).or_insert_with(|| {
                     let cancel_token = CancellationToken::new();
-                    futures.push(cancel_token.clone().run_until_cancelled_owned(self.run_job(job)));
+                    job_futures.push(cancel_token.clone().run_until_cancelled_owned(self.run_job(job)));
                     cancel_token.drop_guard()
                 });
             }
@@ -62,11 +62,11 @@ impl Driver {
                 self.clock.sleep(SCAN_INTERVAL).await;
                 view_updates.changed().await
             };
-            // Cancel safe: the jobs stay in `futures`.
+            // Cancel safe: the jobs stay in `job_futures`.
             tokio::select! {
                 biased;
                 store_changed = store_changed => if store_changed.is_err() { return },
-                Some(_) = futures.next() => {}
+                Some(_) = job_futures.next() => {}
             }
         }
     }
@@ -77,9 +77,9 @@ impl Driver {
             let Some(operation) = job.operation(&self.store.view()).cloned() else { return };
             let (progress, started_at) = (AtomicU64::new(0), self.clock.instant());
             // Cancel safe: a progress report may be lost.
-            let result = tokio::select! {
+            let job_result = tokio::select! {
                 biased;
-                result = self.run_steps(&job, &operation, &progress) => result,
+                job_result = self.run_steps(&job, &operation, &progress) => job_result,
                 () = self.report_progress(&job, &progress) => return,
             };
             let (bytes, now) = (progress.into_inner(), self.clock.instant());
@@ -90,13 +90,13 @@ impl Driver {
             let may_retry = operation.is_installing_restore()
                 || now.duration_since(*failing_since.get_or_insert(now)) < RETRY_LIMIT;
             // Cleanup is retried indefinitely, because it unlocks the volume.
-            if result.error.is_empty() || !(operation.has_ended() || result.is_retryable && may_retry) {
-                return self.commit(|view| job.record_result(view, &result, bytes, self.clock.now_ns())).await;
+            if job_result.error.is_empty() || !(operation.has_ended() || job_result.is_retryable && may_retry) {
+                return self.commit(|view| job.record_result(view, &job_result, bytes, self.clock.now_ns())).await;
             }
             if backoff == BACKOFF_MIN {
-                tracing::warn!(operation.id, error = result.error, "a volume step failed; retrying");
+                tracing::warn!(operation.id, error = job_result.error, "a volume step failed; retrying");
             }
-            self.commit(|view| job.record_retry(view, &result.error)).await;
+            self.commit(|view| job.record_retry(view, &job_result.error)).await;
             self.clock.sleep(backoff).await;
             backoff = BACKOFF_MAX.min(backoff * 2);
         }

@@ -1,4 +1,4 @@
-//! The state of each data's backups in each target, for `volume ls`, the dashboard and the metrics.
+//! Computes the backup status of each volume in each backup target, as shown by `volume ls`, the dashboard and the metrics.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,26 +18,30 @@ const OVERDUE_NS: i64 = 3600 * SECOND_NS;
 
 pub(crate) fn backup_health(view: &View, now_ns: i64) -> Vec<BackupHealth> {
     let operation_history = History::new(view);
-    // Each reported target and subject, with the next runs of its schedules.
+    // Collects one entry for each backup target and backed-up item (a volume or the swarm state) in the health report. The value lists the
+    // upcoming scheduled operations.
     let mut runs_to_report: BTreeMap<(&str, Subject<'_>), Vec<&VolumeOperation>> = BTreeMap::new();
-    for ((purpose, target, subject), runs) in &operation_history.by_key {
-        let has_health = matches!(purpose, Backup | SwarmBackup | Check | Prune | Verify);
-        if has_health && runs.first().is_some_and(|run| is_reported(view, *subject, run)) {
-            runs_to_report.entry((target, *subject)).or_default();
+    for ((purpose, target, backed_up_item), runs) in &operation_history.by_key {
+        let affects_backup_health = matches!(purpose, Backup | SwarmBackup | Check | Prune | Verify);
+        if affects_backup_health
+            && runs.first().is_some_and(|volume_operation| is_reported(view, *backed_up_item, volume_operation))
+        {
+            runs_to_report.entry((target, *backed_up_item)).or_default();
         }
     }
     for upcoming_run in
         next_runs(view).filter(|upcoming_run| upcoming_run.is_backup() || upcoming_run.purpose() == Verify)
     {
-        for subject in
-            subjects(view, upcoming_run).into_iter().filter(|subject| is_reported(view, *subject, upcoming_run))
+        for backed_up_item in subjects(view, upcoming_run)
+            .into_iter()
+            .filter(|backed_up_item| is_reported(view, *backed_up_item, upcoming_run))
         {
-            runs_to_report.entry((upcoming_run.target(), subject)).or_default().push(upcoming_run);
+            runs_to_report.entry((upcoming_run.target(), backed_up_item)).or_default().push(upcoming_run);
         }
     }
     runs_to_report.retain(|(name, _), _| view.backup_targets().iter().any(|target| target.name == *name));
-    let to_health = |((target, subject), upcoming_run)| {
-        Backups { history: &operation_history, target, subject, next: upcoming_run }.health(now_ns)
+    let to_health = |((target, backed_up_item), upcoming_run)| {
+        Backups { history: &operation_history, target, subject: backed_up_item, next: upcoming_run }.health(now_ns)
     };
     let mut health_entries: Vec<BackupHealth> = runs_to_report.into_iter().map(to_health).collect();
     add_policies_without_data(view, &mut health_entries);
@@ -49,11 +53,11 @@ pub(crate) fn backup_health(view: &View, now_ns: i64) -> Vec<BackupHealth> {
     health_entries
 }
 
-/// Whether the backup health of `subject` is reported. For data that no copy has, it is reported only for a manual backup of a volume that
-/// no task has used.
+/// Returns whether the backup health report includes `subject`. Volume data without a `VolumeCopy` record is included only if it was backed
+/// up manually and no task has used the volume.
 pub(super) fn is_reported(view: &View, subject: Subject<'_>, operation: &VolumeOperation) -> bool {
-    let Subject::Untracked { volume, node } = subject else { return true };
-    operation.service.is_empty() && view.volume_copy(volume, node).is_none()
+    let Subject::Untracked { volume: volume_name, node } = subject else { return true };
+    operation.service.is_empty() && view.volume_copy(volume_name, node).is_none()
 }
 
 /// Adds health entries for the backup policies of services that have not started a task yet.
@@ -111,8 +115,8 @@ impl<'a> Backups<'a> {
         let view = self.history.view;
         let (volume, node, data_id, series) = match self.subject {
             Subject::Swarm => return None,
-            Subject::Copy(id) => {
-                let volume_copy = view.volume_copies().get(id)?;
+            Subject::Copy(volume_copy_id) => {
+                let volume_copy = view.volume_copies().get(volume_copy_id)?;
                 (
                     &*volume_copy.name,
                     &*volume_copy.node_id,
@@ -133,8 +137,8 @@ impl<'a> Backups<'a> {
         })
     }
 
-    /// The latest verification of these backups, if it failed. Without a schedule that repeats it, the failure counts until a verification
-    /// passes or there is a newer backup.
+    /// Returns the most recent backup verification if it failed and no successful backup has been made since. A failure of an unscheduled
+    /// verification is therefore reported until a later verification passes or a newer backup exists.
     fn failed_verification(&self, last_good_backup: Option<&VolumeOperation>) -> Option<&'a VolumeOperation> {
         let latest_verification = self.history.runs((Verify, self.target, self.subject)).find(|run| !run.is_cancelled);
         latest_verification
@@ -142,15 +146,19 @@ impl<'a> Backups<'a> {
             .filter(|run| last_good_backup.is_none_or(|last_good_backup| last_good_backup.ended_ns <= run.ended_ns))
     }
 
-    /// A failed check or prune that affects these backups. A check that produced a report has already marked the affected backups, but any
-    /// other failure may affect all of them.
+    /// Returns the latest failed repository check or prune that is relevant to this volume's or swarm's backups. A check that produced a
+    /// report has already marked the individual damaged backups. Any other failure may affect every backup in the repository.
     fn failed_maintenance(&self) -> Option<&'a VolumeOperation> {
-        let last_failure = |purpose| {
-            self.history.runs((purpose, self.target, Subject::Swarm)).find(|run| !run.is_cancelled).filter(has_failed)
+        let last_failure = |operation_type| {
+            self.history
+                .runs((operation_type, self.target, Subject::Swarm))
+                .find(|run| !run.is_cancelled)
+                .filter(has_failed)
         };
-        let applies_to_subject = |check: &&VolumeOperation| {
+        let applies_to_subject = |repository_check: &&VolumeOperation| {
             self.subject == Subject::Swarm
-                || last_report(self.history.view, self.target).is_none_or(|(last_check, _)| last_check.id != check.id)
+                || last_report(self.history.view, self.target)
+                    .is_none_or(|(last_check, _)| last_check.id != repository_check.id)
         };
         last_failure(Check).filter(applies_to_subject).or_else(|| last_failure(Prune))
     }
@@ -169,12 +177,12 @@ fn has_failed(operation: &&VolumeOperation) -> bool {
 }
 
 fn overdue_reason(next_run: &VolumeOperation, now_ns: i64) -> Option<String> {
-    let has_lost_its_turn = || {
+    let missed_whole_interval = || {
         !next_run.is_running()
             && next_run.due_ns < now_ns
             && timetable(next_run).0.next_run_after(next_run.due_ns) < now_ns
     };
-    if !next_run.is_backup() || now_ns.saturating_sub(next_run.due_ns) < OVERDUE_NS && !has_lost_its_turn() {
+    if !next_run.is_backup() || now_ns.saturating_sub(next_run.due_ns) < OVERDUE_NS && !missed_whole_interval() {
         return None;
     }
     let cause = if next_run.error.is_empty() { "see `skep volume ps`" } else { &next_run.error };

@@ -1,4 +1,5 @@
-//! Ended operations: whose data each was about, and how long it is kept.
+//! The history of finished volume operations, such as backups and restores. This module determines which volume each operation applied to,
+//! and when its record is deleted.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,19 +25,22 @@ const RETENTION_NS: i64 = 7 * 24 * 3600 * SECOND_NS;
 /// The data that a volume operation, such as a backup, applies to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Subject<'a> {
-    /// The swarm's state, or the backup repository itself.
+    /// The operation applies to no volume: it is a backup of the swarm's state, or maintenance of the backup repository.
     Swarm,
-    /// The data that is now in the volume copy (a volume on one node) with this ID.
+    /// The operation applies to a volume's data. The field is the ID of the `VolumeCopy` record (a volume on one node) that currently holds
+    /// that data.
     Copy(&'a str),
-    /// Data that no recorded volume copy holds: it was removed or replaced, or no task has used it.
+    /// The operation applies to volume data that has no `VolumeCopy` record. The volume was removed or its contents were replaced, or no
+    /// task has ever used it.
     Untracked { volume: &'a str, node: &'a str },
 }
 
 /// The key by which ended operations are grouped: their purpose, their backup target and the data that they were about.
 pub(super) type HistoryKey<'a> = (OperationPurpose, &'a str, Subject<'a>);
 
-/// The ended volume operations, newest first. An operation on several volumes is listed under each of them. A verification that has passed
-/// is left out if it would hide the failure of another.
+/// Finished volume operations, grouped by operation type, backup target and volume, newest first. An operation on several volumes appears
+/// in each volume's group. A successful backup verification is omitted if it did not retest what an earlier one failed on, so that the
+/// failure stays visible.
 pub(super) struct History<'a> {
     pub view: &'a View,
     pub by_key: BTreeMap<HistoryKey<'a>, Vec<&'a VolumeOperation>>,
@@ -44,17 +48,23 @@ pub(super) struct History<'a> {
 
 impl<'a> History<'a> {
     pub(super) fn new(view: &'a View) -> Self {
-        let mut by_key: BTreeMap<_, Vec<_>> = BTreeMap::new();
-        for run in view.operations().filter(|it| it.has_ended()).sorted_by_key(|it| it.ended_ns).rev() {
-            for subject in subjects(view, run) {
-                by_key.entry((run.purpose(), run.target(), subject)).or_default().push(run);
+        let mut grouped_operations: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        for run in view
+            .operations()
+            .filter(|operation| operation.has_ended())
+            .sorted_by_key(|operation| operation.ended_ns)
+            .rev()
+        {
+            for affected_data in subjects(view, run) {
+                grouped_operations.entry((run.purpose(), run.target(), affected_data)).or_default().push(run);
             }
         }
-        for (_, runs) in by_key.iter_mut().filter(|((purpose, ..), _)| *purpose == OperationPurpose::Verify) {
+        for (_, runs) in grouped_operations.iter_mut().filter(|((purpose, ..), _)| *purpose == OperationPurpose::Verify)
+        {
             let failures = runs.iter().copied().filter(|run| needs_retry(run)).collect_vec();
             runs.retain(|run| !failures.iter().any(|failure| leaves_failure_open(view, run, failure)));
         }
-        Self { view, by_key }
+        Self { view, by_key: grouped_operations }
     }
 
     pub(super) fn runs(&self, key: HistoryKey<'a>) -> impl Iterator<Item = &'a VolumeOperation> {
@@ -65,11 +75,11 @@ impl<'a> History<'a> {
         self.runs(key).find(|run| run.phase() == VolumePhase::Complete)
     }
 
-    /// The earlier operations that decide whether the scheduled `next_run` is a retry. Runs of another backup policy, and a user's
-    /// experiments with hooks, do not count.
+    /// Returns the recent finished operations whose outcomes determine whether the scheduled `next_run` is a retry after a failure. Backups
+    /// under a different policy are excluded, as are manual backups that failed or did not run the policy's hooks.
     fn predecessors(&self, next_run: &'a VolumeOperation) -> impl Iterator<Item = &'a VolumeOperation> {
-        let subject = subjects(self.view, next_run).first().copied().unwrap_or(Subject::Swarm);
-        let is_relevant = |run: &&VolumeOperation| match next_run.purpose() {
+        let affected_data = subjects(self.view, next_run).first().copied().unwrap_or(Subject::Swarm);
+        let is_earlier_attempt = |run: &&VolumeOperation| match next_run.purpose() {
             OperationPurpose::Check | OperationPurpose::Prune => true,
             _ if is_lost(run) => true,
             _ if !run.is_recurring() => run.phase() == VolumePhase::Complete && can_replace(run, next_run),
@@ -78,17 +88,19 @@ impl<'a> History<'a> {
             }
             _ => run.backup == next_run.backup && run.service == next_run.service,
         };
-        self.runs((next_run.purpose(), next_run.target(), subject)).filter(is_relevant).take(RETRY_DELAYS.len())
+        self.runs((next_run.purpose(), next_run.target(), affected_data))
+            .filter(is_earlier_attempt)
+            .take(RETRY_DELAYS.len())
     }
 
     /// The consecutive failed runs that precede a scheduled run and that it retries, newest first.
     pub(super) fn failures_before(&self, next_run: &'a VolumeOperation) -> Vec<&'a VolumeOperation> {
-        self.predecessors(next_run).take_while(|run| needs_retry(run)).collect()
+        self.predecessors(next_run).take_while(|earlier_operation| needs_retry(earlier_operation)).collect()
     }
 }
 
-/// Whether a manual run can replace a scheduled one. It must have run the policy's hooks, and have been consistent if the policy requires
-/// that.
+/// Returns whether a manual backup can count in place of a scheduled backup. It must have run the pre- and post-backup hooks of the
+/// schedule's policy, and must have used a consistency mode if the policy sets one.
 fn can_replace(manual_run: &VolumeOperation, scheduled_run: &VolumeOperation) -> bool {
     manual_run.backup.as_ref().zip(scheduled_run.backup.as_ref()).is_none_or(|(manual_options, policy)| {
         (!has_hooks(policy)
@@ -121,15 +133,16 @@ pub(super) fn data_id_of_run<'a>(view: &'a View, operation: &VolumeOperation, vo
     Some(&details.identities.get(volume).or(details.expected.get(volume))?.id)
 }
 
-/// The volume copy that now holds the data that `operation` was about.
+/// Returns the record of the volume that currently holds the data which `operation` processed under the name `volume`. The data may have
+/// moved to another node since.
 fn copy_with_data<'a>(view: &'a View, operation: &VolumeOperation, volume: &str) -> Option<&'a VolumeCopy> {
     if let Some(id) = data_id_of_run(view, operation, volume) {
         let identified_copies = view
             .copies_of_volume(volume)
             .filter(|volume_copy| !is_left_behind(view, volume_copy))
             .filter_map(|volume_copy| Some((volume_copy, view.data_identity(volume_copy)?)));
-        // If the source node of a move was reverted, two copies with the same data ID can be in use. The run then belongs to the copy that
-        // descends from the run's snapshot.
+        // Two nodes can hold volumes with the same data ID if the source node's disk was rolled back after a volume move. Attribute the
+        // backup to the volume whose history includes the backup's snapshot.
         let saved_position =
             view.record::<OperationDetails>(&operation.id).and_then(|it| it.identities.get(volume)?.positions.last());
         let current_copy = identified_copies.filter(|(_, data)| data.id == id).max_by_key(|(volume_copy, data)| {
@@ -148,12 +161,12 @@ fn copy_with_data<'a>(view: &'a View, operation: &VolumeOperation, volume: &str)
             .filter(|volume_copy| !volume_copy.slots.is_empty() || volume_copy.series() == operation.series);
     }
     // Operations recorded by skep 0.2.0 identify their data only by volume name and slot number.
-    let has_slot = |volume_copy: &&VolumeCopy| {
+    let belongs_to_replica = |volume_copy: &&VolumeCopy| {
         volume_copy.series() == operation.series
             && volume_copy.parsed_slots().any(|(service, _)| service == operation.service)
     };
     let moved_copy =
-        || view.copies_of_volume(volume).filter(has_slot).exactly_one().ok().filter(|_| on_source.is_none());
+        || view.copies_of_volume(volume).filter(belongs_to_replica).exactly_one().ok().filter(|_| on_source.is_none());
     let volume_copy = on_source.filter(|volume_copy| volume_copy.series() == operation.series).or_else(moved_copy)?;
     view.data_identity(volume_copy)
         .is_none_or(|data| data.predates_ids || data.parent_snapshot == operation.snapshot_id)
@@ -165,9 +178,9 @@ fn copy_with_data<'a>(view: &'a View, operation: &VolumeOperation, volume: &str)
 pub(super) fn correct_future_dates(view: &View, now_ns: i64) -> Vec<Vec<StoreAction>> {
     let future_dated =
         view.operations().filter(|it| it.ended_ns.max(it.started_ns) > now_ns).sorted_by_key(|it| it.ended_ns);
-    let correct_times = |(operation, rank): (&VolumeOperation, i64)| {
+    let correct_times = |(operation, ordering_offset_ns): (&VolumeOperation, i64)| {
         let [started_ns, ended_ns] =
-            [operation.started_ns, operation.ended_ns].map(|time_ns| time_ns.min(now_ns - rank));
+            [operation.started_ns, operation.ended_ns].map(|time_ns| time_ns.min(now_ns - ordering_offset_ns));
         vec![update(VolumeOperation { started_ns, ended_ns, ..operation.clone() })]
     };
     future_dated.rev().zip(1..).map(correct_times).collect()
@@ -177,12 +190,16 @@ pub(super) fn correct_future_dates(view: &View, now_ns: i64) -> Vec<Vec<StoreAct
 pub(super) fn remove_old_operations(history: &History<'_>, now_ns: i64, decision: &mut Decision) {
     let view = history.view;
     let (mut latest_ids, mut needed_ids) = (BTreeSet::new(), BTreeSet::new());
-    for ((purpose, target, subject), runs) in &history.by_key {
-        let is_needed = *purpose != OperationPurpose::Restore
-            && !matches!(subject, Subject::Untracked { .. })
+    for ((purpose, target, affected_data), runs) in &history.by_key {
+        let should_retain_history = *purpose != OperationPurpose::Restore
+            && !matches!(affected_data, Subject::Untracked { .. })
             && view.backup_targets().iter().any(|configured_target| configured_target.name == *target);
         let newest_per_outcome = runs.iter().unique_by(|run| (run.phase, run.is_cancelled)).map(|run| &run.id);
-        if is_needed { needed_ids.extend(newest_per_outcome) } else { latest_ids.extend(newest_per_outcome) }
+        if should_retain_history {
+            needed_ids.extend(newest_per_outcome)
+        } else {
+            latest_ids.extend(newest_per_outcome)
+        }
     }
     for next_run in next_runs(view) {
         needed_ids

@@ -30,7 +30,8 @@ fn find_source<'a>(spec: &'a ServiceSpec, name: &str) -> Option<&'a str> {
     find_mount_source(name).or_else(|| find_mount_source(&format!("{}_{name}", label(spec, STACK))))
 }
 
-/// The mount sources that are not saved together with the service's other volumes.
+/// Returns the volumes listed in the service's `skep.backup.exclude` label, as mount sources. They are left out of the combined backup of
+/// the service's other volumes.
 pub(super) fn excluded_volumes(spec: &ServiceSpec) -> impl Iterator<Item = &str> {
     excluded_names(spec).filter_map(|name| find_source(spec, name))
 }

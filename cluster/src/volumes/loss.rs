@@ -9,10 +9,12 @@ use crate::error::Error;
 use crate::model::Node;
 use crate::store::{View, remove, update};
 
-/// Returns the store actions for an `accept-loss` request. They delete no file and no snapshot.
+/// Returns the store actions for `volume accept-loss`, which lets tasks start without the volume data that they are waiting for. No volume
+/// file or backup snapshot is deleted.
 ///
 /// # Errors
-/// No copy or several copies are affected, or the data may still return.
+/// Fails unless the request matches exactly one volume with lost data. Also fails if the data may still be recovered, because its node is
+/// down or a move or restore is in progress.
 pub(crate) fn accept(
     view: &View,
     request: &AcceptLossRequest,
@@ -56,19 +58,20 @@ fn find_affected_copy<'a>(view: &'a View, request: &AcceptLossRequest) -> Result
             "no such volume: {volume}{node_suffix}: see `skep volume ls --all-nodes`"
         )));
     }
-    let is_affected = |copy: &&VolumeCopy| {
-        // A task may report a problem with the volume's data before the leader's probe of the node finds it.
-        let is_reported = || {
+    let has_data_problem = |copy: &&VolumeCopy| {
+        // Also treat the volume as affected if a waiting task reports a problem with its data. The task may detect the problem before the
+        // leader's periodic volume check does.
+        let is_reported_by_task = || {
             view.tasks_of_node(&copy.node_id)
                 .filter(|task| waits_for_data(task))
                 .any(|task| task.error_cause().is_some_and(|cause| cause.volume == *volume))
         };
         copy.is_unconfirmed
             || view.data_problem(copy).is_some()
-            || is_reported()
+            || is_reported_by_task()
             || !stranded_slots(view, copy).is_empty()
     };
-    let mut affected_copies = volume_copies.iter().copied().filter(is_affected).collect_vec();
+    let mut affected_copies = volume_copies.iter().copied().filter(has_data_problem).collect_vec();
     // A removed node may have the same host name as a later one.
     if affected_copies.iter().map(|copy| &copy.hostname).all_equal() {
         affected_copies.sort_by_key(|copy| view.node(&copy.node_id).is_some());

@@ -44,7 +44,7 @@ pub(crate) struct VolumeReconciler {
     reader: ChangeReader,
     /// The services with data volumes.
     stateful: BTreeSet<ServiceId>,
-    /// The services in `stateful` whose volume copy records may be out of date.
+    /// The services with volumes whose `VolumeCopy` records (which node holds which volume) must be reconciled again.
     dirty: BTreeSet<ServiceId>,
     /// The scheduled operations are known to match the backup policies.
     is_schedule_current: bool,
@@ -64,7 +64,10 @@ impl VolumeReconciler {
             }
         };
         for id in changed_services {
-            let service = view.services().get(&id).filter(|it| !it.pending_delete && !it.spec.mode.is_job());
+            let service = view
+                .services()
+                .get(&id)
+                .filter(|stored_service| !stored_service.pending_delete && !stored_service.spec.mode.is_job());
             if service.is_some_and(|service| service.spec.task.data_mounts().next().is_some()) {
                 self.dirty.insert(id.clone());
                 self.stateful.insert(id);
@@ -120,7 +123,8 @@ impl Reconciler for VolumeReconciler {
             schedule::reconcile_schedules(&operation_history, &stateful_services, now_ns, ids, &mut decision);
             self.is_schedule_current = decision.changes.is_empty();
         }
-        // Start waiting runs last, so that none starts with an outdated node, volume set or policy.
+        // Start scheduled volume operations only if this pass has no other changes to commit. Otherwise an operation could start with an
+        // outdated node, volume list or backup policy.
         for run in view.operations().filter(|operation| is_waiting_run(operation)) {
             if decision.changes.is_empty() {
                 phases::advance_operation(&operation_history, run, now_ns, ids, &mut decision);
@@ -139,12 +143,13 @@ fn is_waiting_run(operation: &VolumeOperation) -> bool {
     operation.is_recurring() && operation.phase() == VolumePhase::Scheduled
 }
 
-/// The view with the volume copies that the reconciler is about to record, for clients that ask right after a task has started.
+/// Returns a copy of `view` that includes the `VolumeCopy` records which the reconciler has yet to commit. This lets a client request find
+/// a task's volumes immediately after the task has started.
 pub(crate) fn with_current_copies(view: &View) -> View {
     let services = view.services().values().map(AsRef::as_ref);
     let stateful_services: Vec<&Service> = services
-        .filter(|it: &&Service| {
-            !it.pending_delete && !it.spec.mode.is_job() && it.spec.task.data_mounts().next().is_some()
+        .filter(|service: &&Service| {
+            !service.pending_delete && !service.spec.mode.is_job() && service.spec.task.data_mounts().next().is_some()
         })
         .collect();
     let mut updated_view = view.clone();

@@ -1,4 +1,5 @@
-//! The state machine of an operation: when it starts, advances and fails.
+//! The state machine of a volume operation such as a move, backup or restore. It decides when the operation starts, enters its next phase
+//! or fails.
 
 use skep_common::duration::{self, SECOND_NS};
 
@@ -41,7 +42,8 @@ pub(super) fn advance_operation<'a>(
         if now_ns < operation.due_ns {
             return decision.schedule_wakeup(operation.due_ns);
         }
-        // One failed run is enough to show the problem to users, so the retry waits until the obstacle is gone.
+        // If the previous attempt of this scheduled operation failed and something still blocks it, wait instead of failing again. The
+        // first failure already shows the problem to users.
         if let Some(blocking_reason) =
             find_obstacle(view, operation).filter(|_| !history.failures_before(operation).is_empty())
         {
@@ -90,7 +92,8 @@ fn next_phase<'a>(
             verify_move(view, operation, now_ns, decision).map(|ended_operation| vec![update(ended_operation)])
         }
         _ if !operation.is_phase_done => None,
-        // A job cannot be restarted, so the other tasks keep running until it has ended.
+        // If a swarm job is using the volume, wait for it to finish before stopping any of the volume's tasks. A job cannot be stopped and
+        // restarted.
         VolumePhase::Copying => match live_tasks().find(|task| task.job_iteration.is_some()) {
             None => Some(enter_phase(VolumePhase::Stopping)),
             Some(job) => {
@@ -100,9 +103,10 @@ fn next_phase<'a>(
         VolumePhase::Finalizing if operation.purpose() == Backup => Some(enter_phase(VolumePhase::Uploading)),
         VolumePhase::Finalizing => {
             let mut actions = tasks::switch_to_destination(view, operation, view.node(&operation.destination)?);
-            let has_switched = operation.purpose() == Move;
-            let phase = if has_switched { VolumePhase::Verifying } else { VolumePhase::Complete };
-            actions.push(update(VolumeOperation { has_switched, ..in_phase(operation, phase, now_ns) }));
+            let is_volume_move = operation.purpose() == Move;
+            let phase = if is_volume_move { VolumePhase::Verifying } else { VolumePhase::Complete };
+            actions
+                .push(update(VolumeOperation { has_switched: is_volume_move, ..in_phase(operation, phase, now_ns) }));
             Some(actions)
         }
         VolumePhase::Uploading => Some(match checks::summarize_findings(view, operation) {
@@ -159,7 +163,7 @@ fn start<'a>(history: &History<'a>, operation: &'a VolumeOperation, now_ns: i64)
 
 /// Whether `operation` has to wait for `other_operation`, which works on the same repository.
 fn conflicts_in_repository(operation: &VolumeOperation, other_operation: &VolumeOperation, now_ns: i64) -> bool {
-    let is_about_to_start = || {
+    let other_starts_soon = || {
         other_operation.phase() == VolumePhase::Scheduled
             && other_operation.due_ns <= now_ns
             && other_operation.error.is_empty()
@@ -178,7 +182,7 @@ fn conflicts_in_repository(operation: &VolumeOperation, other_operation: &Volume
             operation.is_recurring()
                 && other_operation.source == operation.source
                 && other_operation.has_any_volume(&operation.volumes)
-                && is_about_to_start()
+                && other_starts_soon()
         }
         _ => false,
     }
@@ -257,7 +261,8 @@ fn failure_reason(view: &View, operation: &VolumeOperation, now_ns: i64, decisio
     (operation.phase() <= VolumePhase::Finalizing).then(|| changed_precondition(view, operation))?
 }
 
-/// Describes a change since the request that would keep the tasks from starting with their data after the operation.
+/// Checks the preconditions of a volume operation again. Returns an error message if the swarm has changed since the request in a way that
+/// would prevent the tasks from restarting with their data.
 fn changed_precondition(view: &View, operation: &VolumeOperation) -> Option<String> {
     if let Err(error) = check_tasks_can_stop(view, operation) {
         return Some(error.to_string());

@@ -1,4 +1,5 @@
-//! Probes: the leader has nodes compare their volumes with the store, raise their generations, and protect them from prunes.
+//! Volume probes are periodic requests from the swarm leader to each node. The node checks that its volumes hold the data recorded in the
+//! cluster store, increments their generation counters, and marks them as protected from pruning.
 //!
 //! A volume's generation is raised on the node's disk first and in the store afterwards, so only an outdated copy of the volume is ever
 //! behind the store. [`ProbePlanner`] makes the decisions, and [`run`] does the I/O.
@@ -21,12 +22,14 @@ use crate::data_guard;
 use crate::model::{Node, NodeState, Task, TaskId};
 use crate::store::{TRANSACTION_ACTIONS_MAX, View, batch_into_transactions, remove, update};
 
-/// The interval between probe rounds. A volume copy is probed in every round while it has a problem, and for [`FOLLOW_UP_ROUNDS`] after a
-/// change.
+/// The interval between rounds in which the leader checks volumes on their nodes. A volume is checked in every round while it has a
+/// problem, and for [`FOLLOW_UP_ROUNDS`] rounds after its record, node or tasks change.
 const ROUND: Duration = Duration::from_secs(2);
-/// The number of probe rounds after a change. These let the node detect the first files that a new task writes.
+/// How many extra rounds a volume is checked for after a change such as a task start. The extra checks let the node detect the first files
+/// that the new task writes.
 const FOLLOW_UP_ROUNDS: u64 = 5;
-/// Every copy is probed once in this many rounds. If a node's disk is reverted by less than that period, it may go unnoticed.
+/// Every volume is checked at least once in this many intervals of `ROUND`. If a node's disk is rolled back by less than that time, the
+/// rollback may go undetected.
 const ROUNDS_PER_PERIOD: u64 = 15;
 /// Probe results that arrive within this time share a Raft entry. It also bounds the cost of planning probes while the store is busy.
 const BATCH_WINDOW: Duration = Duration::from_millis(100);
@@ -36,14 +39,17 @@ const CONCURRENT_NODES: usize = 64;
 /// A request to one node to compare its volumes with the store.
 pub(crate) struct Probe {
     pub node_id: String,
-    /// The probe for each volume, by volume name.
+    /// The check that the node should run on each volume, including the data that the volume is expected to hold. The key is the volume
+    /// name.
     pub volumes: BTreeMap<String, VolumeProbe>,
     pub survey: Option<VolumeSurvey>,
-    /// The stored records that the probe was planned from. Its result is used only if they are unchanged.
+    /// The volumes' store records at the time when this request was built. The node's result for a volume is discarded if its records have
+    /// changed since.
     basis: Vec<(VolumeCopy, Option<VolumeData>)>,
 }
 
-/// The inputs whose change triggers an immediate probe of a copy.
+/// The state of a volume, its node and its tasks when the volume was last checked. If any field changes, the leader checks the volume again
+/// immediately.
 #[derive(PartialEq)]
 struct Trigger {
     copy_version: u64,
@@ -67,7 +73,7 @@ struct LastProbe {
 /// Decides which volume copies to probe, and which results to store. A new planner probes all copies.
 #[derive(Default)]
 pub(crate) struct ProbePlanner {
-    /// The last probe of each copy, by copy ID.
+    /// When and why each volume was last checked on its node, keyed by `VolumeCopy` ID.
     last: BTreeMap<String, LastProbe>,
     busy_nodes: BTreeSet<String>,
     surveys: SurveyPlanner,
@@ -78,18 +84,20 @@ impl ProbePlanner {
     pub(crate) fn plan(&mut self, view: &View, elapsed: Duration) -> Vec<Probe> {
         let probe_round = elapsed.as_secs() / ROUND.as_secs();
         let held_copies = copies_of_operations(view, VolumeOperation::holds_tasks);
-        // The generation of these copies must not change, because the destination's generation is derived from it.
-        let frozen_copies =
-            copies_of_operations(view, |it| it.is_running() && !it.destination.is_empty() && !it.has_switched);
+        // Do not increment the generation counter of volumes that are being moved or restored. The generation of the destination volume is
+        // derived from it.
+        let frozen_copies = copies_of_operations(view, |volume_operation| {
+            volume_operation.is_running() && !volume_operation.destination.is_empty() && !volume_operation.has_switched
+        });
         self.last.retain(|id, _| view.volume_copies().contains_key(id) && !held_copies.contains(id));
         self.surveys.refresh(view, probe_round / ROUNDS_PER_PERIOD);
-        let mut by_node: BTreeMap<&str, Vec<&VolumeCopy>> =
+        let mut volumes_by_node: BTreeMap<&str, Vec<&VolumeCopy>> =
             view.nodes().values().map(|node| (node.id.as_str(), Vec::new())).collect();
         for volume_copy in view.volume_copies().values().filter(|volume_copy| !held_copies.contains(&volume_copy.id)) {
-            by_node.entry(&volume_copy.node_id).or_default().push(volume_copy);
+            volumes_by_node.entry(&volume_copy.node_id).or_default().push(volume_copy);
         }
         let mut probes = Vec::new();
-        for (id, copies) in by_node {
+        for (id, copies) in volumes_by_node {
             let can_probe_node = self.busy_nodes.len() < CONCURRENT_NODES && !self.busy_nodes.contains(id);
             let Some(node) = view.node(id).filter(|node| can_probe_node && node.status.state == NodeState::Ready)
             else {
@@ -126,12 +134,13 @@ impl ProbePlanner {
     ) -> Option<VolumeProbe> {
         let started_tasks = tasks.iter().filter(|task| task.has_started() && !data_guard::waits_for_data(task));
         let started_tasks: Vec<_> = started_tasks.map(|task| (task.id.clone(), task.is_running_as_desired())).collect();
-        let (is_guarded, is_in_use, problem) =
+        let (requires_exact_data, has_started_tasks, problem) =
             (view.is_guarded(copy), !started_tasks.is_empty(), view.probed_problem(copy));
-        let mut expected_data = view.data_expectation(copy, is_guarded);
-        // After a rejoin or a restore of the swarm, an operator may create or import a missing volume.
+        let mut expected_data = view.data_expectation(copy, requires_exact_data);
+        // After a node rejoins or the swarm is restored, the operator may recreate or import a missing volume. Accept such a volume unless
+        // it is an outdated copy.
         let may_be_created = copy.is_unconfirmed && problem == DataProblem::Missing;
-        if may_be_created || expected_data.rule() == DataRule::Adopt && !is_in_use {
+        if may_be_created || expected_data.rule() == DataRule::Adopt && !has_started_tasks {
             expected_data.set_rule(DataRule::RefuseOutdated);
         }
         let protection = view.prune_protection(copy).unwrap_or_default();
@@ -144,13 +153,14 @@ impl ProbePlanner {
             has_waiting_task: tasks.iter().any(|task| data_guard::waits_for_data(task)),
         };
         let last_probe = self.last.get(&copy.id);
-        let (repeats_until, has_written) = match last_probe.filter(|last_probe| last_probe.trigger == probe_trigger) {
+        let (repeats_until, may_have_writes) = match last_probe.filter(|last_probe| last_probe.trigger == probe_trigger)
+        {
             None => (
                 probe_round + FOLLOW_UP_ROUNDS,
-                is_in_use || last_probe.is_some_and(|last_probe| !last_probe.trigger.started.is_empty()),
+                has_started_tasks || last_probe.is_some_and(|last_probe| !last_probe.trigger.started.is_empty()),
             ),
             Some(last_probe) if probe_round / ROUNDS_PER_PERIOD > last_probe.round / ROUNDS_PER_PERIOD => {
-                (last_probe.repeats_until, is_in_use && is_guarded)
+                (last_probe.repeats_until, has_started_tasks && requires_exact_data)
             }
             Some(last_probe) => {
                 let needs_repeat_probe =
@@ -159,7 +169,7 @@ impl ProbePlanner {
                     .then_some((last_probe.repeats_until, false))?
             }
         };
-        let owes_generation = has_written || last_probe.is_some_and(|last_probe| last_probe.owes_generation);
+        let owes_generation = may_have_writes || last_probe.is_some_and(|last_probe| last_probe.owes_generation);
         self.last.insert(
             copy.id.clone(),
             LastProbe { trigger: probe_trigger, round: probe_round, repeats_until, owes_generation },
@@ -171,7 +181,8 @@ impl ProbePlanner {
         })
     }
 
-    /// Returns the atomic groups of actions that store a probe's result. A copy without a usable result is probed again in the next round.
+    /// Converts a node's volume check results into atomic groups of store actions. A volume whose result is missing or stale is checked
+    /// again in the next round.
     pub(crate) fn finish(
         &mut self,
         view: &View,
@@ -181,15 +192,15 @@ impl ProbePlanner {
         self.busy_nodes.remove(&probe.node_id);
         let held_copies = copies_of_operations(view, VolumeOperation::holds_tasks);
         let mut action_groups = Vec::new();
-        for (volume_copy, data) in &probe.basis {
+        for (volume_copy, data_record) in &probe.basis {
             let Some(last_probe) =
                 self.last.get_mut(&volume_copy.id).filter(|_| !held_copies.contains(&volume_copy.id))
             else {
                 continue;
             };
-            let is_current = view.volume_copy(&volume_copy.name, &volume_copy.node_id) == Some(volume_copy)
-                && view.volume_data(volume_copy) == data.as_ref();
-            let actions = result.filter(|_| is_current).and_then(|result| match &result.probe {
+            let are_records_unchanged = view.volume_copy(&volume_copy.name, &volume_copy.node_id) == Some(volume_copy)
+                && view.volume_data(volume_copy) == data_record.as_ref();
+            let actions = result.filter(|_| are_records_unchanged).and_then(|result| match &result.probe {
                 Some(findings) => {
                     findings.volumes.get(&volume_copy.name).map(|finding| record_finding(view, volume_copy, finding))
                 }
@@ -201,8 +212,10 @@ impl ProbePlanner {
             }
             action_groups.extend(actions.filter(|actions| !actions.is_empty()));
         }
-        let protected_volumes =
-            result.and_then(|result| result.probe.as_ref()).into_iter().flat_map(|it| &it.protected);
+        let protected_volumes = result
+            .and_then(|result| result.probe.as_ref())
+            .into_iter()
+            .flat_map(|probe_result| &probe_result.protected);
         action_groups.extend(
             protected_volumes
                 .filter_map(|(name, found_identity)| record_returned_copy(view, &probe.node_id, name, found_identity)),
@@ -210,7 +223,7 @@ impl ProbePlanner {
         action_groups
     }
 
-    /// Schedules every copy to be probed again in the next round.
+    /// Schedules every known volume to be checked again on its node in the next polling round.
     fn repeat_all(&mut self) {
         self.last
             .values_mut()
@@ -249,70 +262,74 @@ pub(crate) fn record_existence(view: &View, copy: &VolumeCopy, volume_exists: bo
     record_finding(view, copy, &DataFinding { identity: None, problem: problem.into() })
 }
 
-/// Returns the store actions for a probe's finding. They fail with a conflict if the copy or its record changes in the meantime.
+/// Returns the store actions that save the result of checking one volume on its node. Committing them fails with a version conflict if the
+/// `VolumeCopy` or `VolumeData` record has changed in the meantime.
 fn record_finding(view: &View, copy: &VolumeCopy, finding: &DataFinding) -> Vec<StoreAction> {
     let mut tasks = view.tasks_using_volumes(std::slice::from_ref(&copy.name), &copy.node_id);
     tasks.retain(|task| task.is_desired_to_run() && task.is_on_its_node());
-    let is_retained = view.slots_keeping(copy).next().is_some();
-    let is_needed =
-        is_retained && view.tracks_data() || !tasks.is_empty() || copy.is_unconfirmed && !copy.slots.is_empty();
-    if finding.problem() == DataProblem::Missing && !is_needed && !view.is_known_loss(copy) {
-        // A user has removed the volume. The update is included only for its version check.
+    let is_claimed_by_replica = view.slots_keeping(copy).next().is_some();
+    let is_volume_needed = is_claimed_by_replica && view.tracks_data()
+        || !tasks.is_empty()
+        || copy.is_unconfirmed && !copy.slots.is_empty();
+    if finding.problem() == DataProblem::Missing && !is_volume_needed && !view.is_known_loss(copy) {
+        // A user has removed the volume, so delete its record. The no-op `update` makes the transaction fail if the record was modified
+        // concurrently, because `remove` does not check the version.
         return vec![update(copy.clone()), remove(ObjectKind::VolumeCopy, &copy.id)];
     }
     // Compare the raw enum number, because a later skep release may report a problem that this release does not know.
     if finding.problem != i32::from(DataProblem::None) {
         return Vec::from_iter(edit_record(view, &copy.id, |data| data.problem = finding.problem));
     }
-    let record = edit_record(view, &copy.id, |data| {
+    let record_update = edit_record(view, &copy.id, |data| {
         let identities = data.identity.as_ref().zip(finding.identity.as_ref());
-        let has_changed = identities.is_some_and(|(stored_identity, probed_identity)| {
+        let has_different_data = identities.is_some_and(|(stored_identity, probed_identity)| {
             stored_identity.id != probed_identity.id && !data_guard::replaces(probed_identity, stored_identity)
         });
         // Docker's way to start afresh: remove the service and its volume, and create the service again.
-        let is_fresh_start = data.is_released && is_retained && !view.is_guarded(copy);
+        let is_service_recreated = data.is_released && is_claimed_by_replica && !view.is_guarded(copy);
         *data = VolumeData {
             identity: finding.identity.clone(),
-            is_released: data.is_released && !(is_retained && tasks.iter().any(|task| task.has_started())),
-            needs_warning: data.needs_warning || has_changed && !is_fresh_start,
+            is_released: data.is_released && !(is_claimed_by_replica && tasks.iter().any(|task| task.has_started())),
+            needs_warning: data.needs_warning || has_different_data && !is_service_recreated,
             ..VolumeData::default()
         };
     });
     let confirm_action = copy.is_unconfirmed.then(|| update(VolumeCopy { is_unconfirmed: false, ..copy.clone() }));
-    record.into_iter().chain(confirm_action).collect()
+    record_update.into_iter().chain(confirm_action).collect()
 }
 
 /// Probes the nodes' volumes for as long as the store exists. A node that hangs does not delay the others.
-pub(crate) async fn run(driver: &Driver) {
+pub(crate) async fn run(operation_driver: &Driver) {
     let (mut planner, mut store_watch, started_at) =
-        (ProbePlanner::default(), driver.store.watch(), driver.clock.instant());
+        (ProbePlanner::default(), operation_driver.store.watch(), operation_driver.clock.instant());
     let mut pending_probes = FuturesUnordered::new();
     loop {
         store_watch.mark_unchanged();
-        let due_probes = planner.plan(&driver.store.view(), driver.clock.instant().duration_since(started_at));
-        pending_probes.extend(due_probes.into_iter().map(|probe| send(driver, probe)));
-        let mut results = Vec::new();
+        let due_probes =
+            planner.plan(&operation_driver.store.view(), operation_driver.clock.instant().duration_since(started_at));
+        pending_probes.extend(due_probes.into_iter().map(|probe| send(operation_driver, probe)));
+        let mut probe_results = Vec::new();
         // Cancel safe: the probes stay in `pending_probes`.
         tokio::select! {
             biased;
-            Some(result) = pending_probes.next() => results.push(result),
+            Some(result) = pending_probes.next() => probe_results.push(result),
             changed = store_watch.changed() => if changed.is_err() { return },
-            () = driver.clock.sleep(ROUND) => continue,
+            () = operation_driver.clock.sleep(ROUND) => continue,
         }
-        let mut batch_timer = driver.clock.sleep(BATCH_WINDOW);
+        let mut batch_timer = operation_driver.clock.sleep(BATCH_WINDOW);
         loop {
             tokio::select! {
                 biased;
-                Some(result) = pending_probes.next() => results.push(result),
+                Some(result) = pending_probes.next() => probe_results.push(result),
                 () = &mut batch_timer => break,
             }
         }
-        let (view, mut action_groups) = (driver.store.view(), Vec::new());
-        for (probe, result) in results {
+        let (view, mut action_groups) = (operation_driver.store.view(), Vec::new());
+        for (probe, result) in probe_results {
             action_groups.extend(planner.finish(&view, &probe, result.as_ref()));
         }
         for batch in batch_into_transactions(action_groups, TRANSACTION_ACTIONS_MAX) {
-            if let Err(error) = driver.store.propose(batch.actions).await {
+            if let Err(error) = operation_driver.store.propose(batch.actions).await {
                 tracing::debug!(%error, "cannot store the results of volume probes; repeating them");
                 planner.repeat_all();
             }
@@ -322,7 +339,7 @@ pub(crate) async fn run(driver: &Driver) {
 
 async fn send(driver: &Driver, probe: Probe) -> (Probe, Option<VolumeStepResult>) {
     let volumes = Vec::from_iter(probe.volumes.keys().cloned());
-    // An agent of 0.1.0 cannot be probed, so its node is assumed to have the volumes.
+    // A node running skep 0.1.0 does not support volume checks. Skip the request and assume that all its volumes exist.
     if !driver.store.view().node(&probe.node_id).is_some_and(supports_volume_steps) {
         return (probe, Some(VolumeStepResult { volumes, ..VolumeStepResult::default() }));
     }

@@ -1,4 +1,5 @@
-//! Adjusts a restored snapshot of the swarm, whose picture of the volumes may be out of date.
+//! Adjusts the cluster state after the swarm is restored from a snapshot. The snapshot's records of volume locations and operations may no
+//! longer match the nodes.
 
 use super::history::remove_operation;
 use super::phases::failed;
@@ -7,13 +8,14 @@ use crate::api::{ObjectKind, StoreAction, VolumeCopy, VolumeOperation};
 use crate::model::{Cluster, TaskState};
 use crate::store::{LEVEL, View, remove, update};
 
-/// Makes tasks wait until their nodes confirm the volumes, ends the operations without deleting any copy, and suspends all writes to
-/// repositories and alert targets.
+/// Returns the store actions to apply after the swarm is restored from a snapshot. They make tasks wait until their nodes confirm that the
+/// volumes exist, and end unfinished volume operations without deleting any volume. They also suspend writes to backup repositories and
+/// alert notifications.
 pub(crate) fn distrust_saved_volumes(view: &View, now_ns: i64) -> Vec<StoreAction> {
     let mark_unconfirmed = |copy: &VolumeCopy| update(VolumeCopy { is_unconfirmed: true, ..copy.clone() });
     let mut actions: Vec<_> = view.volume_copies().values().map(|copy| mark_unconfirmed(copy)).collect();
-    // Raise the schema level, because a snapshot of release 0.2.0 has a level without records. This is safe since there is no other
-    // manager.
+    // Upgrade the store schema to the current level, because the schema of a skep 0.2.0 snapshot does not support the generic records
+    // written below. This is safe because a restored swarm has no other manager.
     actions.extend(view.cluster().map(|cluster| update(Cluster { level: LEVEL, ..Cluster::clone(cluster) })));
     actions.push(suspend_writes(view));
     actions.extend(view.pause_alert_targets(|_| true));
@@ -27,7 +29,8 @@ pub(crate) fn distrust_saved_volumes(view: &View, now_ns: i64) -> Vec<StoreActio
             actions.push(keep_source(failed(operation, "the swarm was restored from a snapshot".to_owned(), now_ns)));
         }
     }
-    // These tasks are already scheduled, and would create their volumes on a reinstalled node.
+    // Remove tasks with volume affinity that are assigned to a node but not running yet. If that node has been reinstalled, starting them
+    // would create empty volumes.
     let starting_tasks = view.tasks().values().filter(|task| {
         let has_affinity = view.services().get(&task.service_id).is_some_and(|service| service.has_volume_affinity());
         has_affinity && task.is_on_its_node() && task.state() < TaskState::Running

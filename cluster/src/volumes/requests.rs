@@ -17,8 +17,8 @@ use crate::store::{VOLUMES_SINCE, View};
 /// The maximum number of slots whose tasks an operation may stop. Switching to the destination changes the service and the pending task of
 /// each slot in one transaction.
 const SLOTS_MAX: usize = 40;
-/// The maximum number of volumes in one operation. The transaction that switches a move to its destination also changes two copies of each
-/// volume, and their records.
+/// The maximum number of volumes in one operation. It bounds the transaction that completes a volume move, which writes source and
+/// destination records for every volume.
 const VOLUMES_MAX: usize = 40;
 
 /// The operations for a request, without IDs. `source_node` and `destination_node` are the nodes that it names.
@@ -154,11 +154,12 @@ pub(super) fn check_slots_fit(
     destination_node: &Node,
     now_ns: i64,
 ) -> Result<(), Error> {
-    let source = &operation.source;
-    let mut using_slots = view.volume_users(&view.connected_volumes(&operation.volumes, source), source);
+    let source_node_id = &operation.source;
+    let mut using_slots =
+        view.volume_users(&view.connected_volumes(&operation.volumes, source_node_id), source_node_id);
     using_slots.retain(|(_, slot)| *slot != 0);
     for task in using_slots.iter().map(|(service, slot)| service.sample_task(*slot)) {
-        if task.volume_names(view.node(source)) != task.volume_names(Some(destination_node)) {
+        if task.volume_names(view.node(source_node_id)) != task.volume_names(Some(destination_node)) {
             let slot = task.slot_name();
             return Err(Error::conflict(format!(
                 "the volume names of {slot} depend on its node: use `skep volume export` and `import`"
@@ -179,20 +180,24 @@ fn plan_backup(
 ) -> VolumeOperation {
     let backup_copies = backup_set(view, copy);
     let policies = merged_policies(view, &backup_copies);
-    let inherited = policies.iter().max_by_key(|(_, it)| (it.target == operation.target(), it.volume == copy.name));
-    if let (Some((_, policy)), Some(requested_policy)) = (inherited, &mut operation.backup) {
+    let inherited_policy = policies.iter().max_by_key(|(_, candidate_policy)| {
+        (candidate_policy.target == operation.target(), candidate_policy.volume == copy.name)
+    });
+    if let (Some((_, policy)), Some(requested_policy)) = (inherited_policy, &mut operation.backup) {
         if inherit_consistency {
             requested_policy.consistency = policy.consistency;
         }
-        for (hook, inherited) in
+        for (hook, inherited_policy) in
             [(&mut requested_policy.pre_hook, &policy.pre_hook), (&mut requested_policy.post_hook, &policy.post_hook)]
         {
             if hook.is_empty() {
-                hook.clone_from(inherited);
+                hook.clone_from(inherited_policy);
             }
         }
     }
-    let service = inherited.map(|(service, _)| *service).or(view.recorded_users(copy).first().map(|user| user.0));
+    let service = inherited_policy
+        .map(|(service, _)| *service)
+        .or(view.recorded_users(copy).first().map(|service_slot| service_slot.0));
     VolumeOperation {
         series: copy.series(),
         snapshot_volume: copy.name.clone(),
@@ -242,10 +247,10 @@ pub(super) fn check_operation(view: &View, operation: &VolumeOperation) -> Resul
             && other_operation.nodes().any(|node| operation.nodes().contains(&node))
     };
     if let Some(other_operation) = view.operations().find(conflicts_with) {
-        let (kind, volumes, id) =
+        let (operation_kind, volumes, operation_id) =
             (other_operation.kind_name(), other_operation.volumes.join(", "), &other_operation.id);
         return Err(Error::conflict(format!(
-            "a {kind} of volume {volumes} is in progress: wait, or run `skep volume cancel {id}`"
+            "a {operation_kind} of volume {volumes} is in progress: wait, or run `skep volume cancel {operation_id}`"
         )));
     }
     check_tasks_can_stop(view, operation)

@@ -25,7 +25,8 @@ pub(crate) struct Replica<'a> {
     pub(super) volume: &'a str,
     /// The replica's volume copy. `None` if no task has used the volume, or if it has several copies and none is on the named nodes.
     pub(super) copy: Option<&'a VolumeCopy>,
-    /// Set if the user has named a host that has no replica; the backups taken on that host are then selected.
+    /// Restricts the restore to backups taken on this hostname. It is set only if the user specified a host that has no replica of the
+    /// service, and is empty otherwise.
     host: &'a str,
     /// The node to which the snapshots are downloaded.
     pub(super) node: &'a Node,
@@ -59,22 +60,26 @@ impl<'a> Replica<'a> {
         Ok(Self { view, volume, copy: volume_copy, host: if names_replica { "" } else { host }, node })
     }
 
-    /// Selects the snapshots of the volume and of the other volumes of its task. `query` has the user's choices.
+    /// Selects the backup snapshots to restore for this replica's volume and for the other volumes that the same task mounts. `query`
+    /// contains the user's selection criteria.
     pub(super) fn select(
         &self,
-        target: &str,
+        backup_target: &str,
         snapshot_listing: &VolumeStepResult,
         query: RestoreQuery<'_>,
     ) -> Result<Selection, Error> {
         let view = self.view;
-        let is_other_replica =
-            |other: &&VolumeCopy| !other.slots.is_empty() && self.copy.is_some_and(|copy| copy.id != other.id);
-        let replicas = view.copies_of_volume(self.volume).filter(is_other_replica).collect_vec();
+        let used_by_other_replica = |other_copy: &&VolumeCopy| {
+            !other_copy.slots.is_empty() && self.copy.is_some_and(|copy| copy.id != other_copy.id)
+        };
+        let replicas = view.copies_of_volume(self.volume).filter(used_by_other_replica).collect_vec();
         let current_identity = self.copy.and_then(|copy| view.data_identity(copy));
         let identities = replicas.iter().filter_map(|copy| view.data_identity(copy));
-        let mut other_data_ids =
-            identities.flat_map(|data| data.replaced_ids.iter().chain([&data.id])).cloned().collect_vec();
-        other_data_ids.retain(|id| current_identity.is_none_or(|data| data.id != *id));
+        let mut other_data_ids = identities
+            .flat_map(|data_identity| data_identity.replaced_ids.iter().chain([&data_identity.id]))
+            .cloned()
+            .collect_vec();
+        other_data_ids.retain(|id| current_identity.is_none_or(|data_identity| data_identity.id != *id));
         let backup_series = self.copy.filter(|_| !replicas.is_empty() && self.host.is_empty()).map(VolumeCopy::series);
         let writer = backup_role(view).writer;
         let query = RestoreQuery {
@@ -85,7 +90,7 @@ impl<'a> Replica<'a> {
             others: &other_data_ids,
             writer: writer.as_ref(),
             series: backup_series.as_deref().unwrap_or_default(),
-            damaged: damaged_snapshots(view, target),
+            damaged: damaged_snapshots(view, backup_target),
             ..query
         };
         let mut snapshot_selection = catalog::select(&snapshot_listing.entries, &query)?;
@@ -126,7 +131,9 @@ impl<'a> Replica<'a> {
     }
 
     fn add_legacy_siblings(&self, entries: &[CatalogEntry], selection: &mut Selection) {
-        let Some(first_entry) = selection.entries.first().filter(|it| Snapshot::parse(it).is_legacy()).cloned() else {
+        let Some(first_entry) =
+            selection.entries.first().filter(|catalog_entry| Snapshot::parse(catalog_entry).is_legacy()).cloned()
+        else {
             return;
         };
         let (chosen_snapshot, time_distance) =
@@ -177,16 +184,17 @@ impl<'a> Replica<'a> {
         now_ns: i64,
     ) -> Result<(), Error> {
         let (view, destination_node) = (self.view, self.node);
-        let Some(copy) =
-            self.copy.filter(|copy| !copy.slots.is_empty() && destination_node.id != copy.node_id.as_str())
+        let Some(source_copy) = self
+            .copy
+            .filter(|source_copy| !source_copy.slots.is_empty() && destination_node.id != source_copy.node_id.as_str())
         else {
             return Ok(());
         };
-        if has_current_data(view, &operation.volumes, &copy.node_id) {
-            notes.push(format!("{} still uses the volume on {}", copy.slots.join(", "), copy.hostname));
+        if has_current_data(view, &operation.volumes, &source_copy.node_id) {
+            notes.push(format!("{} still uses the volume on {}", source_copy.slots.join(", "), source_copy.hostname));
             return Ok(());
         }
-        let mut needed_volumes = view.connected_volumes(&operation.volumes, &copy.node_id);
+        let mut needed_volumes = view.connected_volumes(&operation.volumes, &source_copy.node_id);
         needed_volumes.retain(|name| !operation.volumes.contains(name));
         if let Some(name) = needed_volumes.iter().find(|name| view.volume_copy(name, &destination_node.id).is_some()) {
             return Err(Error::conflict(format!(
@@ -197,7 +205,7 @@ impl<'a> Replica<'a> {
         notes.extend(needed_volumes.iter().map(|name| {
             format!("the task waits for volume {name}: restore it too, or run `skep volume accept-loss {name}`")
         }));
-        operation.source.clone_from(&copy.node_id);
+        operation.source.clone_from(&source_copy.node_id);
         check_slots_fit(view, operation, destination_node, now_ns)
     }
 }
@@ -214,7 +222,8 @@ pub(super) fn has_current_data(view: &View, volumes: &[String], node: &str) -> b
         && copies.iter().all(|copy| !copy.is_unconfirmed && view.data_problem(copy).is_none())
 }
 
-/// The operation, without an ID, and what it will do. `snapshot_listing` has the snapshots of the request's target.
+/// Validates a restore request, and returns the restore operation (without an ID yet) with the details of what it will restore.
+/// `snapshot_listing` lists the snapshots in the requested backup target.
 ///
 /// # Errors
 /// The request is ambiguous, or cannot succeed.
@@ -239,11 +248,11 @@ pub(crate) fn plan_restore(
     if snapshot_selection.entries.len() > 1 && !supports_data_ids(view, &replica.node.id) {
         replica.limit_to_one_volume(&mut snapshot_selection)?;
     }
-    let names =
+    let restored_volume_names =
         snapshot_selection.entries.iter().map(|it| new_name.clone().unwrap_or_else(|| volume_of(it))).collect_vec();
-    names.iter().try_for_each(|name| valid_name(name).map(drop))?;
+    restored_volume_names.iter().try_for_each(|name| valid_name(name).map(drop))?;
     let mut operation = VolumeOperation {
-        volumes: names.clone(),
+        volumes: restored_volume_names.clone(),
         destination: replica.node.id.to_string(),
         backup: Some(BackupPolicy { target, ..BackupPolicy::default() }),
         snapshot: snapshot_selection.entries.first().map(|entry| entry.id.clone()).unwrap_or_default(),
@@ -266,7 +275,7 @@ pub(crate) fn plan_restore(
     let using_slots = operation.nodes().flat_map(|node| view.volume_users(&operation.volumes, node));
     let response = StartRestoreResponse {
         id: String::new(),
-        items: names
+        items: restored_volume_names
             .into_iter()
             .zip(snapshot_selection.entries)
             .map(|(name, entry)| plan_item(view, &operation, name, entry))
@@ -280,14 +289,20 @@ pub(crate) fn plan_restore(
 
 fn plan_item(view: &View, restore_operation: &VolumeOperation, volume: String, entry: CatalogEntry) -> RestoreItem {
     let snapshot = Snapshot::parse(&entry);
-    let keeps_data = |copy: &VolumeCopy| {
-        let data = view
-            .data_identity(copy)
-            .filter(|_| !copy.slots.is_empty() && !restore_operation.nodes().contains(&&*copy.node_id));
-        data.is_some_and(|data| data.replaced_ids.iter().chain([&data.id]).any(|id| id == snapshot.data_id()))
+    let keeps_data = |volume_copy: &VolumeCopy| {
+        let copy_identity = view
+            .data_identity(volume_copy)
+            .filter(|_| !volume_copy.slots.is_empty() && !restore_operation.nodes().contains(&&*volume_copy.node_id));
+        copy_identity.is_some_and(|copy_identity| {
+            copy_identity
+                .replaced_ids
+                .iter()
+                .chain([&copy_identity.id])
+                .any(|known_data_id| known_data_id == snapshot.data_id())
+        })
     };
-    let is_fork = snapshot.volume() != volume || view.copies_of_volume(&volume).any(keeps_data);
+    let is_independent_copy = snapshot.volume() != volume || view.copies_of_volume(&volume).any(keeps_data);
     let replaced_identity =
         restore_operation.nodes().find_map(|node| view.data_identity(view.volume_copy(&volume, node)?)).cloned();
-    RestoreItem { volume, is_fork, replaces: replaced_identity, snapshot: Some(entry) }
+    RestoreItem { volume, is_fork: is_independent_copy, replaces: replaced_identity, snapshot: Some(entry) }
 }

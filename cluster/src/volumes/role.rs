@@ -1,4 +1,5 @@
-//! Under which ID this swarm writes to its repositories, and whether it may. A restored swarm shares them with its original.
+//! Tracks the writer ID that identifies this swarm in backup repositories, and whether the swarm may write to them. This matters because a
+//! swarm restored from a snapshot uses the same repositories as the original swarm.
 
 use super::sets::supports_data_ids;
 use crate::api::{BackupRole, BackupWriter, OperationPurpose, StoreAction, VolumeOperation};
@@ -19,7 +20,7 @@ pub(crate) fn backup_role(view: &View) -> BackupRole {
 /// Whether this swarm may prune and repair its repositories.
 pub(super) fn maintains_repositories(view: &View) -> bool {
     let role = backup_role(view);
-    !role.is_undecided && !role.writer.is_some_and(|writer| writer.is_drill)
+    !role.is_undecided && !role.writer.is_some_and(|backup_writer| backup_writer.is_drill)
 }
 
 /// The reason why the operation must not write to its repository, if any.
@@ -44,47 +45,62 @@ pub(super) fn suspend_writes(view: &View) -> StoreAction {
     view.put_record(ROLE_KEY, BackupRole { original: writer.clone(), writer, is_undecided: true, is_recovered: false })
 }
 
-/// The change that gives a swarm a new writer ID when it is recovered from one manager, whose disk may be a clone. The swarm continues to
-/// run backups.
+/// Returns the store action that gives the swarm a new ID for writing to backup repositories after it is recovered from a single manager.
+/// That manager's disk may be a clone, so the original swarm may still use the old ID. Backups continue to run.
 pub(crate) fn separate_writer(view: &View, new_id: String) -> Option<StoreAction> {
     let role = backup_role(view);
     let mut original_writer = role.writer.filter(|_| maintains_repositories(view))?;
-    // The operator's single decision covers several consecutive recoveries.
+    // If the swarm was recovered before and the operator has not confirmed that recovery yet, carry the earlier backup writer IDs forward.
+    // One request to resume backups then covers all the recoveries.
     if let Some(earlier_writer) = role.original.filter(|_| role.is_recovered) {
         original_writer.predecessors = earlier_writer.predecessors.into_iter().chain([earlier_writer.id]).collect();
     }
-    let writer = Some(descendant(original_writer.clone(), new_id));
+    let new_backup_writer = Some(descendant(original_writer.clone(), new_id));
     Some(view.put_record(
         ROLE_KEY,
-        BackupRole { writer, original: Some(original_writer), is_undecided: false, is_recovered: true },
+        BackupRole {
+            writer: new_backup_writer,
+            original: Some(original_writer),
+            is_undecided: false,
+            is_recovered: true,
+        },
     ))
 }
 
-fn descendant(parent: BackupWriter, id: String) -> BackupWriter {
-    BackupWriter { id, ancestors: parent.ancestors.into_iter().chain([parent.id]).collect(), ..BackupWriter::default() }
+fn descendant(parent: BackupWriter, writer_id: String) -> BackupWriter {
+    BackupWriter {
+        id: writer_id,
+        ancestors: parent.ancestors.into_iter().chain([parent.id]).collect(),
+        ..BackupWriter::default()
+    }
 }
 
 /// The action that stores the operator's decision to resume backups; `None` if it is stored already. A later decision may replace it.
-pub(crate) fn resume_writes(view: &View, is_drill: bool, new_id: String) -> Result<Option<StoreAction>, Error> {
-    let BackupRole { writer: Some(current_writer), original: Some(original_writer), is_undecided, is_recovered } =
-        backup_role(view)
+pub(crate) fn resume_writes(view: &View, is_recovery_test: bool, new_id: String) -> Result<Option<StoreAction>, Error> {
+    let BackupRole {
+        writer: Some(current_writer),
+        original: Some(original_writer),
+        is_undecided: awaits_operator_decision,
+        is_recovered,
+    } = backup_role(view)
     else {
         return Err(Error::conflict(
             "this swarm was neither restored from a snapshot nor recovered, so its backups are not suspended",
         ));
     };
-    if !is_undecided && !is_recovered && current_writer.is_drill == is_drill {
+    if !awaits_operator_decision && !is_recovered && current_writer.is_drill == is_recovery_test {
         return Ok(None);
     }
-    let mut predecessors = Vec::new();
-    if !is_drill {
-        predecessors.extend(original_writer.predecessors.iter().chain([&original_writer.id]).cloned());
-        predecessors.extend((!is_recovered).then(|| current_writer.id.clone()));
-        predecessors.dedup();
+    let mut previous_writer_ids = Vec::new();
+    if !is_recovery_test {
+        previous_writer_ids.extend(original_writer.predecessors.iter().chain([&original_writer.id]).cloned());
+        previous_writer_ids.extend((!is_recovered).then(|| current_writer.id.clone()));
+        previous_writer_ids.dedup();
     }
-    // A recovered swarm already has a separate writer ID, so unless this is a drill it keeps that ID and continues its backup origins.
-    let writer = if is_recovered && !is_drill { current_writer } else { descendant(current_writer, new_id) };
-    let writer = Some(BackupWriter { predecessors, is_drill, ..writer });
+    // A swarm recovered from one manager already received a new backup writer ID, so it keeps that ID and continues its snapshot sequences.
+    // A swarm restored from a snapshot, or one used for a disaster recovery drill, gets a new ID here.
+    let writer = if is_recovered && !is_recovery_test { current_writer } else { descendant(current_writer, new_id) };
+    let writer = Some(BackupWriter { predecessors: previous_writer_ids, is_drill: is_recovery_test, ..writer });
     Ok(Some(view.put_record(
         ROLE_KEY,
         BackupRole { writer, original: Some(original_writer), is_undecided: false, is_recovered: false },

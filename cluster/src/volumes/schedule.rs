@@ -69,38 +69,44 @@ fn backups_of_set(view: &View, backup_copies: &[&VolumeCopy], series: &str) -> V
 fn runs_of_target(view: &View, target: &BackupTarget) -> Vec<VolumeOperation> {
     let name = &target.name;
     let policy = target.swarm_snapshots.clone().filter(|policy| !policy.schedule.is_empty());
-    let mut runs = Vec::from_iter(policy.map(|policy| VolumeOperation {
+    let mut scheduled_operations = Vec::from_iter(policy.map(|policy| VolumeOperation {
         backup: Some(BackupPolicy { target: name.clone(), ..policy }),
         timeout_ns: TIMEOUT_NS,
         ..VolumeOperation::with_purpose(SwarmBackup)
     }));
-    // Once repository checks or prunes have started, keep scheduling them, because snapshots outlive the operations that saved them.
+    // Keep scheduling checks and prunes of a backup repository once any has been scheduled. The repository can still hold snapshots after
+    // the records of the backup operations have been deleted.
     let has_started = |purpose| view.operations().any(|run| run.purpose() == purpose && run.target() == name);
     let is_in_use = schema_level(view) >= RECORDS_SINCE && saved_backups(view, name).next().is_some();
     let has_retention_policy = saved_backups(view, name).any(|run| run.backup.as_ref().and_then(retention).is_some());
-    for (purpose, is_needed) in [(Check, is_in_use), (Prune, has_retention_policy)] {
-        if (is_needed || has_started(purpose)) && maintains_repositories(view) {
-            runs.push(repository_operation(purpose, name, DAILY));
+    for (purpose, needs_maintenance) in [(Check, is_in_use), (Prune, has_retention_policy)] {
+        if (needs_maintenance || has_started(purpose)) && maintains_repositories(view) {
+            scheduled_operations.push(repository_operation(purpose, name, DAILY));
         }
     }
-    runs
+    scheduled_operations
 }
 
 /// Creates, changes and removes waiting operations so that each schedule has exactly one next run.
 pub(super) fn reconcile_schedules(
-    history: &History<'_>,
+    operation_history: &History<'_>,
     services: &[&Service],
     now_ns: i64,
     ids: IdSource<'_>,
     decision: &mut Decision,
 ) {
-    let mut missing_runs = desired_runs(history.view, services);
-    let mut unmatched_runs = next_runs(history.view).collect_vec();
-    // A scheduled run keeps its due time if its volumes have moved, or if its policy has changed in anything but the schedule.
+    let mut missing_runs = desired_runs(operation_history.view, services);
+    let mut unmatched_runs = next_runs(operation_history.view).collect_vec();
+    // Match the desired scheduled operations with the stored ones, using progressively looser criteria. An operation then keeps its due
+    // time when its volumes move to another node or its backup policy changes, unless the schedule itself changed.
     let matchers: [fn(&VolumeOperation, &VolumeOperation) -> bool; 3] = [
-        |a, b| a.source == b.source && a.service == b.service && a.backup == b.backup,
-        |a, b| a.source == b.source,
-        |a, b| a.service == b.service && a.series == b.series,
+        |left_run, right_run| {
+            left_run.source == right_run.source
+                && left_run.service == right_run.service
+                && left_run.backup == right_run.backup
+        },
+        |left_run, right_run| left_run.source == right_run.source,
+        |left_run, right_run| left_run.service == right_run.service && left_run.series == right_run.series,
     ];
     for is_match in matchers {
         unmatched_runs.retain(|stored_run| {
@@ -108,7 +114,8 @@ pub(super) fn reconcile_schedules(
                 .iter()
                 .position(|desired| is_match(stored_run, desired) && has_same_schedule(stored_run, desired));
             let Some(desired) = match_index.map(|index| missing_runs.swap_remove(index)) else { return true };
-            let next_run = (!stored_run.is_running()).then(|| plan_run(history, desired, Some(stored_run), now_ns));
+            let next_run =
+                (!stored_run.is_running()).then(|| plan_run(operation_history, desired, Some(stored_run), now_ns));
             decision
                 .changes
                 .extend(next_run.filter(|next_run| next_run != *stored_run).map(|next_run| vec![update(next_run)]));
@@ -116,9 +123,10 @@ pub(super) fn reconcile_schedules(
         });
     }
     let obsolete_runs = unmatched_runs.into_iter().filter(|stored_run| !stored_run.is_running());
-    decision.changes.extend(obsolete_runs.map(|stored_run| remove_operation(history.view, &stored_run.id)));
+    decision.changes.extend(obsolete_runs.map(|stored_run| remove_operation(operation_history.view, &stored_run.id)));
     for desired in missing_runs {
-        decision.push_action(create(VolumeOperation { id: ids(), ..plan_run(history, desired, None, now_ns) }));
+        decision
+            .push_action(create(VolumeOperation { id: ids(), ..plan_run(operation_history, desired, None, now_ns) }));
     }
 }
 
@@ -144,30 +152,37 @@ pub(super) fn timetable(run: &VolumeOperation) -> (Timetable, String) {
     }
 }
 
-/// Sets a run's due time. The due time of the `stored_run` run is only ever moved earlier.
+/// Computes when a scheduled volume operation is next due. If the operation is already stored as `stored_run`, its due time may be moved
+/// earlier but is never postponed.
 fn plan_run(
-    history: &History<'_>,
-    mut run: VolumeOperation,
+    operation_history: &History<'_>,
+    mut scheduled_operation: VolumeOperation,
     stored_run: Option<&VolumeOperation>,
     now_ns: i64,
 ) -> VolumeOperation {
-    let (timetable, note) = timetable(&run);
-    run.add_note(&note);
+    let (timetable, note) = timetable(&scheduled_operation);
+    scheduled_operation.add_note(&note);
     let regular_ns = match stored_run {
         Some(stored_run) if !timetable.skips_runs(stored_run.due_ns, now_ns, CLOCK_TOLERANCE_NS) => stored_run.due_ns,
         // Back up now. The wrong clock that set this due time also dated the last backup, so that backup's age is unknown.
-        Some(_) if run.is_backup() => now_ns,
+        Some(_) if scheduled_operation.is_backup() => now_ns,
         _ => timetable.next_run_after(now_ns),
     };
-    run.due_ns = regular_ns.min(time_of_retry(history, &run).unwrap_or(i64::MAX));
-    if run.purpose() == Check {
-        run.due_ns = run.due_ns.min(time_of_unchecked_damage(history.view, run.target()).unwrap_or(i64::MAX));
+    scheduled_operation.due_ns =
+        regular_ns.min(time_of_retry(operation_history, &scheduled_operation).unwrap_or(i64::MAX));
+    if scheduled_operation.purpose() == Check {
+        scheduled_operation.due_ns = scheduled_operation
+            .due_ns
+            .min(time_of_unchecked_damage(operation_history.view, scheduled_operation.target()).unwrap_or(i64::MAX));
     }
     match stored_run {
-        Some(stored_run) => {
-            VolumeOperation { id: stored_run.id.clone(), meta: stored_run.meta, error: stored_run.error.clone(), ..run }
-        }
-        None => run,
+        Some(stored_run) => VolumeOperation {
+            id: stored_run.id.clone(),
+            meta: stored_run.meta,
+            error: stored_run.error.clone(),
+            ..scheduled_operation
+        },
+        None => scheduled_operation,
     }
 }
 
@@ -179,7 +194,8 @@ fn time_of_retry<'a>(history: &History<'a>, next_run: &'a VolumeOperation) -> Op
     let may_be_healed = next_run.purpose() == Check
         && failures.len() < RETRY_DELAYS.len()
         && saved_backups(history.view, next_run.target()).any(|backup| backup.ended_ns > last_failure.ended_ns);
-    // A retry that is due waits until its obstacle is gone, and so starts as early as possible.
-    let is_due = may_be_healed || is_lost(last_failure) || find_obstacle(history.view, next_run).is_some();
-    Some(retry_time(last_failure.ended_ns, if is_due { 0 } else { failures.len() }))
+    // Skip the retry backoff if a known condition blocks the operation. The retry then waits for that condition to clear, and starts as
+    // soon as it does.
+    let skip_backoff = may_be_healed || is_lost(last_failure) || find_obstacle(history.view, next_run).is_some();
+    Some(retry_time(last_failure.ended_ns, if skip_backoff { 0 } else { failures.len() }))
 }

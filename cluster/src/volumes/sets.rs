@@ -12,7 +12,8 @@ use crate::api::{BackupConsistency, BackupPolicy, BackupRetention, OperationDeta
 use crate::model::Service;
 use crate::store::{RECORDS_SINCE, ServiceSlot, View, schema_level};
 
-/// Whether the managers and this node support data IDs and backup sets. A removed node counts as supporting them.
+/// Returns whether the managers and `node` run a skep version that assigns IDs to volume data and can back up several volumes together. For
+/// a removed node, only the managers are checked.
 pub(super) fn supports_data_ids(view: &View, node: &str) -> bool {
     let description = view.node(node).and_then(|node| node.description.as_ref());
     schema_level(view) >= RECORDS_SINCE && description.is_none_or(|description| description.level >= RECORDS_SINCE)
@@ -38,12 +39,13 @@ pub(super) fn policies_of_copy<'a>(view: &'a View, copy: &VolumeCopy) -> Vec<(&'
     view.recorded_users(copy).into_iter().flat_map(policies_of_user).collect()
 }
 
-/// Whether a volume is backed up on its own. That is the case if a label excludes it, no task writes to it, or its policies request no
-/// consistency, as for a database dump.
+/// Returns whether a volume is backed up separately from its service's other volumes. This applies if `skep.backup.exclude` lists it, if no
+/// task mounts it read-write, or if its backup policies need no consistency (as for a database dump).
 fn is_standalone(view: &View, copy: &VolumeCopy) -> bool {
     let (using_slots, policies) = (view.recorded_users(copy), policies_of_copy(view, copy));
     let excludes_volume = |service_slot: &ServiceSlot<'_>| {
-        excluded_volumes(&service_slot.0.spec).any(|it| names_copy(view, *service_slot, it, copy))
+        excluded_volumes(&service_slot.0.spec)
+            .any(|excluded_source| names_copy(view, *service_slot, excluded_source, copy))
     };
     let writes_volume = |service_slot: &ServiceSlot<'_>| {
         service_slot
@@ -62,9 +64,10 @@ fn is_standalone(view: &View, copy: &VolumeCopy) -> bool {
 pub(super) fn unit_of_copy<'a>(view: &'a View, copy: &'a VolumeCopy) -> Vec<&'a VolumeCopy> {
     let mut consistency_group = BTreeMap::from([(&copy.name, copy)]);
     let mut copies_to_visit = Vec::from_iter(Some(copy).filter(|copy| !is_standalone(view, copy)));
-    while let Some(member) = copies_to_visit.pop() {
-        let users = view.recorded_users(member).into_iter();
-        let names = users.flat_map(|(service, slot)| service.sample_task(slot).volume_names(view.node(&copy.node_id)));
+    while let Some(visited_copy) = copies_to_visit.pop() {
+        let mounting_replicas = view.recorded_users(visited_copy).into_iter();
+        let names = mounting_replicas
+            .flat_map(|(service, slot)| service.sample_task(slot).volume_names(view.node(&copy.node_id)));
         for other_copy in names.filter_map(|name| view.volume_copy(&name, &copy.node_id)) {
             if !consistency_group.contains_key(&other_copy.name) && !is_standalone(view, other_copy) {
                 consistency_group.insert(&other_copy.name, other_copy);
@@ -86,8 +89,8 @@ pub(super) fn for_set(backup_copies: &[&VolumeCopy], operation: VolumeOperation)
     VolumeOperation { volumes: backup_copies.iter().map(|copy| copy.name.clone()).collect(), source, ..operation }
 }
 
-/// The backup policies of a set of volumes, each with the service that runs its hooks. Policies that are due together are merged, unless
-/// their hooks differ.
+/// Returns the backup policies of the volumes in `backup_copies`, each paired with the service that runs its pre- and post-backup hooks.
+/// Policies with the same target and schedule are merged into one, unless their hooks differ.
 pub(super) fn merged_policies<'a>(view: &'a View, backup_copies: &[&VolumeCopy]) -> Vec<(&'a Service, BackupPolicy)> {
     let mut combined_policies: Vec<(&Service, BackupPolicy)> = Vec::new();
     let policies = backup_copies.iter().flat_map(|copy| policies_of_copy(view, copy));
@@ -117,7 +120,7 @@ pub(super) fn has_hooks(policy: &BackupPolicy) -> bool {
 
 /// The policy's retention rules; `None` if it keeps every snapshot.
 pub(super) fn retention(policy: &BackupPolicy) -> Option<BackupRetention> {
-    policy.keep.filter(|keep| *keep != BackupRetention::default())
+    policy.keep.filter(|retention_rules| *retention_rules != BackupRetention::default())
 }
 
 fn longest_retention(a: &BackupPolicy, b: &BackupPolicy) -> Option<BackupRetention> {
@@ -137,15 +140,17 @@ pub(super) fn source_copies<'a>(view: &'a View, operation: &VolumeOperation) -> 
     operation.volumes.iter().filter_map(|name| view.volume_copy(name, &operation.source)).collect()
 }
 
-/// What a node needs to know about the source of a backup or a move that starts now.
+/// Builds the details that the source node needs to start a volume backup or move. They include the data that each volume is expected to
+/// hold and the service replicas that use the volumes.
 pub(super) fn source_details(view: &View, operation: &VolumeOperation) -> OperationDetails {
     let volume_copies = source_copies(view, operation);
     let using_slots = volume_copies.iter().flat_map(|copy| view.recorded_users(copy));
     let slots: BTreeSet<String> = using_slots.map(|(service, slot)| format!("{}.{slot}", service.name())).collect();
-    let is_other_policy = |policy: &BackupPolicy| {
+    let shares_backup_target = |policy: &BackupPolicy| {
         operation.is_recurring() && policy.target == operation.target() && Some(policy) != operation.backup.as_ref()
     };
-    // Only guarded copies have an expected identity. A user may replace any other volume, and the store learns of that only later.
+    // Require a specific data ID only for volumes whose service needs exactly that data. A user may replace any other volume at any time,
+    // so its stored data ID may be out of date.
     let guarded_copies = volume_copies.iter().filter(|copy| view.is_guarded(copy));
     OperationDetails {
         expected: guarded_copies
@@ -155,7 +160,7 @@ pub(super) fn source_details(view: &View, operation: &VolumeOperation) -> Operat
         other_policies: merged_policies(view, &volume_copies)
             .into_iter()
             .map(|(_, policy)| policy)
-            .filter(is_other_policy)
+            .filter(shares_backup_target)
             .collect(),
         ..OperationDetails::default()
     }
@@ -164,8 +169,9 @@ pub(super) fn source_details(view: &View, operation: &VolumeOperation) -> Operat
 /// Adds notes for the user about how a backup behaves differently when its node or a manager runs skep 0.2.0.
 pub(super) fn add_compatibility_notes(view: &View, backup: &mut VolumeOperation) {
     let node = view.node_name(&backup.source).to_owned();
-    let is_partly_covered = |copy: &&VolumeCopy| unit_of_copy(view, copy).len() > backup.volumes.len();
-    if !supports_data_ids(view, &backup.source) && source_copies(view, backup).iter().any(is_partly_covered) {
+    let omits_related_volumes =
+        |volume_copy: &&VolumeCopy| unit_of_copy(view, volume_copy).len() > backup.volumes.len();
+    if !supports_data_ids(view, &backup.source) && source_copies(view, backup).iter().any(omits_related_volumes) {
         backup.add_note(&format!("saved without the task's other volumes until {node} and all managers are upgraded"));
     }
     if expires_by_name(view, &backup.source) && backup.backup.as_ref().and_then(retention).is_some() {
@@ -173,7 +179,10 @@ pub(super) fn add_compatibility_notes(view: &View, backup: &mut VolumeOperation)
     }
 }
 
-/// Whether the node's retention would remove the snapshots of any data with the same volume name and slot number.
+/// Returns whether `node` runs an older skep version that applies backup retention by volume name and replica number only. Such a node
+/// could delete snapshots of unrelated data with the same name and number.
 pub(super) fn expires_by_name(view: &View, node: &str) -> bool {
-    view.node(node).and_then(|node| node.description.as_ref()).is_some_and(|it| it.level < RECORDS_SINCE)
+    view.node(node)
+        .and_then(|node| node.description.as_ref())
+        .is_some_and(|node_description| node_description.level < RECORDS_SINCE)
 }

@@ -33,7 +33,8 @@ pub(crate) struct Job {
 }
 
 impl Job {
-    /// Returns this job's operation, unless the operation no longer needs the job.
+    /// Looks up the volume operation that this job belongs to. Returns `None` if the operation was removed or this job is no longer among
+    /// its pending jobs.
     pub(crate) fn operation<'a>(&self, view: &'a View) -> Option<&'a VolumeOperation> {
         let operation: &VolumeOperation = view.volume_operations().get(&self.operation_id)?;
         pending_jobs(operation).contains(self).then_some(operation)
@@ -44,7 +45,8 @@ impl Job {
         let stored_operation = self.operation(view)?;
         let mut operation = stored_operation.clone();
         if operation.has_ended() {
-            // An ended operation's `error` is its outcome, so use a note. Notes are separated by semicolons.
+            // Store the cleanup error in `note`, because the `error` field of a finished volume operation holds its final result. Replace
+            // semicolons, because they separate the entries in `note`.
             let note = self.cleanup_note_prefix() + &error.replace(';', ",");
             if !operation.note.contains(&note) {
                 self.remove_cleanup_note(&mut operation);
@@ -71,7 +73,7 @@ impl Job {
         &self,
         view: &View,
         result: &VolumeStepResult,
-        bytes: u64,
+        processed_bytes: u64,
         now_ns: i64,
     ) -> Vec<StoreAction> {
         let Some(mut operation) = self.operation(view).cloned() else { return Vec::new() };
@@ -87,7 +89,7 @@ impl Job {
         }
         let mut actions = Vec::new();
         if result.error.is_empty() {
-            (operation.is_phase_done, operation.bytes) = (true, operation.bytes.max(bytes));
+            (operation.is_phase_done, operation.bytes) = (true, operation.bytes.max(processed_bytes));
             operation.error.clear();
             let main_snapshot =
                 result.snapshots.iter().find_or_first(|snapshot| snapshot.volume == operation.snapshot_volume);
@@ -128,7 +130,8 @@ pub(crate) fn store_details(view: &View, id: &str, details: OperationDetails) ->
     (has_changed && schema_level(view) >= RECORDS_SINCE).then(|| view.put_record(id, details))
 }
 
-/// What nodes have to do for an operation now. The jobs are independent of each other.
+/// Returns the jobs that nodes must run in the current phase of a volume operation. Each job is a sequence of steps, and different jobs can
+/// run concurrently.
 pub(crate) fn pending_jobs(operation: &VolumeOperation) -> Vec<Job> {
     use VolumeAction as Action;
     use VolumePhase::{Copying, Finalizing, Uploading};
@@ -248,10 +251,10 @@ fn current_data(blob: &Blob) -> Option<Vec<u8>> {
 pub(crate) fn repository_access(view: &View, target: &BackupTarget) -> Result<RepositoryAccess, Error> {
     let read_secret = |name: &str| {
         crate::model::check_may_leave_managers(view.proxy_options(), name).map_err(Error::bad_argument)?;
-        let data =
+        let secret_value =
             view.blobs_named(name).find(|blob| blob.kind == BlobKind::Secret).and_then(|blob| current_data(blob));
         // The error omits the secret's name, because a user may have passed the password itself as the name.
-        data.ok_or_else(|| {
+        secret_value.ok_or_else(|| {
             Error::bad_argument("secret not found: --password and --credentials take names from `skep secret ls`")
         })
     };

@@ -1,6 +1,8 @@
-//! Surveys: the part of a probe about volumes that the store has no copy of.
+//! Plans surveys: requests that make a node examine the volumes for which the cluster store has no `VolumeCopy` record. A survey is sent as
+//! part of the leader's periodic volume check.
 //!
-//! Surveys cover the volumes of jobs, and the source volume of a move, which reappears when its node is reverted.
+//! Two kinds of volume have no record in the cluster store. One is a volume created by a swarm job. The other is the original of a moved
+//! volume, which reappears if the source node's disk is rolled back.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,7 +10,8 @@ use crate::api::{DataIdentity, DataProblem, StoreAction, VolumeCopy, VolumeData,
 use crate::model::{Mode, Node, Service, ServiceId, Task, TaskId, TaskSpec};
 use crate::store::{View, create};
 
-/// Decides which nodes to query for volumes that the store has no record of. A new planner queries all nodes.
+/// Decides which nodes the leader must query for local volumes that are not recorded in the cluster store. Initially, every node is due for
+/// a query.
 #[derive(Default)]
 pub(super) struct SurveyPlanner {
     /// The spec versions of the jobs with volumes.
@@ -16,18 +19,20 @@ pub(super) struct SurveyPlanner {
     /// The tasks of `jobs` that have started, and so have created their volumes.
     started: BTreeSet<TaskId>,
     period: u64,
-    /// The nodes whose survey is up to date, each with its ready-since time at that survey.
+    /// The nodes that have already been queried for unrecorded volumes. Maps each node ID to the time at which the node had last become
+    /// ready when it was queried.
     surveyed: BTreeMap<String, i64>,
 }
 
 impl SurveyPlanner {
-    /// Marks surveys as due when the store has changed in a relevant way or a new period has started.
-    pub(super) fn refresh(&mut self, view: &View, period: u64) {
+    /// Marks nodes as due for another query about unrecorded volumes. This happens when the jobs that mount volumes or their started tasks
+    /// change, and when a new polling period begins.
+    pub(super) fn refresh(&mut self, view: &View, polling_period: u64) {
         let has_volumes = |job: &Service| task_specs(job).any(|spec| spec.data_mounts().next().is_some());
         let jobs = view.services().values().filter(|it| it.spec.mode.is_job() && !it.pending_delete && has_volumes(it));
         let jobs: BTreeMap<_, _> = jobs.map(|job| (job.id.clone(), job.spec_version)).collect();
-        let is_periodic = !jobs.is_empty() || view.volume_copies().values().next().is_some();
-        if jobs != self.jobs || is_periodic && period != self.period {
+        let needs_periodic_scan = !jobs.is_empty() || view.volume_copies().values().next().is_some();
+        if jobs != self.jobs || needs_periodic_scan && polling_period != self.period {
             self.surveyed.clear();
         }
         let previously_started = std::mem::take(&mut self.started);
@@ -38,7 +43,7 @@ impl SurveyPlanner {
             self.started.insert(task.id.clone());
         }
         self.surveyed.retain(|id, since_ns| view.node(id).is_some_and(|node| node.status.since_ns == *since_ns));
-        (self.jobs, self.period) = (jobs, period);
+        (self.jobs, self.period) = (jobs, polling_period);
     }
 
     pub(super) fn request_if_due(&mut self, view: &View, node: &Node) -> Option<VolumeSurvey> {
@@ -74,7 +79,8 @@ fn volumes_of_job(view: &View, job: &Service, node: &Node) -> Vec<String> {
     task_specs(job).flat_map(TaskSpec::data_mounts).flat_map(|mount| expand_volume_names(&mount.source)).collect()
 }
 
-/// The actions that record a node's volume as superseded, if it is an unknown, older copy of data that is intact on another node.
+/// Handles a volume that a node reports but the cluster store has no record of. If another node has an intact, newer generation of the same
+/// data, returns store actions that record this volume as outdated and superseded.
 pub(super) fn record_returned_copy(
     view: &View,
     node_id: &str,
@@ -83,25 +89,27 @@ pub(super) fn record_returned_copy(
 ) -> Option<Vec<StoreAction>> {
     let node = view.node(node_id).filter(|_| view.tracks_data() && view.volume_copy(name, node_id).is_none())?;
     let is_newer = |copy: &VolumeCopy| {
-        view.data_identity(copy)
-            .is_some_and(|data| data.id == probed_identity.id && data.generation > probed_identity.generation)
-            && view.data_problem(copy).is_none()
+        view.data_identity(copy).is_some_and(|stored_identity| {
+            stored_identity.id == probed_identity.id && stored_identity.generation > probed_identity.generation
+        }) && view.data_problem(copy).is_none()
             && !copy.is_unconfirmed
             && view.find_rejoined_node(&copy.node_id).is_none()
     };
     let mut unfinished_operations = view.operations().filter(|it| it.is_running() || !it.cleanup_nodes.is_empty());
     if !view.copies_of_volume(name).any(is_newer)
-        || unfinished_operations
-            .any(|it| it.nodes().any(|id| id == node_id) && it.volumes.iter().any(|other| other == name))
+        || unfinished_operations.any(|it| {
+            it.nodes().any(|involved_node_id| involved_node_id == node_id)
+                && it.volumes.iter().any(|other| other == name)
+        })
     {
         return None;
     }
     let copy = node.new_volume_copy(name);
-    let data = VolumeData {
+    let stored_identity = VolumeData {
         identity: Some(probed_identity.clone()),
         problem: DataProblem::Outdated.into(),
         is_superseded: true,
         ..VolumeData::default()
     };
-    Some(vec![view.put_record(&copy.id, data), create(copy)])
+    Some(vec![view.put_record(&copy.id, stored_identity), create(copy)])
 }

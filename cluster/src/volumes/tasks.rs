@@ -39,8 +39,8 @@ fn pin_slots<'a>(slots: impl Iterator<Item = (ServiceSlot<'a>, &'a str)>) -> Vec
         .collect()
 }
 
-/// The next groups of store actions that stop the operation's tasks; none once all are marked to stop. The scheduler keeps their
-/// replacements pending.
+/// Returns the next groups of store actions for stopping the tasks that use the volumes of `operation`. The result is empty once all those
+/// tasks are marked for shutdown. The scheduler keeps their replacement tasks pending in the meantime.
 pub(super) fn stop_tasks(
     view: &View,
     operation: &VolumeOperation,
@@ -62,9 +62,9 @@ pub(super) fn stop_tasks(
         if !task.is_desired_to_run() || !task.is_on_its_node() || task.job_iteration.is_some() {
             continue;
         }
-        let is_sibling =
+        let shares_replica_slot =
             |other: &Task| other.id != task.id && other.is_desired_to_run() && other.task_slot() == task.task_slot();
-        let has_sibling = view.tasks_of_service(&service.id).any(|other| is_sibling(other));
+        let has_sibling = view.tasks_of_service(&service.id).any(|other| shares_replica_slot(other));
         action_groups.entry((&service.id, task.task_slot())).or_insert_with(|| match has_sibling {
             true => vec![shutdown_task_action(task, now_ns)],
             false => replace_task(view, service, task, now_ns, ids),
@@ -78,10 +78,10 @@ pub(super) fn stop_tasks(
 pub(super) fn switch_to_destination(view: &View, operation: &VolumeOperation, destination: &Node) -> Vec<StoreAction> {
     let volume_names = view.connected_volumes(&operation.volumes, &operation.source);
     let using_slots = view.volume_users(&volume_names, &operation.source);
-    let mut actions = pin_slots(using_slots.iter().map(|user| (*user, destination.id.as_str())));
+    let mut actions = pin_slots(using_slots.iter().map(|service_slot| (*service_slot, destination.id.as_str())));
     for (service, slot) in using_slots.iter().filter(|(_, slot)| *slot != 0) {
-        // Writing a new version of each unassigned task also invalidates any assignment to the source node that the scheduler has decided
-        // but not committed.
+        // Clear the preferred node of the replica's unassigned tasks. The write also increments each task's version, so a concurrent
+        // scheduler decision to place it on the volume's old node fails to commit.
         let pending_tasks = view.unassigned_tasks().filter(|task| task.service_id == service.id && task.slot == *slot);
         actions.extend(pending_tasks.map(|task| update(Task { preferred_node: NodeId::default(), ..task.clone() })));
     }
@@ -91,7 +91,8 @@ pub(super) fn switch_to_destination(view: &View, operation: &VolumeOperation, de
         let source_copy = view.volume_copy(name, &operation.source);
         let destination_copy = copy_edits.on_node(name, destination);
         destination_copy.slots.extend(source_copy.iter().flat_map(|source_copy| &source_copy.slots).cloned());
-        // The slot waits for any of its volumes that the restore does not include.
+        // If the restore did not include this volume, mark it as unconfirmed on the destination node. The replica's task then waits until
+        // the volume exists there.
         destination_copy.is_unconfirmed = !operation.volumes.contains(name);
         match source_copy {
             Some(source_copy) if operation.kind() == VolumeOperationKind::Move => {

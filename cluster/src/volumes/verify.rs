@@ -16,7 +16,8 @@ use crate::error::Error;
 use crate::model::{Service, Task};
 use crate::store::{RECORDS_SINCE, ServiceSlot, View, schema_level};
 
-/// The operation for a user's request, without an ID. `snapshot_listing` has the snapshots of the request's target.
+/// Validates a request to verify a backup, and returns the verification operation, which has no ID yet. `snapshot_listing` lists the
+/// snapshots in the requested backup target.
 ///
 /// # Errors
 /// The request is ambiguous, or cannot succeed.
@@ -57,7 +58,8 @@ pub(crate) fn plan_verification(
     Ok((operation, details))
 }
 
-/// A slot of the one service that mounts the volume, or of the named one.
+/// Chooses the service replica whose configuration is used to verify the volume's backup. `name` selects the service by name or ID; if it
+/// is empty, exactly one service must mount the volume.
 fn choose_slot<'a>(replica: &Replica<'a>, name: &str) -> Result<ServiceSlot<'a>, Error> {
     let (view, volume) = (replica.view, replica.volume);
     let matches_service_name =
@@ -93,7 +95,7 @@ fn choose_slot<'a>(replica: &Replica<'a>, name: &str) -> Result<ServiceSlot<'a>,
 }
 
 fn build_details(
-    (service, slot): ServiceSlot<'_>,
+    (service, slot_number): ServiceSlot<'_>,
     owner_node: &str,
     command: Vec<String>,
     snapshot_set: &[CatalogEntry],
@@ -104,21 +106,22 @@ fn build_details(
         is_fork: true,
         replaces: None,
     };
-    let data = |entry: &CatalogEntry| {
+    let to_expected_identity = |entry: &CatalogEntry| {
         let id = Snapshot::parse(entry).data_id().to_owned();
         (!id.is_empty()).then(|| (volume_of(entry), DataIdentity { id, ..DataIdentity::default() }))
     };
     OperationDetails {
         items: snapshot_set.iter().map(to_item).collect(),
-        expected: snapshot_set.iter().filter_map(data).collect(),
-        slots: vec![format!("{}.{slot}", service.name())],
+        expected: snapshot_set.iter().filter_map(to_expected_identity).collect(),
+        slots: vec![format!("{}.{slot_number}", service.name())],
         slot_node: owner_node.to_owned(),
         command,
         ..OperationDetails::default()
     }
 }
 
-/// The verifications of a backup set that its services' labels ask for, one for each target, without IDs or times.
+/// Returns the scheduled backup verifications that `skep.backup.verify.*` service labels configure for the volumes in `backup_copies`, one
+/// per backup target. The operations have no ID or due time yet.
 pub(super) fn scheduled_verifications(view: &View, backup_copies: &[&VolumeCopy]) -> Vec<VolumeOperation> {
     let to_verification = |(service, policy): (&Service, &BackupPolicy)| {
         let VerifySettings { command, schedule, time_zone, timeout_ns } = VerifySettings::of(&service.spec);
@@ -139,25 +142,38 @@ pub(super) fn scheduled_verifications(view: &View, backup_copies: &[&VolumeCopy]
 }
 
 /// The details of a scheduled verification that starts now. It tests the backup that users see as the last good one, if there is any.
-pub(super) fn scheduled_details<'a>(history: &History<'a>, run: &'a VolumeOperation) -> Option<OperationDetails> {
+pub(super) fn scheduled_details<'a>(
+    history: &History<'a>,
+    verification: &'a VolumeOperation,
+) -> Option<OperationDetails> {
     let view = history.view;
-    let last_good_backup = |subject| history.last_good((OperationPurpose::Backup, run.target(), subject));
-    let backup = subjects(view, run).into_iter().filter_map(last_good_backup).max_by_key(|backup| backup.ended_ns)?;
+    let last_good_backup =
+        |backed_up_item| history.last_good((OperationPurpose::Backup, verification.target(), backed_up_item));
+    let backup =
+        subjects(view, verification).into_iter().filter_map(last_good_backup).max_by_key(|backup| backup.ended_ns)?;
     let saved_snapshots = &view.record::<OperationDetails>(&backup.id)?.saved;
-    let mut using_slots = source_copies(view, run).into_iter().flat_map(|copy| view.recorded_users(copy));
-    let user = using_slots.find(|(service, _)| service.name() == run.service)?;
-    let command = VerifySettings::of(&user.0.spec).command;
+    let mut using_slots = source_copies(view, verification).into_iter().flat_map(|copy| view.recorded_users(copy));
+    let service_slot = using_slots.find(|(service, _)| service.name() == verification.service)?;
+    let command = VerifySettings::of(&service_slot.0.spec).command;
     (!saved_snapshots.is_empty() && !command.is_empty())
-        .then(|| build_details(user, &run.source, command, saved_snapshots))
+        .then(|| build_details(service_slot, &verification.source, command, saved_snapshots))
 }
 
-/// Whether `run`, a manual verification that passed after `failure`, leaves that failure unresolved. It does if it tested an older backup,
-/// or omitted the service's command when that command had failed.
-pub(super) fn leaves_failure_open(view: &View, run: &VolumeOperation, failure: &VolumeOperation) -> bool {
-    if run.is_recurring() || run.phase() != VolumePhase::Complete || run.ended_ns < failure.ended_ns {
+/// Returns whether the failed backup verification `failure` must still be reported although the manual verification `later_verification`
+/// passed. This is so if the later one tested an older backup, or skipped the service's verify command that had failed.
+pub(super) fn leaves_failure_open(
+    view: &View,
+    later_verification: &VolumeOperation,
+    failure: &VolumeOperation,
+) -> bool {
+    if later_verification.is_recurring()
+        || later_verification.phase() != VolumePhase::Complete
+        || later_verification.ended_ns < failure.ended_ns
+    {
         return false;
     }
-    let [Some(passed_details), Some(failed_details)] = [run, failure].map(|it| view.record::<OperationDetails>(&it.id))
+    let [Some(passed_details), Some(failed_details)] =
+        [later_verification, failure].map(|it| view.record::<OperationDetails>(&it.id))
     else {
         return false;
     };
@@ -167,10 +183,13 @@ pub(super) fn leaves_failure_open(view: &View, run: &VolumeOperation, failure: &
     let [passed_set, failed_set] =
         [passed_details, failed_details].map(|it| it.items.iter().filter_map(|item| item.snapshot.as_ref()));
     required_command.is_some_and(|command| command != passed_details.command)
-        || passed_set.cartesian_product(failed_set).any(|(entry, other)| is_older(entry, other))
+        || passed_set
+            .cartesian_product(failed_set)
+            .any(|(passed_snapshot, failed_snapshot)| is_older(passed_snapshot, failed_snapshot))
 }
 
-/// Whether both snapshots are of one volume, and `entry` is the earlier one. Only dates can order those of different origins.
+/// Returns whether `entry` and `other` are backup snapshots of the same volume and `entry` is the older one. Sequence numbers are compared
+/// if both snapshots have the same `origin`; otherwise their timestamps are compared.
 fn is_older(entry: &CatalogEntry, other: &CatalogEntry) -> bool {
     let (snapshot, other_snapshot) = (Snapshot::parse(entry), Snapshot::parse(other));
     let has_comparable_sequence = snapshot.origin() == other_snapshot.origin() && !snapshot.is_legacy();

@@ -14,7 +14,7 @@ use crate::executor::{AcmeError, AcmeProblem, RenewalInfo};
 use crate::store::Store;
 
 #[tokio::test(start_paused = true)]
-async fn a_leader_killed_at_any_step_orders_one_certificate() {
+async fn acme_issues_exactly_one_certificate_when_swarm_leader_dies_during_the_order() {
     for challenge in [AcmeChallenge::Http, AcmeChallenge::TlsAlpn] {
         for commits_late in [false, true] {
             for step in 1.. {
@@ -77,7 +77,7 @@ async fn failed_acme_validations_stay_below_five_per_hour_across_leaders() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn route_retry_allows_single_acme_attempt() {
+async fn route_retry_clears_acme_error_and_triggers_exactly_one_more_validation() {
     let swarm = Fixture::new(&[HOST], "acme").await;
     swarm.server().blocked = vec![Http, TlsAlpn];
     swarm.lead(HOUR / 2).await;
@@ -140,7 +140,7 @@ async fn acme_server_can_request_early_renewal_without_causing_loop() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_old_certificate_serves_until_another_issuer_delivers() {
+async fn changing_issuer_keeps_serving_old_certificate_until_new_one_is_issued() {
     let swarm = Fixture::new(&[HOST], "internal").await;
     swarm.lead(1).await;
     swarm.set_routes(&[HOST], "acme").await;

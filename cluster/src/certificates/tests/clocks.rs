@@ -35,7 +35,7 @@ async fn future_dated_acme_backoff_lasts_only_its_delay() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_idle_leader_replaces_an_internal_certificate_from_the_future() {
+async fn not_yet_valid_internal_ca_certificate_is_reissued_after_clock_correction() {
     let (swarm, clock) = a_year_ahead("internal").await;
     tokio::join!(swarm.lead(120), async {
         swarm.clock.sleep(Duration::from_secs(10)).await;

@@ -80,7 +80,7 @@ async fn certificate_revocation_also_revokes_stored_certificates_from_other_acme
 }
 
 #[tokio::test(start_paused = true)]
-async fn acme_staging_replaces_no_certificate_while_a_manager_runs_an_older_release() {
+async fn switching_to_acme_staging_keeps_production_certificate_in_mixed_version_swarm() {
     let (swarm, ..) = issued("acme").await;
     swarm.set_level(2).await;
     swarm.lead_with(STAGING).await;
@@ -109,7 +109,7 @@ async fn failed_revocation_at_a_private_acme_server_does_not_block_other_revocat
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_certificate_that_staging_cannot_replace_is_not_revoked() {
+async fn revoking_production_certificate_fails_while_acme_staging_is_configured() {
     let (swarm, service, request) = issued("acme").await;
     swarm.lead_with(STAGING).await;
     assert!(service.revoke_route_key(request()).await.unwrap_err().message().contains("--acme-directory"));

@@ -126,7 +126,7 @@ async fn txt_value_of_abandoned_acme_order_is_removed_or_reported() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn failed_wildcard_certificate_order_is_reported_and_retried_for_a_host_that_it_covers() {
+async fn subdomain_reports_wildcard_acme_failure_and_route_retry_obtains_the_certificate() {
     let swarm = with_dns(&[WILDCARD, HOST]).await;
     swarm.server().blocked = vec![ChallengeKind::Dns];
     swarm.lead(HOUR).await;
@@ -139,7 +139,7 @@ async fn failed_wildcard_certificate_order_is_reported_and_retried_for_a_host_th
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_host_keeps_its_certificate_until_a_changed_secret_repairs_the_wildcard() {
+async fn subdomain_switches_to_wildcard_certificate_only_after_dns_api_token_is_corrected() {
     let (swarm, ..) = issued("acme").await;
     swarm.enable_dns("wrong").await;
     swarm.set_routes(&[WILDCARD, HOST], "acme").await;
@@ -186,7 +186,7 @@ async fn route_renew_replaces_a_wildcard_certificate_key_on_every_host_that_shar
 }
 
 #[tokio::test(start_paused = true)]
-async fn failed_wildcard_does_not_fail_renewal_of_host_with_separate_order() {
+async fn subdomain_certificate_renews_despite_failed_wildcard_certificate_order() {
     for routes in [&[HOST][..], &[WILDCARD, HOST]] {
         let (swarm, service, request) = issued("acme").await;
         swarm.enable_dns(TOKEN).await;

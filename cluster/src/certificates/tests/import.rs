@@ -36,7 +36,7 @@ async fn import(swarm: &Arc<Fixture>, host: &str, pem: &str) -> Result<ImportCer
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_imported_certificate_awaits_its_route_and_is_renewed_when_due() {
+async fn certificate_imported_before_its_route_exists_is_served_and_later_renewed() {
     for name in [HOST, WILDCARD] {
         let swarm = Fixture::new(&[], "acme").await;
         let pem = certificate(&swarm, "CA", -10..80);
@@ -53,7 +53,7 @@ async fn an_imported_certificate_awaits_its_route_and_is_renewed_when_due() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_import_never_replaces_a_better_certificate() {
+async fn certificate_import_keeps_current_if_new_is_older_shorter_lived_invalid_or_staging() {
     let swarm = Fixture::new(&[HOST], "acme").await;
     for (issuer, days, expected) in [
         ("CA", -91..-1, Skipped),
@@ -89,7 +89,7 @@ async fn import_of_unservable_certificate_is_rejected() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_import_replaces_the_internal_certificate_of_a_router_without_a_resolver() {
+async fn certificate_import_replaces_internal_ca_cert_of_traefik_route_without_certresolver() {
     let swarm = Fixture::new(&[], "acme").await;
     swarm.configure(|spec| spec.traefik_labels = true).await;
     let mut service = Service::clone(swarm.store.view().services().get("web").unwrap());

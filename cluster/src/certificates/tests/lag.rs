@@ -74,7 +74,7 @@ async fn acme_rate_limit_pauses_other_hosts_across_leaders() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn acme_registration_limit_stops_all_hosts_until_route_retry() {
+async fn acme_account_rate_limit_pauses_all_certificate_orders_until_manual_retry() {
     let swarm = Fixture::new(&[OTHER], "acme").await;
     swarm.server().error = Some(wait_for(2 * HOUR, "rateLimited", 429));
     swarm.lead(1).await;

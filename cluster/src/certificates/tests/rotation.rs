@@ -41,7 +41,7 @@ async fn repeated_route_renew_request_replaces_the_certificate_key_only_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_failed_renewal_keeps_the_certificate_and_is_reported_after_both_challenges() {
+async fn acme_renewal_keeps_old_certificate_and_reports_error_once_http_and_tls_alpn_fail() {
     let (swarm, service, request) = issued("acme").await;
     swarm.server().blocked = vec![ChallengeKind::Http, ChallengeKind::TlsAlpn];
     service.renew_route_key(request()).await.unwrap();
@@ -146,7 +146,7 @@ async fn route_ca_rotation_reissues_internal_certificates() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn certificate_key_list_includes_the_fallback_certificate_only_without_a_host_filter() {
+async fn list_route_keys_omits_fallback_certificate_when_filtered_by_hostname() {
     let (swarm, service, _) = issued("acme").await;
     swarm.set_options(|options| options.fallback_cert_secret = "origin".into()).await;
     let key = list(&service).await.keys.remove(1);

@@ -82,7 +82,7 @@ impl From<Change> for api::AssignmentChange {
 
 /// Encodes only the key, as sent in a removal.
 fn key_to_proto(key: AssignmentKey) -> api::Assignment {
-    let item = match key {
+    let assignment_item = match key {
         AssignmentKey::Task(id) => Item::Task(Box::new(api::Task { id: id.into(), ..api::Task::default() })),
         AssignmentKey::Network(id) => {
             Item::Network(api::AssignedNetwork { id: id.into(), ..api::AssignedNetwork::default() })
@@ -101,7 +101,7 @@ fn key_to_proto(key: AssignmentKey) -> api::Assignment {
             Item::Blob(api::AssignedBlob { id: id.into(), version, ..api::AssignedBlob::default() })
         }
     };
-    api::Assignment { item: Some(item) }
+    api::Assignment { item: Some(assignment_item) }
 }
 
 impl From<Batch> for api::AssignmentsMessage {
@@ -126,7 +126,7 @@ impl From<api::AssignmentsMessage> for Batch {
                 api::Assignment { item: Some(Item::Proxy(entry)) } if change.remove => {
                     return Some(Change::Remove(AssignmentKey::Proxy(entry.key)));
                 }
-                other => assignment_from_proto(other)?,
+                proto_assignment => assignment_from_proto(proto_assignment)?,
             };
             Some(if change.remove { Change::Remove(assignment.key()) } else { Change::Put(assignment) })
         };
@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn assignment_change_and_store_action_are_under_half_the_size_of_a_task() {
+    fn size_of_protobuf_change_enums_stays_below_half_of_task_struct() {
         let sizes = [size_of::<api::AssignmentChange>(), size_of::<api::StoreAction>()];
         assert!(sizes.iter().all(|size| *size < size_of::<api::Task>() / 2), "{sizes:?}");
     }

@@ -14,7 +14,8 @@ pub(super) fn encode_entry(entry: &Entry) -> ProxyEntry {
     ProxyEntry { key: entry.key(), json: serde_json::to_vec(entry).unwrap_or_default() }
 }
 
-/// Returns `None` for a kind of entry that this release does not know. Routes are never skipped.
+/// Decodes an HTTP proxy configuration entry from JSON, or returns `None` if this version of skep does not know the entry type. A route
+/// that cannot be decoded is not dropped, but becomes a route that rejects its requests.
 pub(super) fn decode_entry(proto: &ProxyEntry) -> Option<Entry> {
     if let Ok(entry) = serde_json::from_slice(&proto.json) {
         return Some(entry);

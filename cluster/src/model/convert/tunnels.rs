@@ -55,8 +55,12 @@ impl From<TunnelEnd> for End {
             TunnelEnd::Attach { stdin } => Self::Attach(api::TunnelAttach { stdin }),
             TunnelEnd::Port(port) => Self::Port(port.into()),
             TunnelEnd::CopyOut { path, follow_link } => Self::CopyOut(api::TunnelCopyOut { path, follow_link }),
-            TunnelEnd::CopyIn { path, within } => Self::CopyIn(api::TunnelCopyIn { path, within }),
-            TunnelEnd::Examination { repair } => Self::Examination(api::TunnelExamination { repair }),
+            TunnelEnd::CopyIn { path, within: extract_into_dir } => {
+                Self::CopyIn(api::TunnelCopyIn { path, within: extract_into_dir })
+            }
+            TunnelEnd::Examination { repair: should_repair } => {
+                Self::Examination(api::TunnelExamination { repair: should_repair })
+            }
         }
     }
 }
@@ -69,7 +73,9 @@ impl TunnelEnd {
             End::Attach(api::TunnelAttach { stdin }) => Self::Attach { stdin },
             End::Port(port) => Self::Port(u16::try_from(port).ok().filter(|port| *port > 0)?),
             End::CopyOut(api::TunnelCopyOut { path, follow_link }) => Self::CopyOut { path, follow_link },
-            End::CopyIn(api::TunnelCopyIn { path, within }) => Self::CopyIn { path, within },
+            End::CopyIn(api::TunnelCopyIn { path, within: extract_into_dir }) => {
+                Self::CopyIn { path, within: extract_into_dir }
+            }
             End::Examination(api::TunnelExamination { repair }) => Self::Examination { repair },
         })
     }

@@ -82,10 +82,10 @@ impl ActiveNode {
             } else {
                 PAUSE_MS
             };
-            let announcements =
+            let announce_futures =
                 stream::iter(disconnected_nodes.clone()).map(|(node, address)| self.announce_address_to(node, address));
             notified_nodes
-                .extend(announcements.buffer_unordered(CALLS_MAX).collect::<Vec<_>>().await.into_iter().flatten());
+                .extend(announce_futures.buffer_unordered(CALLS_MAX).collect::<Vec<_>>().await.into_iter().flatten());
             previously_disconnected = disconnected_nodes;
             self.clock().sleep(self.config.timing.scaled_millis(pause_ms)).await;
         }
@@ -136,7 +136,8 @@ impl Moves for ActiveNode {
         let managers = with_updated_manager_address(&current_managers, caller, addr)?;
         if managers != current_managers {
             tracing::info!(addr, "a manager has a new address");
-            // Update the last session message too, because it is applied repeatedly.
+            // Also put the new manager addresses into the cached `SessionMessage`. That message is applied repeatedly, and would otherwise
+            // restore the old addresses.
             self.session.send_modify(|last_message| {
                 last_message.iter_mut().for_each(|last_message| last_message.managers.clone_from(&managers))
             });

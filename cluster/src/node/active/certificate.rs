@@ -26,8 +26,8 @@ impl ActiveNode {
             let (valid_from, renew_at) = match self
                 .files
                 .read_node_certificate_pem()
-                .map_err(|e| e.to_string())
-                .and_then(|pem| ca::certificate_validity_period(&pem).map_err(|e| e.to_string()))
+                .map_err(|cert_error| cert_error.to_string())
+                .and_then(|pem| ca::certificate_validity_period(&pem).map_err(|cert_error| cert_error.to_string()))
             {
                 Ok(validity) => {
                     let expiry = validity.end.duration_since(UNIX_EPOCH).unwrap_or_default();
@@ -130,8 +130,8 @@ impl ActiveNode {
         Ok(true)
     }
 
-    /// Trusts the roots sent by the leader and obtains a certificate from the current signer. This is reported to the
-    /// leader in the next session.
+    /// Saves the root CA certificates sent by the leader as trusted, and renews this node's certificate if the signing CA has changed. The
+    /// node reports its new roots and signing CA to the leader in its next session.
     pub(super) async fn apply_root_rotation(&self, message: &SessionMessage) -> Result<(), NodeError> {
         let roots = &message.root_ca_pem;
         let roots_changed = !roots.is_empty() && *roots != self.files.read_root_ca_pem()?;

@@ -22,7 +22,7 @@ use crate::transport::{Caller, ConnectionKind};
 
 /// How many nodes besides the leader are probed, so that a join costs the same in a large swarm.
 const SAMPLE_SIZE: usize = 8;
-/// How many copies of the marker datagram are sent, because a datagram may be lost.
+/// How many times the UDP probe that tests a node's VXLAN port is sent. The probe is repeated because a datagram may be lost.
 const MARKER_COPIES: usize = 3;
 
 #[tonic::async_trait]
@@ -69,7 +69,7 @@ impl LeaderProbe {
 
     fn describe(&self, view: &View, node: &Node) -> ProbeCallerResponse {
         let ingress_network = view.networks().values().find(|network| network.spec.ingress && !network.pending_delete);
-        let failure =
+        let ingress_error =
             ingress_network.and_then(|network| node.network_report.as_ref()?.failures.get(network.id.as_str()));
         let port = view.cluster().map(|cluster| cluster.data_path_port).filter(|port| *port != 0);
         let other_nodes = view.nodes().values().filter(|other| other.id != node.id && other.id != self.leader_id);
@@ -81,7 +81,7 @@ impl LeaderProbe {
             others: ready_nodes.take(SAMPLE_SIZE).map(|other| to_probed(other)).collect(),
             data_path_port: port.unwrap_or(DATA_PATH_PORT_DEFAULT),
             has_ingress_network: ingress_network.is_some(),
-            ingress_error: failure.cloned().unwrap_or_default(),
+            ingress_error: ingress_error.cloned().unwrap_or_default(),
             is_ready: node.status.state == NodeState::Ready,
             is_manager: node.role == NodeRole::Manager,
             is_reachable_voter: self.is_reachable_voter(node),
@@ -136,8 +136,8 @@ async fn probe_node_port(dialer: &NodeDialer, node: &mut ProbedNode, timeout_ms:
     };
 }
 
-/// Sends the marker datagram from the tunnel's source address, unless that address belongs to a NAT router. The marker's eight bytes are
-/// too short to carry a VXLAN frame.
+/// Sends a UDP probe containing `marker` to a node's VXLAN port. The probe is sent from `source_ip`, or from any local address if
+/// `source_ip` belongs to a NAT router. Its eight bytes are too short to be mistaken for a VXLAN frame.
 fn send_marker(marker: u64, source_ip: &str, destination: &str, port: u32) -> Option<()> {
     let (source_ip, destination) =
         (source_ip.parse::<Ipv4Addr>().ok()?, (destination.parse::<Ipv4Addr>().ok()?, u16::try_from(port).ok()?));

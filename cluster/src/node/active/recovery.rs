@@ -53,7 +53,8 @@ impl ActiveNode {
         self.wait_for_swarm_init().await
     }
 
-    /// Builds the state from this manager's copy, including its own node, with autolock enabled if requested.
+    /// Builds the swarm state for `--force-new-cluster` from this manager's local Raft files. The state includes this manager's node, and
+    /// has autolock enabled if the request specifies it.
     fn build_recovery_state(&self, request: &InitRequest) -> Result<View, NodeError> {
         // Without a quorum it is unknown which of the last entries were committed: all are kept.
         let mut view = self.load_state_from_raft_files()?;
@@ -68,14 +69,15 @@ impl ActiveNode {
             (cluster.spec.autolock, cluster.unlock_key) = (true, ca::UnlockKey::generate().to_string());
             cluster.unlock_version += 1;
         }
-        let mut role = None;
+        let mut backup_writer_update = None;
         if !cluster.backup_targets.is_empty() {
-            // No manager of an earlier release remains.
+            // Raising the store's schema level is safe here: this is the only manager after the recovery, so no manager runs an older skep
+            // version.
             cluster.level = cluster.level.max(RECORDS_SINCE);
-            role = separate_writer(&view, self.config.surroundings.chance.id());
+            backup_writer_update = separate_writer(&view, self.config.surroundings.chance.id());
         }
         let (mut actions, local_node) = (vec![update(cluster)], self.identity());
-        actions.extend(role);
+        actions.extend(backup_writer_update);
         actions.extend(view.pause_alert_targets(crate::store::alerts::is_heartbeat));
         if !view.nodes().contains_key(&local_node.node_id) {
             actions.push(create(ca::new_node(&local_node, NodeAvailability::Active)));
@@ -110,14 +112,14 @@ impl ActiveNode {
         addresses: Addresses,
         update_managers: impl FnOnce(&mut Vec<KnownManager>),
     ) -> Result<(), NodeError> {
-        let state = {
-            let mut state = self.state();
-            state.set_addresses(addresses);
-            update_managers(&mut state.managers);
-            state.clone()
+        let node_state = {
+            let mut node_state = self.state();
+            node_state.set_addresses(addresses);
+            update_managers(&mut node_state.managers);
+            node_state.clone()
         };
         let save_result = self.save_state();
-        self.managers.set_managers(state.manager_peers());
+        self.managers.set_managers(node_state.manager_peers());
         self.worker.lock().unwrap_or_else(PoisonError::into_inner).cancel();
         save_result
     }
@@ -130,8 +132,8 @@ impl ActiveNode {
             if self.has_unsaved_state.swap(false, Ordering::SeqCst) && self.save_state().is_ok() {
                 tracing::info!("saved the node's addresses, which had failed before");
             }
-            let state = self.state().clone();
-            let detected_change = addresses::detect_address_change(&state);
+            let node_state = self.state().clone();
+            let detected_change = addresses::detect_address_change(&node_state);
             let message = detected_change.error_message();
             if !message.is_empty() && message != get_locked_string(&self.address_error) {
                 tracing::warn!(error = message, "the node's swarm address is missing on this host; waiting for it");

@@ -1,5 +1,5 @@
-//! Keeps a node's upgrade snapshots in line with its role and with autolock. They are polled, because a client writes them,
-//! and that of 0.2.0 stores their keys unencrypted.
+//! Protects the Raft snapshots saved by `swarm upgrade`: removes them on a worker, and encrypts their keys if autolock is enabled. The
+//! agent polls for snapshots because the CLI writes them, and the CLI of skep 0.2.0 stores their keys unencrypted.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -24,8 +24,8 @@ impl ActiveNode {
     /// Removes the upgrade snapshots on a worker, and encrypts their keys on an autolocked manager. A failure is reported by `info`.
     pub(super) async fn protect_upgrade_snapshots(self: &Arc<Self>) {
         let (node, snapshots, role) = (self.clone(), self.files.upgrade_snapshots(), self.role());
-        let has_rule = role == NodeRole::Worker || self.files.keys().is_autolock_enabled();
-        if !has_rule || !snapshots.directory().exists() {
+        let needs_protection = role == NodeRole::Worker || self.files.keys().is_autolock_enabled();
+        if !needs_protection || !snapshots.directory().exists() {
             return set_locked_string(&self.snapshot_error, String::new());
         }
         let protect_snapshots = move || match role {

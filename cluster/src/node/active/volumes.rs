@@ -1,4 +1,5 @@
-//! The `NodeVolumes` service of a node: passes managers' steps to the executor, and carries volume data between nodes.
+//! The `NodeVolumes` gRPC service, which runs on each node. It passes the managers' volume move, backup and restore requests to the local
+//! executor, and streams volume data between nodes.
 
 use std::io;
 use std::sync::Arc;
@@ -19,7 +20,8 @@ use crate::executor::{Duplex, ExecutorError, VolumeHost, VolumeSource};
 use crate::node::node_link::NodeDialer;
 use crate::transport::{Peer, describe_status};
 
-/// With its header, a chunk fits into one HTTP/2 frame of a node connection.
+/// The size of one chunk of volume data sent between nodes. It is chosen so that a chunk and its message header fit into a single HTTP/2
+/// frame.
 const CHUNK_BYTES: usize = 255 << 10;
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 

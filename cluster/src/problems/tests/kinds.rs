@@ -77,7 +77,7 @@ const CASES: &[Case] = &[
 ];
 
 #[test]
-fn probe_of_old_container_port_does_not_count_for_changed_route() {
+fn route_port_probe_is_repeated_after_task_switches_to_new_target_port() {
     let mut swarm = Swarm::new();
     swarm.route("off");
     let task_id = swarm.world.up("web")[0].id.clone();

@@ -151,7 +151,7 @@ fn missing_node_report_leaves_problem_state_unknown() {
 }
 
 #[test]
-fn stored_problem_threshold_overrides_default() {
+fn status_reports_disk_problem_at_configured_threshold_instead_of_default() {
     let mut swarm = Swarm::new();
     let settings = ProblemSettings { threshold: Some(89), delay_ns: None };
     swarm.world.commit(vec![swarm.world.view.put_record(Kind::Disk.name(), settings)]);

@@ -84,7 +84,7 @@ fn random_operator_actions_neither_lose_nor_mix_up_data() {
 }
 
 #[test]
-fn volume_data_invariants_hold_when_another_service_or_swarm_uses_a_volume_copy() {
+fn volume_simulation_finds_no_data_safety_violation_for_shared_volume_regression_seeds() {
     for seed in [1018, 1056, 1069, 1071, 1155, 1187, 1265] {
         let outcome = run(Release::Current, &Action::generate(seed, ACTIONS_PER_SEED), |_| true);
         assert!(outcome.oracle.violated.is_empty(), "seed {seed}: {}", outcome.report());
@@ -92,7 +92,7 @@ fn volume_data_invariants_hold_when_another_service_or_swarm_uses_a_volume_copy(
 }
 
 #[test]
-fn model_test_detects_each_volume_data_invariant_violation_of_version_0_2() {
+fn volume_simulation_detects_the_known_data_safety_bugs_of_version_0_2() {
     let mut unbroken = BTreeSet::from([
         Invariant::RestoreReturnsLineage,
         Invariant::NewestSnapshotStays,

@@ -20,7 +20,7 @@ fn assert_served(site: &Site) {
 }
 
 #[test]
-fn release_moves_route_only_when_new_owner_can_serve_it() {
+fn stack_deploy_moves_http_route_to_another_service_only_once_that_service_is_ready() {
     let mut site = Site::with(&[("older", one("v1"))]);
     site.deploy(&[("older", one("v1")), ("web", routed("v1", "a.test"))]);
     for (file, state, expected) in [
@@ -40,7 +40,7 @@ fn release_moves_route_only_when_new_owner_can_serve_it() {
 }
 
 #[test]
-fn release_swaps_routes_in_one_commit_and_rejects_lasting_conflict() {
+fn stack_deploy_swaps_hostnames_between_services_atomically_and_rejects_duplicates() {
     let file = |blue, green| [("blue", routed("v1", blue)), ("green", routed("v1", green))];
     let mut site = Site::with(&file("a.test", "b.test"));
     let before = site.world.transactions();
@@ -51,7 +51,7 @@ fn release_swaps_routes_in_one_commit_and_rejects_lasting_conflict() {
 }
 
 #[test]
-fn failed_stack_release_keeps_or_restores_the_pruned_service_whose_port_it_needed() {
+fn failed_stack_deploy_leaves_old_service_running_when_new_service_reuses_its_port() {
     let mut site = Site::with(&[("old", published(one("v1"), 8080))]);
     assert_eq!(site.deploy(&shop("bad", published(one("v2"), 8080))), ReleaseState::Failed);
     assert_eq!(site.running("old"), ["v1"]);
@@ -70,7 +70,7 @@ fn release_delays_service_until_another_update_frees_its_port() {
 }
 
 #[test]
-fn release_prunes_service_early_if_its_reservation_is_needed() {
+fn stack_deploy_removes_obsolete_service_first_if_new_service_needs_its_memory() {
     let mut large = replicated(2, "v1");
     large.task.resources.reservations.memory_bytes =
         crate::sim::machine::description("").resources.unwrap().memory_bytes;
@@ -79,7 +79,7 @@ fn release_prunes_service_early_if_its_reservation_is_needed() {
 }
 
 #[test]
-fn stack_release_prunes_a_service_at_once_unless_other_services_wait_to_start() {
+fn stack_deploy_delays_pruning_only_while_a_service_waits_for_dependencies() {
     let mut site = Site::with(&[("old", one("v1"))]);
     site.start(&[("new", one("v1"))]).unwrap();
     assert!(site.service("old").is_none());
@@ -88,7 +88,7 @@ fn stack_release_prunes_a_service_at_once_unless_other_services_wait_to_start() 
 }
 
 #[test]
-fn a_pruned_service_keeps_its_route_if_its_successor_crashes() {
+fn stack_deploy_keeps_old_service_running_if_new_service_for_its_hostname_crashes() {
     for (atomic, expected) in [(false, ReleaseState::Failed), (true, ReleaseState::RolledBack)] {
         let mut site = Site::with(&[("old", routed("v1", "a.test"))]);
         site.options = ReleaseOptions { atomic, ..ReleaseOptions::default() };
@@ -102,7 +102,7 @@ fn a_pruned_service_keeps_its_route_if_its_successor_crashes() {
 }
 
 #[test]
-fn release_removes_pruned_service_after_timeout_while_job_runs() {
+fn stack_deploy_prunes_obsolete_service_after_timeout_if_migration_job_never_ends() {
     let mut site = Site::with(&[("old", one("v1"))]);
     site.start(&shop("endless", one("v2"))).unwrap();
     site.ticks(60);
@@ -113,7 +113,7 @@ fn release_removes_pruned_service_after_timeout_while_job_runs() {
 }
 
 #[test]
-fn an_atomic_rollback_keeps_only_the_routes_that_were_added_by_hand() {
+fn stack_rollback_preserves_routes_added_by_service_update_and_drops_deployed_routes() {
     const ADDED: [&str; 2] = ["a.test/admin:80,allow=10.0.0.0/8", "a.test:80,allow=10.0.0.0/8"];
     let mut site = Site::with(&[("web", routed("v1", "a.test"))]);
     let mut web = routed("v2", "b.test");

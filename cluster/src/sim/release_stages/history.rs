@@ -38,7 +38,7 @@ fn release_history_size_is_bounded() {
 }
 
 #[test]
-fn pending_release_step_stores_registry_login_but_not_password() {
+fn stack_deploy_history_references_registry_credentials_without_storing_the_password() {
     let mut site = Site::with(&shop("m1", one("v1")));
     let header = base64::engine::general_purpose::URL_SAFE.encode(r#"{"username":"u","password":"p"}"#);
     let mut app = one("v2");
@@ -69,7 +69,7 @@ fn stack_without_history_gets_baseline_release_for_rollback() {
 }
 
 #[test]
-fn removing_all_services_during_atomic_release_is_final_and_clears_history() {
+fn removing_stack_during_atomic_deploy_deletes_history_and_restores_no_service() {
     let mut site = Site::with(&[shop("m1", one("v1")), vec![("pruned", one("v1"))]].concat());
     site.options.atomic = true;
     site.start(&shop("endless", one("v2"))).unwrap();
@@ -83,7 +83,7 @@ fn removing_all_services_during_atomic_release_is_final_and_clears_history() {
 }
 
 #[test]
-fn a_restored_snapshot_does_not_resume_a_release() {
+fn swarm_snapshot_restore_marks_in_progress_stack_deploy_as_failed() {
     let mut site = Site::with(&shop("m1", one("v1")));
     site.start(&shop("m2", one("v2"))).unwrap();
     site.world.commit(abort_saved_releases(&site.world.view, site.world.now_ns()));
@@ -92,7 +92,7 @@ fn a_restored_snapshot_does_not_resume_a_release() {
 }
 
 #[test]
-fn half_deployed_stack_is_not_recorded_as_good_baseline_release() {
+fn existing_stack_with_failed_update_is_not_recorded_as_rollback_target() {
     for (migration, app) in [("bad", "v2"), ("m2", "bad")] {
         let mut site = Site::new();
         for (name, spec) in shop("m1", one("v1")) {

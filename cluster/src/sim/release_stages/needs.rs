@@ -39,14 +39,14 @@ fn assert_protected(mut site: Site, reason: &str) {
 }
 
 #[test]
-fn waiting_release_step_protects_its_network_and_config() {
+fn network_and_config_needed_by_pending_stack_deploy_cannot_be_removed() {
     let mut site = site_with_resources(&shop("m1", one("v1")));
     site.start(&shop("endless", with_resources(one("v2")))).unwrap();
     assert_protected(site, "release 2 of stack shop, for service app");
 }
 
 #[test]
-fn atomic_release_baseline_protects_its_network_and_config() {
+fn network_and_config_needed_for_stack_rollback_cannot_be_removed() {
     let mut site = site_with_resources(&[("app", with_resources(one("v1")))]);
     site.options.atomic = true;
     site.start(&[("migrate", job("endless")), ("app", one("v2"))]).unwrap();
@@ -55,7 +55,7 @@ fn atomic_release_baseline_protects_its_network_and_config() {
 }
 
 #[test]
-fn network_and_config_stay_protected_while_the_update_of_their_cron_service_waits() {
+fn network_and_config_of_cron_service_cannot_be_removed_while_its_update_is_pending() {
     let mut site = site_with_resources(&shop("m1", with_resources(cron("m2"))));
     site.world.update_service(&site.id("migrate"), |spec| spec.task.container.image = "endless".into()).unwrap();
     site.world.update_service(&site.id("app"), |spec| spec.task = cron("m1").task).unwrap();

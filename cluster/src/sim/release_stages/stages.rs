@@ -8,7 +8,7 @@ use crate::control::REQUEST_METADATA;
 use crate::model::{Mode, ReplicatedJob, UpdateConfig, UpdateFailureAction, UpdateOrder};
 
 #[test]
-fn a_release_starts_in_one_commit_or_not_at_all_and_only_once() {
+fn starting_a_stack_deploy_is_atomic_and_idempotent() {
     let mut site = Site::new();
     let before = site.world.transactions();
     let spec = Some(NetworkSpec { annotations: Some(annotations("back")), ..NetworkSpec::default() });
@@ -52,7 +52,7 @@ fn failed_job_in_a_stack_release_blocks_only_its_dependents_and_cron_services() 
 }
 
 #[test]
-fn job_scaled_to_0_fails_release_unless_stack_file_specifies_0() {
+fn stack_deploy_fails_if_job_is_manually_scaled_to_zero_but_accepts_zero_in_file() {
     let empty = Mode::ReplicatedJob(ReplicatedJob { max_concurrent: 1, total_completions: 0 });
     // A second deploy leaves the running job unchanged.
     for deploys in 1..=2 {
@@ -72,7 +72,7 @@ fn job_scaled_to_0_fails_release_unless_stack_file_specifies_0() {
 }
 
 #[test]
-fn release_waiting_for_slow_job_causes_no_write_or_timer() {
+fn stack_deploy_makes_no_store_writes_and_does_not_poll_while_waiting_for_a_job() {
     let mut site = Site::with(&shop("m1", one("v1")));
     site.start(&shop("endless", one("v2"))).unwrap();
     site.ticks(10);
@@ -100,7 +100,7 @@ fn release_timeout_survives_elections_and_clock_skew() {
 }
 
 #[test]
-fn canary_suspends_release_time_limits_until_promoted() {
+fn stack_deploy_does_not_time_out_while_canary_awaits_promotion() {
     let update = Some(UpdateConfig { canary: 1, ..UpdateConfig::default() });
     let file =
         |image| [("api", ServiceSpec { update, ..replicated(2, image) }), ("web", after(one(image), "api", Healthy))];
@@ -116,7 +116,7 @@ fn canary_suspends_release_time_limits_until_promoted() {
 }
 
 #[test]
-fn pending_release_step_keeps_manual_scale_and_overwrites_no_other_change() {
+fn stack_deploy_keeps_concurrent_scaling_and_fails_on_concurrent_image_change() {
     let mut site = Site::with(&shop("m1", one("v1")));
     site.start(&shop("m2", one("v2"))).unwrap();
     site.world.update_service(&site.id("app"), scale(2)).unwrap();
@@ -129,7 +129,7 @@ fn pending_release_step_keeps_manual_scale_and_overwrites_no_other_change() {
 }
 
 #[test]
-fn a_superseded_release_applies_nothing_and_a_stale_plan_is_refused() {
+fn new_stack_deploy_cancels_pending_one_and_outdated_deploy_request_is_rejected() {
     let mut site = Site::with(&shop("m1", one("v1")));
     site.start(&shop("m2", one("v2"))).unwrap();
     assert_eq!((site.deploy(&shop("m2", one("v1"))), site.running("app")), (ReleaseState::Succeeded, vec!["v1"]));
@@ -141,7 +141,7 @@ fn a_superseded_release_applies_nothing_and_a_stale_plan_is_refused() {
 }
 
 #[test]
-fn atomic_release_rolls_back_past_failed_release_without_running_jobs() {
+fn atomic_stack_deploy_rolls_back_to_last_successful_version_without_rerunning_jobs() {
     let file = |migration, app| [shop(migration, one(app)), vec![("worker", with_config(one("w")))]].concat();
     let mut site = Site::new();
     site.put_blob(BlobKind::Config, "conf", "1");
@@ -177,7 +177,7 @@ fn release_fails_when_its_rollback_cannot_converge() {
 }
 
 #[test]
-fn a_stack_without_a_good_release_keeps_its_services_and_its_failed_job() {
+fn failed_atomic_deploy_leaves_services_in_place_if_no_earlier_deploy_succeeded() {
     let file = |migration| [shop(migration, one("v1")), vec![("db", one("db"))]].concat();
     let mut site = Site::new();
     assert_eq!(site.deploy(&file("bad")), ReleaseState::Failed);
@@ -188,7 +188,7 @@ fn a_stack_without_a_good_release_keeps_its_services_and_its_failed_job() {
 }
 
 #[test]
-fn release_of_large_stack_starts_in_several_commits() {
+fn large_stack_deploy_is_split_into_multiple_store_transactions() {
     let mut site = Site::new();
     let names = Vec::from_iter((0..12).map(|number| format!("s{number}")));
     let mut spec = one("v1");
@@ -201,7 +201,7 @@ fn release_of_large_stack_starts_in_several_commits() {
 }
 
 #[test]
-fn a_converged_service_that_keeps_crashing_fails_the_running_release() {
+fn atomic_stack_deploy_rolls_back_if_an_already_updated_service_starts_crash_looping() {
     let mut site = Site::with(&[("web", one("v1"))]);
     site.options.atomic = true;
     site.start(&[("web", one("v2")), ("import", job("endless"))]).unwrap();

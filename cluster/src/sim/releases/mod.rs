@@ -55,7 +55,7 @@ fn random_updates_without_a_release_start_only_admitted_specs_and_keep_services_
 }
 
 #[test]
-fn release_fails_at_any_stage_and_atomic_release_rolls_back() {
+fn failure_of_any_awaited_service_fails_stack_deploy_or_rolls_it_back_if_atomic() {
     for (method, result) in [(Method::Release, ReleaseState::Failed), (Method::AtomicRelease, ReleaseState::RolledBack)]
     {
         // A release does not wait for a scheduled run.

@@ -9,7 +9,7 @@ use crate::api::*;
 use crate::model::ServiceSpec;
 
 #[test]
-fn damaged_snapshot_counts_as_failed_backup_until_next_good_backup() {
+fn backup_check_marks_backup_with_corrupt_snapshot_failed_until_next_success() {
     let mut site = Site::new(database(1, &["data", "wal"]));
     site.run_after(HOUR);
     site.damaged = vec![site.listing.0.lock().unwrap()[1].id.clone()];
@@ -139,7 +139,7 @@ fn service_with_invalid_or_incomplete_backup_labels_is_rejected() {
 }
 
 #[test]
-fn backup_verify_failure_is_not_cleared_by_an_older_snapshot_or_a_different_command() {
+fn backup_verify_error_persists_after_verifying_older_snapshot_or_other_command() {
     let mut site = Site::new(with_labels(&[("verify.command", "check-db")]));
     let older = site.back_up_by_hand().unwrap().snapshot_id;
     site.back_up_by_hand().unwrap();

@@ -17,7 +17,7 @@ fn snapshot_ids(plan: &StartRestoreResponse) -> Vec<&str> {
 }
 
 #[test]
-fn volume_restore_installs_whole_backup_set_with_single_task_stop() {
+fn volume_restore_stops_task_once_to_restore_all_volumes_backed_up_together() {
     let mut site = Site::new(database(1, &["data", "wal"]));
     site.run_after(HOUR);
     assert!(site.backups()[0].note.starts_with("includes wal"));
@@ -53,7 +53,7 @@ fn restore_keeps_data_of_services_with_same_volume_name_separate() {
 }
 
 #[test]
-fn volume_restore_from_a_node_uses_the_latest_backup_even_if_taken_on_another_node() {
+fn volume_restore_picks_newest_snapshot_after_volume_moved_between_nodes() {
     let mut site = Site::new(database(1, &["data"]));
     let saved = ["node1", "node0"].map(|node| {
         let id = site.back_up_by_hand().unwrap().snapshot_id;
@@ -65,7 +65,7 @@ fn volume_restore_from_a_node_uses_the_latest_backup_even_if_taken_on_another_no
 }
 
 #[test]
-fn volume_restore_to_another_node_creates_a_separate_copy_unless_the_original_is_lost() {
+fn volume_restore_to_other_node_makes_independent_copy_if_original_is_intact() {
     let mut site = Site::new(database(1, &["data", "wal"]));
     let mut neighbour = database(1, &["wal"]);
     neighbour.backups.clear();
@@ -86,7 +86,7 @@ fn volume_restore_to_another_node_creates_a_separate_copy_unless_the_original_is
 }
 
 #[test]
-fn separate_snapshots_of_release_0_2_are_restored_together() {
+fn volume_restore_groups_per_volume_snapshots_of_skep_0_2_by_time() {
     let mut site = Site::new(database(1, &["data", "index", "wal"]));
     site.world.update_service("s", |spec| spec.backups.clear()).unwrap();
     site.run_after(2 * DAY);
@@ -115,7 +115,7 @@ fn node_of_release_0_2_backs_up_one_volume_at_a_time_and_applies_no_retention() 
 }
 
 #[test]
-fn manager_of_release_0_2_disables_backup_records_and_checks() {
+fn swarm_with_skep_0_2_manager_runs_backups_but_rejects_backup_check() {
     let mut site = Site::at_level(VOLUMES_SINCE, database(1, &["data"]));
     site.run_after(HOUR);
     site.restore(restore_request("", "")).unwrap();
@@ -164,7 +164,7 @@ fn restored_swarm_writes_no_backups_until_backup_resume() {
 }
 
 #[test]
-fn each_swarm_restore_requires_new_backup_resume() {
+fn backups_are_rejected_after_every_swarm_restore_until_backup_resume_is_run() {
     let mut site = Site::new(database(1, &["data"]));
     let [first, second] = [(); 2].map(|()| {
         restore_swarm(&mut site);
@@ -176,7 +176,7 @@ fn each_swarm_restore_requires_new_backup_resume() {
 }
 
 #[test]
-fn volume_restore_selects_legacy_snapshots_by_the_slot_number_of_the_replica() {
+fn volume_restore_picks_old_format_snapshot_tagged_with_the_replica_number() {
     let mut site = Site::new(database(2, &["data"]));
     let mut second = legacy_entry("a2", "data", 1);
     second.tags[2] = "series=slot-2".into();

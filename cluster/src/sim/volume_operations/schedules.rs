@@ -7,7 +7,7 @@ use crate::sim::SECOND;
 use crate::store::{create, update};
 
 #[test]
-fn replicas_with_same_slot_number_have_separate_backups_and_health() {
+fn backup_status_is_tracked_per_node_when_two_volumes_share_a_replica_number() {
     let mut site = Site::new(database(2, &["data"]));
     let mut second = site.world.view.copies_of_volume("data").find(|copy| copy.slots == ["s.2"]).unwrap().clone();
     second.slots.insert(0, "removed.1".into());
@@ -25,7 +25,7 @@ fn replicas_with_same_slot_number_have_separate_backups_and_health() {
 }
 
 #[test]
-fn last_good_backup_time_survives_a_volume_move_or_service_rename_but_resets_for_new_data() {
+fn backup_status_keeps_last_success_after_move_or_rename_but_not_for_new_data() {
     let mut site = Site::new(database(1, &["data"]));
     let saved_ns = site.back_up_by_hand().unwrap().started_ns;
     let last_good = |site: &Site| Vec::from_iter(site.health("data").iter().map(|health| health.last_good_ns));
@@ -44,7 +44,7 @@ fn last_good_backup_time_survives_a_volume_move_or_service_rename_but_resets_for
 }
 
 #[test]
-fn backup_by_release_0_2_counts_only_for_volumes_created_before_data_ids_existed() {
+fn backup_status_ignores_skep_0_2_backup_for_volume_created_by_newer_version() {
     let mut site = Site::new(database(1, &["data"]));
     site.world.commit(vec![create(VolumeOperation {
         id: "old".into(),
@@ -66,7 +66,7 @@ fn backup_by_release_0_2_counts_only_for_volumes_created_before_data_ids_existed
 }
 
 #[test]
-fn backup_groups_the_writable_volumes_of_a_task_unless_excluded_or_consistency_is_none() {
+fn backup_saves_writable_volumes_together_except_excluded_or_consistency_none() {
     let mut spec = database(1, &["assets", "cache", "data", "dump", "index", "wal"]);
     spec.task.container.mounts[0].read_only = true;
     spec.annotations.labels.insert("skep.backup.exclude".into(), "cache".into());
@@ -91,7 +91,7 @@ fn backup_groups_the_writable_volumes_of_a_task_unless_excluded_or_consistency_i
 }
 
 #[test]
-fn missed_backup_counts_as_failed_until_node_or_data_returns() {
+fn scheduled_backup_reports_failure_while_node_is_down_or_volume_is_missing() {
     let mut site = Site::new(database(1, &["data"]));
     site.world.cut("node0");
     site.run_after(HOUR);
@@ -166,7 +166,7 @@ fn backup_health_lists_policy_of_service_without_tasks() {
 }
 
 #[test]
-fn backup_failure_is_not_cleared_by_a_backup_with_different_hooks_or_consistency_none() {
+fn backup_status_stays_failed_after_manual_backup_with_other_hook_or_consistency() {
     let mut spec = database(1, &["data"]);
     spec.backups[0].pre_hook = vec!["dump".into()];
     let mut site = Site::new(spec);
